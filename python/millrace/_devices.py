@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 from torch.nn.utils.rnn import PackedSequence
 
-from ._convert.batch import mapping_like
+from ._convert.module.batch import mapping_like
 
 Tree = TypeVar("Tree")
 _CPU = torch.device("cpu")

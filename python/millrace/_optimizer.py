@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
-from ._convert.half import master_dtype
+from ._convert.ir.half import master_dtype
 from ._errors import invalid
 
 Settings = dict[str, float]

@@ -14,24 +14,24 @@ import torch
 
 from . import _native
 from ._config import Config, Table
-from ._convert.batch import Loss
-from ._convert.weights import open_weights
+from ._convert.module.batch import Loss
+from ._convert.weights.weights import open_weights
 from ._errors import Error, invalid
 from ._events import Event, Listener
 from ._optimizer import OptimizerReader, Optimizers
 from ._placement import place_trainer
 from ._plan import Plan
-from ._training.data import Batches, Collate, Reading, test_batching, undistributed
+from ._training.backends.fallback import split_fallback
+from ._training.data.data import Batches, Collate, Reading, test_batching, undistributed
 from ._training.evaluation import Evaluation
 from ._training.export import copy_of_module, current_state, export
-from ._training.fallback import split_fallback
 from ._training.fit import Fit, FitOptions
 from ._training.metrics import Metrics
-from ._training.recovery import resume_for_restarts
-from ._training.replay import ReplayingEngine
+from ._training.recovery.recovery import resume_for_restarts
+from ._training.recovery.replay import ReplayingEngine
 from ._training.run import Run
-from ._training.schedulers import Schedulers
-from ._training.updates import Updates
+from ._training.state.schedulers import Schedulers
+from ._training.state.updates import Updates
 from ._verify import Verification, verify
 from ._verify_attached import verify_attached
 

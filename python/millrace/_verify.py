@@ -14,15 +14,17 @@ from torch.overrides import TorchFunctionMode
 
 from . import _native
 from ._config import normalizes_parts
-from ._convert import Conversion, eager_step, half, quantization
-from ._convert.eager import ExactSoftmax
-from ._convert.state import substituted
-from ._convert.weights import FileWeights
+from ._convert import Conversion, eager_step
+from ._convert.check.eager import ExactSoftmax
+from ._convert.ir import half
+from ._convert.module.state import substituted
+from ._convert.weights import quantization
+from ._convert.weights.weights import FileWeights
 from ._devices import device_of
 from ._errors import Error
 from ._training.engine import Engine
 from ._training.run import Run
-from ._training.updates import Updates
+from ._training.state.updates import Updates
 
 TOLERANCES = {"float32": 1e-4, "float64": 1e-9}
 # In units of the dtype's epsilon. Each of Muon's five iterations multiplies the rounding errors in the null

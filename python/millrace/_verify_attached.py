@@ -8,9 +8,10 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from . import _native
-from ._convert import half, state
-from ._training.attached_model import AttachedModel
-from ._training.eager_model import EagerModel
+from ._convert.ir import half
+from ._convert.module import state
+from ._training.backends.attached_model import AttachedModel
+from ._training.backends.eager_model import EagerModel
 from ._verify import TOLERANCES, Verification
 
 _HALF_ROUNDING = 16  # the tolerance of 16-bit weights, in units of their epsilon

@@ -14,7 +14,7 @@ from training import DATA_PARALLEL, TWO_STAGES, assert_same_weights, mlp, points
 
 import millrace
 from millrace._devices import moved
-from millrace._training.data import Batches
+from millrace._training.data.data import Batches
 
 DEVICE = f"{mock_device.NAME}:0"
 ONE_RANK = {"workers": 1, "microbatches": 2}

@@ -28,13 +28,8 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 from millrace import Error
-from millrace._convert import (
-    backward,
-    convert_evaluation,
-    convert_prediction,
-    convert_training,
-    eager_step,
-)
+from millrace._convert import convert_evaluation, convert_prediction, convert_training, eager_step
+from millrace._convert.passes import backward
 
 FULL = os.environ.get("MILLRACE_FULL") == "1"
 pytestmark = pytest.mark.usefixtures("isolated")

@@ -12,7 +12,8 @@ from torch import nn
 from torch.nn import functional as F
 
 import millrace
-from millrace._convert import conversion, rows
+from millrace._convert import conversion
+from millrace._convert.passes import rows
 
 pytestmark = pytest.mark.usefixtures("isolated")
 FULL = os.environ.get("MILLRACE_FULL") == "1"

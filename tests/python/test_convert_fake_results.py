@@ -4,8 +4,8 @@ import pytest
 import torch
 from torch._dispatch.python import enable_python_dispatcher
 
-from millrace._convert.graph import aten, bind, invoke, leaves
-from millrace._convert.symbolic import Symbols
+from millrace._convert.capture.symbolic import Symbols
+from millrace._convert.ir.graph import aten, bind, invoke, leaves
 
 
 def described(result):

@@ -9,7 +9,7 @@ from parallelizing import REPLICAS, STAGES, assert_ran_on, assert_same_script, d
 from torch import nn
 from torch.nn import functional as F
 
-from millrace._convert import check, eager
+from millrace._convert.check import check, eager
 
 FULL = os.environ.get("MILLRACE_FULL") == "1"
 

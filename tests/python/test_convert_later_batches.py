@@ -13,7 +13,8 @@ from torch import nn
 from torch.nn import functional as F
 
 import millrace
-from millrace._convert import convert_training, traits
+from millrace._convert import convert_training
+from millrace._convert.ir import traits
 
 pytestmark = [pytest.mark.usefixtures("isolated"), pytest.mark.filterwarnings("ignore::UserWarning")]
 

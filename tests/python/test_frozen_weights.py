@@ -15,7 +15,7 @@ from training import TWO_STAGES, on_meta, only_with_full, sgd, token_batch, toke
 import millrace
 from millrace import _native
 from millrace._convert import convert_training
-from millrace._convert.weights import FileWeights
+from millrace._convert.weights.weights import FileWeights
 
 pytestmark = [pytest.mark.usefixtures("isolated"), pytest.mark.filterwarnings("ignore:the last steps")]
 

@@ -11,7 +11,7 @@ import torch
 
 import millrace
 from millrace import _native
-from millrace._training import pinned_weights
+from millrace._training.state import pinned_weights
 
 HERE = Path(__file__).resolve().parent
 RUN = HERE.parents[1] / "examples" / "fashion_mnist.toml"

@@ -9,7 +9,8 @@ from torch import nn
 from torch.nn import functional
 
 import millrace
-from millrace._convert import convert_training, manifest
+from millrace._convert import convert_training
+from millrace._convert.passes import manifest
 
 PIPELINE = {"stages": 2, "microbatches": 2}
 STRICT = {"fallback": "error"}

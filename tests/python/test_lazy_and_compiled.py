@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn import functional
 
 import millrace
-from millrace._convert import lazy
+from millrace._convert.module import lazy
 
 
 @pytest.fixture(autouse=True)

@@ -25,7 +25,7 @@ from training import (
 import millrace
 from millrace import _native
 from millrace._convert import conversion, convert_training
-from millrace._convert.weights import FileWeights
+from millrace._convert.weights.weights import FileWeights
 
 pytestmark = pytest.mark.usefixtures("isolated")
 

@@ -9,8 +9,8 @@ from torch import nn
 from training import TWO_STAGES, on_meta, sgd, train_eagerly
 
 import millrace
-from millrace._convert.state import named_tensors
-from millrace._convert.weights import FileWeights
+from millrace._convert.module.state import named_tensors
+from millrace._convert.weights.weights import FileWeights
 
 pytestmark = pytest.mark.usefixtures("isolated")
 

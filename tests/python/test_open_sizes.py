@@ -7,8 +7,8 @@ from torch import nn
 from torch.nn import functional
 
 from millrace._convert import convert_training, eager_step
-from millrace._convert.check import add_microbatch
-from millrace._convert.eager import Result
+from millrace._convert.check.check import add_microbatch
+from millrace._convert.check.eager import Result
 
 
 def shapes_of(conversion):

@@ -30,7 +30,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import millrace
-from millrace._convert.recorder import Recorder
+from millrace._convert.capture.recorder import Recorder
 from millrace._parallel import deferred
 
 SETTINGS = argparse.Namespace(scale=1.0, inner=argparse.Namespace(shifts=[0.0]))

@@ -16,8 +16,8 @@ from torch import nn
 from torch.nn import functional as F
 
 import millrace
-from millrace._convert import budget
 from millrace._convert.calls import computation, conversion
+from millrace._convert.capture import budget
 from millrace._parallel import deferred, layout
 from millrace._parallel.call import Call
 

@@ -27,7 +27,7 @@ from parallelizing import (
 from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
-from millrace._convert import rows
+from millrace._convert.passes import rows
 from millrace._parallel import deferred
 
 STEPS = 20

@@ -15,8 +15,8 @@ from torch.nn.functional import mse_loss
 from training import train_eagerly
 
 import millrace
-from millrace._convert import repeats
 from millrace._convert.calls import checks
+from millrace._convert.check import repeats
 
 pytestmark = pytest.mark.usefixtures("isolated")
 FIRST = 4
@@ -164,7 +164,7 @@ def finished(monkeypatch):
     monkeypatch.setattr(repeats, "FIRST_CALL", 2)
     monkeypatch.setattr(repeats, "_SHARE", 10)
     done = []
-    for user in ("_parallel.variant", "_training.graphs"):
+    for user in ("_parallel.variant", "_training.backends.graphs"):
         monkeypatch.setattr(f"millrace.{user}.find_mismatch", lambda compare: done.append(compare()))
     return done
 

@@ -12,7 +12,7 @@ from trainer_scripts import BATCHES, adam, callback, trainer_of
 from training import assert_same_weights, mlp, train_eagerly
 
 import millrace
-from millrace._training.checkpoint import Checkpoint
+from millrace._training.state.checkpoint import Checkpoint
 
 BACKGROUND = {"train": {"checkpoint_in_background": True}, "run_dir": "run"}
 

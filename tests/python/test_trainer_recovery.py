@@ -6,7 +6,7 @@ from recovering import EPOCHS, SAMPLES, STEPS, TEST_BATCH, Experiment, Faults, L
 from training import TWO_STAGES, assert_same_weights
 
 import millrace
-from millrace._training import step_log
+from millrace._training.recovery import step_log
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler
 from training import mlp, sgd
 
 import millrace
-from millrace._training.data import Batches, Reading
-from millrace._training.indexed import IndexedReader
+from millrace._training.data.data import Batches, Reading
+from millrace._training.data.indexed import IndexedReader
 
 NUMBERS = list(range(23))
 

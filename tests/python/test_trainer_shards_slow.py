@@ -7,8 +7,8 @@ import transformers
 from test_trainer_shards import reader_of
 from torch.utils.data import DataLoader
 
-from millrace._training.copies import read_copies
-from millrace._training.data import Batches
+from millrace._training.data.copies import read_copies
+from millrace._training.data.data import Batches
 
 
 @pytest.mark.parametrize("processes", [8, 16])

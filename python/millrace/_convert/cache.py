@@ -11,8 +11,8 @@ from typing import Any
 
 import torch
 
-from .graph import Json, to_json
-from .trace import Trace, Traceable
+from .capture.trace import Trace, Traceable
+from .ir.graph import Json, to_json
 
 
 def digest(content: Any) -> str:

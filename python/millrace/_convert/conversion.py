@@ -13,32 +13,22 @@ from torch.utils import _pytree as pytree
 
 from .. import _native
 from .._errors import invalid, warn
-from . import (
-    autocast,
-    cache,
-    cuts,
-    dimensions,
-    eager,
-    effects,
-    half,
-    host,
-    lazy,
-    manifest,
-    rows,
-    shares,
-    sizes,
-    state,
-)
-from .batch import Loss, Signature
-from .check import Checker, Mismatch
-from .graph import Json
-from .guards import Guards
-from .half_check import HalfChecker
+from . import cache
+from .capture import dimensions, effects
+from .capture.guards import Guards
+from .capture.task import Task
+from .capture.trace import Trace, TraceError
+from .check import eager
+from .check.check import Checker, Mismatch
+from .check.half_check import HalfChecker
+from .check.repeats import Repeats
+from .ir import half, sizes
+from .ir.graph import Json
+from .module import autocast, host, lazy, state
+from .module.batch import Loss, Signature
+from .passes import cuts, manifest, rows, shares
 from .rejection import module_name, without_advice
-from .repeats import Repeats
-from .task import Task
-from .trace import Trace, TraceError
-from .weights import Weights
+from .weights.weights import Weights
 
 
 @dataclass

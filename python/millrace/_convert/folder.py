@@ -11,11 +11,13 @@ from typing import Any
 import torch
 
 from .._errors import Error, invalid
-from . import extensions, half, weight_file
-from .batch import Loss, without_targets
+from .capture import extensions
 from .conversion import Conversion, convert_evaluation, convert_prediction, convert_training
-from .graph import Json
-from .weights import open_weights
+from .ir import half
+from .ir.graph import Json
+from .module.batch import Loss, without_targets
+from .weights import weight_file
+from .weights.weights import open_weights
 
 _MANIFESTS = ("model.json", "evaluate.json", "predict.json")
 _WEIGHTS = "weights.safetensors"

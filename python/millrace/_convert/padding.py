@@ -10,11 +10,11 @@ from torch import Tensor
 
 from .. import _native
 from .._errors import Error
-from . import half
-from .check import add_microbatch
+from .check.check import add_microbatch
+from .check.eager import Result
 from .conversion import Conversion
-from .eager import Result
-from .graph import Json
+from .ir import half
+from .ir.graph import Json
 
 # Relative to the loss, or to the norm of a layer's gradients. Rounding in float32 stays well below it.
 _TOLERANCE = 1e-3

@@ -27,7 +27,7 @@ from typing import TypeVar
 import torch
 
 from .._config import Table
-from .._convert.state import uncompiled
+from .._convert.module.state import uncompiled
 from .._errors import invalid
 from .attachment import Attachment, attachment_of
 from .compilation import Bypass

@@ -15,7 +15,7 @@ import torch
 from torch._C._dynamo.eval_frame import set_eval_frame
 from torch.nn import Module
 
-from .._convert import state, threads
+from .._convert.module import state, threads
 from . import compilation, distributed, python_call, world
 from .dispatch import Dispatcher
 from .layout import Layout

@@ -6,9 +6,10 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from .._convert import autocast, sizes
-from .._convert.calls import reference
-from .._convert.graph import Value
+from .._convert.check import reference
+from .._convert.ir import sizes
+from .._convert.ir.graph import Value
+from .._convert.module import autocast
 from .._devices import device_among, moved
 from .._errors import Error
 from .._native import Phase

@@ -11,12 +11,12 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import _disable_current_modes
 
-from .._convert import autocast
-from .._convert.calls import reference
 from .._convert.calls.arguments import BatchDim, memory_order
 from .._convert.calls.chains import Output, Source, Wiring, tensor_name
 from .._convert.calls.graphs import shape_at
-from .._convert.graph import Value
+from .._convert.check import reference
+from .._convert.ir.graph import Value
+from .._convert.module import autocast
 from .._errors import Error
 from .call import Call, Values
 from .invocation import Invocation, in_order

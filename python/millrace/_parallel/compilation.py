@@ -9,7 +9,7 @@ import torch
 from torch._C._dynamo.eval_frame import set_eval_frame
 from torch.nn import Module
 
-from .._convert import state, threads
+from .._convert.module import state, threads
 
 Compiled = Callable[..., Any]
 """A module's whole call, with its hooks, as the script has compiled it."""

@@ -17,12 +17,13 @@ from torch.utils._mode_utils import no_dispatch
 from torch.utils._python_dispatch import _disable_current_modes
 
 from .. import _native
-from .._convert import autocast, sizes
 from .._convert.calls.arguments import StandIn
 from .._convert.calls.computation import Computation
 from .._convert.calls.graphs import bytes_at, shape_at
-from .._convert.graph import Value
-from .._convert.repeats import activation_bytes
+from .._convert.check.repeats import activation_bytes
+from .._convert.ir import sizes
+from .._convert.ir.graph import Value
+from .._convert.module import autocast
 from .._errors import Error
 from .._mapped import in_foreign_memory
 

@@ -9,8 +9,9 @@ from torch import Tensor
 from torch.nn import Module
 from torch.utils import _pytree as pytree
 
-from .._convert import effects, state, threads
 from .._convert.calls.conversion import ONE_SAMPLE, UNDIVIDED
+from .._convert.capture import effects
+from .._convert.module import state, threads
 from .._convert.rejection import rejecting_failures
 from .._devices import device_among, device_of
 from .._errors import Error

@@ -18,7 +18,7 @@ from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakIdKeyDictionary
 
-from .._convert import state
+from .._convert.module import state
 from .._devices import device_of
 from .._errors import warn
 from . import world

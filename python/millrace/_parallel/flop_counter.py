@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from .._convert.graph import Node, Value, bind, flops, leaves
+from .._convert.ir.graph import Node, Value, bind, flops, leaves
 
 
 class FlopCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]

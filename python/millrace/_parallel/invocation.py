@@ -7,10 +7,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from .._convert import sizes
 from .._convert.calls import arguments, results
 from .._convert.calls.conversion import CallConversion
 from .._convert.conversion_cache import OTHER_SIZE
+from .._convert.ir import sizes
 from .._errors import invalid
 from .call import Call, Values
 from .deferred import DeferredTensor

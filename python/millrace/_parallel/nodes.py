@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 from torch.utils import _pytree as pytree
 
-from .._convert.graph import Value
+from .._convert.ir.graph import Value
 
 if TYPE_CHECKING:
     from .call import Call

@@ -11,9 +11,9 @@ from torch import Tensor, overrides
 from torch.utils import _python_dispatch as dispatch
 from torch.utils._device import DeviceContext
 
-from .._convert import state
 from .._convert.calls.tracing import Surroundings
-from .._convert.graph import leaves
+from .._convert.ir.graph import leaves
+from .._convert.module import state
 from .chain import Chain
 from .flop_counter import FlopCounter
 from .invocation import Invocation

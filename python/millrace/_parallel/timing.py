@@ -7,9 +7,10 @@ import torch
 from torch.nn import Module
 
 from .. import _native
-from .._convert import cache, state
+from .._convert import cache
 from .._convert.calls import arguments, checks, tracing
 from .._convert.calls.computation import converting
+from .._convert.module import state
 from .._devices import device_of, idle_time
 from .call import Call, Values
 from .invocation import Invocation

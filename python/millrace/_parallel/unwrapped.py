@@ -10,7 +10,7 @@ from typing import Any
 
 from torch.nn import Module
 
-from .._convert import state
+from .._convert.module import state
 from .._errors import script_frame
 
 _Line = tuple[types.CodeType, int]

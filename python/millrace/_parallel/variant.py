@@ -8,14 +8,14 @@ from typing import Any
 from torch import Tensor
 
 from .. import _native
-from .._convert import extensions, half
 from .._convert.calls.checks import check_graphs
 from .._convert.calls.computation import Computation, converting
 from .._convert.calls.graphs import CallGraphs
-from .._convert.graph import Value, dependents, needed
+from .._convert.capture import extensions
+from .._convert.check.repeats import Repeats, find_mismatch
+from .._convert.ir import half
+from .._convert.ir.graph import Value, carries_gradient, dependents, needed
 from .._convert.rejection import rejecting_failures
-from .._convert.repeats import Repeats, find_mismatch
-from .._convert.shares import carries_gradient
 from .._devices import device_among, moved
 from .._errors import Error
 from .deferred import Deferral

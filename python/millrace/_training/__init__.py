@@ -1,25 +1,24 @@
 """The parts of ``millrace.Trainer``; see docs/python.md.
 
-- _training/run owns the workers, and converts a changed model again. `run_state` and `position` put
-  Python's state into checkpoints.
-- _training/graphs keeps a conversion per kind of batch. All have the first one's layers and parameters, so
-  Session swaps them between segments.
-- _training/attached_model attaches a model that does not convert whole as `parallelize` does, and makes its
-  steps. TrainingLoop runs it as an ExternalModel, so epochs, callbacks and checkpoints have one
+- _training/run owns the workers, and converts a changed model again. `run_state` and `position` put Python's
+  state into checkpoints.
+- _training/backends/graphs keeps a conversion per kind of batch. All have the first one's layers and
+  parameters, so Session swaps them between segments.
+- _training/backends/attached_model attaches a model that does not convert whole as `parallelize` does, and
+  makes its steps. TrainingLoop runs it as an ExternalModel, so epochs, callbacks and checkpoints have one
   implementation.
-- The state is either with the user or with the workers. _training/model_link hands it over around every
+- The state is either with the user or with the workers. _training/state/model_link hands it over around every
   call and callback, through `live_state` (aliases, else copies) or `private_state` (warnings, and a
-  write-back on closing). Under a launcher that is collective outside callbacks, so it may not depend on
-  what only process 0 knows.
+  write-back on closing). Under a launcher that is collective outside callbacks, so it may not depend on what
+  only process 0 knows.
 - After a lost process, `recovery` takes ``fit`` back, and `replay` makes single steps again.
 - With the caller's own optimizer, each step is a segment that leaves its mean gradient in place.
-- Workers keep float32 masters of trained 16-bit weights, which model/graph/layer_reader rounds in each
-  pass.
+- Workers keep float32 masters of trained 16-bit weights, which model/graph/layer_reader rounds in each pass.
 - Evaluation and prediction are separate models with the same layers and flat buffers (`model_for`).
 - Under a launcher, `shards` lets every process read its part of a batch: the user's, or that of `indexed`.
   Otherwise each reads whole batches through `copies`.
-- With `processes=N`, the other processes run no user code. They get the graphs and repeat process 0's
-  native calls.
+- With `processes=N`, the other processes run no user code. They get the graphs and repeat process 0's native
+  calls.
 - The calling thread's OpenMP team ends before a long step (``_openmp``), because an idle team makes the
   ranks' threads sleep between operators.
 """

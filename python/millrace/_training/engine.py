@@ -10,11 +10,11 @@ from torch import Tensor
 
 from .. import _native
 from .._convert import Conversion
-from .._convert.graph import Json
+from .._convert.ir.graph import Json
 from .._errors import Error
 from .._events import Listener, is_loss
 from .._processes import LocalProcesses
-from .data import Stream
+from .data.data import Stream
 from .follower import NoStream
 
 _FOLLOWER = "millrace._training.follower:follow"

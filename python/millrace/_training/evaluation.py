@@ -3,14 +3,14 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from .._convert.batch import without_targets
+from .._convert.module.batch import without_targets
 from .._devices import device_of, moved
 from .._errors import Error
 from .._events import Event, parse_event
-from .data import Batches
+from .data.data import Batches
+from .data.shards import compare_first_batches, open_stream, warn_of_unread_data
 from .metrics import Metrics
 from .run import Run
-from .shards import compare_first_batches, open_stream, warn_of_unread_data
 
 
 class Evaluation:

@@ -2,8 +2,8 @@
 
 from .._parallel.report import Explanation
 from .._plan import Plan, stage_replicas
-from .attached_model import AttachedModel
-from .fallback import Fallback
+from .backends.attached_model import AttachedModel
+from .backends.fallback import Fallback
 
 _NAMES = {"train": "training", "evaluate": "evaluation", "predict": "prediction"}
 

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from .._convert.state import substituted, uncompiled, uncompiled_name
-from .._convert.weight_names import is_pretrained, uses_peft
-from .._convert.weights import FileWeights, Weights
+from .._convert.module.state import substituted, uncompiled, uncompiled_name
+from .._convert.weights.weight_names import is_pretrained, uses_peft
+from .._convert.weights.weights import FileWeights, Weights
 from .._errors import Error
 
 if TYPE_CHECKING:

@@ -11,12 +11,12 @@ from .._errors import Error, invalid, warn
 from .._events import Event, parse_event
 from .._optimizer import Settings
 from .._wording import counted
-from .checkpoint import Progress
-from .data import Batches
+from .data.data import Batches
+from .data.shards import compare_first_batches, open_stream
 from .evaluation import Evaluation
 from .metrics import Metrics
 from .run import Run
-from .shards import compare_first_batches, open_stream
+from .state.checkpoint import Progress
 
 _MODES = {"loss": "min", "accuracy": "max"}
 

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor
 
 from .._config import Config, check_replacement, describe_batch_norm
-from .._convert.batch import Loss, copy_batch
-from .._convert.state import substituted
-from .._convert.weights import Weights
+from .._convert.module.batch import Loss, copy_batch
+from .._convert.module.state import substituted
+from .._convert.weights.weights import Weights
 from .._devices import device_of, moved
 from .._errors import Error, invalid, warn
 from .._events import Event, Listener
@@ -25,24 +25,24 @@ from .._openmp import end_own_team
 from .._parallel.report import Explanation
 from .._plan import Plan
 from .agreement import FAILURE, agree_on_call
-from .attached_model import AttachedModel, StepResult
-from .checkpoint import Checkpoint, Progress, find_checkpoint
-from .columns import Columns
-from .eager_model import EagerModel
+from .backends.attached_model import AttachedModel, StepResult
+from .backends.eager_model import EagerModel
+from .backends.fallback import Fallback
+from .backends.graphs import Graphs
+from .backends.model_changes import describe_modes, read_flags, set_flags
+from .backends.placeholder import placeholder_batch, placeholder_manifest, placeholder_settings
+from .data.columns import Columns
 from .explanation import explain_run
 from .export import current_state, export
-from .fallback import Fallback
-from .graphs import Graphs
-from .model_changes import describe_modes, read_flags, set_flags
-from .model_link import ModelLink
-from .pinned_weights import PinnedWeights
-from .placeholder import placeholder_batch, placeholder_manifest, placeholder_settings
-from .recovery import Recovery
-from .replay import ReplayingEngine
-from .run_state import RunState
+from .recovery.recovery import Recovery
+from .recovery.replay import ReplayingEngine
 from .single_steps import SingleSteps
-from .sources import Sources
-from .updates import Updates
+from .state.checkpoint import Checkpoint, Progress, find_checkpoint
+from .state.model_link import ModelLink
+from .state.pinned_weights import PinnedWeights
+from .state.run_state import RunState
+from .state.sources import Sources
+from .state.updates import Updates
 
 _STALE = "the model gets its trained weights when the trainer closes; live=True keeps it current"
 _DISCARDED = (

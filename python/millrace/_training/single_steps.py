@@ -3,10 +3,10 @@
 from typing import TYPE_CHECKING, Any
 
 from .. import _native
-from .._convert.batch import copy_batch
+from .._convert.module.batch import copy_batch
 from .._errors import Error
-from .data import Batches, Reading
-from .shards import open_stream
+from .data.data import Batches, Reading
+from .data.shards import open_stream
 
 if TYPE_CHECKING:
     from .run import Run

@@ -6,10 +6,12 @@ from typing import Any, NamedTuple
 
 import torch
 
-from .. import cache, manifest, sizes
-from ..graph import Call, Node, Size, Value, aten, bind, map_leaves, needed, size_argument
-from ..guards import Guards
-from ..sizes import Expr
+from .. import cache
+from ..capture.guards import Guards
+from ..ir import sizes
+from ..ir.graph import Call, Node, Size, Value, aten, bind, map_leaves, needed, size_argument
+from ..ir.sizes import Expr
+from ..passes import manifest
 from .arguments import BatchDim
 from .computation import Computation
 

@@ -10,11 +10,14 @@ from torch import Tensor
 
 from ... import _native
 from ..._errors import Error, invalid
-from .. import check, dimensions, eager, half, shares, state
-from ..check import Compared, Mismatch
-from ..graph import Value
-from ..trace import Trace
-from . import reference
+from ..capture import dimensions
+from ..capture.trace import Trace
+from ..check import check, eager, reference
+from ..check.check import Compared, Mismatch
+from ..ir import half
+from ..ir.graph import Value
+from ..module import state
+from ..passes import shares
 from .graphs import CallGraphs
 from .tracing import CallTask, run_eagerly
 

@@ -8,11 +8,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from .. import autocast, cache, dimensions, sizes, state
-from ..check import Mismatch
-from ..custom_gradient import nonlinear_gradient
-from ..graph import Json, Value, flops
-from ..trace import Trace, TraceError
+from .. import cache
+from ..capture import dimensions
+from ..capture.trace import Trace, TraceError
+from ..check.check import Mismatch
+from ..ir import sizes
+from ..ir.custom_gradient import nonlinear_gradient
+from ..ir.graph import Json, Value, flops
+from ..module import autocast, state
 from . import checks
 from .graphs import CallGraphs, build
 

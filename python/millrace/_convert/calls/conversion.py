@@ -12,14 +12,18 @@ from torch.utils import _pytree as pytree
 
 from ... import _native
 from ..._errors import Error
-from .. import cache, dimensions, effects, host, manifest, sizes, state
-from ..check import Mismatch
-from ..graph import torch_name
-from ..guards import Guards, effective_hooks
+from .. import cache
+from ..capture import dimensions, effects
+from ..capture.guards import Guards, effective_hooks
+from ..capture.trace import Trace, TraceError
+from ..capture.watcher import package_of
+from ..check.check import Mismatch
+from ..check.repeats import Repeats
+from ..ir import sizes
+from ..ir.graph import torch_name
+from ..module import host, state
+from ..passes import manifest
 from ..rejection import rejecting_failures, unsupported
-from ..repeats import Repeats
-from ..trace import Trace, TraceError
-from ..watcher import package_of
 from . import arguments, checks
 from .arguments import BatchDim, graph_inputs
 from .computation import Computation, converting

@@ -10,11 +10,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from .. import cuts, half, manifest, shares, sizes
-from ..backward import Differentiator
-from ..graph import Json, Value, dependents, map_leaves, to_json
-from ..rows import skip_dead_rows
-from ..trace import Trace
+from ..analysis.order import Indivisible
+from ..capture.trace import Trace
+from ..ir import half, sizes
+from ..ir.graph import Json, Value, dependents, map_leaves, to_json
+from ..passes import cuts, manifest, shares
+from ..passes.backward import Differentiator
+from ..passes.rows import skip_dead_rows
 
 
 @dataclass
@@ -134,7 +136,7 @@ def divide(trace: Trace, outputs: list[Value], whole_batch: str = "") -> tuple[s
         return shares.Program(trace.nodes, outputs, whole_batch=whole_batch), ["first"] * len(outputs)
     try:
         program, partial = shares.for_outputs(trace, outputs)
-    except shares.Indivisible as reason:
+    except Indivisible as reason:
         return divide(trace, outputs, str(reason))
     normalized = [value for node in filter(shares.mixes_samples, trace.nodes) for value in node.results]
     per_part = dependents(trace.nodes, normalized)

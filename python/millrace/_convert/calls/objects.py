@@ -10,7 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
-from ..guards import CONTAINERS, MISSING, is_array, items_of
+from ..capture.guards import CONTAINERS, MISSING, is_array, items_of
 from ..rejection import unsupported
 from .arguments import CONSTANTS, is_object
 

@@ -14,14 +14,16 @@ import torch
 from torch import Tensor
 from torch.nn import TransformerEncoder
 
-from .. import autocast, capture, sizes, threads
-from ..graph import Value, aten
-from ..guards import CONTAINERS, Guards
-from ..recorder import Recorder
+from ..capture import capture
+from ..capture.guards import CONTAINERS, Guards
+from ..capture.recorder import Recorder
+from ..capture.trace import Trace, Traceable, Tracer
+from ..capture.watcher import Setting, Watcher
+from ..ir import sizes
+from ..ir.graph import Value, aten
+from ..ir.sizes import Expr
+from ..module import autocast, threads
 from ..rejection import unsupported
-from ..sizes import Expr
-from ..trace import Trace, Traceable, Tracer
-from ..watcher import Setting, Watcher
 from . import arguments, objects, results
 
 _ARGUMENT = "an argument"

@@ -1,0 +1,87 @@
+"""Captures one call of a model, for ``parallelize``, ``Trainer`` and ``convert`` alike.
+
+Each of them only binds its arguments and describes its results. Here the model's code runs: what it reads is
+guarded, what it changes is found and undone, and no fake tensor stays behind.
+"""
+
+import contextlib
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from torch.nn import Module
+
+from ..ir.sizes import Expr
+from ..module import state
+from ..rejection import unsupported
+from . import budget
+from .guards import Guards
+from .leftovers import Leftovers, clear_frames
+from .trace import Trace, Traceable, Tracer
+from .watcher import Setting, Watcher
+
+_RETURN_IT = "return the new value, or assign it to an attribute"
+
+
+@dataclass
+class Pass:
+    """``assigned`` are the attributes of the task's modules to which the pass has assigned."""
+
+    output: Any
+    assigned: list[tuple[Module, str]]
+    settings: list[Setting]
+    checkpoints: bool
+    label_of: Callable[[Any], str | None]
+
+
+def capture(
+    task: Traceable,
+    shapes: Sequence[tuple[Expr, ...]],
+    hints: Mapping[str, int],
+    watched: Guards,
+    record: Callable[[Tracer], Trace],
+) -> Trace:
+    """``record`` calls ``run`` with the tracer, and returns its result. The model must be ``isolated``."""
+    tracers, handled = Tracer(task, shapes, hints, watched).passes, sys.exc_info()[1]
+    try:
+        with tracers[0].restoring():
+            trace = record(tracers[0])
+    except BaseException as failure:
+        clear_frames(failure, handled)
+        Leftovers(tracers).make_real()
+        raise
+    if Leftovers(tracers).make_real():
+        trace.effects.append(unsupported("", "it keeps a computed tensor outside the model", _RETURN_IT))
+        if not task.tolerates_effects:
+            raise trace.effects[-1]
+    return trace
+
+
+def run(
+    tracer: Tracer, forward: Callable[[], Any], is_block: bool = False, of_arguments: Watcher | None = None
+) -> Pass:
+    """Runs the model's code once. ``of_arguments`` watches objects whose changes the caller undoes."""
+    task, effects = tracer.task, tracer.effects
+    watcher = Watcher(tracer.watched, task.roots, effects.check_reachable, is_block, of_arguments)
+    try:
+        with (
+            effects.watching(task.model),
+            state.without_checkpoints() as checkpoints,
+            of_arguments or contextlib.nullcontext(),
+            budget.enforced(tracer),
+            tracer.recording(watcher),
+        ):
+            output = forward()
+    finally:
+        changed, settings = watcher.undo_changes()
+    effects.raise_first()
+    changed += filter(None, map(watcher.label_of, tracer.written_constants()))
+    report_changes(tracer, changed)
+    return Pass(output, list(watcher.assigned.values()), settings, checkpoints.is_set(), watcher.label_of)
+
+
+def report_changes(tracer: Tracer, labels: Sequence[str]) -> None:
+    for label in labels:
+        if "._forward_" not in label:
+            tracer.effects.add(unsupported("", f"it changes {label} in place", _RETURN_IT))

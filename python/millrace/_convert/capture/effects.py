@@ -1,0 +1,150 @@
+"""Side effects of a forward pass: what it does beside computing, and a converted call would not repeat."""
+
+import builtins
+import contextlib
+import functools
+import io
+import itertools
+import logging
+import random
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+
+from ..._errors import Error
+from ..module import state, threads
+from ..rejection import is_installed, unsupported
+from .guards import Guards
+from .recorder import Recorder
+from .watcher import Watcher
+
+_GENERATORS = ("Generator", "RandomState")  # of NumPy and PyTorch
+_OUTSIDE = "do that outside the model"
+_SMALL = 1 << 20  # elements of a tensor that is copied in case a trial writes into it
+
+
+class Effects:
+    """Collects one trace's side effects in ``found``. Unless they are ``tolerated``, the first raises."""
+
+    def __init__(self, recorder: Recorder, tolerated: bool) -> None:
+        self.found: list[Error] = []
+        self._recorder, self._tolerated = recorder, tolerated
+
+    def add(self, effect: Error) -> None:
+        self.found.append(effect)
+        self.raise_first()
+
+    def raise_first(self) -> None:
+        """Call it after the pass too, because the model may have caught the exception."""
+        if self.found and not self._tolerated:
+            raise self.found[0]
+
+    def _add_here(self, reason: str, advice: str = _OUTSIDE) -> None:
+        self.add(self._recorder.reject(reason, advice))
+
+    @contextlib.contextmanager
+    def watching(self, model: Module) -> Iterator[None]:
+        """Finds output, seeding, and changes to what the model has registered."""
+        seedings = []
+
+        def seed(original: Any, *args: Any, **kwargs: Any) -> Any:
+            reason = "it sets PyTorch's generator and draws from it"
+            seedings.append(self._recorder.reject(reason, "keep those numbers in a buffer"))
+            self._add_here("it sets PyTorch's generator")
+            return original(*args, **kwargs)
+
+        before = _registered(model)
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(_redirecting_output(self._add_here))
+            for owner, name in itertools.product((torch, torch.random), ("manual_seed", "set_rng_state")):
+                stack.enter_context(
+                    threads.replaced(owner, name, functools.partial(seed, getattr(owner, name)))
+                )
+            yield
+        if seedings and self._recorder.draws:  # Millrace's generator would not repeat its draws
+            raise seedings[0]
+        if _registered(model) != before:
+            self.add(
+                unsupported("", "it adds or removes a parameter, buffer or submodule", "do that beforehand")
+            )
+
+    def check_function(self, func: Any, args: Any, kwargs: Any) -> None:
+        tensor: Any = Tensor
+        if func in (Tensor.retain_grad, tensor.grad.__get__, tensor.grad.__set__):
+            self._add_here("it uses a tensor's grad")
+        sets_flag = func in (Tensor.requires_grad_, tensor.requires_grad.__set__)
+        if sets_flag and isinstance(args[0], torch.nn.Parameter):
+            wanted = args[1] if len(args) > 1 else kwargs.get("requires_grad", True)
+            if wanted != args[0].requires_grad:
+                self._add_here("it changes requires_grad of a parameter")
+        if kwargs.get("generator") is not None:
+            self._add_here("it draws from a generator of its own", "use PyTorch's global one")
+
+    def check_reachable(self, label: str, value: Any) -> None:
+        """Call it before the model can use ``value``, because that could not be undone."""
+        is_generator = isinstance(value, random.Random) or type(value).__name__ in _GENERATORS
+        if isinstance(value, io.IOBase):
+            self.add(unsupported("", f"{label} is an open file", "use it outside the model"))
+        elif isinstance(value, Iterator) or (is_generator and not isinstance(value, Module)):
+            reason = f"{label} is an iterator or a random generator"
+            self.add(unsupported("", reason, "pass its values as tensors"))
+
+
+@contextlib.contextmanager
+def undone(roots: Mapping[str, Any]) -> Iterator[None]:
+    """For a trial run of the modules and functions in ``roots``, of which the script must see nothing.
+
+    Their output is dropped, and the variables, objects and small tensors that they change are restored.
+    The attributes of the root ``model`` are left to the caller.
+    """
+    copies: list[tuple[Tensor, int, Tensor]] = []
+
+    def keep(label: str, value: Any) -> None:
+        is_plain = type(value) is Tensor and value.layout == torch.strided and not value.is_inference()
+        if is_plain and value.is_cpu and value.numel() <= _SMALL:
+            with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch():
+                copies.append((value, value._version, value.detach().clone()))
+
+    watcher = Watcher(Guards(), roots, keep)
+    others = [
+        state.Snapshot(root) for name, root in roots.items() if name != "model" and isinstance(root, Module)
+    ]
+    generators = state.Generators(roots["model"])
+    try:
+        with _redirecting_output(lambda reason: None), watcher:
+            yield
+    finally:
+        watcher.undo_changes()
+        generators.rewind()
+        for snapshot in others:
+            snapshot.restore()
+        for tensor, version, values in copies:
+            if tensor._version != version and tensor.shape == values.shape:
+                tensor.data.copy_(values)
+
+
+@contextlib.contextmanager
+def _redirecting_output(note: Callable[[str], None]) -> Iterator[None]:
+    """Calls ``note`` in place of printing or logging. A library's log passes: it warns once, as a rule."""
+
+    def handle(
+        logger: logging.Logger, record: logging.LogRecord, original: Any = logging.Logger.handle
+    ) -> None:
+        if is_installed(record.pathname):
+            original(logger, record)
+        elif not logger.disabled:
+            note("it writes to a log")
+
+    with (
+        threads.replaced(builtins, "print", lambda *args, **kwargs: note("it prints")),
+        threads.replaced(logging.Logger, "handle", handle),
+    ):
+        yield
+
+
+def _registered(model: Module) -> list[Any]:
+    buffers = [name for name, _ in model.named_buffers(remove_duplicate=False)]
+    return [*map(id, model.modules()), *map(id, model.parameters()), *buffers]

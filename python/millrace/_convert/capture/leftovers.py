@@ -1,0 +1,117 @@
+"""Makes sure that no fake tensor outlives its trace, whichever cache or library has kept it."""
+
+import contextlib
+import functools
+import gc
+import traceback
+import types
+import weakref
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch._subclasses.fake_tensor import FakeTensor
+from torch.utils._python_dispatch import _disable_current_modes
+
+from ..._errors import Error
+from ..ir import sizes
+from ..ir.graph import Node, Value, dependents, needed, replay
+from .trace import Tracer
+
+
+@dataclass
+class _Pass:
+    """What is needed to compute the values that are the same in every call."""
+
+    nodes: list[Node]
+    constants: dict[Value, Tensor]
+    hints: dict[str, int]
+
+    @functools.cached_property
+    def _varying(self) -> set[Value]:
+        given = {value for node in self.nodes for value in node.inputs if value.node is None}
+        return dependents(self.nodes, given - self.constants.keys())
+
+    def compute(self, value: Value) -> Tensor | None:
+        """None if it depends on the batch, a trained weight or a random draw."""
+        if value in self._varying:
+            return None
+        values = dict(self.constants)
+        try:
+            replay(needed(self.nodes, [value]), values, lambda expr: sizes.evaluate(expr, self.hints))
+            return values[value].clone()
+        except Exception:
+            return None
+
+
+class Leftovers:
+    """Takes the fake tensors from finished tracers, which are unusable afterwards."""
+
+    def __init__(self, tracers: Sequence[Tracer]) -> None:
+        self._fakes: dict[int, tuple[weakref.ref[Tensor], Value, _Pass]] = {}
+        for tracer in tracers:
+            names = tracer.sources.keys() - tracer.task.trained
+            constants = {tracer.sources[name]: tracer.tensors[name] for name in names}
+            own = _Pass(tracer.recorder.nodes, constants, tracer.hints)
+            for key, slot in tracer.recorder._slots.items():
+                if isinstance(slot.tensor, FakeTensor):
+                    self._fakes.setdefault(key, (weakref.ref(slot.tensor), slot.value, own))
+            vars(tracer.recorder).clear()
+            vars(tracer).clear()
+
+    def make_real(self) -> bool:
+        """Gives each surviving one the values that PyTorch would have kept, as in a cache of masks.
+
+        Those that differ between calls become zeros, and leave their lists. Returns whether there was one.
+        """
+        for generation in (1, 2):
+            if any(reference() is not None for reference, _, _ in self._fakes.values()):
+                gc.collect(generation)
+        varying = []
+        with _disable_current_modes(), torch._C.DisableTorchFunction(), torch.no_grad():
+            for reference, value, own in self._fakes.values():
+                if (fake := reference()) is not None:
+                    if (real := own.compute(value)) is None:
+                        varying.append(fake)
+                    else:
+                        _become(fake, real)
+            held = _leave_holders(varying)
+            for fake in held:
+                _become(fake, torch.zeros(_shape(fake), dtype=fake.dtype))
+        return bool(held)
+
+
+def clear_frames(failure: BaseException | None, earlier: BaseException | None) -> None:
+    """Drops the variables that a failure and its causes hold, up to an ``earlier`` one of the caller's."""
+    while failure is not None and failure is not earlier:
+        traceback.clear_frames(failure.__traceback__)
+        for frame, _ in list(traceback.walk_tb(failure.__traceback__))[1:]:
+            frame.f_locals.keys()  # reading them updates a copy that the frame may have made
+        if isinstance(failure, Error):  # it names its line, and the frames' closures would hold tensors
+            failure.__traceback__ = None
+        failure = failure.__cause__ or failure.__context__
+
+
+def _shape(fake: Tensor) -> list[int]:
+    return [size if isinstance(size, int) else size.node.hint or 0 for size in fake.shape]
+
+
+def _leave_holders(fakes: list[Tensor]) -> list[Tensor]:
+    """Returns those that a Python object held. The others only hang in the autograd graphs of those."""
+    by_id, held = {id(fake): fake for fake in fakes}, set[int]()
+    for holder in gc.get_referrers(*fakes) if fakes else ():
+        is_own = holder is fakes or holder is by_id
+        if not is_own and not isinstance(holder, types.FrameType | FakeTensor):
+            held.update(map(id, gc.get_referents(holder)))
+            if type(holder) is list:
+                holder[:] = [item for item in holder if id(item) not in by_id]
+    return [fake for key, fake in by_id.items() if key in held]
+
+
+def _become(fake: Any, real: Any) -> None:
+    with contextlib.suppress(RuntimeError):
+        torch._C._swap_tensor_impl(fake, real)
+        fake.__class__, real.__class__ = Tensor, FakeTensor
+        fake.__dict__, real.__dict__ = {}, fake.__dict__

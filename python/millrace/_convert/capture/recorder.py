@@ -1,0 +1,512 @@
+"""Records the operators that reach the dispatcher below autograd, as a graph without mutation."""
+
+import contextlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch._subclasses import fake_tensor
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
+
+from ..._errors import Error
+from ..ir import sizes, traits
+from ..ir.custom_gradient import straight_through
+from ..ir.graph import Call, Node, Value, aten, bind, is_extension, leaves, map_leaves, operator_name
+from ..ir.operators import millrace
+from ..ir.traits import Trait
+from ..rejection import source_line, unsupported
+from . import extensions, randomness
+from .data_sizes import DataSizes
+from .symbolic import KEEP_ALL_ELEMENTS, Symbols
+from .value_checks import ValueChecks
+
+# A view's validity depends on strides, and a squeeze's result on sizes that were not 1 when traced.
+_RESHAPES = {"view", "_unsafe_view", "_reshape_alias", "squeeze"}
+_INDEX_PUTS = {aten.index_put.default, aten.index_put_.default, aten._index_put_impl_.default}
+_ALIASES = {"alias", "detach", "lift_fresh"}
+# Operators without a result that check only sizes and dtypes, which their fake forms do too.
+_SIZE_CHECKS = {"_assert_tensor_metadata", "sym_constrain_range", "sym_constrain_range_for_size"}
+# These read only a tensor's shape, and become ``full`` with this number or their own argument.
+_FILLS = {
+    **dict.fromkeys(["empty_like", "new_empty", "new_empty_strided", "zero", "zeros_like", "new_zeros"], 0),
+    **dict.fromkeys(["ones_like", "new_ones"], 1),
+    **dict.fromkeys(["fill", "full_like", "new_full"], None),
+}
+
+
+@dataclass(eq=False)
+class _Slot:
+    """A traced tensor's current value. A view is output ``index`` of ``view`` applied to ``parent``."""
+
+    tensor: Tensor  # held, so that its id stays unique
+    fake: Tensor
+    value: Value
+    parent: "_Slot | None" = None
+    view: Node | None = None
+    index: int = 0
+    is_data: bool = False  # it is another tensor's ``data``, so autograd does not count writes into it
+
+
+def _root(slot: _Slot) -> _Slot:
+    return _root(slot.parent) if slot.parent else slot
+
+
+def _is_same_layout(tensor: Tensor, shape: Sequence[Any], strides: Sequence[Any]) -> bool:
+    layouts = [(tensor.shape, tensor.stride()), (shape, strides)]
+    old, new = (
+        [(str(n), str(n) == "1" or str(step)) for n, step in zip(*pair, strict=True)] for pair in layouts
+    )
+    return old == new
+
+
+def _is_whole_view(op: Any, args: Sequence[Any], result: Value | None) -> bool:
+    """Such a view changes nothing, but a slice's backward pass would copy the gradient."""
+    return (
+        operator_name(op) in ("expand", "reshape", "slice")
+        and result is not None
+        and result.shape == args[0].shape
+    )
+
+
+class Recorder(TorchDispatchMode):
+    """Runs operators on fake tensors. Real tensors are only read: ``adopt`` gives each its value.
+
+    ``decide`` gives a tensor's contents if they are known. With ``keeps_detach`` the graph
+    stops gradients where the code does.
+    """
+
+    def __init__(
+        self,
+        symbols: Symbols,
+        *,
+        keeps_detach: bool = False,
+        adopt: Callable[[Tensor], Value] | None = None,
+        decide: Callable[[Value], Tensor | None] = lambda _: None,
+    ) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.symbols = symbols
+        self.nodes: list[Node] = []
+        self.scope: tuple[Call, ...] = ()
+        self.function = 0
+        self.in_custom_function = False
+        self.draws: list[Node] = []
+        self.key = Value(torch.int64, (4,), name="key")
+        self.keeps_detach = keeps_detach
+        self.checks = ValueChecks(self.emit)
+        self.overwritten: list[Value] = []  # through ``data``
+        self._adopt = adopt
+        self._decide = decide
+        self._slots: dict[int, _Slot] = {}
+        self._sources: list[tuple[Tensor, Value]] = []
+        self._data_sizes = DataSizes(self.emit)
+        self._key = self.given(self.key)
+
+    @property
+    def path(self) -> str:
+        return self.scope[-1].path if self.scope else ""
+
+    def reject(self, reason: str, advice: str) -> Error:
+        return unsupported(self.path, reason, advice, source_line())
+
+    def given(self, value: Value) -> Tensor:
+        """A fake tensor that stands for an input of the graph."""
+        with _disable_current_modes():
+            fake = self.symbols.empty(value.shape, value.dtype)
+        self._slots[id(fake)] = _Slot(fake, fake, value)
+        self._sources.append((fake, value))
+        return fake
+
+    def knows(self, tensor: Tensor) -> bool:
+        return id(tensor) in self._slots
+
+    def value(self, tensor: Tensor) -> Value:
+        return self._current(self._slot(tensor))
+
+    def assign(self, tensor: Tensor, value: Value, in_place: bool) -> None:
+        """Gives the tensor another value. ``in_place``: so do the tensors that it is a view of."""
+        slot = self._slot(tensor)
+        if in_place:
+            self._write(slot, value)
+        else:
+            self._slots[id(tensor)] = _Slot(tensor, slot.fake, value)
+
+    def data_of(self, tensor: Tensor) -> Tensor:
+        data = tensor.data
+        self._slot(data).is_data = True
+        return data
+
+    def adopted_values(self) -> list[Value]:
+        """The current values of the real tensors that have been read."""
+        return [slot.value for slot in self._slots.values() if slot.fake is not slot.tensor]
+
+    def gradient_sources(self) -> list[Value]:
+        """The inputs and weights that need a gradient."""
+        return [value for tensor, value in self._sources if tensor.requires_grad]
+
+    def read(self, tensor: Tensor) -> Tensor:
+        """A real tensor with the contents, for code that asks for them."""
+        value = self.value(tensor)
+        if value.node and value.node.name in ("_is_all_true", "_is_any_true"):  # only assertions use them
+            holds = value.node.name == "_is_all_true"
+            (self.checks.require if holds else self.checks.forbid)(value.node.args[0], "an assertion fails")
+            with _disable_current_modes():
+                return torch.tensor(holds)
+        with _disable_current_modes():
+            contents = self._decide(value)
+        if contents is None:
+            raise self._reads_data()
+        return contents
+
+    def emit(self, op: Any, like: Value, *args: Any, **kwargs: Any) -> Value:
+        """Appends a node whose one result has the dtype and shape of ``like``."""
+        result = Value(like.dtype, like.shape)
+        self.nodes.append(Node(op, bind(op, args, kwargs), [result], self.scope, self.function))
+        return result
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func.namespace == "prim":
+            return args[0].fake_device if func is torch.ops.prim.device.default else func(*args)
+        if func.namespace == "profiler":
+            return func(*args, **(kwargs or {}))
+        if is_extension(func) and (reason := extensions.why_unsupported(func)):
+            raise self.reject(f"{func.name()} {reason}", "use PyTorch's tensor operators")
+        if randomness.is_random(func):
+            if not randomness.is_supported(func):
+                advice = "derive the numbers from torch.rand, or draw them in the data set"
+                raise self.reject(f"Millrace's generator has no {func._opname}", advice)
+            if (kwargs or {}).get("generator") is not None and randomness.is_discrete(func):
+                raise self.reject(f"{func._opname} has a generator of its own", "leave that argument out")
+            with self:
+                if (valid := randomness.valid_parameters(func, args, kwargs or {})) is not None:
+                    self.checks.require(self.value(valid), f"{func._opname} gets an invalid distribution")
+                return randomness.draw(func, args, kwargs or {}, self._uniform)
+        args = bind(func, args, kwargs or {})
+        if not func._schema.returns and not func._schema.is_mutable:
+            return self._record_check(func, args)
+        if func is aten._efficientzerotensor.default:  # it has no memory for a kernel to read
+            func = aten.zeros.default
+        if func is aten._conj.default and isinstance(args[0], complex):  # in a gradient formula
+            func = aten.scalar_tensor.default
+            args = bind(func, [args[0].conjugate()], {"dtype": torch.complex128})
+        if func is aten.sgn.default and not args[0].is_complex():  # its gradient formula fixes all sizes
+            func = aten.sign.default
+        if func in (aten.embedding.default, aten._embedding_bag.default):
+            args[[formal.name for formal in func._schema.arguments].index("sparse")] = False
+        if func is aten._local_scalar_dense.default:
+            return self.read(args[0]).item()
+        if func in (aten.native_batch_norm.default, aten._native_batch_norm_legit.default):
+            return self._batch_norm(*args)
+        if func is aten._pack_padded_sequence.default:
+            raise self.reject("the sizes of a packed sequence depend on the data", KEEP_ALL_ELEMENTS)
+        if func is aten.masked_select.default:
+            with self:
+                source, mask = (aten.unsqueeze(each, 0) for each in torch._refs.broadcast_tensors(*args))
+                return aten.index(source, [mask])
+        if func is aten.index.Tensor or (
+            func in _INDEX_PUTS and sizes.depends_on_data(self.value(args[2]).shape)
+        ):
+            args[1] = self._without_masks(*args[:2])
+        if any(formal.is_out for formal in func._schema.arguments):
+            return self._write_out(func, args)
+        return self._mutate(func, args) if func._schema.is_mutable else self._record(func, args)
+
+    def _record_check(self, op: Any, args: list[Any]) -> None:
+        if op is aten._linalg_check_errors.default:
+            self.checks.forbid(self.value(args[0]), f"{args[1]} fails on a singular or invalid matrix")
+        elif op._opname == "_assert_async":
+            self.checks.require(self.value(args[0]), ": ".join(["an assertion fails", *args[1:]]))
+        elif op._opname == "_assert_scalar":
+            torch._check(args[0] != 0, lambda: args[1])
+        elif op._opname not in _SIZE_CHECKS:
+            raise self.reject(f"{op._opname} has no result, and would not run", "do that outside the model")
+        else:
+            self._run(op, args)
+
+    def _without_masks(self, base: Tensor, indices: Sequence[Tensor | None]) -> list[Tensor | None]:
+        """Replaces each mask by the coordinates of the elements that it selects."""
+        result: list[Tensor | None] = []
+        for index in indices:
+            if index is None or index.dtype not in (torch.bool, torch.uint8):
+                result.append(index)
+                continue
+            for dim, size in enumerate(index.shape, len(result)):
+                torch._check(size == base.shape[dim])
+            result += self._record(aten.unbind.int, [self._record(aten.nonzero.default, [index]), 1])
+        return result
+
+    def _uniform(self, shape: Any) -> Any:
+        values = millrace.uniform(list(shape), -1, len(self.draws), self._key)
+        self.draws.append(next(node for node in reversed(self.nodes) if node.name == "uniform"))
+        return values
+
+    def _reads_data(self) -> Error:
+        reason = "Python reads a tensor's value, as `if`, `.item()` and `.tolist()` do"
+        return self.reject(reason, "keep the computation in tensors, for example with torch.where")
+
+    def _slot(self, tensor: Tensor) -> _Slot:
+        if id(tensor) not in self._slots:
+            assert self._adopt is not None
+            value = self._adopt(tensor)
+            fake = tensor
+            if not isinstance(tensor, fake_tensor.FakeTensor):
+                with _disable_current_modes():
+                    fake = self.symbols.fakes.empty(tensor.shape, tensor.dtype, tensor.stride())
+            self._slots[id(tensor)] = _Slot(tensor, fake, value)
+            self._sources.append((tensor, value))
+        return self._slots[id(tensor)]
+
+    def _current(self, slot: _Slot) -> Value:
+        """Takes a view again if its parent has been written since."""
+        if slot.parent is not None and slot.view is not None:
+            parent = self._current(slot.parent)
+            if parent is not slot.view.args[0]:
+                slot.view = slot.view.copy({slot.view.args[0]: parent})
+                slot.view.scope = self.scope
+                slot.value = self._append(slot.view)[slot.index]
+        return slot.value
+
+    def _append(self, node: Node) -> list[Value]:
+        if node.name in _ALIASES and not (node.name == "detach" and self.keeps_detach):
+            return [node.args[0]]
+        written = node.args[0].node if node.name == "slice" and self.in_custom_function else None
+        if written and written.name == "slice_scatter" and written.args[2:] == node.args[1:]:
+            return [written.args[1]]  # so that a scratch buffer drops out of the graph
+        self.nodes.append(node)
+        self._data_sizes.add(node)
+        return node.results
+
+    def _run(self, op: Any, args: list[Any]) -> Any:
+        fakes = map_leaves(args, lambda leaf: self._slot(leaf).fake if isinstance(leaf, Tensor) else leaf)
+        guards: Any = contextlib.nullcontext()
+        if op is aten.convolution.default:  # its other guards only choose a backend
+            x, weight, transposed, groups = fakes[0], fakes[1], fakes[6], fakes[8]
+            torch._check(x.shape[1] == (weight.shape[0] if transposed else weight.shape[1] * groups))
+            guards = self.symbols.suppress_guards()
+        if torch.Tag.dynamic_output_shape in op.tags:
+            self.symbols.mode.epoch += 1  # a fake tensor remembers its count, even after a recorded write
+        try:
+            with guards, self.symbols.in_operator(traits.has(op, Trait.CASES)):
+                return self.symbols.fakes.call(
+                    aten.alias.default if op is aten.lift_fresh.default else op, fakes
+                )
+        except fake_tensor.DataDependentOutputException:
+            raise self._reads_data() from None
+        except fake_tensor.DynamicOutputShapeException:
+            reason = f"the size of {op._opname}'s result depends on the data"
+            raise self.reject(reason, KEEP_ALL_ELEMENTS) from None
+        except RuntimeError:  # it has no fake form, or none for symbolic sizes
+            names = [formal.name for formal in op._schema.arguments]
+            if is_extension(op) or not op._opname.endswith("_backward") or names[1:2] != ["self"]:
+                raise
+            with self.symbols.mode:  # a gradient has the shape of its input
+                return torch.empty_like(fakes[1])
+
+    def _argument(self, leaf: Any) -> Any:
+        if isinstance(leaf, Tensor):
+            return self.value(leaf)
+        return leaf if isinstance(leaf, str) else self._data_sizes.argument(self.symbols.any_expr(leaf))
+
+    def _shape_argument(self, shape: Sequence[sizes.Expr]) -> list[Any]:
+        return list(map(self._data_sizes.argument, shape))
+
+    def _describe(self, fake: Tensor) -> Value:
+        return Value(fake.dtype, tuple(map(self.symbols.any_expr, fake.shape)))
+
+    def _name_counts(self, op: Any, args: list[Any], results: list[Any]) -> None:
+        """Names the new sizes that depend on data. An argument's number of elements is their estimate."""
+        shapes = [self.value(leaf).shape for leaf in leaves(args) if isinstance(leaf, Tensor)]
+        estimate = sizes.product(max(shapes, key=sizes.has_batch, default=()))
+        for result in results:
+            if result is not None:
+                self.symbols.name_counts(result.shape, estimate)
+        if self._adopt is None:  # a backward pass, whose sizes agree by construction
+            return
+        if self.symbols.assumes_count:
+            reason = f"{op._opname} needs a certain value of a size that depends on the data"
+            raise self.reject(reason, KEEP_ALL_ELEMENTS)
+
+    def _guard_squeeze(self, args: list[Any]) -> None:
+        """The result's rank depends on which sizes are 1."""
+        shape = self.value(args[0]).shape
+        dims = leaves(args[1:]) if args[1:] and shape else range(len(shape))
+        for size in (shape[dim] for dim in dims):
+            if sizes.depends_on_data([size]):
+                raise self.reject("the rank of squeeze's result depends on the data", "name the dimension")
+            if sizes.symbols(size):
+                self.symbols.assume(("ne", size, 1))
+
+    def _record(self, op: Any, args: list[Any]) -> Any:
+        if op is aten.nonzero.default and (earlier := self._data_sizes.selection(self.value(args[0]))):
+            return self.given(earlier)
+        result = self._run(op, args)
+        fakes = list(leaves(result))
+        if not any(isinstance(fake, Tensor) for fake in fakes):
+            return result
+        if any(isinstance(fake, Tensor) and fake.layout != torch.strided for fake in fakes):
+            raise self.reject(f"{op._opname} makes a sparse tensor", "keep it dense")
+        if self.symbols.pending_fresh_unbacked_symbols:
+            self._name_counts(op, args, fakes)
+        if operator_name(op) == "squeeze" and self._adopt is not None:
+            self._guard_squeeze(args)
+        outputs = [None if fake is None else self._describe(fake) for fake in fakes]
+        recorded = map_leaves(args, self._argument)
+        parent = self._slot(args[0]) if op.is_view else None
+        if operator_name(op) in _RESHAPES and op is not aten.view.dtype:
+            op, recorded = (
+                aten.reshape.default,
+                [recorded[0], self._shape_argument(self._describe(result).shape)],
+            )
+        if _is_whole_view(op, recorded, outputs[0]):
+            op, recorded = aten.alias.default, recorded[:1]
+        if operator_name(op) in _FILLS and not (op._opname == "fill" and isinstance(args[1], Tensor)):
+            fill = _FILLS[op._opname]
+            number = recorded[2 if op._opname == "new_full" else 1] if fill is None else fill
+            shape = self._shape_argument(self._describe(result).shape)
+            op, recorded = (
+                aten.full.default,
+                bind(aten.full.default, [shape, number], {"dtype": result.dtype}),
+            )
+        node = Node(op, recorded, outputs, self.scope, self.function)
+        values = self._append(node)
+        # The autograd rule of a recurrent layer calls it without gradients.
+        stops_gradient = self.keeps_detach and not torch.is_grad_enabled() and node.name != "rnn"
+        for index, fake in enumerate(fake for fake in fakes if fake is not None):
+            value = values[index]
+            if stops_gradient and value.dtype.is_floating_point:
+                value = self.emit(aten.detach.default, value, value)
+            self._slots[id(fake)] = _Slot(fake, fake, value, parent, node, index)
+        return result
+
+    def _batch_norm(self, *args: Any) -> Any:
+        """``native_batch_norm`` updates its running statistics without declaring so."""
+        *tensors, mean, variance, training, momentum, eps = args
+        if mean is None:
+            return self._record(aten._native_batch_norm_legit.no_stats, [*tensors, training, momentum, eps])
+        if not training:
+            op = aten._native_batch_norm_legit_no_training.default
+            return self._record(op, [*tensors, mean, variance, momentum, eps])
+        *results, new_mean, new_variance = self._record(
+            aten._native_batch_norm_legit_functional.default, list(args)
+        )
+        for buffer, new in ((mean, new_mean), (variance, new_variance)):
+            self.value(new).dtype = buffer.dtype  # unlike the kernel, its fake form widens 16 bits
+            self._write(self._slot(buffer), self.value(new))
+        return tuple(results)
+
+    def _mutate(self, op: Any, args: list[Any]) -> Any:
+        target = args[0]
+        if op._opname == "as_strided_" and _is_same_layout(target, *args[1:3]):
+            return target  # pooling marks its result as channels-last
+        if op is aten.resize_.default and self._resize(target, args[1]):
+            return target
+        if op._opname == "copy_":
+            op, args = aten.expand.default, [args[1], list(target.shape), False]
+            if args[0].dim() > target.dim():
+                args[0] = self._record(aten.view.default, [args[0], list(target.shape)])
+            source = self._record(op, args)
+            new = source if source.is_contiguous() else self._record(aten.clone.default, [source, None])
+        else:
+            new = self._record(self._functional(op), args)
+        if torch.Tag.inplace_view in op.tags:
+            slot, taken = self._slot(target), self._slot(new)
+            taken.parent = _Slot(**vars(slot))
+            self._run(op, args)
+            self._slots[id(target)] = _Slot(**{**vars(taken), "tensor": target, "fake": slot.fake})
+            return target
+        return self._store(target, new)
+
+    def _resize(self, target: Tensor, shape: Sequence[Any]) -> bool:
+        """Only a tensor that the pass has made without elements: no view or caller can see the change."""
+        slot = self._slot(target)
+        base = _root(slot)
+        if base.fake is not base.tensor or not base.value.node or 0 not in base.value.shape:
+            return False
+        zeros = aten.zeros.default
+        new = self._record(zeros, bind(zeros, [list(shape)], {"dtype": target.dtype}))
+        self._run(aten.resize_.default, [target, list(shape), None])
+        slot.value, slot.parent = self.value(new), None
+        return True
+
+    def _write_out(self, op: Any, args: list[Any]) -> Any:
+        count = sum(formal.is_out for formal in op._schema.arguments)
+        targets, functional = list(leaves(args[-count:])), self._functional(op)
+        results = self._record(functional, bind(functional, args[:-count], {"dtype": targets[0].dtype}))
+        for target, new in zip(targets, leaves(results), strict=True):
+            fits = self._describe(new).shape == self._describe(target).shape
+            if not fits and not self._resize(target, new.shape):
+                reason = f"{op.name()} resizes an out= argument that is not new and empty"
+                raise self.reject(reason, "use the returned tensor instead")
+            self._store(target, new)
+        if not op._schema.returns:
+            return None
+        return targets[0] if count == 1 else tuple(targets)
+
+    def _store(self, target: Tensor, new: Tensor) -> Tensor:
+        if new.dtype != target.dtype:
+            new = self._record(
+                aten._to_copy.default, bind(aten._to_copy.default, [new], {"dtype": target.dtype})
+            )
+        self._write(self._slot(target), self.value(new), self.keeps_detach and not torch.is_grad_enabled())
+        return target
+
+    def _functional(self, op: Any) -> Any:
+        def signature(overload: Any) -> list[str]:
+            return [str(formal.type) for formal in overload._schema.arguments if not formal.is_out]
+
+        written = [formal for formal in op._schema.arguments if formal.is_write]
+        returns_all = len(written) == 1 or all(formal.is_out for formal in written)
+        packet = getattr(aten, op._opname.removesuffix("_"), None) if returns_all else None
+        for name in packet.overloads() if packet else ():
+            overload = getattr(packet, name)
+            # A factory takes its dtype, layout, device and pinning from its out= argument.
+            is_factory = [formal.name for formal in overload._schema.arguments[-1:]] == ["pin_memory"]
+            own = signature(overload)[:-4] if is_factory else signature(overload)
+            if not overload._schema.is_mutable and own == signature(op):
+                return overload
+        raise self.reject(f"{op.name()} writes into an argument", "use the form that returns a new tensor")
+
+    def _write(self, slot: _Slot, value: Value, hidden: bool = False) -> None:
+        """Gradients pass unchanged through ``hidden`` writes: under ``no_grad``, or into ``data``."""
+        parent, view = slot.parent, slot.view
+        if slot.is_data:
+            self.overwritten.append(self._current(_root(slot)))
+        if parent is not None and view is not None:
+            is_detached = self.keeps_detach and view.name == "detach"
+            self._write(parent, self._scatter(slot, self._current(parent), value), hidden or is_detached)
+            if not is_detached:
+                return
+            # A detached tensor shares its parent's memory, but has a gradient history of its own.
+            slot.view = view.copy({view.args[0]: self._current(parent)})
+        if hidden and slot.tensor.requires_grad:
+            marker = straight_through(self.emit(aten.detach.default, slot.value, value), slot.value)
+            marker.scope, marker.function = self.scope, self.function
+            (value,) = self._append(marker)
+        slot.value = value
+
+    def _scatter(self, slot: _Slot, base: Value, part: Value) -> Value:
+        """``base`` with ``part`` in place of the slot's view."""
+        assert slot.view is not None
+        name = slot.view.name
+        rest: Sequence[Any] = slot.view.args[1:]
+        if name in _ALIASES:
+            return part
+        if name in ("reshape", "unsqueeze"):
+            return self.emit(aten.reshape.default, base, part, self._shape_argument(base.shape))
+        if name in ("t", "transpose"):
+            return self.emit(slot.view.op, base, part, *rest)
+        if name == "permute":
+            order = [dim % len(rest[0]) for dim in rest[0]]
+            return self.emit(aten.permute.default, base, part, [order.index(dim) for dim in sorted(order)])
+        if name == "unbind":
+            name, rest = "select", [rest[0], slot.index]
+        elif name in ("split", "split_with_sizes"):
+            widths = [piece.shape[rest[1]] for piece in slot.view.results[: slot.index + 1]]
+            name, rest = (
+                "slice",
+                [rest[1], *self._shape_argument([("add", 0, *widths[:-1]), ("add", *widths)])],
+            )
+        if name not in ("slice", "select", "diagonal"):
+            raise self.reject(f"it writes into a view made by {name}", "compute a new tensor instead")
+        return self.emit(getattr(aten, f"{name}_scatter").default, base, base, part, *rest)

@@ -1,0 +1,69 @@
+"""The checks of values that a pass makes, such as that a matrix is not singular.
+
+A trace assumes that each passes, and counts the elements for which it fails. ``parallelize`` reads the
+counts, and repeats such a call in Python. Other graphs hold an assertion, which raises.
+"""
+
+import traceback
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
+
+import torch
+
+from ..ir.graph import Node, Value, aten
+from ..rejection import source_line
+from . import statements
+
+
+class Check(NamedTuple):
+    violations: Value
+    message: str
+    is_handled: bool  # the model catches its error
+
+
+def asserted(emit: Callable[..., Value], values: list[Any], violations: Value, message: str) -> list[Any]:
+    """Copies of ``values`` that depend on an assertion, so that no pass removes it. None stays None."""
+    flag = Value(torch.bool, ())
+    holds = emit(aten.logical_not.default, flag, violations)
+    passed = emit(aten._functional_assert_async.msg, flag, holds, message, holds)
+    return [each and emit(aten.where.self, each, passed, each, each) for each in values]
+
+
+def assertions(nodes: Iterable[Node]) -> set[Node | None]:
+    """The nodes of ``asserted`` that read the count of violations."""
+    found = [node for node in nodes if node.name == "_functional_assert_async"]
+    return {*found, *(node.args[0].node for node in found)}
+
+
+class ValueChecks:
+    def __init__(self, emit: Callable[..., Value]) -> None:
+        self.made: list[Check] = []
+        self._emit = emit
+        self._callers = {(id(frame), frame.f_code) for frame, _ in traceback.walk_stack(None)}
+
+    def forbid(self, flags: Value, what: str) -> None:
+        """No element of ``flags`` may be nonzero. ``what`` describes the failure."""
+        if flags.dtype != torch.bool:
+            flags = self._emit(aten.ne.Scalar, Value(torch.bool, flags.shape), flags, 0)
+        count = self._emit(aten.sum.default, Value(torch.int64, ()), flags)
+        line = source_line()
+        self.made.append(Check(count, what + (f" ({line})" if line else ""), self._is_handled()))
+
+    def require(self, flags: Value, what: str) -> None:
+        """No element of ``flags`` may be zero."""
+        self.forbid(self._emit(aten.logical_not.default, Value(torch.bool, flags.shape), flags), what)
+
+    def attach(self, values: list[Any], first: int = 0) -> list[Any]:
+        """Copies of ``values`` that raise if a check from ``first`` on fails, which are then forgotten."""
+        for check in self.made[first:]:
+            values = asserted(self._emit, values, check.violations, check.message)
+        del self.made[first:]
+        return values
+
+    def _is_handled(self) -> bool:
+        for frame, _ in traceback.walk_stack(None):
+            if (id(frame), frame.f_code) in self._callers:
+                break
+            if statements.is_model_code(frame) and statements.handles_failed_check(frame):
+                return True
+        return False

@@ -1,0 +1,1 @@
+"""Compares a conversion with PyTorch."""

@@ -1,0 +1,167 @@
+"""The user's module run by PyTorch, with Millrace's random numbers: the reference for all checks."""
+
+import contextlib
+import functools
+import itertools
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+from torch.utils import _pytree as pytree
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from ..capture import randomness
+from ..capture.task import Task
+from ..ir.operators import millrace
+from ..module import autocast, state
+
+_PRODUCTS = {"addmm", "bmm", "convolution", "mm"}
+_FUSED_NORMS = {
+    "native_batch_norm",
+    "_native_batch_norm_legit",
+    "_native_batch_norm_legit_functional",
+    "_native_batch_norm_legit_no_training",
+    "native_group_norm",
+}
+
+
+@dataclass
+class Result:
+    outputs: list[Tensor]
+    gradients: dict[str, Tensor] = field(default_factory=dict)
+    buffers: dict[str, Tensor] = field(default_factory=dict)
+
+
+class Draws(TorchDispatchMode):
+    supports_higher_order_operators = True
+
+    def __init__(self, batch_dims: Sequence[int], key: Tensor) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._batch_dims, self._key = batch_dims, key
+        self._sites = itertools.count()
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if (
+            isinstance(func, torch._ops.OpOverload)
+            and randomness.is_random(func)
+            and randomness.is_supported(func)
+        ):
+            return randomness.draw(func, args, kwargs or {}, self._uniform)
+        return func(*args, **(kwargs or {}))
+
+    def _uniform(self, shape: Any) -> Any:
+        site = next(self._sites)
+        batch_dim = self._batch_dims[site] if site < len(self._batch_dims) else -1
+        return millrace.uniform(list(shape), batch_dim, site, self._key)
+
+
+class ExactSoftmax(TorchDispatchMode):
+    """Computes log-softmax in float64.
+
+    In float32, PyTorch's sum over 50,000 classes can move a gradient by 1e-4. Millrace's fused
+    cross-entropy does not have this error.
+    """
+
+    supports_higher_order_operators = True
+
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is torch.ops.aten._log_softmax.default and args[0].dtype == torch.float32:
+            return func(args[0].double(), *args[1:]).float()
+        return func(*args, **(kwargs or {}))
+
+
+class Jitter(ExactSoftmax):  # type: ignore[no-untyped-call]
+    """Also disturbs products and norms by a few units in the last place, to show what rounding can cause.
+
+    Opposite strengths give opposite noise. One draw can miss a ReLU's operand that is almost zero, so each
+    magnitude has its own. It scales the noise only of float32 convolutions, for Winograd's larger error.
+    """
+
+    def __init__(self, strength: int) -> None:
+        super().__init__()
+        self._strength = strength
+        self._generator = torch.Generator().manual_seed(abs(strength) - 1)
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = super().__torch_dispatch__(func, types, args, kwargs)
+        name = getattr(func, "_opname", None)
+        if name in _PRODUCTS and result.is_floating_point():
+            self._disturb(result, name == "convolution" and result.dtype == torch.float32)
+        elif name in _FUSED_NORMS and result[0].dtype == torch.float32:
+            self._disturb(result[0], scaled=False)
+        return result
+
+    def _disturb(self, tensor: Tensor, scaled: bool) -> None:
+        noise = torch.randn(tensor.shape, dtype=tensor.dtype, generator=self._generator)
+        units = 4 if tensor.element_size() > 2 else 1 / 4  # 16-bit products are summed in float32
+        strength = self._strength if scaled else self._strength / abs(self._strength)
+        scale = units * strength * torch.finfo(tensor.dtype).eps
+        tensor.addcmul_(noise, tensor.abs() + tensor.abs().mean(), value=scale)
+
+
+class _NormalizeParts(TorchFunctionMode):
+    def __init__(self, part_sizes: Sequence[int]) -> None:
+        super().__init__()
+        self._part_sizes = part_sizes
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func is torch.nn.functional.batch_norm and kwargs["training"] and len(self._part_sizes) > 1:
+            rows, rest = divmod(len(args[0]), sum(self._part_sizes))
+            if rest == 0:
+                parts = args[0].split([rows * size for size in self._part_sizes])
+                return torch.cat([func(part, *args[1:], **kwargs) for part in parts])
+        return func(*args, **kwargs)
+
+
+def gradients(task: Task, loss: Tensor) -> dict[str, Tensor]:
+    """Summarizes each gradient as soon as it is complete, so that autograd does not collect them all."""
+    trained = {name: tensor for name, tensor in task.model.named_parameters() if name in task.trained}
+    summaries = {}
+
+    def summarize(name: str, gradient: Tensor | None) -> Tensor | None:
+        if gradient is None:
+            return None
+        summaries[name] = task.weights.summary(gradient.to_dense())
+        return None if gradient.is_sparse else gradient.new_zeros(()).expand_as(gradient)
+
+    with contextlib.ExitStack() as hooks:
+        for name, tensor in trained.items():
+            hooks.enter_context(tensor.register_hook(functools.partial(summarize, name)))  # type: ignore[no-untyped-call]
+        torch.autograd.grad(loss, list(trained.values()), allow_unused=True)
+    return summaries
+
+
+def run(
+    task: Task,
+    inputs: Sequence[Tensor],
+    batch_dims: Sequence[int],
+    part_sizes: Sequence[int],
+    seed: int = 0,
+    step: int = 0,
+    jitter: int = 0,
+) -> Result:
+    """``batch_dims`` has the batch dimension of each random site."""
+    model = task.model
+    inputs = [tensor.detach().clone() for tensor in inputs]  # the model may write into them
+    with state.borrowed(model, task.training), autocast.disabled(), contextlib.ExitStack() as stack:
+        state.copy_buffers(model)
+        stack.enter_context(task.weights.loading())
+        if jitter:
+            stack.enter_context(Jitter(jitter))
+        with Draws(batch_dims, torch.tensor([seed, step, 0, sum(part_sizes)])), _NormalizeParts(part_sizes):
+            output = task.signature.call(model, inputs)
+            if task.purpose != "predict":
+                output = task.signature.loss(output, task.loss, inputs)
+        parts = [part for part in pytree.tree_leaves(output) if isinstance(part, Tensor)]
+        result = Result([task.weights.load(part.detach()) for part in parts])
+        if task.training:
+            result.gradients = gradients(task, output)
+            result.buffers = {name: buffer.detach() for name, buffer in model.named_buffers()}
+    return result

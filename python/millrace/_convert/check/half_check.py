@@ -1,0 +1,77 @@
+"""The check of a conversion that computes in 16 bits. ``half`` explains its two comparisons."""
+
+import contextlib
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from ... import _native
+from ..._errors import invalid
+from ..capture import dimensions
+from ..capture.task import Task
+from ..capture.trace import Trace
+from ..ir import half
+from ..ir.graph import Json
+from ..module import state
+from . import eager, reference
+from .check import Checker, tolerance
+from .eager import Result
+
+
+class HalfChecker(Checker):
+    """Runs the graphs in float32, with the trace in place of the eager module."""
+
+    def __init__(self, task: Task, trace: Trace, example: Mapping[str, int], manifest: Json) -> None:
+        self._stored, weights = trace, task.weights
+        changing = [entry["name"] for entry in manifest["tensors"] if entry["kind"] != "constant"]
+        tensors = trace.tensors | {name: weights.widened(trace.tensors[name]) for name in changing}
+        manifest = half.float32_manifest(manifest)
+        native = _native.Model(json.dumps(manifest), {n: weights.source(n, t) for n, t in tensors.items()})
+        super().__init__(task, replace(trace, tensors=tensors), example, manifest, native)
+
+    def _batch(self, wanted: Mapping[str, int]) -> list[Tensor]:
+        return list(map(half.widened, super()._batch(wanted)))
+
+    @contextlib.contextmanager
+    def _replaying(self) -> Iterator[None]:
+        with half.InFloat32(), self._task.weights.loading():
+            yield
+
+    def _reference(self, inputs: Sequence[Tensor], parts: Sequence[int], jitter: int) -> Result:
+        with half.InFloat32():
+            result = self._run_trace(self._trace, inputs, parts, jitter)
+        return replace(result, outputs=list(map(half.widened, result.outputs)))
+
+    def _check_whole(self, inputs: list[Tensor], parts: Sequence[int], expected: Result) -> None:
+        stored = [tensor.to(value.dtype) for tensor, value in zip(inputs, self._trace.inputs, strict=True)]
+        whole, allowed = [sum(parts)], tolerance(self._trace, torch.float32)
+
+        def module(jitter: int) -> Result:
+            return eager.run(self._task, stored, self._batch_dims, whole, jitter=jitter)
+
+        try:
+            with half.Float32Sums():
+                self._compare(self._run_trace(self._stored, stored, whole, 0), module(0), module, allowed)
+        except RuntimeError as error:
+            raise invalid(f"the model fails on the batch with RuntimeError: {error}") from error
+        super()._check_whole(inputs, parts, expected)
+
+    def _run_trace(self, trace: Trace, inputs: Sequence[Tensor], parts: Sequence[int], jitter: int) -> Result:
+        """Leaves out the buffers of a divided batch, which the microbatches update in turn."""
+        task, updates = self._task, trace.updates if len(parts) == 1 else {}
+        symbols = dimensions.example_sizes(inputs, [value.shape for value in trace.inputs])
+        with (
+            state.substituted(task.model, trace.tensors),
+            torch.set_grad_enabled(task.training),
+            task.weights.loading(),
+            eager.Jitter(jitter) if jitter else contextlib.nullcontext(),
+        ):
+            tensors = trace.tensors | dict(task.model.named_parameters())
+            given = reference.given_values(trace, inputs, tensors, 0)
+            found = reference.evaluate(trace, [*trace.outputs, *updates.values()], given, symbols, parts)
+            gradients = eager.gradients(task, found[0]) if task.training else {}
+            values, count = [task.weights.load(value.detach()) for value in found], len(trace.outputs)
+        return Result(values[:count], gradients, dict(zip(updates, values[count:], strict=True)))

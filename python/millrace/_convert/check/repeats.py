@@ -1,0 +1,81 @@
+"""When a conversion is compared with PyTorch again, and on how much of the batch.
+
+The first comparison cannot see what only later batches show, nor a change that no guard has noticed.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Mapping
+
+from ... import _native
+from ..capture.trace import Trace
+from ..ir import sizes
+from ..ir.graph import Value, flops
+from ..passes.shares import mixes_samples
+from . import check
+
+FIRST_CALL = 100
+# Of the calls' FLOPs, for one kind of comparison. A call of `parallelize` has two kinds.
+_SHARE = 0.01
+_SIDES = 2
+
+
+class Repeats:
+    """Doubles the interval each time. It reads no clock, so the processes of a launcher decide alike."""
+
+    def __init__(self, trace: Trace, trained: list[Value]) -> None:
+        self._trace, self._trained = trace, trained
+        self._flops = sizes.total(map(flops, trace.nodes))
+        self._calls, self._next, self._allowance = 0, FIRST_CALL, 0.0
+
+    def count_call(self, symbols: Mapping[str, int], on_cpu: bool = True) -> dict[str, int] | None:
+        """If a comparison is due, returns the largest sizes that its FLOPs and the free memory allow.
+
+        Comparisons run on the CPU, so calls that do not run ``on_cpu`` get the smallest sizes.
+        """
+        self._calls += 1
+        self._allowance += _SHARE * self._cost(symbols)
+        if self._calls < self._next:
+            return None
+        self._next *= 2
+        options = check.trials(self._trace, symbols, any(map(mixes_samples, self._trace.nodes)))
+        for option in sorted(options, key=self._cost, reverse=True)[0 if on_cpu else -1 :]:
+            if _SIDES * self._cost(option) <= self._allowance + 1 and self._fits_in_memory(option, on_cpu):
+                self._allowance -= _SIDES * self._cost(option)
+                return option
+        return None
+
+    def _cost(self, symbols: Mapping[str, int]) -> int:
+        return int(sizes.evaluate(self._flops, symbols)) or symbols["B"]
+
+    def _fits_in_memory(self, symbols: Mapping[str, int], on_cpu: bool) -> bool:
+        """Both sides hold activations and gradients. Half of the free memory stays unused, as a margin."""
+        weights = 0 if on_cpu else _wide_bytes(self._trace.sources.values())
+        each_side = activation_bytes(self._trace, symbols) + _wide_bytes(self._trained)
+        return weights + _SIDES * each_side <= _native.free_memory_bytes() / 2
+
+
+def _wide_bytes(values: Iterable[Value]) -> int:
+    """The checks widen 16 bits."""
+    return sum(math.prod(value.shape) * max(4, value.dtype.itemsize) for value in values)
+
+
+def activation_bytes(trace: Trace, symbols: Mapping[str, int]) -> int:
+    """Of all results that have samples, without those whose size depends on the data."""
+    nodes = (node for node in trace.nodes if not node.op.is_view)
+    values = (value for node in nodes for value in node.results if sizes.has_batch(value.shape))
+    return sum(
+        math.prod(sizes.evaluate(size, symbols) for size in value.shape) * value.dtype.itemsize
+        for value in values
+        if all(sizes.symbols(size) <= symbols.keys() for size in value.shape)
+    )
+
+
+def find_mismatch(compare: Callable[[], None]) -> str:
+    """Describes what the comparison finds. One that cannot run, as on a bad batch, shows nothing."""
+    try:
+        compare()
+    except check.Mismatch as mismatch:
+        return f"on a later batch, its conversion no longer computes what PyTorch does ({mismatch})"
+    except Exception:
+        return ""
+    return ""

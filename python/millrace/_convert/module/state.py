@@ -1,0 +1,287 @@
+"""Runs a user's module, and leaves it and the global generators as they were."""
+
+import contextlib
+import logging
+import pickle
+import random
+import sys
+import threading
+import types
+import warnings
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import torch
+import torch.utils.checkpoint
+from torch import Tensor
+from torch.nn.modules import transformer
+
+from ..rejection import unsupported
+from . import autocast, threads
+
+
+@contextlib.contextmanager
+def patched(owner: Any, name: str, value: Any) -> Iterator[None]:
+    original = getattr(owner, name)
+    setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        setattr(owner, name, original)
+
+
+@contextlib.contextmanager
+def quiet() -> Iterator[None]:
+    """Traces try sizes that the model rejects, and PyTorch logs or warns about each."""
+    logger = logging.getLogger("torch._subclasses.fake_tensor")
+    with patched(logger, "disabled", True), warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        yield
+
+
+def named_modules(model: torch.nn.Module, *losses: torch.nn.Module) -> list[tuple[str, torch.nn.Module]]:
+    """The submodules of a model, and those of a loss under the path ``loss``."""
+    return [
+        *model.named_modules(),
+        *(entry for loss in losses for entry in loss.named_modules(prefix="loss")),
+    ]
+
+
+class Change(NamedTuple):
+    path: str
+    module: torch.nn.Module
+    name: str
+    value: Any
+
+
+class Snapshot:
+    """The attributes of every submodule, with the contents of their lists, sets and dicts."""
+
+    def __init__(self, model: torch.nn.Module, *losses: torch.nn.Module) -> None:
+        self._modules = [
+            (path, module, dict(vars(module)), _contents(module))
+            for path, module in named_modules(model, *losses)
+        ]
+        self._of_losses = {each for loss in losses for each in loss.modules()} - set(model.modules())
+
+    def changes(self) -> Iterator[Change]:
+        """The attributes that were assigned something else. A loss's buffers count: no run stores them."""
+        for path, module, attributes, contents in self._modules:
+            now = vars(module)
+            if module in self._of_losses:
+                buffers = next(items for container, items in contents if container is module._buffers)
+                now, attributes = now | module._buffers, attributes | buffers
+            for name, value in now.items():
+                old = attributes.get(name)
+                if value is not old and not (isinstance(value, int | float | str) and _equal(value, old)):
+                    yield Change(path, module, name, value)
+
+    def accept(self, module: torch.nn.Module) -> None:
+        """``restore`` will return this submodule to its present state."""
+        now = (module, dict(vars(module)), _contents(module))
+        self._modules = [(entry[0], *now) if entry[1] is module else entry for entry in self._modules]
+
+    def grown(self) -> bool:
+        return any(len(now) != len(old) for *_, contents in self._modules for now, old in contents)
+
+    def restore(self) -> None:
+        for _, module, attributes, contents in self._modules:
+            vars(module).clear()
+            vars(module).update(attributes)
+            for container, items in contents:
+                container.clear()
+                (container.extend if isinstance(container, list) else container.update)(items)
+
+
+def named_tensors(model: torch.nn.Module) -> dict[str, Tensor]:
+    """Parameters, buffers and other tensors of the state dict, each under its first name."""
+    first: dict[int, tuple[str, Tensor]] = {}
+    entries = model.state_dict(keep_vars=True).items()
+    for name, tensor in (*model.named_parameters(), *model.named_buffers(), *entries):
+        if isinstance(tensor, Tensor):
+            first.setdefault(id(tensor), (name, tensor))
+    return dict(first.values())
+
+
+@contextlib.contextmanager
+def substituted(model: torch.nn.Module, values: Mapping[str, Tensor]) -> Iterator[None]:
+    """The model holds these values, by the names of ``named_tensors``. Tied tensors stay tied."""
+    replacements = {}
+    for name, tensor in named_tensors(model).items():
+        if name in values:
+            replacements[id(tensor)] = _in_place_of(tensor, values[name].detach())
+    before = Snapshot(model)
+    try:
+        for module in model.modules():
+            for holder in (module._parameters, module._buffers):
+                holder.update({name: replacements.get(id(old), old) for name, old in holder.items()})  # type: ignore[misc]
+        yield
+    finally:
+        before.restore()
+
+
+def _in_place_of(tensor: Tensor, value: Tensor) -> Tensor:
+    if not isinstance(tensor, torch.nn.Parameter):
+        return value
+    parameter = torch.nn.Parameter(value, tensor.requires_grad)
+    # For reject_unsupported_state.
+    parameter._backward_hooks = tensor._backward_hooks or tensor._post_accumulate_grad_hooks or None
+    return parameter
+
+
+def _equal(value: Any, other: Any) -> bool:
+    return type(value) is type(other) and bool(value == other)
+
+
+def _contents(module: torch.nn.Module) -> list[tuple[Any, Any]]:
+    kinds = ("list", "set", "dict", "OrderedDict", "defaultdict")
+    return [(value, value.copy()) for value in vars(module).values() if type(value).__name__ in kinds]
+
+
+class Generators:
+    """The states of Python's and NumPy's generators, global or held by a submodule."""
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        found: dict[tuple[str, str], Any] = {("", "Python's random module"): random}
+        kinds: tuple[type, ...] = (random.Random,)
+        if numpy := sys.modules.get("numpy"):
+            found["", "NumPy's random generator"] = numpy.random
+            kinds += (numpy.random.Generator, numpy.random.RandomState)
+        for path, module in model.named_modules():
+            found |= {
+                (path, f"the generator '{name}'"): value
+                for name, value in vars(module).items()
+                if isinstance(value, kinds)
+            }
+        self._states = [
+            (key, read, write, read()) for key, each in found.items() for read, write in [_state_access(each)]
+        ]
+
+    def rewind(self) -> list[tuple[str, str]]:
+        """Restores them. Returns the path and name of those that were used."""
+        used = []
+        for key, read, write, before in self._states:
+            if pickle.dumps(read()) != pickle.dumps(before):
+                write(before)
+                used.append(key)
+        return used
+
+
+def _state_access(generator: Any) -> tuple[Any, Any]:
+    if hasattr(generator, "getstate"):
+        return generator.getstate, generator.setstate
+    if hasattr(generator, "get_state"):
+        return generator.get_state, generator.set_state
+    return lambda: generator.bit_generator.state, lambda value: setattr(
+        generator.bit_generator, "state", value
+    )
+
+
+@contextlib.contextmanager
+def without_checkpoints() -> Iterator[threading.Event]:
+    """Calls checkpointed functions directly. The event tells whether there was one."""
+    used = threading.Event()
+
+    def direct(function: Any, preserve_rng_state: bool, *args: Any) -> Any:
+        used.set()
+        return function(*args)
+
+    def no_checkpoint(*args: Any, **kwargs: Any) -> Iterator[None]:
+        used.set()
+        yield
+
+    checkpoint = torch.utils.checkpoint
+    reentrant = types.SimpleNamespace(apply=checkpoint.CheckpointFunction.apply)
+    with (
+        threads.replaced(reentrant, "apply", direct),
+        patched(checkpoint, "CheckpointFunction", reentrant),
+        threads.replaced(checkpoint, "_checkpoint_without_reentrant_generator_impl", no_checkpoint),
+    ):
+        yield used
+
+
+def uncompiled(module: torch.nn.Module) -> torch.nn.Module:
+    """Without the wrapper that ``torch.compile`` returns."""
+    inner = module._modules.get("_orig_mod")
+    return module if inner is None else uncompiled(inner)
+
+
+def uncompiled_name(name: str) -> str:
+    return ".".join(part for part in name.split(".") if part != "_orig_mod")
+
+
+def without_compilation() -> contextlib.AbstractContextManager[Any]:
+    """Inside, compiled modules and functions run their Python code."""
+    is_in_use = "torch._dynamo" in sys.modules
+    return torch.compiler.set_stance("force_eager") if is_in_use else contextlib.nullcontext()
+
+
+class _Thread(threading.local):
+    is_converting = False
+
+
+this_thread = _Thread()
+
+
+@contextlib.contextmanager
+def isolated(model: torch.nn.Module, gradients: bool) -> Iterator[None]:
+    """Restores the model's attributes and PyTorch's generator afterwards. Activation checkpoints are off."""
+    with threads.one_at_a_time(), contextlib.ExitStack() as stack:
+        stack.enter_context(patched(this_thread, "is_converting", True))
+        stack.enter_context(torch.random.fork_rng(devices=[]))
+        stack.enter_context(torch.inference_mode(False))
+        stack.enter_context(torch.set_grad_enabled(gradients))
+        stack.callback(Snapshot(model).restore)
+        stack.enter_context(without_checkpoints())
+        stack.enter_context(without_compilation())
+        stack.enter_context(autocast.isolated())
+        # Both shortcuts inspect a mask's values to choose between equivalent kernels.
+        stack.enter_context(patched(transformer, "_detect_is_causal_mask", lambda _, hint, size: bool(hint)))
+        stack.enter_context(patched(torch.backends.mha, "_is_fastpath_enabled", False))
+        yield
+
+
+@contextlib.contextmanager
+def borrowed(model: torch.nn.Module, training: bool) -> Iterator[None]:
+    """The ``isolated`` model in the given mode, without key-value caches."""
+    with isolated(model, training), contextlib.ExitStack() as stack:
+        if not training or not model.training:
+            stack.callback(model.train, model.training)  # an override may do more than set flags
+            model.train(training)
+        for module in model.modules():
+            if getattr(vars(module).get("config"), "use_cache", False):
+                stack.enter_context(patched(module.config, "use_cache", False))
+        yield
+
+
+def copy_buffers(model: torch.nn.Module) -> None:
+    """Gives an ``isolated`` model buffers that it may change."""
+    clones = {id(buffer): buffer.clone() for buffer in model.buffers()}
+    for module in model.modules():
+        for name, buffer in module._buffers.items():
+            module._buffers[name] = clones.get(id(buffer), buffer)
+
+
+def reject_unsupported_state(model: torch.nn.Module, training: bool) -> None:
+    for name, tensor in (*model.named_parameters(), *model.named_buffers()):
+        path, _, leaf = name.rpartition(".")
+        if torch.nn.parameter.is_lazy(tensor):
+            raise unsupported(
+                path, f"'{leaf}' is not initialized by the forward pass", "call that module once first"
+            )
+        if tensor.is_meta:
+            raise unsupported(path, f"'{leaf}' is on meta", "pass its safetensors files as weights=")
+        if type(tensor) not in (torch.Tensor, torch.nn.Parameter) or tensor.layout != torch.strided:
+            raise unsupported(
+                path, f"'{leaf}' is not a plain dense tensor", "load the model without quantization"
+            )
+        is_float8 = tensor.is_floating_point() and tensor.element_size() < 2
+        if isinstance(tensor, torch.nn.Parameter) and (is_float8 or tensor.is_complex()):
+            raise unsupported(path, f"'{leaf}' is {tensor.dtype}", "use real parameters of 16, 32 or 64 bits")
+        if training and (tensor._backward_hooks or tensor._post_accumulate_grad_hooks):
+            raise unsupported(path, f"'{leaf}' has a gradient hook, which would not run", "remove the hook")
+    for path, module in model.named_modules():
+        if isinstance(module, torch.jit.ScriptModule):
+            raise unsupported(path, "it is TorchScript", "pass the original module")
+        if training and any((*module._get_backward_hooks(), module._get_backward_pre_hooks())):
+            raise unsupported(path, "it has a backward hook, which would not run", "remove the hook")

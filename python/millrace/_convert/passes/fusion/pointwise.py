@@ -1,0 +1,64 @@
+"""Rewrites that leave fewer passes over memory, and need no operator of their own."""
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+from ...ir.graph import Node, Value, aten
+from .rewriter import FULL_PRECISION, Rewriter
+
+_ACTIVATIONS = {"gelu", "relu", "sigmoid", "silu", "tanh"}
+
+
+def fuse_gelu(graph: Rewriter, output: Value) -> None:
+    """``0.5 * x * (1 + tanh(sqrt(2 / pi) * (x + 0.044715 * x ** 3)))``."""
+
+    def source(value: Any, factor: float) -> Value | None:
+        found = graph.unscaled(value)
+        return found[0] if found[1] == factor else None
+
+    for half, gate in graph.operands(output, "mul"):
+        for tangent, one in graph.operands(gate, "add"):
+            tanh = graph.producer(tangent, "tanh") if one == 1 and output.dtype in FULL_PRECISION else None
+            for x, cubic in graph.operands(tanh and source(tanh.args[0], math.sqrt(2 / math.pi)), "add"):
+                if source(half, 0.5) is x and graph.base(source(cubic, 0.044715), 3) is x:
+                    graph.replace([output], aten.gelu.default, x, approximate="tanh")
+
+
+def scale_narrow_factor(graph: Rewriter, output: Value) -> None:
+    """``(a @ b) * s`` becomes ``(a * s) @ b`` where ``a`` is much smaller, as in a low-rank adapter."""
+    scaling = graph.producer(output, "mul", "div")
+    scaled, factor = graph.unscaled(output)
+    if not scaling or scaled is not scaling.args[0] or output.dtype not in FULL_PRECISION:
+        return
+    reshape = graph.producer(scaled, "reshape")
+    matrix = reshape.args[0] if reshape else scaled
+    product = graph.producer(matrix, "mm")
+    if not product or not all(map(graph.has_one_use, (scaled, matrix))):
+        return
+    left, right = product.args
+    if not all(isinstance(size, int) for size in right.shape) or 2 * right.shape[0] > right.shape[1]:
+        return
+    left = graph.emit(aten.mul.Tensor, left.dtype, left.shape, left, factor)
+    if reshape:
+        matrix = graph.emit(product.op, matrix.dtype, matrix.shape, left, right)
+        graph.replace([output], reshape.op, matrix, reshape.args[1])
+    else:
+        graph.replace([output], product.op, left, right)
+
+
+def delay_activations(nodes: Sequence[Node]) -> list[Node]:
+    """Moves each activation down to a multiplication that is its first reader, as in SwiGLU.
+
+    The two then form one pointwise chain, and so do their gradients.
+    """
+    first_readers = {value: node for node in reversed(nodes) for value in node.inputs}
+    delayed: dict[Node, list[Node]] = {}
+    result = []
+    for node in nodes:
+        reader = first_readers.get(node.results[0])
+        if node.name in _ACTIVATIONS and reader and reader.name == "mul":
+            delayed.setdefault(reader, []).append(node)
+        else:
+            result += [*delayed.get(node, []), node]
+    return result

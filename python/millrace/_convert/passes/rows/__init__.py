@@ -1,0 +1,23 @@
+"""Skips the rows that cannot reach a program's outputs (docs/dead-rows.md).
+
+A row is the part of a tensor at one sample and one position. ``liveness`` finds the rows that each node
+must compute, as ``sets`` that the graphs derive from the batch. ``packing`` rewrites the layers.
+"""
+
+from collections.abc import Sequence
+
+from ...capture.trace import Trace
+from .. import fusion
+from ..cuts import Layer
+from ..shares import Program
+from .liveness import analyse
+from .packing import packed
+
+
+def skip_dead_rows(trace: Trace, program: Program, layers: Sequence[Layer]) -> list[Layer]:
+    """Also fuses attention, since the analysis knows only that form."""
+    layers = list(map(fusion.with_attention, layers))
+    if any(node.name.startswith("as_strided") for node in program.nodes):  # packing changes strides
+        return layers
+    liveness = analyse(trace, program, layers)
+    return [packed(layer, liveness, trace) for layer in layers]

@@ -1,0 +1,44 @@
+"""Shape and gradient rules of the operators on rows, which the native module defines."""
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ...ir.operators import millrace
+
+PACK, UNPACK = millrace.pack_rows.default, millrace.unpack_rows.default
+
+
+def _live_rows(mask: Any, samples: int, positions: int, total: int) -> tuple[Tensor, Tensor]:
+    counts = list(map(mask.fake_mode.shape_env.new_count, (samples, positions)))
+    return mask.new_empty(counts, dtype=torch.int64), mask.new_empty((samples, positions))
+
+
+def _attended_rows(live: Tensor, masks: Any, causal: Any, keys: int, transitive: bool) -> Tensor:
+    return live.new_empty((live.shape[0], keys))
+
+
+def _moved(x: Tensor, rows: Tensor, sample_dim: int, position_dim: int, *grid: int) -> Tensor:
+    dims = sample_dim, position_dim
+    others = [size for dim, size in enumerate(x.shape) if dim not in dims]
+    return x.new_empty([*(grid or rows.shape), *others]).movedim((0, 1), dims)
+
+
+def _save(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:
+    ctx.arguments, ctx.grid = inputs[1:4], [inputs[0].shape[dim] for dim in inputs[2:4]]
+
+
+def _differentiate_pack(ctx: Any, gradient: Tensor) -> tuple[Any, ...]:
+    return UNPACK(gradient, *ctx.arguments, *ctx.grid), *[None] * 3
+
+
+def _differentiate_unpack(ctx: Any, gradient: Tensor) -> tuple[Any, ...]:
+    return PACK(gradient, *ctx.arguments), *[None] * 5
+
+
+torch.library.register_fake("millrace::live_rows", _live_rows)
+torch.library.register_fake("millrace::attended_rows", _attended_rows)
+for _op, _gradient in ((PACK, _differentiate_pack), (UNPACK, _differentiate_unpack)):
+    torch.library.register_fake(_op, _moved)
+    torch.library.register_autograd(_op, _gradient, setup_context=_save)

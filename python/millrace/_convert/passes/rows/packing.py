@@ -1,0 +1,167 @@
+"""Rewrites a layer to run on packed rows: [samples, positions, ...] becomes [1, live rows, ...].
+
+Between layers, and for attention, tensors keep their shapes, with zeros in the dead rows.
+"""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+
+from ...capture.trace import Trace
+from ...ir import sizes
+from ...ir.graph import Node, SizeOf, Value, aten, bind, map_leaves, needed, shape_argument, size_argument
+from ...ir.sizes import Expr
+from ..cuts import Layer
+from .axes import Axes, Axis, Operand
+from .liveness import Liveness, RowNode, Rows
+from .operators import PACK, UNPACK
+
+
+def packed(layer: Layer, liveness: Liveness, trace: Trace) -> Layer:
+    chosen = _packed_nodes(layer, liveness)
+    queries = {node: liveness.queries[node] for node in layer.nodes if node in liveness.queries}
+    sets = [*(own.set for own in chosen.values()), *queries.values()]
+    if not sets:
+        return layer
+    writer = _Writer()
+    for node in dict.fromkeys([*liveness.known.nodes_for(each.rows for each in sets), *layer.nodes]):
+        if node in chosen:
+            writer.add_packed(node, chosen[node])
+        else:
+            writer.add(node)
+        if node in queries:
+            writer.nodes[-1].set("live_queries", writer.whole(queries[node].live))
+    outputs = list(map(writer.whole, layer.outputs))
+    updates = {name: writer.whole(value) for name, value in layer.updates.items()}
+    nodes = needed(writer.nodes, [*outputs, *updates.values()])
+    read = {value for node in nodes for value in node.inputs}
+    reads = layer.reads | {name: value for name, value in trace.sources.items() if value in read}
+    return replace(layer, nodes=nodes, outputs=outputs, updates=updates, reads=reads)
+
+
+def _packed_nodes(layer: Layer, liveness: Liveness) -> dict[Node, RowNode]:
+    """Those that must be, those that follow them, and those that only packed nodes read."""
+    candidates = {node: liveness.nodes[node] for node in layer.nodes if node in liveness.nodes}
+    chosen, results = {}, set[Value]()
+    for node, own in candidates.items():
+        if own.must_pack or not results.isdisjoint(node.inputs):
+            chosen[node] = own
+            results.update(node.results)
+    readers: dict[Value, set[Node | None]] = defaultdict(set, {value: {None} for value in layer.outputs})
+    for node in reversed(layer.nodes):
+        is_mask = node.results[0].dtype == torch.bool  # which is cheaper to pack than dropout's draws
+        if (
+            node in candidates
+            and not is_mask
+            and all(readers[value] <= chosen.keys() for value in node.results)
+        ):
+            chosen[node] = candidates[node]
+        for value in node.inputs:
+            readers[value].add(node)
+    return chosen
+
+
+def _resized(shape: Sequence[Expr], axes: Axes, grid: Sequence[Expr]) -> tuple[Expr, ...]:
+    pairs = list(zip(axes, grid, strict=True))
+    own = {dim: sizes.product(size for axis, size in pairs if axis.dim == dim) for dim, _ in axes}
+    return tuple(own.get(dim, size) for dim, size in enumerate(shape))
+
+
+class _Writer:
+    """Copies nodes, and packs or unpacks each value where it is first needed in that form."""
+
+    def __init__(self) -> None:
+        self.nodes: list[Node] = []
+        self._whole: dict[Value, Value] = {}
+        self._packed: dict[tuple[Any, Rows], Value] = {}
+        self._computed_on: dict[Value, Rows] = {}
+        self._sizes: dict[Expr, SizeOf] = {}
+
+    def add(self, node: Node) -> None:
+        for value in node.inputs:
+            self.whole(value)
+        if node.name == "nll_loss2d_forward" and (scores := node.args[0]) in self._computed_on:
+            # Its backward kernel accepts no other strides.
+            self._whole[scores] = self._emit(aten.contiguous.default, scores.shape, self._whole[scores])
+        self.nodes.append(node.copy(self._whole))
+        if node.name == "live_rows":
+            rows = self.nodes[-1].results[0]
+            for size in (SizeOf(rows, 0, 1), SizeOf(rows, 1, 2), SizeOf(rows, 0, 2)):
+                self._sizes[sizes.product(size.shape)] = size
+
+    def add_packed(self, node: Node, own: RowNode) -> None:
+        operands = {(each.argument, each.value): self._operand(each, node, own) for each in own.operands}
+
+        def argument(index: int) -> Any:
+            return map_leaves(
+                node.args[index],
+                lambda leaf: (
+                    (operands.get((index, leaf)) or self.whole(leaf)) if isinstance(leaf, Value) else leaf
+                ),
+            )
+
+        args = list(map(argument, range(len(node.args))))
+        results = {value: replace(value) for value in node.results}
+        for value, result in results.items():
+            if own.axes is None:
+                self._whole[value] = result
+            else:
+                self._computed_on[value] = rows = Rows(own.set, own.axes)
+                self._packed[value, rows] = result
+                result.shape = _resized(value.shape, own.axes, own.set.rows.shape)
+        if node.name in ("expand", "reshape"):
+            args[1] = self._shape_argument(results[node.results[0]].shape)
+        self.nodes.append(replace(node, args=args, outputs=[each and results[each] for each in node.outputs]))
+
+    def whole(self, value: Value) -> Value:
+        if value not in self._whole and (rows := self._computed_on.get(value)):
+            self._whole[value] = self._move(UNPACK, self._packed[value, rows], rows)
+        return self._whole.get(value, value)
+
+    def _operand(self, operand: Operand, node: Node, own: RowNode) -> Value:
+        value, axes, rank = operand.value, operand.own_axes, len(node.results[0].shape)
+        if axes is None:  # broadcast along one axis, as a table of positions is
+            assert own.axes is not None
+            added = max(0, rank - min(own.axes).dim - len(value.shape))
+            axes = tuple(Axis(axis.dim - rank + added + len(value.shape)) for axis in own.axes)
+            shape = _resized((1,) * added + value.shape, axes, own.set.grid)
+        rows = Rows(own.set, axes)
+        key = value if operand.own_axes else (value, shape), rows
+        if key not in self._packed:
+            whole = self.whole(value)
+            if not operand.own_axes:
+                whole = self._emit(aten.expand.default, shape, whole, shape_argument(shape))
+            self._packed[key] = self._move(PACK, whole, rows)
+        return self._packed[key]
+
+    def _move(self, op: Any, value: Value, rows: Rows) -> Value:
+        """Packs or unpacks it. The operators need a dimension for each axis."""
+        axes, grids = rows.axes, [rows.set.grid, rows.set.rows.shape]
+        old, new = grids if op is PACK else grids[::-1]
+        shape, dim = _resized(value.shape, axes, new), axes[0].dim
+        if dim == axes[1].dim:
+            axes = (Axis(dim), Axis(dim + 1)) if axes[1].step == 1 else (Axis(dim + 1), Axis(dim))
+            value = self._reshape(value, _resized([*shape[:dim], 1, *shape[dim:]], axes, old))
+        args = [
+            self.whole(rows.set.rows),
+            axes[0].dim,
+            axes[1].dim,
+            *shape_argument(() if op is PACK else new),
+        ]
+        return self._reshape(self._emit(op, _resized(value.shape, axes, new), value, *args), shape)
+
+    def _reshape(self, value: Value, shape: tuple[Expr, ...]) -> Value:
+        if shape == value.shape:
+            return value
+        return self._emit(aten.reshape.default, shape, value, self._shape_argument(shape))
+
+    def _shape_argument(self, shape: Sequence[Expr]) -> list[Any]:
+        return [self._sizes.get(size) or size_argument(size) for size in shape]
+
+    def _emit(self, op: Any, shape: tuple[Expr, ...], value: Value, *args: Any) -> Value:
+        result = Value(value.dtype, shape)
+        self.nodes.append(Node(op, bind(op, [value, *args], {}), [result]))
+        return result

@@ -1,0 +1,384 @@
+"""Rewrites the loss so that the shares of a batch's parts add up to the loss of the whole.
+
+Every value is of one of three kinds. One with ``B`` in its shape belongs to the part's samples. A
+*partial* value is the part's term of a sum over the batch. Any other value is the same in all parts;
+among those, a *statistic* reduces the whole batch, and so must not depend on a weight.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from ..analysis.order import Indivisible, SampleOrder
+from ..analysis.positions import Positions
+from ..analysis.routing import Routing
+from ..capture import value_checks
+from ..capture.trace import Trace
+from ..ir import sizes, traits
+from ..ir.custom_gradient import CustomGradient, nonlinear_gradient
+from ..ir.graph import Node, Size, SizeOf, Value, aten, bind, leaves, needed, size_argument
+from ..ir.sizes import Expr
+from ..ir.traits import Trait
+
+_MEAN, _SUM = 1, 2
+_NLL = {"nll_loss_forward", "nll_loss2d_forward"}
+# Integer arguments in which the number of samples may occur.
+_SHAPE_ARGUMENTS = {"N", "groups", "input_sizes", "repeats", "shape", "size", "split_size", "split_sizes"}
+
+
+@dataclass
+class Program:
+    """The graph to cut into layers. It reads ``statistics`` instead of computing them."""
+
+    nodes: list[Node]
+    outputs: list[Value]
+    updates: dict[str, Value] = field(default_factory=dict)
+    statistics: list[Value] = field(default_factory=list)
+    whole_batch: str = ""
+    repeats: dict[Value, Expr] = field(default_factory=dict)  # see SampleOrder.repeats; by traced output
+
+
+def mixes_samples(node: Node) -> bool:
+    """Batch normalization in training mode. Instance normalization has the batch in its channels."""
+    is_norm = node.name.startswith("_native_batch_norm_legit") and node.named.get("training", False)
+    return bool(is_norm) and not sizes.has_batch(node.args[0].shape[1:2])
+
+
+def _whole(expr: Expr) -> Any:
+    return size_argument(sizes.substitute(expr, {"B": "N"}))
+
+
+class _Rewriter:
+    def __init__(self, trace: Trace) -> None:
+        self.nodes: list[Node] = []
+        self.values: dict[Value, Value] = {}
+        self.partial: set[Value] = set()
+        self.statistics: list[Value] = []
+        self.denominators: dict[int, Any] = {}  # by function call: label smoothing divides twice
+        changing = [
+            value for name, value in trace.sources.items() if name in {*trace.weights, *trace.updates}
+        ]
+        self._weighted = {trace.key, *changing, *trace.differentiated}
+        self._derived: set[Value] = set()  # computed from statistics
+        self._reductions: dict[Node, Node] = {}  # as the model wrote them
+        self.order = SampleOrder(trace)
+        self._assertions = value_checks.assertions(trace.nodes)
+        self._positions = Positions(self.order)
+        self.routing = Routing(trace.nodes, self.order)
+        self._masks: dict[Expr, Value] = {}  # by the number of elements that they select
+        self._origin = Node(aten.alias.default, [None], [])
+
+    def emit(self, op: Any, dtype: torch.dtype, shape: Iterable[Expr], /, *args: Any, **kwargs: Any) -> Value:
+        result = Value(dtype, tuple(shape))
+        self._append(Node(op, bind(op, args, kwargs), [result], self._origin.scope, self._origin.function))
+        return result
+
+    def share(self, value: Any) -> Any:
+        """A term that is the same in all parts counts in proportion to their samples."""
+        fraction = ("truediv", "B", "N")
+        if isinstance(value, Value):
+            if value in self.partial:
+                return value
+            return self.emit(aten.mul.Tensor, value.dtype, value.shape, value, Size(fraction))
+        return value and Size(("mul", value.expr if isinstance(value, Size) else value, fraction))
+
+    def add(self, original: Node) -> None:
+        node = self._origin = original.copy(self.values)
+        if node.name == "div" and isinstance(node.args[1], SizeOf) and node.args[0] in self.partial:
+            node.op = aten.div.Tensor if node.op is aten.div.Scalar else node.op
+            node.args[1] = self._whole_count(node.args[1].shape, node.results[0].dtype)
+            self._combine(node)
+            return
+        if node.name == "nonzero":
+            self._masks[node.results[0].shape[0]] = node.args[0]
+        per_sample = [value for value in node.inputs if sizes.has_batch(value.shape)]
+        for value in node.results:
+            if sizes.has_batch(value.shape) and sizes.batch_dim(map(sizes.estimate, value.shape)) is None:
+                raise Indivisible(node, "pairs or selects samples of the batch")
+        if node.name != "arange":
+            for index, formal in enumerate(node.op._schema.arguments):
+                if isinstance(node.args[index], Size) and "int" not in str(formal.type).lower():
+                    node.args[index] = _whole(node.args[index].expr)
+        if node.name.startswith("_native_batch_norm_legit") and node.named.get("training"):
+            # Replicas share their statistics exactly if dimension 0 is larger than 1.
+            rows, _, *plane = node.args[0].shape
+            if sizes.has_batch(plane) or not (rows == 1 or sizes.batch_dim([rows]) == 0):
+                raise Indivisible(node, "normalizes over rows that are not the samples of the batch")
+        is_routed = self.routing.add(original)
+        keeps_samples = any(sizes.has_batch(value.shape) for value in node.results)
+        own_indices: list[Value] = []
+        if not is_routed and (keeps_samples or not self._weighted.isdisjoint(node.inputs)):
+            own_indices = self._positions.add(original)  # any other node is a statistic of the whole batch
+            self._check_indices(node, own_indices)
+        indexes_by_batch_size = _indexes_by_batch_size(node)  # before a constant term becomes a share
+        if original in self._assertions:  # each part checks its own samples
+            self._append(node)
+        elif not self.partial.isdisjoint(node.inputs):
+            self._combine(node)
+        elif self.routing.is_histogram(original):
+            self._append(node)
+        elif per_sample and not keeps_samples:
+            self._reduce(node, original)
+        elif keeps_samples and not (is_routed or own_indices) and (reason := _why_mixed(node)):
+            raise Indivisible(node, reason)
+        else:
+            self._append(node)
+        if isinstance(node.op, CustomGradient):
+            self._check_backward(original)
+        elif indexes_by_batch_size:
+            raise Indivisible(node, "computes an index from the size of the batch")
+        if not is_routed:
+            self.order.add(original)
+
+    def _whole_count(self, shape: Iterable[Expr], dtype: torch.dtype) -> Any:
+        """The number of elements of that shape in the whole batch."""
+        size = sizes.product(shape)
+        if not sizes.depends_on_data([size]):
+            return _whole(size)
+        factors = list(size[1:] if size[0] == "mul" else [size])
+        counts = [factor for factor in factors if sizes.depends_on_data([factor])]
+        mask = self._masks.get(counts[0])
+        if len(counts) > 1 or mask is None or mask in self._weighted:
+            raise Indivisible(self._origin, "takes a mean over elements that the model selects")
+        factors.remove(counts[0])
+        selected = self.emit(aten.ne.Scalar, torch.bool, mask.shape, mask, 0)
+        dtype = torch.promote_types(dtype, torch.float32)
+        count = self.emit(aten.sum.default, dtype, (), selected, dtype=dtype)
+        count = self.emit(aten.mul.Tensor, dtype, (), count, _whole(sizes.product(factors)))
+        self._statistic([count])
+        return count
+
+    def _check_indices(self, node: Node, own_indices: list[Value]) -> None:
+        """An offset from the data must not lead before a part's first row, where an index wraps around."""
+
+        def emit(op: Any, like: Value, *args: Any) -> Value:
+            return self.emit(op, like.dtype, like.shape, *args)
+
+        message = "an index leads from one sample to an earlier one, so the batch cannot be divided"
+        wraps = node.name in ("index", "index_put", "put", "take")
+        for original in filter(self._positions.may_be_negative, own_indices if wraps else ()):
+            index = self.values[original]
+            negative = self.emit(aten.lt.Scalar, torch.bool, index.shape, index, 0)
+            count = self.emit(aten.sum.default, torch.int64, (), negative)
+            node.args = node.arguments({index: value_checks.asserted(emit, [index], count, message)[0]})
+
+    def _check_backward(self, marker: Node) -> None:
+        """A custom backward pass may sum over the batch for a weight, but not for the samples' gradients."""
+        op = marker.op
+        for value, original in zip(
+            op.reads, [*marker.results, *marker.args[1], *marker.args[2]], strict=False
+        ):
+            self._positions.alias(value, original)
+        reduced: set[Value] = set()
+        for node in op.nodes:
+            reads_samples = any(sizes.has_batch(value.shape) for value in node.inputs)
+            reads_reduced = not reduced.isdisjoint(node.inputs)
+            if any(sizes.has_batch(value.shape) for value in node.results):
+                mixes = reads_reduced or (not self._positions.add(node) and _why_mixed(node))
+            else:
+                mixes = reads_samples and not traits.is_known(node.op)
+            if mixes:
+                raise Indivisible(node, "has a backward pass that may combine different samples")
+            if reads_samples or reads_reduced:
+                reduced.update(value for value in node.results if not sizes.has_batch(value.shape))
+
+    def _append(self, node: Node) -> None:
+        self.nodes.append(node)
+        if not self._weighted.isdisjoint(node.inputs):
+            self._weighted.update(node.results)
+        if not self._derived.isdisjoint(node.inputs):
+            self._derived.update(node.results)
+
+    def _statistic(self, values: Iterable[Value]) -> None:
+        for value in values:
+            self.statistics.append(value)
+            self._derived.add(value)
+
+    def _reduce(self, node: Node, original: Node) -> None:
+        if self._weighted.isdisjoint(node.inputs):
+            self._append(node)
+            self._statistic(node.results)
+            return
+        self.order.require_same_order(original)
+        result, count = node.results[0], None
+        reduction = node.named.get("reduction")
+        if node.name == "mean":
+            shape = node.args[0].shape
+            dims = node.named.get("dim") or range(len(shape))
+            count = self._whole_count((shape[dim] for dim in dims), result.dtype)
+            node.op = aten.sum.dim_IntList if "dim" in node.named else aten.sum.default
+        elif traits.has(node.op, Trait.LOSS) and not traits.works_along_batch(node):
+            node.set("reduction", _SUM)
+            if reduction == _MEAN and node.name in _NLL:
+                count = self._valid_targets(node)
+            elif reduction == _MEAN:
+                shape = node.args[0].shape
+                terms = shape if traits.has(node.op, Trait.ELEMENTWISE) else shape[:1]
+                count = self._whole_count(terms, result.dtype)
+        elif node.name not in ("sum", "nansum", "dot") and not (node.name == "mv" and len(result.shape) == 1):
+            raise Indivisible(node, "reduces over the batch, and not by a sum or a mean")
+        self._append(node)
+        self.partial.add(result)
+        self._reductions[node] = original
+        if count is not None:
+            mean = self.emit(aten.div.Tensor, result.dtype, result.shape, result, count)
+            self.values[original.results[0]] = mean
+            self.partial.add(mean)
+            self.denominators.setdefault(node.function, count)
+
+    def _valid_targets(self, node: Node) -> Value:
+        target, weight, dtype = node.args[1], node.args[2], node.results[0].dtype
+        if target in self._weighted:
+            raise Indivisible(node, "counts targets that the model computes")
+        valid = self.emit(aten.ne.Scalar, torch.bool, target.shape, target, node.named["ignore_index"])
+        if weight is not None:
+            classes = self.emit(aten.mul.Tensor, target.dtype, target.shape, target, valid)
+            weights = self.emit(aten.index.Tensor, dtype, target.shape, weight, [classes])
+            valid = self.emit(aten.mul.Tensor, dtype, target.shape, weights, valid)
+        count = self.emit(aten.sum.default, dtype, (), valid, dtype=dtype)
+        if count in self._weighted:
+            raise Indivisible(node, "uses class weights that the model computes")
+        self._statistic([count])
+        return count
+
+    def _combine(self, node: Node) -> None:
+        """An operator on partial values must be linear in them."""
+        if any(sizes.has_batch(value.shape) for value in (*node.inputs, *node.results)):
+            source = next(value for value in node.inputs if value in self.partial)
+            raise Indivisible(self._reduction(source), "applies a sum or mean over the batch to each sample")
+        is_partial = [isinstance(arg, Value) and arg in self.partial for arg in node.args]
+        divides = node.name == "div" and not is_partial[1] and node.named.get("rounding_mode") is None
+        if node.name in ("add", "sub", "rsub"):
+            node.args[:2] = map(self.share, node.args[:2])
+        elif node.name in ("cat", "stack"):
+            node.args[0] = [self.share(value) for value in node.args[0]]
+        elif divides:
+            divisor = node.args[1]
+            counts = (
+                "N" in sizes.symbols(divisor.expr) if isinstance(divisor, Size) else divisor in self._derived
+            )
+            if counts:
+                self.denominators.setdefault(node.function, divisor)
+        elif node.name == "where" and not is_partial[0]:
+            node.args[1:] = map(self.share, node.args[1:])
+        elif not _is_linear(node, is_partial):
+            raise Indivisible(node, "applies a nonlinear function to a sum or mean over the batch")
+        self._append(node)
+        self.partial.update(node.results)
+
+    def _reduction(self, value: Value) -> Node:
+        assert value.node is not None
+        earlier = [source for source in value.node.inputs if source in self.partial]
+        return self._reduction(earlier[0]) if earlier else self._reductions[value.node]
+
+
+def _is_linear(node: Node, varies: list[bool]) -> bool:
+    """Whether the node is linear in the one argument that ``varies``."""
+    if sum(varies) != 1:
+        return False
+    if traits.has(node.op, Trait.PRODUCT):
+        return node.name != "convolution" or node.named["bias"] is None
+    dtypes = node.args[0].dtype if varies[0] else None, node.results[0].dtype
+    is_exact = dtypes[1].is_floating_point or dtypes[1].is_complex or dtypes[0] == dtypes[1]
+    return varies[0] and is_exact and traits.has(node.op, Trait.LINEAR)
+
+
+def _indexes_by_batch_size(node: Node) -> bool:
+    """Whether ``B`` occurs in an integer argument that is no size of the result."""
+    has_samples = any(sizes.has_batch(value.shape) for value in node.results)
+    cuts_batch = traits.has(node.op, Trait.SPLICE) and traits.works_along_batch(node)
+    if has_samples and (cuts_batch or node.name == "arange"):
+        return False
+    return any(
+        isinstance(leaf, Size) and sizes.has_batch([leaf.expr])
+        for name, argument in node.named.items()
+        if not has_samples or name not in _SHAPE_ARGUMENTS
+        for leaf in leaves(argument)
+    )
+
+
+def _why_mixed(node: Node) -> str:
+    """Why a sample's results may depend on other samples or on its position; empty if they do not."""
+    if not traits.is_known(node.op):
+        return "calls an operator that is not known to keep samples apart"
+    if not any(sizes.has_batch(value.shape) for value in node.inputs):
+        is_new = not node.inputs or traits.has(node.op, Trait.COPY) or node.name in ("repeat", "uniform")
+        return "" if is_new else "depends on a sample's position in the batch"
+    is_followed = traits.has(node.op, Trait.SPLICE) or mixes_samples(node)
+    return "combines different samples" if traits.works_along_batch(node) and not is_followed else ""
+
+
+def _batch_norm_state(trace: Trace) -> set[str]:
+    """The buffers that only batch normalization changes, which it may do once per microbatch."""
+    names = set()
+    for name, value in trace.updates.items():
+        node = value.node
+        if node and (mixes_samples(node) or (node.name == "add" and name.endswith("num_batches_tracked"))):
+            names.add(name)
+    return names
+
+
+def _rewrite(trace: Trace) -> tuple[_Rewriter, Value]:
+    rewriter = _Rewriter(trace)
+    for name in sorted(trace.updates.keys() - _batch_norm_state(trace)):
+        node = trace.updates[name].node or trace.nodes[-1]
+        raise Indivisible(node, f"changes the buffer '{name}' in every forward pass")
+    for node in trace.nodes:
+        rewriter.add(node)
+    return rewriter, rewriter.share(rewriter.values.get(trace.outputs[0], trace.outputs[0]))
+
+
+def undivided(trace: Trace, reason: str = "") -> Program:
+    return Program(trace.nodes, trace.outputs, trace.updates, whole_batch=reason)
+
+
+def for_training(trace: Trace) -> Program:
+    try:
+        rewriter, loss = _rewrite(trace)
+    except Indivisible as reason:
+        return undivided(trace, str(reason))
+    updates = {name: rewriter.values[value] for name, value in trace.updates.items()}
+    nodes = needed(rewriter.nodes, [loss, *updates.values()])
+    return Program(nodes, [loss], updates, rewriter.statistics)
+
+
+def for_outputs(trace: Trace, outputs: list[Value]) -> tuple[Program, list[bool]]:
+    """For any traced values, with whether each is partial. Raises ``Indivisible``."""
+    if node := nonlinear_gradient(trace.nodes):
+        raise Indivisible(node, "has a backward pass that is not linear in the gradient")
+    rewriter = _Rewriter(trace)
+    for node in trace.nodes:
+        rewriter.add(node)
+    own = [rewriter.values[value] for value in outputs]
+    for value in [*outputs, *rewriter.order.concatenated]:
+        rewriter.order.require_order(value)
+        if routed := rewriter.routing.values.get(value):
+            raise Indivisible(routed.route, "combines different samples")
+    program = Program(needed(rewriter.nodes, [*own, *rewriter.statistics]), own, {}, rewriter.statistics)
+    program.repeats = {v: rewriter.order.repeats(v) for v in outputs if sizes.has_batch(v.shape)}
+    return program, [value in rewriter.partial for value in own]
+
+
+def for_evaluation(trace: Trace) -> Program:
+    """The loss, its weight in a mean over batches and, for one classification term, the accuracy."""
+    try:
+        rewriter, loss = _rewrite(trace)
+    except Indivisible:
+        rewriter, loss = _Rewriter(trace), trace.outputs[0]
+        rewriter.nodes = list(trace.nodes)
+    terms = [node for node in rewriter.nodes if node.name in _NLL]
+    emit = rewriter.emit
+    counts = [count for count in rewriter.denominators.values() if not getattr(count, "shape", ())]
+    weight = counts[0] if len(counts) == len(rewriter.denominators) == 1 else Size("B")
+    op = aten._to_copy.default if isinstance(weight, Value) else aten.scalar_tensor.default
+    outputs = [loss, emit(op, torch.float64, (), weight, dtype=torch.float64)]
+    if len(terms) == 1:
+        scores, target = terms[0].args[:2]
+        valid = emit(aten.ne.Scalar, torch.bool, target.shape, target, terms[0].named["ignore_index"])
+        chosen = emit(aten.argmax.default, torch.int64, target.shape, scores, min(1, len(scores.shape) - 1))
+        equal = emit(aten.eq.Tensor, torch.bool, target.shape, chosen, target)
+        correct = emit(aten.logical_and.default, torch.bool, target.shape, equal, valid)
+        outputs += [emit(aten.sum.default, torch.int64, (), flags) for flags in (correct, valid)]
+    return Program(needed(rewriter.nodes, outputs), outputs)

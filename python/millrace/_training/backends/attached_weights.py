@@ -1,0 +1,126 @@
+"""The weights of a model that Python calls. Checkpoints and exports read them in the module."""
+
+import json
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ... import _native
+from ..._convert import write_folder
+from ..._convert.ir.graph import Json
+from ..._convert.module.state import named_tensors
+from ..._errors import invalid
+from ..._optimizer import OptimizerReader
+from ..state.masters import Masters, convert_state
+from ..state.writes import Writes
+from .placeholder import placeholder_manifest
+
+
+class AttachedWeights:
+    def __init__(self, model: torch.nn.Module, optimizer: OptimizerReader) -> None:
+        self._model, self._optimizer = model, optimizer
+        self._masters = Masters({})
+        self._changing: set[str] = set()  # trained or written during this run
+        self._adopt()
+        self._unchanged = Writes({n: t for n, t in self._tensors().items() if n not in self._changing})
+        self._saved: Writes | None = None  # from a checkpoint until the next step
+        self._folder: Json | None = None  # the manifest that was last written
+
+    def follow_optimizer(self) -> None:
+        """Before each step."""
+        self._saved = None
+        if self._optimizer.change():
+            self._adopt()
+
+    def for_optimizer(self) -> AbstractContextManager[None]:
+        """Inside, trained parameters of 16 bits are their float32 masters."""
+        return self._masters.in_place(self._optimizer.optimizers)
+
+    def release(self) -> None:
+        """The optimizer can then step on the model's own weights."""
+        for name in self._masters.values:
+            convert_state(self._optimizer.optimizers, self._optimizer.named_parameters()[name])
+
+    def load(self, values: Mapping[str, Tensor], is_complete: bool) -> None:
+        """Takes weights, and the state of Millrace's optimizers, by their names in checkpoints.
+
+        A whole conversion's are not complete: it leaves out the parameters that it does not use.
+        """
+        weights = {name: value for name, value in values.items() if name.rpartition("/")[0] not in values}
+        own = self._tensors()
+        buffers = {
+            f"{path}.{key}".lstrip("."): (module._buffers, key)
+            for path, module in self._model.named_modules()
+            for key in module._buffers
+        }
+        fitting = {name for name, value in weights.items() if name in own and own[name].shape == value.shape}
+        missing = self._optimizer.named_parameters().keys() - weights.keys() if is_complete else set()
+        for name in sorted(missing | (weights.keys() - fitting - buffers.keys())):
+            saved, found = (list(each[name].shape) if name in each else "nothing" for each in (weights, own))
+            raise invalid(f"the checkpoint was made with {name} = {saved}, this run has {found}")
+        for name, value in weights.items():
+            if name in fitting:
+                own[name].data.copy_(value)
+            else:  # the forward pass has created or resized it
+                holder, key = buffers[name]
+                holder[key] = value.clone()
+        self.continue_from(weights)
+        for name in values.keys() - weights.keys():
+            self._optimizer.set_state(name, values[name].clone())
+
+    def continue_from(self, values: Mapping[str, Tensor]) -> None:
+        """The run has already changed these tensors. The model holds them, perhaps rounded."""
+        self._changing.update(values)
+        for name, master in self._masters.values.items():
+            if name in values and values[name].shape == master.shape:
+                master.copy_(values[name])
+
+    def for_checkpoint(self) -> dict[str, Tensor]:
+        """All that a restarted script does not have."""
+        tensors, unchanged = self._tensors(), self._unchanged.tensors
+        self._changing.update(self._unchanged.take(unchanged))
+        kept = unchanged.keys() | self._model.state_dict().keys()  # a new non-persistent buffer is a cache
+        self._changing.update(
+            name for name in kept & tensors.keys() if unchanged.get(name) is not tensors[name]
+        )
+        self._saved = Writes({name: tensor for name, tensor in tensors.items() if name in self._changing})
+        self._masters.follow_edits()
+        return {name: self._masters.values.get(name, each) for name, each in self._saved.tensors.items()}
+
+    def take_edits(self) -> bool:
+        """Whether the user has changed them since the checkpoint of this step."""
+        return self._saved is not None and bool(self._saved.take(self._saved.tensors))
+
+    def export(self, path: str, max_shard_bytes: int, sources: list[str]) -> None:
+        tensors = self._tensors()
+        manifest = placeholder_manifest(self._model, tensors)
+        _native.Model(json.dumps(manifest), tensors).export_weights(path, max_shard_bytes, sources)
+
+    def write(self, run_dir: Path) -> None:
+        """After a checkpoint: writes a model folder with which ``millrace export`` reads it."""
+        tensors = self._tensors() | self._masters.values
+        manifest = placeholder_manifest(self._model, tensors, sorted(self._changing & tensors.keys()))
+        if manifest != self._folder:
+            folder: Any = SimpleNamespace(
+                manifest=manifest, tensors={n: t.data.cpu() for n, t in tensors.items()}
+            )
+            write_folder(run_dir / "model", folder)
+            self._folder = manifest
+
+    def _adopt(self) -> None:
+        self._optimizer.adopt({name for group in self._optimizer.find_parameters() for name in group})
+        before, self._masters = self._masters, Masters(self._optimizer.named_parameters())
+        self.continue_from(before.values)
+        self._changing.update(self._optimizer.named_parameters())
+
+    def _tensors(self) -> dict[str, Tensor]:
+        return {
+            name: tensor
+            for name, tensor in named_tensors(self._model).items()
+            if not torch.nn.parameter.is_lazy(tensor) and tensor.layout == torch.strided
+        }

@@ -1,0 +1,145 @@
+"""Decides whether what does not convert whole may run in Python, and remembers why it does."""
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from ..._config import Config, Table
+from ..._devices import device_of
+from ..._errors import Error, invalid, warn
+from ..._parallel.dispatch import Dispatcher
+from ..._parallel.layout import Layout
+from .eager_model import EagerModel
+
+_PASS_KEYS = {"kernels", "device", "precision", "batch_norm", "init_weights", "lr_scaling"}
+_TUNING_KEYS = {"pin_threads", "collective", "bucket_bytes", "replan"}  # they change no result
+_DEFAULTS = {
+    "precision": "full",
+    "batch_norm": "per_microbatch",
+    "lr_scaling": "none",
+    "codec": "none",
+    "boundary_codec": "none",
+    "deal": "fixed",
+    "assignment": "in-order",
+    "max_restarts": 0,
+}
+_CONSEQUENCES = {
+    "train": "trains in Python, with the submodules that convert on the workers (see millrace.explain)",
+    "evaluate": "is evaluated in PyTorch for such batches, without the workers",
+    "predict": "predicts in PyTorch for such inputs, without the workers",
+}
+
+
+def concerns_passes(key: str, value: object) -> bool:
+    """Whether a key of [train] concerns the passes, as a method's table does, and not the loop or update."""
+    return key in _PASS_KEYS or isinstance(value, Mapping)
+
+
+def split_fallback(train: Table | None) -> tuple[Table | None, bool]:
+    """The table without its key ``fallback``, and whether that forbids running in Python."""
+    if not isinstance(train, Mapping):
+        return train, False
+    rest = dict(train)
+    if (value := rest.pop("fallback", None)) not in (None, "warn", "error"):
+        raise invalid(f'expected "warn" or "error", found {value!r}', "train.fallback")
+    return rest, value == "error"
+
+
+class Fallback:
+    """``reasons`` tells, by purpose, why Python calls the model."""
+
+    def __init__(
+        self, eager: EagerModel, config: Config, processes: int, launched: bool, forbidden: bool
+    ) -> None:
+        self._eager, self.config = eager, config
+        self._processes, self._launched, self._forbidden = processes, launched, forbidden
+        self.reasons: dict[str, str] = {}
+        self.conversions = 0  # of the whole model
+        self.pauses: dict[str, int] = {}  # of converting, by cause
+        self.mismatch = ""  # that a repeated comparison has found
+
+    def hand_over(self, dispatcher: Dispatcher) -> None:
+        """Keeps the attached model from repeating the conversions that have led here."""
+        for cause, calls in self.pauses.items():
+            dispatcher.conversions.cache.pause(cause, calls)
+        dispatcher.runtime.mismatch = self.mismatch
+
+    def layout(self) -> Layout:
+        """For the submodules that convert. Raises for a key that they do not support."""
+        parallel, train = (
+            {key: value for key, value in table.items() if _DEFAULTS.get(key) != value}
+            for table in (self.config.parallel, self.config.train)
+        )
+        if self._processes == 1 and device_of(self._eager.model).type != "cpu":
+            train.pop("device", None)  # Python calls the model where it is
+        return Layout(
+            {key: value for key, value in parallel.items() if key not in _TUNING_KEYS},
+            {key: value for key, value in train.items() if concerns_passes(key, value)},
+            self._processes,
+        )
+
+    def is_possible(self, purpose: str) -> bool:
+        return not self._forbidden and self._obstacle(purpose) is None
+
+    def check_division(self, whole_batch: str) -> None:
+        """Raises if the layout divides a batch that the conversion cannot. Otherwise the planner would."""
+        parallel = self.config.parallel
+        replicas = parallel.get("replicas", 1)
+        parts = parallel.get("microbatches", 1) * (max(replicas) if isinstance(replicas, list) else replicas)
+        replicates = parallel.get("plan") == "data-parallel" and parallel.get("workers") != 1
+        divides = parts > 1 or replicates or "microbatch_size" in parallel
+        if whole_batch and divides and self.is_possible("train"):
+            raise Error(f"this layout divides the batch, but {whole_batch}", code="unsupported")
+
+    def check_batch(self, purpose: str, batch: Any, objection: Error, gradients: bool = False) -> None:
+        """Raises if PyTorch cannot run the batch either."""
+        if not self._eager.has_values():
+            return
+        try:
+            self._eager.try_batch(purpose, batch, gradients)
+        except Error as failure:
+            if objection.code != "invalid-argument":
+                raise
+            if failure.message not in objection.message:
+                objection.message += f"; {failure.message}"
+            raise objection from failure.__cause__
+
+    @contextlib.contextmanager
+    def on_failure(self, purpose: str, batch: Any) -> Iterator[None]:
+        """Turns the failure of a conversion into a reason, or raises it."""
+        try:
+            yield
+        except Exception as error:
+            rejection = error if isinstance(error, Error) else Error(f"its conversion failed with {error!r}")
+            if self._forbidden or rejection.key is not None or rejection.file is not None:
+                raise
+            self.check_batch(purpose, batch, rejection, gradients=purpose == "train")
+            self.accept(purpose, rejection)
+
+    def accept(self, purpose: str, rejection: Error) -> None:
+        """Records the rejection as a reason, or raises it if the model may not run in Python."""
+        if self._forbidden:
+            raise rejection
+        if obstacle := self._obstacle(purpose):
+            what, rejection.key = obstacle
+            rejection.message += f" ({what} needs a model that converts whole)"
+            raise rejection
+        self.record(purpose, rejection.message)
+
+    def record(self, purpose: str, reason: str) -> None:
+        warn(f"millrace: {type(self._eager.model).__name__} {_CONSEQUENCES[purpose]}: {reason}")
+        self.reasons[purpose] = reason
+
+    def _obstacle(self, purpose: str) -> tuple[str, str | None] | None:
+        """What needs a whole conversion, and its key."""
+        if not self._eager.has_values():
+            return "the meta device", None
+        if self._launched:
+            return "Trainer under a launcher, unlike millrace.parallelize,", None
+        try:
+            if purpose == "train":
+                self.layout()
+        except Error as error:
+            table, _, key = (error.key or "").partition(".")
+            return f"{key} = {getattr(self.config, table, {}).get(key)!r}", error.key
+        return None

@@ -1,0 +1,231 @@
+"""The stream of a process under a launcher, which reads only its own shard of each batch.
+
+The native trainer decides for each epoch whether it does; see millrace/train/batches/shard_reader.h.
+"""
+
+import contextlib
+import dataclasses
+import itertools
+import json
+import math
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from ..._convert.module.batch import copy_batch
+from ..._errors import invalid
+from ..._optimizer import Settings
+from ..serialization import decode, encode
+from .copies import can_copy, read_copies
+from .data import Batches, Stream
+from .indexed import IndexedReader, Order
+
+if TYPE_CHECKING:
+    from ..run import Run
+
+_EXAMPLE_SAMPLES = 8
+
+
+def open_stream(
+    run: "Run", batches: Batches, purpose: str, on_pause: Callable[[Any], bool], alone: bool = False
+) -> Stream:
+    """With ``alone``, only process 0 reads."""
+    if batches.reading.processes > 1 and not alone:
+        return ShardedStream(run, batches, purpose, on_pause)
+    return Stream(batches, lambda batch: run.tensors(purpose, batch), on_pause, run.listener)
+
+
+def compare_first_batches(run: "Run", batches: Batches) -> None:
+    """Sets ``batches.starts_alike``, if every process has peeked at its data. All must call this."""
+    if batches.reading.processes > 1:
+        digest = batches.first_digest
+        own = math.inf if digest is None else float(digest + (batches.length() << 32))
+        highest, lowest = run.engine.call("all_reduce_max", own), -run.engine.call("all_reduce_max", -own)
+        batches.starts_alike |= lowest == highest < math.inf
+
+
+def warn_of_unread_data(run: "Run", batches: Batches, purpose: str) -> None:
+    """For data that only process 0 reads, although the others may hold different samples."""
+    if batches.reading.processes > 1 and batches.reading.mode == "global":
+        run.warn_once(
+            f"the processes may have different batches to {purpose} on, and only process 0's are used. "
+            'If the data is already divided by rank, the other parts are left out: pass batches="local" to '
+            'Trainer. If every process has all of it, pass batches="process-0"'
+        )
+
+
+class ShardedStream(Stream):
+    """``groups_for`` gets None for a step to which this process adds no samples."""
+
+    def __init__(self, run: "Run", batches: Batches, purpose: str, on_pause: Callable[[Any], bool]) -> None:
+        super().__init__(batches, lambda batch: run.tensors(purpose, batch), on_pause, run.listener)
+        self._run, self._purpose = run, purpose
+        self._indexed = IndexedReader(batches, divides=purpose == "train")
+        self._can_read = False
+        self._leading_position = ""
+
+    def restore_early(self, state: str) -> None:
+        if self._run.leads:
+            super().restore_early(state)
+
+    def restore(self, state: str) -> None:
+        if self._run.leads:
+            super().restore(state)
+        else:
+            self._leading_position = state
+
+    def begin(self, epoch: int, skipped: int) -> None:
+        """An epoch without shards. The other processes read copies of process 0's batches."""
+        if not self._run.leads:
+            self._iterator = read_copies(self._batches, epoch, skipped, self._leading_position)
+            return
+        if self._purpose == "train" and self._batches.reading.mode == "global":
+            self._note_single_reader()
+        if self._can_read:  # a shard may be left
+            self.waiting, self._can_read = [], False
+        super().begin(epoch, skipped)
+
+    def next(self) -> tuple[list[Tensor], list[Settings]] | None:
+        if self._run.leads:
+            return super().next()
+        # Without a copy, process 0 sends its batch. It raises the exception if it meets it too.
+        with self._listener.keeping_errors(may_hang=True), contextlib.suppress(Exception):
+            for batch in self._iterator if can_copy(self._batches) else ():
+                return self._run.graphs.training.flatten(self._run.columns.adapt(batch)), []
+        return None
+
+    def is_local(self) -> bool:
+        return self._batches.is_local
+
+    def digest(self, epoch: int) -> str:
+        has_closure = self._purpose == "train" and self._run.updates.in_python  # which needs the whole batch
+        with self._listener.keeping_errors(may_hang=True):
+            if self._batches.reading.mode != "process-0" and not has_closure:
+                return self._indexed.digest(epoch)
+        return ""
+
+    def lead(self, epoch: int, skipped: int, processes: int) -> list[str]:
+        starts: list[str] = []
+
+        def read(epoch: int, first: int) -> Iterator[Any]:
+            order = self._indexed.decide(epoch, first, processes)
+            starts.extend(json.dumps([each, *dataclasses.astuple(order)]) for each in range(processes))
+            return self._indexed.read(order, 0)
+
+        if self.is_local():
+            starts, self._restored_others = ["", *self._restored_others], []
+        self._open(epoch, lambda: self._batches.epoch(epoch, skipped, None if self.is_local() else read))
+        return starts
+
+    def follow(self, epoch: int, skipped: int, start: str) -> None:
+        def read_local() -> Iterator[Any]:
+            if start:
+                self._batches.position.restore(start)
+            return self._batches.epoch(epoch, skipped)
+
+        def read_indices() -> Iterator[Any]:
+            self._batches.drop_peek()
+            if not start:  # process 0 has failed
+                return iter(())
+            process, *order = json.loads(start)
+            return self._indexed.read(Order(*order), process)
+
+        self._open(epoch, read_local if self.is_local() else read_indices)
+
+    def peek(self) -> tuple[int, list[Tensor], str] | None:
+        with self._listener.keeping_errors(may_hang=True):
+            if not self._can_read or (self._run.leads and self.limit is not None and self.limit <= 0):
+                return None
+            structure = self._run.graphs.structure(self._purpose)
+            self.waiting = self.waiting or list(itertools.islice(self._iterator, 1))
+            if not self.waiting:
+                return 0, [], structure
+            batch = self.waiting[0]
+            tensors = self._prepare(batch) or self._run.graphs.unchecked_tensors(self._purpose, batch)
+            samples = len(tensors[0]) if tensors and tensors[0].dim() else self._run.eager.samples(batch)
+            if samples == 0:
+                raise invalid("the data has a batch without samples")
+            return samples, tensors, structure
+        return None
+
+    def take(self) -> list[Settings] | None:
+        self.limit = None if self.limit is None else self.limit - 1
+        with self._listener.keeping_errors():
+            return self.groups_for(self.waiting.pop(0) if self.waiting else None)
+        return None
+
+    def example(self) -> str:
+        with self._listener.keeping_errors():
+            batch = self._run.columns.adapt(self.waiting[0])
+            samples = self._run.eager.samples(batch)
+            return encode(_first_rows(batch, samples))
+        return ""
+
+    def convert(self, example: str, samples: int) -> bool:
+        run = self._run
+        with self._listener.keeping_errors():
+            like = self.waiting[0] if self.waiting else run.graphs.example
+            batch = _with_samples(decode(example, "batch"), samples, like)
+            return run.graphs.select(self._purpose, batch, run.plan, sets_graphs=run.leads)
+        return False
+
+    def keep_positions(self, states: list[str]) -> None:
+        self._other_positions = states[1:]
+
+    def report_reading_alone(self, copy_differs: bool) -> None:
+        with self._listener.keeping_errors():
+            if copy_differs or not self._batches.starts_alike:
+                warn_of_unread_data(self._run, self._batches, self._purpose)
+
+    def _note_single_reader(self) -> None:
+        if self._run.has_noted_single_reader or self._batches.is_indexed:
+            return
+        self._run.has_noted_single_reader = True
+        processes = self._batches.reading.processes
+        self._listener.console.note(
+            "process 0 reads all batches and sends the others their rows, because the data is a stream. "
+            f"For each process to read its own, divide the batch size by {processes}, and use a DataLoader "
+            f'with DistributedSampler(dataset, {processes}, rank), or sharded data with batches="local"'
+        )
+
+    def _open(self, epoch: int, read: Callable[[], Iterator[Any]]) -> None:
+        self._has_restored_early = False
+        if self.has_begun:  # an epoch that was cut short
+            self.waiting = []
+        self._iterator, self._epoch, self._can_read = iter(()), epoch, False
+        with self._listener.keeping_errors(may_hang=True):
+            self._iterator, self._can_read = map(copy_batch, read()), True
+
+
+def _first_rows(part: Any, samples: int) -> tuple[str, Any]:
+    """A batch as nested pairs of a kind and plain values, which load without running code."""
+    if isinstance(part, Tensor):
+        has_rows = part.layout == torch.strided and part.shape[:1] == (samples,)
+        return ("rows", part[:_EXAMPLE_SAMPLES].detach().cpu().clone()) if has_rows else ("value", part.cpu())
+    if isinstance(part, Mapping):
+        return "dict", {key: _first_rows(item, samples) for key, item in part.items()}
+    if isinstance(part, list | tuple):
+        return "list" if isinstance(part, list) else "tuple", [_first_rows(item, samples) for item in part]
+    if part is None or type(part) in (bool, int, float, str):
+        return "value", part
+    if isinstance(part, str):  # a hidden text column
+        return "value", ["text"]
+    raise invalid(f"a batch holds a {type(part).__name__}; convert it to a tensor")
+
+
+def _with_samples(pair: tuple[str, Any], samples: int, like: Any) -> Any:
+    """The inverse, with the rows repeated. Named tuples get their classes from ``like``."""
+    kind, content = pair
+    if kind == "rows":
+        return content[torch.arange(samples) % len(content)]
+    if kind == "value":
+        return content
+    if kind == "dict":
+        entries = like if isinstance(like, Mapping) else {}
+        return {key: _with_samples(item, samples, entries.get(key)) for key, item in content.items()}
+    if not isinstance(like, list | tuple) or len(like) != len(content):
+        like = [None] * len(content)
+    items = [_with_samples(item, samples, other) for item, other in zip(content, like, strict=True)]
+    return type(like)(*items) if hasattr(like, "_fields") else items if kind == "list" else tuple(items)

@@ -1,0 +1,1 @@
+"""Continues a run after a process is lost."""

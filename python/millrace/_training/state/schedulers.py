@@ -1,0 +1,133 @@
+"""Advances learning rate schedulers: per step, per epoch, or on each evaluation."""
+
+import inspect
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from torch.optim.lr_scheduler import LambdaLR
+
+from ..._errors import invalid
+from ..._optimizer import as_list
+from ..serialization import has_state, pack, unpack
+
+_INTERVALS = ("step", "epoch", "manual")
+
+
+@dataclass
+class _Call:
+    scheduler: Any
+    interval: str  # or "evaluation"
+    advance: Callable[[int, float | None], Any]  # gets the count of its intervals, and the metric
+
+
+class Schedulers:
+    def __init__(self, schedulers: Any, intervals: str | Sequence[str], optimizers: Sequence[Any]) -> None:
+        self.all = as_list(schedulers)
+        listed = [intervals] * len(self.all) if isinstance(intervals, str) else as_list(intervals)
+        if len(listed) != len(self.all) or any(each not in _INTERVALS for each in listed):
+            raise invalid(
+                f"lr_interval must be one of {', '.join(_INTERVALS)}, or a list with one per scheduler; "
+                f"found {intervals!r}"
+            )
+        self._calls: list[_Call] = []
+        for scheduler, interval in zip(self.all, listed, strict=True):
+            groups = getattr(getattr(scheduler, "optimizer", optimizers[0]), "param_groups", None)
+            if not hasattr(scheduler, "step") or all(groups is not each.param_groups for each in optimizers):
+                raise invalid("lr_scheduler must be a scheduler of this optimizer")
+            self._calls += [] if interval == "manual" else _calls_of(scheduler, interval)
+        self._counts = {"step": 0, "epoch": 0}
+
+    def names(self, *intervals: str) -> list[str]:
+        """The classes of those that advance at these intervals."""
+        return [type(call.scheduler).__name__ for call in self._calls if call.interval in intervals]
+
+    def check_mode(self, mode: str | None) -> None:
+        for call in self._calls:
+            if call.interval == "evaluation" and (own := getattr(call.scheduler, "mode", mode)) != mode:
+                raise invalid(f'lr_scheduler has mode="{own}"; give fit() a monitor with that mode')
+
+    def advance_to(self, interval: str, count: int) -> None:
+        while self._counts[interval] < count:
+            self._counts[interval] += 1
+            _run([call for call in self._calls if call.interval == interval], self._counts[interval])
+
+    def observe(self, metric: float, epoch: int) -> None:
+        _run([call for call in self._calls if call.interval == "evaluation"], epoch, metric)
+
+    def catch_up(self, step: int, epoch: int) -> None:
+        """Replays each scheduler up to a checkpoint, unless the user has restored it."""
+        self._counts = {"step": step, "epoch": epoch}
+        for interval, count in self._counts.items():
+            calls = [call for call in self._calls if call.interval == interval]
+            reached = [_steps_made(call.scheduler) for call in calls]
+            for number in range(1, count + 1):  # in turns, because two may act on one optimizer
+                _run([call for call, done in zip(calls, reached, strict=True) if done < number], number)
+
+    def state(self) -> dict[str, Any]:
+        return {
+            "classes": [type(each).__name__ for each in self.all],
+            "states": [pack(each if has_state(each) else getattr(each, "__dict__", {})) for each in self.all],
+            "counts": dict(self._counts),
+        }
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        self._counts = dict(state["counts"])
+        for scheduler, saved in zip(self.all, state["states"], strict=True):
+            if has_state(scheduler):
+                unpack(saved, scheduler)
+            elif saved:
+                vars(scheduler).update(unpack(saved, vars(scheduler)))
+
+    def apply_new_functions(self) -> list[str]:
+        """A LambdaLR's state omits its functions, which the script may have changed. Returns what differs."""
+        changes = []
+        for each in (each for each in self.all if type(each) is LambdaLR):
+            for index, group in enumerate(each.optimizer.param_groups[: len(each.base_lrs)]):
+                rate = each.base_lrs[index] * each.lr_lambdas[index](each.last_epoch)
+                if group["lr"] == each.get_last_lr()[index] != rate:
+                    changes.append(f"lr = {rate} (was {group['lr']})")
+                    group["lr"] = rate
+        return changes
+
+
+def _steps_made(scheduler: Any) -> int:
+    """A ChainedScheduler leaves the counting to its parts."""
+    if hasattr(scheduler, "last_epoch"):
+        return int(scheduler.last_epoch)
+    return max(map(_steps_made, getattr(scheduler, "_schedulers", ())), default=0)
+
+
+def _calls_of(scheduler: Any, interval: str) -> list[_Call]:
+    """The argument that ``step`` requires says when to call it."""
+    parameters = inspect.signature(scheduler.step).parameters.values()
+    required = [p.name for p in parameters if p.default is p.empty and p.kind <= p.POSITIONAL_OR_KEYWORD]
+    argument = required[0] if len(required) == 1 else ""
+    if not required:
+        return [_Call(scheduler, interval, lambda count, metric: scheduler.step())]
+    if any(word in argument for word in ("metric", "loss")):
+        return [_Call(scheduler, "evaluation", lambda count, metric: scheduler.step(metric))]
+    if any(word in argument for word in ("step", "iter", "update")):
+        return [_Call(scheduler, "step", lambda count, metric: scheduler.step(count))]
+    if "epoch" not in argument:
+        raise invalid(
+            f"lr_scheduler: {type(scheduler).__name__}.step needs {' and '.join(required)}; pass "
+            'lr_interval="manual", and call it in a callback'
+        )
+    # The rest is timm's convention.
+    if "Plateau" in type(scheduler).__name__:
+        return [_Call(scheduler, "evaluation", scheduler.step)]
+    calls = []
+    if hasattr(scheduler, "step_update"):
+        calls.append(_Call(scheduler, "step", lambda count, metric: scheduler.step_update(count)))
+    if getattr(scheduler, "t_in_epochs", True):
+        calls.append(_Call(scheduler, "epoch", lambda count, metric: scheduler.step(count)))
+    return calls
+
+
+def _run(calls: Sequence[_Call], count: int, metric: float | None = None) -> None:
+    for call in calls:
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
+            call.advance(count, metric)

@@ -1,0 +1,171 @@
+"""Who makes a step's update, Millrace or the optimizer's own ``step``, and with which settings."""
+
+import contextlib
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ..._errors import invalid, warn
+from ..._optimizer import OptimizerReader, Settings
+from ..._wording import counted
+from ..serialization import Packer, equal, pack, unpack
+from .schedulers import Schedulers
+
+Recompute = Callable[[], tuple[float, dict[str, Tensor]]]
+
+
+class Updates:
+    def __init__(self, model: torch.nn.Module, optimizer: OptimizerReader, schedulers: Schedulers) -> None:
+        self._model, self.optimizer, self.schedulers = model, optimizer, schedulers
+        self.in_python = False
+        self._read_ahead: dict[int, list[Settings]] = {}  # by step
+        self._initial: dict[str, Any] = {}  # the settings that the script starts with
+
+    def groups(self, step: int) -> list[Settings]:
+        """The settings of each group in the step after ``step`` updates."""
+        return self._read_ahead.get(step) or self.optimizer.settings()
+
+    def read_ahead(self, step: int) -> list[Settings]:
+        """``groups``; the schedulers then advance. A prefetched step that did not run keeps its settings."""
+        groups = self.groups(step)
+        if self.schedulers.names("step"):
+            self._read_ahead[step] = groups
+            self.schedulers.advance_to("step", step + 1)
+        return groups
+
+    def after_step(self, steps: int) -> None:
+        for optimizer in self.optimizer.optimizers:
+            optimizer._opt_called = True  # type: ignore[attr-defined]  # or the user's schedulers warn
+        self._read_ahead = {later: groups for later, groups in self._read_ahead.items() if later >= steps}
+        self.schedulers.advance_to("step", steps)
+
+    def has_unknown_scheduler(self) -> bool:
+        has_one = any("initial_lr" in group for _, group in self.optimizer.groups())
+        return has_one and not self.schedulers.all
+
+    def needs_closure(self) -> bool:
+        return self.in_python and any(map(_needs_closure, self.optimizer.optimizers))
+
+    def step_in_python(self, gradients: Mapping[str, Tensor], loss: float, recompute: Recompute) -> None:
+        def again() -> float:
+            value, found = recompute()
+            self._set_gradients(found)
+            return value
+
+        self._set_gradients(gradients)
+        self.step_optimizers(loss, again)
+
+    @contextlib.contextmanager
+    def scaled_rates(self, scale: float) -> Iterator[float]:
+        """Yields the first group's learning rate."""
+        groups = [group for _, group in self.optimizer.groups() if group.get("lr") is not None]
+        with contextlib.ExitStack() as stack:
+            for group in groups if scale != 1 else ():
+                stack.callback(group.update, lr=group["lr"])
+                group["lr"] = group["lr"] * scale
+            yield float(groups[0]["lr"]) if groups else 0.0
+
+    def step_optimizers(self, loss: float, recompute: Callable[[], float]) -> None:
+        """The parameters have their gradients. ``recompute`` sets them again, and returns the loss."""
+        # LBFGS first asks for what the step has computed. Another pass would update batch norm twice.
+        known = [loss] * isinstance(self.optimizer.optimizers[0], torch.optim.LBFGS)
+
+        def closure() -> Tensor:
+            return torch.tensor(known.pop() if known else recompute(), dtype=torch.float64)
+
+        for optimizer in self.optimizer.optimizers:
+            optimizer.step(*[closure] * _needs_closure(optimizer))  # type: ignore[arg-type]
+
+    def _set_gradients(self, gradients: Mapping[str, Tensor]) -> None:
+        embeddings = torch.nn.Embedding | torch.nn.EmbeddingBag
+        sparse = {id(m.weight) for m in self._model.modules() if isinstance(m, embeddings) and m.sparse}
+        for _, group in self.optimizer.groups():
+            for parameter in group["params"]:
+                parameter.grad = None
+        for name, parameter in self.optimizer.named_parameters().items():
+            if name in gradients:  # an optimizer may keep it, and the workers reuse its memory
+                gradient = gradients[name].to(parameter.device)
+                parameter.grad = gradient.to_sparse(1) if id(parameter) in sparse else gradient.clone()
+
+    def settings(self) -> dict[str, Any]:
+        """The parameter groups and the schedulers, for a checkpoint."""
+        groups = [
+            {key: pack(value) for key, value in group.items() if key not in ("params", "param_names")}
+            for _, group in self.optimizer.groups()
+        ]
+        now = {"groups": groups, "schedulers": self.schedulers.state()}
+        self._initial = self._initial or now
+        return now | {"initial": self._initial, "read_ahead": dict(self._read_ahead)}
+
+    def load_settings(self, saved: Mapping[str, Any], step: int, epoch: int) -> list[str]:
+        """Restores them, except those that this script starts with other values. Returns what differs."""
+        then, now = saved["initial"], self._initial
+        if len(saved["groups"]) != len(now["groups"]):
+            self.schedulers.catch_up(step, epoch)
+            return [f"{counted(len(now['groups']), 'parameter group')} (was {len(saved['groups'])})"]
+        changed = {
+            (index, key): f"{key} = {value} (was {saved['groups'][index].get(key)})"
+            for index, (old, new) in enumerate(zip(then["groups"], now["groups"], strict=False))
+            for key, value in new.items()
+            if not equal(old.get(key), value)
+        }
+        if not equal(then["schedulers"], now["schedulers"]):
+            self.schedulers.catch_up(step, epoch)
+            rates = f"lr = {self.optimizer.groups()[0][1].get('lr')} (was {saved['groups'][0].get('lr')})"
+            return [f"lr_scheduler, so {rates}"]
+        self.schedulers.load(saved["schedulers"])
+        self._read_ahead = {} if changed else dict(saved["read_ahead"])
+        for index, (_, group) in enumerate(self.optimizer.groups()):
+            values = unpack(saved["groups"][index], group)
+            group.update({key: value for key, value in values.items() if (index, key) not in changed})
+        return list(dict.fromkeys([*changed.values(), *self.schedulers.apply_new_functions()]))
+
+    def python_state(self, tensors: dict[str, Tensor]) -> list[dict[str, Any]] | None:
+        """The state of optimizers that step in Python. Its tensors are added to ``tensors``."""
+        if not self.in_python:
+            return None
+        packer = Packer(tensors)
+        states = [
+            {
+                "class": type(each).__name__,
+                "state": packer.pack(each.state_dict() | {"param_groups": None}),
+                "counters": {key: value for key, value in vars(each).items() if type(value) is int},
+            }
+            for each in self.optimizer.optimizers
+        ]
+        if packer.omitted:
+            warn(
+                f"the checkpoint omits the optimizer's state of type {', '.join(sorted(packer.omitted))}; "
+                "let its state_dict return tensors and plain values"
+            )
+        return states
+
+    def check_classes(self, states: list[dict[str, Any]] | None) -> None:
+        """The workers compare only Millrace's own optimizers with a checkpoint's."""
+        own = ", ".join(type(each).__name__ for each in self.optimizer.optimizers)
+        saved = ", ".join(state["class"] for state in states) if states else "SGD"
+        if saved != own and (states or self.optimizer.name is None):
+            raise invalid(f"the checkpoint was made with the optimizer {saved}, and this run has {own}")
+
+    def load_python_state(self, states: list[dict[str, Any]], tensors: Mapping[str, Tensor]) -> None:
+        for optimizer, state in zip(self.optimizer.optimizers, states, strict=True):
+            current, groups = optimizer.state_dict(), optimizer.param_groups
+            loaded = unpack(state["state"], current, tensors)
+            count = sum(len(group["params"]) for group in groups)
+            if any(type(index) is int and index >= count for index in loaded.get("state", ())):
+                raise invalid(
+                    "the checkpoint's optimizer has more parameters; add its groups before resuming"
+                )
+            optimizer.load_state_dict(loaded | {"param_groups": current["param_groups"]})
+            if not any(isinstance(each, torch.optim.Optimizer) for each in vars(optimizer).values()):
+                optimizer.param_groups = groups  # the script may hold these dicts
+            vars(optimizer).update(state["counters"])
+
+
+def _needs_closure(optimizer: torch.optim.Optimizer) -> bool:
+    """LBFGS requires one. Sharpness-aware optimizers declare it optional, and have a ``first_step``."""
+    closure = inspect.signature(type(optimizer).step).parameters.get("closure")
+    return closure is not None and (closure.default is closure.empty or hasattr(optimizer, "first_step"))
