@@ -5,8 +5,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
 
+from . import _torch
 from ._convert.ir.half import master_dtype
 from ._errors import invalid
 
@@ -121,8 +121,7 @@ class OptimizerReader:
         if reason := self._unknown_algorithm():
             return reason
         for each in self.optimizers:
-            hooks = (each._optimizer_step_pre_hooks, each._optimizer_step_post_hooks)
-            if any((*hooks, _global_optimizer_pre_hooks, _global_optimizer_post_hooks)):
+            if _torch.has_step_hooks(each):
                 return "a step hook"
             if _has_replaced_step(each):
                 return "a replaced step method"
@@ -260,7 +259,7 @@ def _has_replaced_step(optimizer: torch.optim.Optimizer) -> bool:
     if step is None:
         return False
     # A scheduler wraps it to check the order of calls.
-    return not (hasattr(step, "_wrapped_by_lr_sched") and step.__wrapped__ is type(optimizer).step)
+    return not (hasattr(step, _torch.WRAPPED_BY_SCHEDULER) and step.__wrapped__ is type(optimizer).step)
 
 
 def _settings(group: Mapping[str, Any]) -> Settings:

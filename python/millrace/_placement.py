@@ -4,7 +4,7 @@ import json
 
 import torch
 
-from . import _native
+from . import _native, _torch
 from ._config import Config, Table
 from ._devices import device_of
 
@@ -27,7 +27,7 @@ def place_trainer(
     config = Config(parallel, rule, train, max(launched, processes or 1))
     workers = config.parallel.get("workers", config.least_workers())
     if (own := device_of(model)).type != "cpu":
-        if own.type == torch._C._get_privateuse1_backend_name():
+        if own.type == _torch.privateuse1_backend_name():
             config.train.setdefault("device", "privateuseone")
         config.train.setdefault("device", own.type if workers > 1 else str(own))
     if config.train.get("device") != "cuda" or launched > 1:

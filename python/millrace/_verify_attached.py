@@ -5,9 +5,8 @@ from collections import defaultdict
 from typing import Any
 
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
 
-from . import _native
+from . import _native, _torch
 from ._convert.ir import half
 from ._convert.module import state
 from ._training.backends.attached_model import AttachedModel
@@ -18,7 +17,7 @@ _HALF_ROUNDING = 16  # the tolerance of 16-bit weights, in units of their epsilo
 _LEAST_SCALE = 1e-2  # of the model's largest gradient; a module's own may be rounding errors alone
 
 
-class _Draws(TorchDispatchMode):
+class _Draws(_torch.TorchDispatchMode):
     """Finds the modules that draw dropout masks, whether there are other draws, and 16-bit casts."""
 
     supports_higher_order_operators = True
@@ -30,7 +29,7 @@ class _Draws(TorchDispatchMode):
         self.casts: set[torch.dtype] = set()  # as a model's own autocast makes
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name = getattr(func, "_opname", "")
+        name = getattr(func, _torch.OPNAME, "")
         if name == "_to_copy" and (kwargs or {}).get("dtype") in half.DTYPES:
             self.casts.add(kwargs["dtype"])
         if name.startswith(("bernoulli", "native_dropout")):
@@ -43,13 +42,13 @@ class _Draws(TorchDispatchMode):
 
 def verify_attached(attached: AttachedModel, eager: EagerModel, batch: Any, step: int) -> Verification:
     backends: Any = torch.backends
-    before = backends._get_fp32_precision_state()
+    before = _torch.get_fp32_precision_state()
     try:
         # The model may read these older flags, which raises if they disagree with the newer ones.
         backends.cuda.matmul.allow_tf32 = backends.cudnn.allow_tf32 = False
         result: Verification = _native.call_exactly(lambda: _compare(attached, eager, batch, step))
     finally:
-        backends._set_fp32_precision_state(before)
+        _torch.set_fp32_precision_state(before)
     return result
 
 

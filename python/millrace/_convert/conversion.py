@@ -9,9 +9,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
 
-from .. import _native
+from .. import _native, _torch
 from .._errors import invalid, warn
 from . import cache
 from .capture import dimensions, effects
@@ -71,7 +70,7 @@ class Conversion:
         """The last layer's outputs in the structure that the model returns."""
         tree, parts = self._structure
         remaining = iter(tensors)
-        return pytree.tree_unflatten([next(remaining) if part is ... else part for part in parts], tree)
+        return _torch.tree_unflatten([next(remaining) if part is ... else part for part in parts], tree)
 
 
 def convert_training(

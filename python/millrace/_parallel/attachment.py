@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
-from torch._C._dynamo.eval_frame import set_eval_frame
 from torch.nn import Module
 
+from .. import _torch
 from .._convert.module import state, threads
 from . import compilation, distributed, python_call, world
 from .dispatch import Dispatcher
@@ -24,7 +24,6 @@ from .report import Report
 from .variant import Runtime
 from .workers import Workers
 
-_ATTRIBUTE = "_compiled_call_impl"
 _AS_IT_IS = object()
 
 
@@ -53,7 +52,7 @@ class Attachment:
         self.interceptors = [
             _Interceptor(self, module, path, is_entry=True)
             for path, module in [("", model), *_called_parts(model, "")]
-            if not path or vars(module).get(_ATTRIBUTE) is None
+            if not path or vars(module).get(_torch.COMPILED_CALL) is None
         ]
 
     @property
@@ -64,7 +63,7 @@ class Attachment:
     def reach_blocks(self) -> None:
         if (model := self.model()) is not None:
             for path, module in model.named_modules():
-                is_taken = isinstance(vars(module).get(_ATTRIBUTE), _Interceptor)
+                is_taken = isinstance(vars(module).get(_torch.COMPILED_CALL), _Interceptor)
                 if not is_taken and type(module).forward is not Module.forward:
                     self.interceptors.append(_Interceptor(self, module, path, is_entry=False))
 
@@ -87,7 +86,7 @@ def _end(workers: Workers, reference: "weakref.ref[Attachment]", report: Report,
 
 
 def attachment_of(module: Module) -> Attachment | None:
-    interceptor = vars(module).get(_ATTRIBUTE)
+    interceptor = vars(module).get(_torch.COMPILED_CALL)
     is_root = isinstance(interceptor, _Interceptor) and interceptor.attachment.model() is module
     return interceptor.attachment if interceptor and is_root else None
 
@@ -105,10 +104,10 @@ class _Interceptor:
         self.attachment, self._module = attachment, weakref.ref(module)
         self.dispatcher = Dispatcher(attachment.runtime, path, attachment.reach_blocks)
         self._attributes = vars(module)
-        self._replaced = self._attributes.get(_ATTRIBUTE)
+        self._replaced = self._attributes.get(_torch.COMPILED_CALL)
         self._own_role = self._reentrant_role = Role.ENTRY if is_entry else Role.PLAIN
         self._choices = Choices()
-        self._attributes[_ATTRIBUTE] = self
+        self._attributes[_torch.COMPILED_CALL] = self
         self._own_getstate = self._attributes.get("__getstate__")
         if type(module).__getstate__ is not Module.__getstate__ and not hasattr(module, "__deepcopy__"):
             self._attributes["__getstate__"] = self._state_of_copy
@@ -120,7 +119,7 @@ class _Interceptor:
         found = self._own_getstate() if self._own_getstate else kind.__getstate__(module)
         if not isinstance(found, dict):
             return found
-        return {name: value for name, value in found.items() if name not in (_ATTRIBUTE, "__getstate__")}
+        return {key: each for key, each in found.items() if key not in (_torch.COMPILED_CALL, "__getstate__")}
 
     def __reduce__(self) -> Any:
         return type(None), ()  # for a module that copies its own attributes
@@ -130,16 +129,16 @@ class _Interceptor:
         self._choices.forbid_repetition()
         if self._attributes.get("__getstate__") == self._state_of_copy:
             del self._attributes["__getstate__"]
-        if self._attributes.get(_ATTRIBUTE) is self:
-            del self._attributes[_ATTRIBUTE]
+        if self._attributes.get(_torch.COMPILED_CALL) is self:
+            del self._attributes[_torch.COMPILED_CALL]
             if self._replaced is not None:
-                self._attributes[_ATTRIBUTE] = self._replaced
+                self._attributes[_torch.COMPILED_CALL] = self._replaced
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         if torch.compiler.is_compiling():
             module: Any = self._module()
             if self.attachment.replica is None and compilation.forbids_graph_breaks():
-                return module._call_impl(*args, **kwargs)
+                return getattr(module, _torch.CALL)(*args, **kwargs)
             return self._enter(module, args, kwargs)
         # A clone that copied the module's __dict__ holds this object too.
         caller = sys._getframe(1).f_locals.get("self")
@@ -148,20 +147,20 @@ class _Interceptor:
     @torch.compiler.disable(recursive=False)  # type: ignore[no-untyped-call, untyped-decorator]
     def _enter(self, module: Any, args: Any, kwargs: Any) -> Any:
         """Suspends the script's compiler, except for a module that runs as it is."""
-        callback = set_eval_frame(None)
+        callback = _torch.set_eval_frame(None)
         try:
             output = self._call(module, callback, args, kwargs)
         finally:
-            set_eval_frame(callback)
+            _torch.set_eval_frame(callback)
         if output is not _AS_IT_IS:
             return output
         if self._replaced is not None and module.__dict__ is self._attributes:
             return self._replaced(*args, **kwargs)
-        return module._call_impl(*args, **kwargs)
+        return getattr(module, _torch.CALL)(*args, **kwargs)
 
     def _compiled(self, module: Any, callback: Any) -> compilation.Compiled | None:
         """The call that the script would make without Millrace, if that is a compiled one."""
-        call = module._call_impl
+        call = getattr(module, _torch.CALL)
         if self._replaced is not None:
             return self._replaced  # type: ignore[no-any-return]
         if self.attachment.compiler is not None and module is self.attachment.model():
@@ -215,7 +214,7 @@ class _Interceptor:
         self, choice: Choice, around: python_call.PythonCall, module: Any, args: Any, kwargs: Any
     ) -> Any:
         # PyTorch passes the arguments and results of a module with such hooks through an autograd.Function.
-        flush = around.flush if module._backward_hooks or module._backward_pre_hooks else lambda: None
+        flush = around.flush if any(_torch.backward_hooks(module)) else lambda: None
 
         def forward(args: Any, kwargs: Any) -> Any:
             output = self.dispatcher.call_block(choice, around, module, args, kwargs)
@@ -235,13 +234,7 @@ def _replaces_itself(code: types.CodeType | None) -> bool:
 
 def _call_with_hooks(module: Any, forward: Callable[[Any, Any], Any], args: Any, kwargs: Any) -> Any:
     """Lets PyTorch run the module's own hooks, around ``forward`` in place of the module's."""
-    hooks = (
-        module._forward_pre_hooks,
-        module._forward_hooks,
-        module._backward_pre_hooks,
-        module._backward_hooks,
-    )
-    if not any(hooks) and not threads.has_global_hooks():
+    if not any(_torch.module_hooks(module)) and not threads.has_global_hooks():
         return forward(args, kwargs)
     attributes = vars(module)
     with contextlib.ExitStack() as restore:
@@ -255,4 +248,4 @@ def _call_with_hooks(module: Any, forward: Callable[[Any, Any], Any], args: Any,
             return forward(args, kwargs)
 
         attributes["forward"] = once
-        return module._call_impl(*args, **kwargs)
+        return getattr(module, _torch.CALL)(*args, **kwargs)

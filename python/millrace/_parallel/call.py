@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
+from .. import _torch
 from .._convert.check import reference
 from .._convert.ir import sizes
 from .._convert.ir.graph import Value
@@ -54,7 +55,7 @@ class Call:
             for name, tensor in self._own.items()
         }
         self._versions = {
-            name: tensor._version
+            name: _torch.version(tensor)
             for name, tensor in self._own.items()
             if name not in trace.updates and not tensor.is_inference()
         }
@@ -144,7 +145,7 @@ class Call:
         variant = self.variant
         if torch.is_grad_enabled():
             gradients = self.repeat_in_python(seeds, [], "create_graph=True differentiates its backward pass")
-        elif not all(map(torch._C._has_storage, seeds.values())):
+        elif not all(map(_torch.has_storage, seeds.values())):
             gradients = self.repeat_in_python(seeds, [], "it gets a sparse or batched gradient")
         elif reason := variant.runtime.workers.why_unavailable():
             gradients = self.repeat_in_python(seeds, [], reason)
@@ -188,9 +189,9 @@ class Call:
         if unscaled is not None:
             (scale,) = seeds.values()
             if unscaled and not scale.is_cpu:  # reading it would wait for the GPU
-                torch._foreach_mul_(list(unscaled.values()), scale)
+                _torch.foreach_mul_(list(unscaled.values()), scale)
             elif unscaled and float(scale) != 1:
-                torch._foreach_mul_(list(unscaled.values()), float(scale))
+                _torch.foreach_mul_(list(unscaled.values()), float(scale))
             return unscaled
         if saved is not None:
             (program, pending), phase = saved, Phase.BACKWARD
@@ -213,7 +214,7 @@ class Call:
                 "Trying to backward through the graph a second time, but its saved activations are freed; "
                 "pass retain_graph=True the first time"
             )
-        changed = [name for name, version in self._versions.items() if self._own[name]._version != version]
+        changed = [name for name, old in self._versions.items() if _torch.version(self._own[name]) != old]
         if repeats and self._sums:  # PyTorch does not count writes through .data
             changed += [name for name, _ in self._checksums().items() - self._sums.items()]
         for name in changed:

@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import _disable_current_modes
 
+from .. import _torch
 from .._convert.calls.arguments import BatchDim, memory_order
 from .._convert.calls.chains import Output, Source, Wiring, tensor_name
 from .._convert.calls.graphs import shape_at
@@ -24,7 +24,6 @@ from .placeholders import Detour, DetourNode, Placeholder, forbid_own_gradient
 from .recomputation import is_in_function
 from .variant import Runtime, Variant, is_fatal
 
-_internal: Any = torch._C
 _MAX_REPEATS = 12  # of one block, so that a loop over time steps needs only short chains
 
 
@@ -38,7 +37,7 @@ class _Block:
 
 
 def _memory(tensor: Tensor) -> int:
-    return int(_internal._storage_id(tensor)) if _internal._has_storage(tensor) else 0
+    return int(_torch.storage_id(tensor)) if _torch.has_storage(tensor) else 0
 
 
 def _is_foreign(tensor: Tensor) -> bool:
@@ -85,8 +84,8 @@ class Chain:
         if not self.is_waiting:
             self._mode = _autograd_mode()
             self._keys = (
-                _internal._dispatch_tls_local_include_set(),
-                _internal._dispatch_tls_local_exclude_set(),
+                _torch.included_keys(),
+                _torch.excluded_keys(),
             )
         elif not self._continues(invocation):
             return None
@@ -158,8 +157,8 @@ class Chain:
         with (
             torch.inference_mode(self._mode[1]),
             torch.set_grad_enabled(self._mode[0]),
-            _disable_current_modes(),
-            _internal._ForceDispatchKeyGuard(*self._keys),
+            _torch.disable_current_modes(),
+            _torch.ForceDispatchKeyGuard(*self._keys),
             autocast.disabled(),
         ):
             yield

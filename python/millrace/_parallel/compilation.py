@@ -6,15 +6,13 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch._C._dynamo.eval_frame import set_eval_frame
 from torch.nn import Module
 
+from .. import _torch
 from .._convert.module import state, threads
 
 Compiled = Callable[..., Any]
 """A module's whole call, with its hooks, as the script has compiled it."""
-
-_HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 
 
 class Bypass:
@@ -30,11 +28,11 @@ class Bypass:
 @torch.compiler.disable(recursive=False)  # type: ignore[no-untyped-call, untyped-decorator]
 def resume(callback: Any, function: Compiled, /, *args: Any, **kwargs: Any) -> Any:
     """Calls ``function`` under the compiler that was active where the script called the module."""
-    before = set_eval_frame(callback)
+    before = _torch.set_eval_frame(callback)
     try:
         return function(*args, **kwargs)
     finally:
-        set_eval_frame(before)
+        _torch.set_eval_frame(before)
 
 
 def run_forward(module: Module, compiled: Compiled | None, args: Any, kwargs: Any) -> Any:
@@ -42,7 +40,7 @@ def run_forward(module: Module, compiled: Compiled | None, args: Any, kwargs: An
     if compiled is None or threads.has_global_hooks():
         return module.forward(*args, **kwargs)
     with contextlib.ExitStack() as stack:
-        for name in (name for name in _HOOKS if getattr(module, name)):
+        for name in (name for name in _torch.MODULE_HOOKS if getattr(module, name)):
             stack.enter_context(state.patched(module, name, OrderedDict()))
         return compiled(*args, **kwargs)
 
@@ -54,6 +52,4 @@ def has_compiled_parts(module: Module) -> bool:
 @torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]
 def forbids_graph_breaks() -> bool:
     """While the compiler traces: whether the script has asked for ``fullgraph``."""
-    from torch._dynamo.symbolic_convert import InstructionTranslator
-
-    return bool(InstructionTranslator.current_tx().one_graph)
+    return _torch.is_fullgraph()

@@ -12,11 +12,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
-from torch.utils._mode_utils import no_dispatch
-from torch.utils._python_dispatch import _disable_current_modes
 
-from .. import _native
+from .. import _native, _torch
 from .._convert.calls.arguments import StandIn
 from .._convert.calls.computation import Computation
 from .._convert.calls.graphs import bytes_at, shape_at
@@ -133,9 +130,9 @@ class _Repetition:
 def _plain_operators() -> Iterator[None]:
     """Suspends the modes of whatever code reads an output."""
     with (
-        _disable_current_modes(),
-        torch._C.DisableTorchFunction(),
-        torch._C._DisableFuncTorch(),
+        _torch.disable_current_modes(),
+        _torch.DisableTorchFunction(),
+        _torch.DisableFuncTorch(),
         torch.inference_mode(False),
         torch.no_grad(),
         autocast.disabled(),
@@ -152,10 +149,10 @@ class DeferredTensor(StandIn):
     """Has the shape, strides and dtype of ``like``. Operators on it return ordinary tensors."""
 
     _source: Tensor | Callable[[], Tensor]
-    __torch_function__: Any = torch._C._disabled_torch_function_impl
+    __torch_function__: Any = _torch.disabled_torch_function
 
     def __new__(cls, like: Tensor, compute: Callable[[], Tensor]) -> "DeferredTensor":
-        tensor = Tensor._make_wrapper_subclass(
+        tensor = _torch.make_wrapper_subclass(
             cls, like.shape, like.stride(), dtype=like.dtype, device=torch.device("cpu")
         )
         tensor._source = compute
@@ -169,10 +166,10 @@ class DeferredTensor(StandIn):
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
-        plain, kwargs = pytree.tree_map_only(cls, cls.computed, (args, kwargs or {}))
+        plain, kwargs = _torch.tree_map_only(cls, cls.computed, (args, kwargs or {}))
         result = func(*plain, **kwargs)
         if torch.Tag.inplace_view in func.tags and isinstance(args[0], cls):  # such as squeeze_
-            with no_dispatch():
+            with _torch.no_dispatch():
                 args[0].as_strided_(result.shape, result.stride())
         return result
 

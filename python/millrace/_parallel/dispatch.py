@@ -7,8 +7,8 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn import Module
-from torch.utils import _pytree as pytree
 
+from .. import _torch
 from .._convert.calls.conversion import ONE_SAMPLE, UNDIVIDED
 from .._convert.capture import effects
 from .._convert.module import state, threads
@@ -200,17 +200,16 @@ def _tensors(args: Any, kwargs: Any) -> list[Tensor]:
         if isinstance(part, Tensor):  # the usual case, and much faster
             tensors.append(part)
         elif part is not None:
-            tensors += [leaf for leaf in pytree.tree_leaves(part) if isinstance(leaf, Tensor)]
+            tensors += [leaf for leaf in _torch.tree_leaves(part) if isinstance(leaf, Tensor)]
     return tensors
 
 
 def _why_not_here() -> str:
     """The state of PyTorch in which a call has to pass through its dispatcher."""
-    internal: Any = torch._C
     if threads.has_global_hooks():
         return "a hook is registered for all modules"
-    if internal._len_torch_dispatch_stack() or internal._get_tracing_state() or torch.compiler.is_compiling():
+    if _torch.count_dispatch_modes() or _torch.get_tracing_state() or torch.compiler.is_compiling():
         return "PyTorch traces or observes its operators"
-    if internal._are_functorch_transforms_active() or torch.autograd.forward_ad._current_level >= 0:
+    if _torch.are_functorch_transforms_active() or _torch.is_in_forward_ad():
         return "a torch.func transform or forward-mode differentiation is active"
     return ""

@@ -13,11 +13,12 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.distributed.algorithms.join import Join, JoinHook, _JoinConfig
+from torch.distributed.algorithms.join import Join, JoinHook
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.weak import WeakIdKeyDictionary
 
+from .. import _torch
 from .._convert.module import state
 from .._devices import device_of
 from .._errors import warn
@@ -27,11 +28,9 @@ from .layout import Layout
 from .reduction import Reduction
 from .unwrapped import Unwrapped, Unwrapping
 
-_internal: Any = torch._C
-
 
 def is_in_backward() -> bool:
-    return bool(_internal._current_graph_task_id() != -1)
+    return bool(_torch.current_graph_task_id() != -1)
 
 
 def connect(model: Module, layout: Layout) -> "Replica | None":
@@ -56,7 +55,7 @@ class Replica:
     def __init__(self, model: Module, group: world.Group) -> None:
         self._model: Callable[[], Any] = weakref.ref(model)
         self._attributes, self._group = vars(model), group
-        ignored = frozenset(getattr(model, "_ddp_params_and_buffers_to_ignore", ()))
+        ignored = frozenset(getattr(model, _torch.DDP_IGNORED, ()))
         self._broadcasts = Broadcasts(model, group, ignored)
         self._reduction = Reduction(group, ignored)
         self._unwrapping = Unwrapping(model)
@@ -84,13 +83,13 @@ class Replica:
             "process_group": group.for_script(),
             "register_comm_hook": self._reduction.register_comm_hook,
             "require_backward_grad_sync": True,
-            "_join_config": _JoinConfig.construct_disabled_join_config(),  # type: ignore[no-untyped-call]
+            _torch.JOIN_CONFIG: _torch.disabled_join_config(),
         }
         added = {name: value for name, value in interface.items() if not hasattr(model, name)}
         added["__getstate__"] = self._state_of_copy
         self._added = set(added)
         self._attributes.update(added)
-        self._load_hook = model._register_load_state_dict_pre_hook(_accept_ddp_keys)  # type: ignore[no-untyped-call]
+        self._load_hook = _torch.register_load_hook(model, _accept_ddp_keys)
         if "module" not in added:  # the model's own keys may start with it
             self._load_hook.remove()
 
@@ -108,8 +107,8 @@ class Replica:
         ``is_in_function``: an ``autograd.Function`` makes it, as a reentrant checkpoint does.
         """
         model, has_gradients = self._model(), torch.is_grad_enabled()
-        self._is_wrapped |= DistributedDataParallel._active_ddp_module is not None
-        if self._is_wrapped or model is None or _internal._are_functorch_transforms_active():
+        self._is_wrapped |= _torch.active_ddp_module(DistributedDataParallel) is not None
+        if self._is_wrapped or model is None or _torch.are_functorch_transforms_active():
             yield
             return
         is_unwrapped = self._unwrapping.is_unwrapped_call(of_submodule=module is not model)
@@ -133,7 +132,7 @@ class Replica:
     def _broadcasting(
         self, model: Any, module: Module, synchronizes: bool
     ) -> contextlib.AbstractContextManager[None]:
-        has_gradients, is_joining = torch.is_grad_enabled(), model._join_config.enable
+        has_gradients, is_joining = torch.is_grad_enabled(), _torch.is_joining(model)
         if has_gradients and not is_joining and self._broadcasts.new_parameters(model):
             self._broadcasts.send_new_parameters(model, 0)
         if module is model:
@@ -154,8 +153,8 @@ class Replica:
         attributes = {
             name: each for name, each in kind.__getstate__(model).items() if name not in self._added
         }
-        if hooks := attributes.get("_load_state_dict_pre_hooks"):
-            hooks = attributes["_load_state_dict_pre_hooks"] = hooks.copy()
+        if hooks := attributes.get(_torch.LOAD_HOOKS):
+            hooks = attributes[_torch.LOAD_HOOKS] = hooks.copy()
             hooks.pop(self._load_hook.id, None)
         return attributes
 
@@ -165,7 +164,7 @@ class Replica:
             if parameter.requires_grad and parameter.is_leaf and not torch.nn.parameter.is_lazy(parameter):
                 handle = self._hooks.get(parameter)
                 if handle is not None:
-                    if next(reversed(parameter._post_accumulate_grad_hooks or [None])) == handle.id:
+                    if next(reversed(_torch.post_accumulate_hooks(parameter) or [None])) == handle.id:
                         continue
                     handle.remove()
                 hook = functools.partial(_call_if_alive, weakref.WeakMethod(self._after_accumulation))
@@ -197,7 +196,7 @@ class Replica:
         if self._is_expected:
             self._reduction.forget_reached()
         self._is_expected = self._has_local_repeat = False
-        if not model._join_config.enable:
+        if not _torch.is_joining(model):
             self._broadcasts.before_reduction(model)
         elif not self._has_told_joined:
             self._tell_joined(model, synchronizes=True)
@@ -208,7 +207,7 @@ class Replica:
     def _finish_reduction(self, model: Any) -> None:
         with self._lock, torch.no_grad():
             self._reduction.finish()
-            if not model._join_config.enable:
+            if not _torch.is_joining(model):
                 self._broadcasts.after_reduction(model)
                 if self._calls_parts:  # no call of the model may follow
                     self._broadcasts.take_kept()
@@ -220,7 +219,7 @@ class Replica:
         throw_on_early_termination: bool = False,
     ) -> Join:
         """A context in which the processes may have different numbers of batches, as DDP's ``join``."""
-        return _Join(
+        return _torch.Join(
             [self._model()],
             enable,
             throw_on_early_termination,
@@ -272,15 +271,6 @@ class _JoinHook(JoinHook):
         self._replica.end_join(self._model, is_last_joiner)
 
 
-class _Join(Join):
-    """PyTorch's, except that it needs no default process group."""
-
-    def _extract_dist_info(self) -> None:
-        (model,) = self._joinables
-        self._process_group, self._device = model.join_process_group, model.join_device
-        self._rank = self._process_group.rank()
-
-
 def _call_if_alive(method: "weakref.WeakMethod[Callable[[Tensor], None]]", parameter: Tensor) -> None:
     """The reducer holds the parameters in C++, where the garbage collector would not find a cycle."""
     if (function := method()) is not None:
@@ -297,13 +287,13 @@ def _after_outermost_backward(callback: Callable[[], None]) -> None:
         _after_outermost_backward(callback)
 
     def at_end() -> None:
-        outer = _internal._current_autograd_node()
+        outer = _torch.current_autograd_node()
         following = {node for node, _ in outer.next_functions if node is not None} if outer else set()
         handles.extend(node.register_prehook(in_outer_pass) for node in following)
         if not handles:
             callback()
 
-    torch.autograd.Variable._execution_engine.queue_callback(at_end)
+    _torch.queue_callback(at_end)
 
 
 def _accept_ddp_keys(state_dict: dict[str, Any], prefix: str, *others: Any) -> None:

@@ -4,12 +4,12 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from .. import _torch
 from .._convert.ir.graph import Node, Value, bind, flops, leaves
 
 
-class FlopCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
+class FlopCounter(_torch.TorchDispatchMode):  # type: ignore[no-untyped-call]
     supports_higher_order_operators = True
 
     def __init__(self) -> None:
@@ -21,7 +21,7 @@ class FlopCounter(TorchDispatchMode):  # type: ignore[no-untyped-call]
         return True
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs, name = kwargs or {}, getattr(func, "_opname", "")
+        kwargs, name = kwargs or {}, getattr(func, _torch.OPNAME, "")
         if name in ("linear", "matmul") or name.startswith("conv"):  # inference mode leaves them whole
             with self:
                 if (

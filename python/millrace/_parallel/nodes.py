@@ -15,14 +15,12 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
 
+from .. import _torch
 from .._convert.ir.graph import Value
 
 if TYPE_CHECKING:
     from .call import Call
-
-_internal: Any = torch._C
 
 
 def connect(call: "Call", values: dict[Value, Tensor]) -> dict[Value, Tensor]:
@@ -46,7 +44,7 @@ def connect(call: "Call", values: dict[Value, Tensor]) -> dict[Value, Tensor]:
 def _observer(tensor: Tensor) -> Callable[[list[Any]], bool]:
     """Tells whether the script has asked for the tensor's gradient. Its hooks outlive the tensor."""
     tensor.register_hook(id).remove()  # type: ignore[no-untyped-call]
-    hooks, reference = tensor._backward_hooks, weakref.ref(tensor)
+    hooks, reference = _torch.tensor_hooks(tensor), weakref.ref(tensor)
     return lambda requested: (
         bool(hooks) or getattr(reference(), "retains_grad", False) or id(reference()) in map(id, requested)
     )
@@ -64,13 +62,11 @@ class _CallNode(torch.autograd.Function):
         call, leaves = ctx.call, ctx.call.leaves
         pairs = zip(call.variant.differentiable, gradients, strict=True)
         seeds = {value: gradient for value, gradient in pairs if gradient is not None}
-        found = (
-            call.backward(seeds, _internal._autograd._get_current_graph_task_keep_graph()) if seeds else {}
-        )
+        found = call.backward(seeds, _torch.keeps_graph()) if seeds else {}
         for value, leaf in leaves.items():
             if value not in found:
-                _skip_when_unreached(leaf._backward_hooks)
-                _skip_when_unreached(leaf._post_accumulate_grad_hooks, leaf)
+                _skip_when_unreached(_torch.tensor_hooks(leaf))
+                _skip_when_unreached(_torch.post_accumulate_hooks(leaf), leaf)
             elif leaf.is_leaf and not leaf.is_contiguous():  # fused optimizers expect equal strides
                 found[value] = torch.empty_like(leaf).copy_(found[value])
         return None, None, *map(found.get, call.variant.leaves)
@@ -85,7 +81,7 @@ def _skip_when_unreached(hooks: Any, accumulated: Tensor | None = None) -> None:
         if not isinstance(hook, _IfReached):
             hook = hooks[key] = _IfReached(hook, takes_gradient=accumulated is None)
         if accumulated is not None and accumulated.grad is not None:
-            hook.earlier = (weakref.ref(accumulated.grad), accumulated.grad._version)
+            hook.earlier = (weakref.ref(accumulated.grad), _torch.version(accumulated.grad))
 
 
 class _IfReached:
@@ -96,7 +92,9 @@ class _IfReached:
     def __call__(self, tensor: Any) -> Any:
         gradient = tensor if self._takes_gradient else tensor.grad
         earlier, self.earlier = self.earlier, None
-        if gradient is None or (earlier and earlier[1] == gradient._version and earlier[0]() is gradient):
+        if gradient is None or (
+            earlier and earlier[1] == _torch.version(gradient) and earlier[0]() is gradient
+        ):
             return None
         return self._hook(tensor)
 
@@ -110,7 +108,7 @@ def requested_inputs(on_cpu: bool = True) -> list[Any]:
     stacks += [] if on_cpu else [top for thread, top in sys._current_frames().items() if thread != own]
     for frame, _ in itertools.chain.from_iterable(map(traceback.walk_stack, stacks)):
         if frame.f_code is torch.autograd.grad.__code__:
-            return pytree.tree_leaves(frame.f_locals["inputs"])
+            return _torch.tree_leaves(frame.f_locals["inputs"])
     return []
 
 
@@ -149,7 +147,7 @@ class Substitute(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, tensor: Tensor, values: Tensor) -> Tensor:
         ctx.set_materialize_grads(False)
-        ctx.hooks = tensor._backward_hooks
+        ctx.hooks = _torch.tensor_hooks(tensor)
         return values.detach()
 
     @staticmethod

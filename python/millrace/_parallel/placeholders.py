@@ -6,8 +6,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
 
+from .. import _torch
 from .._convert.calls.arguments import StandIn
 from .._convert.calls.chains import Output
 from .nodes import requested_inputs
@@ -23,10 +23,10 @@ class Placeholder(StandIn):
     place: Output
     flush: Callable[[], None]
     actual: Tensor | None = None
-    __torch_function__: Any = torch._C._disabled_torch_function_impl
+    __torch_function__: Any = _torch.disabled_torch_function
 
     def __new__(cls, like: Tensor, place: Output, flush: Callable[[], None]) -> "Placeholder":
-        tensor = Tensor._make_wrapper_subclass(
+        tensor = _torch.make_wrapper_subclass(
             cls, like.shape, like.stride(), dtype=like.dtype, device=torch.device("cpu")
         )
         tensor.place, tensor.flush = place, flush
@@ -36,14 +36,14 @@ class Placeholder(StandIn):
         """Exchanges the two objects' contents."""
         own = {name: vars(self).pop(name) for name in ("place", "flush")}
         vars(self).update(vars(values))
-        torch._C._swap_tensor_impl(self, values)
+        _torch.swap_tensor_impl(self, values)
         self.__class__, values.__class__ = values.__class__, Placeholder
         values.__dict__ = {"actual": self.detach(), "place": own["place"]}
         return self
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
-        args, kwargs = pytree.tree_map_only(cls, _values, (args, kwargs or {}))
+        args, kwargs = _torch.tree_map_only(cls, _values, (args, kwargs or {}))
         return func(*args, **kwargs)
 
 

@@ -8,9 +8,8 @@ from typing import Any
 
 import torch
 from torch import Tensor, overrides
-from torch.utils import _python_dispatch as dispatch
-from torch.utils._device import DeviceContext
 
+from .. import _torch
 from .._convert.calls.tracing import Surroundings
 from .._convert.ir.graph import leaves
 from .._convert.module import state
@@ -19,7 +18,6 @@ from .flop_counter import FlopCounter
 from .invocation import Invocation
 from .variant import Runtime
 
-_internal: Any = torch._C
 _PROPERTIES = "shape ndim dtype device layout requires_grad is_cpu is_cuda is_meta is_nested is_sparse"
 _METADATA = {getattr(Tensor, name).__get__ for name in _PROPERTIES.split()}
 _METADATA |= {Tensor.size, Tensor.dim, Tensor.numel, Tensor.__len__, Tensor.is_floating_point}
@@ -51,12 +49,12 @@ class _FirstUse(overrides.TorchFunctionMode):
 
     def set_active(self, active: bool) -> None:
         """Keeps below the script's own modes, which it enters and leaves at any time."""
-        modes = [_internal._pop_torch_function_stack() for _ in range(_internal._len_torch_function_stack())]
+        modes = [_torch.pop_function_mode() for _ in range(_torch.count_function_modes())]
         modes = [mode for mode in reversed(modes) if mode is not self]
         if active:
-            modes.insert(sum(isinstance(mode, DeviceContext) for mode in modes[:1]), self)
+            modes.insert(sum(isinstance(mode, _torch.DeviceContext) for mode in modes[:1]), self)
         for mode in modes:
-            _internal._push_on_torch_function_stack(mode)
+            _torch.push_function_mode(mode)
 
 
 class PythonCall:
@@ -91,9 +89,9 @@ class PythonCall:
     def suspended(self) -> Iterator[None]:
         """For Millrace's own work."""
         self._first_use.set_active(False)
-        is_counting = self._counter is not None and dispatch._get_current_dispatch_mode() is self._counter
+        is_counting = self._counter is not None and _torch.get_current_dispatch_mode() is self._counter
         try:
-            with dispatch._pop_mode_temporarily() if is_counting else contextlib.nullcontext():
+            with _torch.pop_mode_temporarily() if is_counting else contextlib.nullcontext():
                 yield
         finally:
             self._first_use.set_active(self.chain.is_waiting)
@@ -121,5 +119,5 @@ class PythonCall:
     def surroundings(self) -> Surroundings:
         now = sorted(contextvars.copy_context().items(), key=lambda entry: entry[0].name)
         context = [(each.name, value) for each, value in now if self.context.get(each) is not value]
-        hooks = _internal._autograd._top_saved_tensors_default_hooks(True)
+        hooks = _torch.top_saved_tensors_hooks(True)
         return Surroundings(context, hooks is not None)

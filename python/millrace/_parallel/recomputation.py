@@ -12,9 +12,8 @@ from typing import Any
 
 import torch
 
+from .. import _torch
 from .conversions import InPython
-
-_autograd: Any = torch._C._autograd
 
 
 class Role(enum.Enum):
@@ -71,18 +70,13 @@ def cannot_repeat(reason: str) -> RuntimeError:
 
 def is_in_function() -> bool:
     """Whether the ``forward`` of an ``autograd.Function``, such as a reentrant checkpoint, is running."""
-    return not torch._C._is_fwd_grad_enabled() and not torch.is_inference_mode_enabled()
+    return not _torch.is_fwd_grad_enabled() and not torch.is_inference_mode_enabled()
 
 
 def _pack_hooks() -> list[Any]:
     """The innermost first."""
-    stack = []
-    while hooks := _autograd._top_saved_tensors_default_hooks(True):
-        stack.append(hooks)
-        _autograd._pop_saved_tensors_default_hooks()
-    for hooks in reversed(stack):
-        _autograd._push_saved_tensors_default_hooks(*hooks)
-    return [pack for pack, _ in stack]
+    with _torch.without_saved_tensors_hooks() as hooks:
+        return hooks
 
 
 def _closure(hook: Any) -> dict[str, Any]:

@@ -7,14 +7,13 @@ parameters change.
 
 import enum
 import sys
-import types
 from collections.abc import Callable, Container
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.nn.parallel import DistributedDataParallel
 
+from .. import _torch
 from .world import Group, dist
 
 _BUCKET_BYTES = 25 << 20  # DDP's default
@@ -51,16 +50,12 @@ class Reduction:
         self._overlaps, self._has_late_gradient = True, False
 
     def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
-        def fail(kind: type[Exception], message: str) -> None:
-            raise kind(message)
-
-        ddp: Any = DistributedDataParallel
-        ddp._check_comm_hook(types.SimpleNamespace(_log_and_throw=fail), hook)
+        _torch.check_comm_hook(hook)
         if self._comm_hook is not None:
             raise RuntimeError("register_comm_hook can only be called once")
         self._comm_hook = (state, hook)
         if self._reducer is not None:
-            dist._register_comm_hook(self._reducer, state, hook)
+            _torch.register_comm_hook(self._reducer, state, hook)
 
     def start(self, model: nn.Module, join: tuple[Any, bool] | None = None) -> None:
         """Collective. ``join``: the count of active processes, and whether to divide by all instead."""
@@ -74,7 +69,7 @@ class Reduction:
             self._signature = signature
         if self._reducer is not None:
             if join is not None:
-                self._reducer._set_forward_pass_work_handle(*join)
+                _torch.set_forward_pass_work_handle(self._reducer, *join)
             self._prepare()
         self.is_running = True
 
@@ -148,7 +143,7 @@ class Reduction:
         self._indices = {id(parameter): index for index, parameter in enumerate(parameters)}
         if not entries:
             return
-        buckets, limits = dist._compute_bucket_assignment_by_size(parameters, [sys.maxsize], sparse)
+        buckets, limits = _torch.assign_buckets(parameters, [sys.maxsize], sparse)
         group = self._group.gloo if any(sparse) else self._group.for_tensors(parameters)
         frozen = [parameter.requires_grad_() for parameter in parameters if not parameter.requires_grad]
         try:
@@ -158,14 +153,14 @@ class Reduction:
         finally:
             for parameter in frozen:
                 parameter.requires_grad_(False)
-        self._reducer._remove_autograd_hooks()
-        self._reducer._set_manual_finalization_required(True)
+        _torch.remove_autograd_hooks(self._reducer)
+        _torch.require_manual_finalization(self._reducer, True)
         if self._comm_hook is not None:
-            dist._register_comm_hook(self._reducer, *self._comm_hook)
+            _torch.register_comm_hook(self._reducer, *self._comm_hook)
 
     def _prepare(self) -> None:
         self._reducer.prepare_for_forward()
-        self._reducer._rebuild_buckets()
+        _torch.rebuild_buckets(self._reducer)
         self._reducer.prepare_for_backward([])
         self._ready, self._has_late_gradient = set(), False
         for index, (_, parameter, is_sparse) in enumerate(self._entries):
@@ -174,7 +169,7 @@ class Reduction:
 
     def _mark_ready(self, index: int) -> None:
         self._ready.add(index)
-        self._reducer._autograd_hook(index)
+        _torch.autograd_hook(self._reducer, index)
 
     def _try_to_finish(self) -> bool:
         """Returns False, and leaves the gradients local, if one grew after its bucket had taken it."""
@@ -196,7 +191,7 @@ class Reduction:
         untouched = [index for index, use in enumerate(uses) if is_late or use == _Use.NONE]
         for index in untouched:
             parameters[index].grad = None  # or the reducer would write to it
-        self._reducer._finalize_backward_manual()
+        _torch.finalize_backward(self._reducer)
         for parameter, is_sparse in zip(parameters, sparse, strict=True):
             if parameter.grad is not None and parameter.grad.is_sparse != is_sparse:
                 parameter.grad = parameter.grad.to_sparse(1) if is_sparse else parameter.grad.to_dense()

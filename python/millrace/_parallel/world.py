@@ -10,7 +10,7 @@ import torch
 import torch.distributed
 from torch import Tensor
 
-from .. import _native
+from .. import _native, _torch
 from .._devices import device_among
 from .._errors import Error, invalid, warn
 
@@ -61,7 +61,7 @@ class Group:
     def __init__(self) -> None:
         self.rank, self.size = rank(), size()
         if dist.is_initialized():
-            store = dist.distributed_c10d._get_default_store()
+            store = _torch.get_default_store()
         else:
             store, _, _ = next(dist.rendezvous("env://", timeout=_TIMEOUT))
         self._store = dist.PrefixStore(agree_on_prefix(store, self.rank, self.size), store)
@@ -106,7 +106,7 @@ class Group:
         """Autograd does not see the writes, so a pending backward pass stays possible."""
         if tensors:
             values = [tensor.data for tensor in tensors]
-            dist._broadcast_coalesced(self.for_tensors(tensors), values, _BROADCAST_BYTES, source)
+            _torch.broadcast_coalesced(self.for_tensors(tensors), values, _BROADCAST_BYTES, source)
 
     def _gather(self, name: str, value: str) -> list[str]:
         keys = [f"{name}/{other}" for other in range(self.size)]
@@ -120,13 +120,13 @@ class Group:
         group = dist.ProcessGroup(store, self.rank, self.size)
         kind = kinds.GLOO
         backend = dist.ProcessGroupGloo(dist.PrefixStore("cpu", store), self.rank, self.size, _TIMEOUT)
-        group._set_default_backend(kind)
-        group._register_backend(torch.device("cpu"), kind, backend)
+        _torch.set_default_backend(group, kind)
+        _torch.register_backend(group, torch.device("cpu"), kind, backend)
         if gpu is not None:
             options = dist.ProcessGroupNCCL.Options()
-            options._timeout = _TIMEOUT
+            setattr(options, _torch.NCCL_TIMEOUT, _TIMEOUT)
             kind, backend = kinds.NCCL, dist.ProcessGroupNCCL(store, self.rank, self.size, options, gpu)
-        group._register_backend(torch.device("cuda"), kind, backend)
+        _torch.register_backend(group, torch.device("cuda"), kind, backend)
         return group
 
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
 
+from .. import _torch
 from .._errors import invalid
 from .._events import Event
 
@@ -44,7 +44,7 @@ class Metrics:
             for metric in self._streaming.values():
                 metric.update(output, target)
             if len(self._streaming) < len(self._all):
-                kept.append((output, pytree.tree_map_only(Tensor, torch.clone, target)))
+                kept.append((output, _torch.tree_map_only(Tensor, torch.clone, target)))
         whole = _joined_trees(kept, counts) if kept else ()
         return {
             name: _plain(metric.compute() if name in self._streaming else metric(*whole))
@@ -93,7 +93,7 @@ def _joined_trees(trees: Sequence[Any], counts: list[int]) -> Any:
             return [item for part in parts for item in part]
         return [_joined_trees(items, counts) for items in zip(*parts, strict=True)]
 
-    return pytree.tree_map(join, *trees, is_leaf=lambda part: type(part) is list)
+    return _torch.tree_map(join, *trees, is_leaf=lambda part: type(part) is list)
 
 
 def _joined(parts: Sequence[Any]) -> Any:

@@ -8,7 +8,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from ... import _native
+from ... import _native, _torch
 from ..._errors import Error, invalid
 from ..capture import dimensions
 from ..capture.trace import Trace
@@ -149,7 +149,7 @@ def check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None = None) 
 @contextlib.contextmanager
 def without_hooks(tensors: Collection[Tensor]) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
-        for hooks in filter(None, (tensor._backward_hooks for tensor in tensors)):
+        for hooks in filter(None, (_torch.tensor_hooks(tensor) for tensor in tensors)):
             stack.callback(hooks.update, dict(hooks))
             hooks.clear()
         yield

@@ -3,11 +3,11 @@
 import contextlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 from torch import Tensor
 
+from ... import _torch
 from .. import cache
 from ..capture import dimensions
 from ..capture.trace import Trace, TraceError
@@ -84,11 +84,7 @@ class Computation:
 @contextlib.contextmanager
 def converting() -> Iterator[None]:
     """Suspends the caller's modes, and its hooks for saved tensors, which count what is saved."""
-    autograd: Any = torch._C._autograd
-    with contextlib.ExitStack() as stack:
-        while hooks := autograd._top_saved_tensors_default_hooks(True):
-            autograd._pop_saved_tensors_default_hooks()
-            stack.callback(autograd._push_saved_tensors_default_hooks, *hooks)
+    with _torch.without_saved_tensors_hooks(), contextlib.ExitStack() as stack:
         stack.enter_context(torch.inference_mode(False))
         stack.enter_context(autocast.suspended())
         stack.enter_context(torch.autograd.set_detect_anomaly(False))

@@ -8,9 +8,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
 
-from ... import _native
+from ... import _native, _torch
 from ..._errors import Error
 from .. import cache
 from ..capture import dimensions, effects
@@ -60,7 +59,7 @@ class CallConversion:
         self.shapes = [tensor.shape for tensor in task.tensors]
         self._places: dict[str, tuple[dict[str, Any], str]] = {}
         for path, module in model.named_modules():
-            for holder in (module._parameters, module._buffers):
+            for holder in (_torch.parameters(module), _torch.buffers(module)):
                 self._places |= {f"{path}.{name}".lstrip("."): (holder, name) for name in holder}
         self._constants = {name: each for name, each in trace.tensors.items() if name not in self._places}
         self._decided: dict[str, Tensor] = {}
@@ -147,9 +146,9 @@ def reject_module(model: torch.nn.Module) -> None:
     """Raises for what no trace would show. The hooks of the module itself run around the call."""
     state.reject_unsupported_state(model, training=False)
     for path, module in model.named_modules():
-        hooks = [*module._forward_pre_hooks.values(), *effective_hooks(module._forward_hooks)]
+        hooks = [*_torch.forward_pre_hooks(module).values(), *effective_hooks(_torch.forward_hooks(module))]
         is_hooked = any(package_of(hook) not in _HOOKING_LIBRARIES for hook in hooks)
-        if path and (is_hooked or module._backward_hooks or module._backward_pre_hooks):
+        if path and (is_hooked or any(_torch.backward_hooks(module))):
             raise unsupported(
                 path, "it has a hook, which must run in Python", "remove it when it is not needed"
             )
@@ -181,7 +180,7 @@ def convert_call(
     search = _Search(model, (args, kwargs), around, earlier, must_divide)
     with converting():
         try:
-            with rejecting_failures(), _on_host(model, pytree.tree_leaves((args, kwargs))) as copies:
+            with rejecting_failures(), _on_host(model, _torch.tree_leaves((args, kwargs))) as copies:
                 conversion = search.run(list(_tensor_attributes(model)))
         except Error as error:
             search.watched.freeze()

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 from torch.autograd.function import FunctionCtx
 
+from ... import _torch
 from ..ir.custom_gradient import CustomGradient
 from ..ir.graph import Node, Size, Value, aten, leaves, needed
 from ..module import state
@@ -125,7 +126,7 @@ class CustomFunctions:
         ]
         recorder.scope = marker.scope
         first, draws, sources = len(recorder.nodes), len(recorder.draws), recorder.adopted_values()
-        backward, checks = context._forward_cls.backward, len(recorder.checks.made)
+        backward, checks = getattr(context, _torch.FUNCTION_CLASS).backward, len(recorder.checks.made)
         with self._inside(backward), torch.no_grad():
             seeds = iter(op.seeds)
             given = [

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch import Tensor
-from torch._dispatch.python import enable_python_dispatcher
 
+from ... import _torch
 from ..._errors import Error, invalid
 from ..._wording import counted
 from ..ir import sizes
@@ -172,10 +172,10 @@ def _trace_most_open(task: Traceable, shapes: Shapes) -> tuple[Trace, dict[str, 
     except TraceError as error:
         if _identifies_run(task) or "SymInt" not in str(error):
             raise
-        with enable_python_dispatcher():
+        with _torch.enable_python_dispatcher():
             return _trace_open(task, shapes)
     if result.fixed_by_operator and found:
-        with contextlib.suppress(TraceError), enable_python_dispatcher():
+        with contextlib.suppress(TraceError), _torch.enable_python_dispatcher():
             other, fewer = _trace_open(task, shapes)
             if len(fewer) < len(found):
                 result, found = other, fewer

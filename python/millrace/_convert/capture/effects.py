@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
+from ... import _torch
 from ..._errors import Error
 from ..module import state, threads
 from ..rejection import is_installed, unsupported
@@ -105,8 +106,8 @@ def undone(roots: Mapping[str, Any]) -> Iterator[None]:
     def keep(label: str, value: Any) -> None:
         is_plain = type(value) is Tensor and value.layout == torch.strided and not value.is_inference()
         if is_plain and value.is_cpu and value.numel() <= _SMALL:
-            with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch():
-                copies.append((value, value._version, value.detach().clone()))
+            with _torch.DisableTorchFunction(), _torch.DisableTorchDispatch():
+                copies.append((value, _torch.version(value), value.detach().clone()))
 
     watcher = Watcher(Guards(), roots, keep)
     others = [
@@ -122,7 +123,7 @@ def undone(roots: Mapping[str, Any]) -> Iterator[None]:
         for snapshot in others:
             snapshot.restore()
         for tensor, version, values in copies:
-            if tensor._version != version and tensor.shape == values.shape:
+            if _torch.version(tensor) != version and tensor.shape == values.shape:
                 tensor.data.copy_(values)
 
 

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from typing import Any
 
 import torch
-from torch._library.custom_ops import OPDEFS
 
+from ... import _torch
 from ..ir import sizes
 from ..ir.graph import Json, Node, replay
 from ..rejection import unsupported
@@ -23,7 +23,7 @@ _TYPES = {"Tensor", "int", "float", "bool", "number", "str", "Device"}
 
 def why_unsupported(op: Any) -> str:
     """Empty if a graph can call the operator."""
-    schema = op._schema
+    schema = _torch.schema(op)
     if op.namespace.startswith(_COLLECTIVES):
         return "communicates with other processes"
     if any(formal.alias_info for formal in schema.arguments):
@@ -42,13 +42,13 @@ def _element_type(formal: Any) -> str:
 
 def gradient_formula(op: Any) -> list[Any]:
     """The Python functions that a trace turns into the backward pass of a ``custom_op``."""
-    definition = OPDEFS.get(op._name) if isinstance(op, torch._ops.OpOverload) else None
-    return [definition._backward_fn, definition._setup_context_fn] if definition else []
+    definition = _torch.OPDEFS.get(op.name()) if isinstance(op, _torch.OpOverload) else None  # type: ignore[no-untyped-call]
+    return list(_torch.custom_op_backward(definition)) if definition else []
 
 
 def reject_state(node: Node, symbols: Mapping[str, int]) -> None:
     """Tries a ``custom_op`` once, and undoes what it changes. The checks would advance its state."""
-    if (definition := OPDEFS.get(node.op.name())) is None:
+    if (definition := _torch.OPDEFS.get(node.op.name())) is None:
         return
     tensors = []
 
@@ -60,7 +60,8 @@ def reject_state(node: Node, symbols: Mapping[str, int]) -> None:
         value: torch.ones([sizes.evaluate(size, symbols) for size in value.shape], dtype=value.dtype)
         for value in node.inputs
     }
-    watcher, generator = Watcher(Guards(), {"": definition._init_fn}, keep), torch.get_rng_state()
+    watcher = Watcher(Guards(), {"": _torch.custom_op_function(definition)}, keep)
+    generator = torch.get_rng_state()
     with watcher, contextlib.suppress(Exception):  # it may not accept these values
         replay([node], inputs, lambda size: sizes.evaluate(size, symbols))
     changed = watcher.undo_changes()[0]

@@ -8,9 +8,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch._dispatch.python import enable_python_dispatcher
-from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode, in_kernel_invocation_manager
 
+from ... import _torch
 from ..ir.graph import aten, invoke, is_extension, leaves
 
 _SYMBOLIC = (torch.SymInt, torch.SymFloat, torch.SymBool)
@@ -41,7 +40,7 @@ def _key(argument: Any) -> tuple[Any, ...]:
 class FakeResults:
     """Equal results share a storage, so only the recorder knows which tensors are views."""
 
-    def __init__(self, mode: FakeTensorMode) -> None:
+    def __init__(self, mode: _torch.FakeTensorMode) -> None:
         self._mode = mode
         mode.cache_enabled = False
         self._known: dict[Hashable, Any] = {}  # with meta tensors in place of fake ones
@@ -54,11 +53,11 @@ class FakeResults:
         """An operator's guards are those of its first call."""
         env: Any = self._mode.shape_env
         tensors = [leaf for leaf in leaves(args) if isinstance(leaf, Tensor)]
-        varies = is_extension(op) or op._schema.is_mutable or torch.Tag.dynamic_output_shape in op.tags
+        varies = is_extension(op) or _torch.schema(op).is_mutable or torch.Tag.dynamic_output_shape in op.tags
         varies |= op.name() == "millrace::live_rows"  # each call makes new sizes
         if varies or torch.is_inference_mode_enabled() or not all(map(self._is_plain, tensors)):
             return self._compute(op, args)
-        key = (op, _key(args), torch.get_default_dtype(), env._suppress_guards_tls())
+        key = (op, _key(args), torch.get_default_dtype(), _torch.suppresses_guards(env)())
         known = self._known.get(key)
         if known is None:
             known = self._known[key] = self._by_rule(op, args, tensors)
@@ -69,29 +68,29 @@ class FakeResults:
         parts = [part for part in leaves(result) if part is not None]
         is_new = set(map(id, tensors)).isdisjoint(map(id, parts))
         if is_new and all(map(self._is_plain, parts)) and counts == len(env.pending_fresh_unbacked_symbols):
-            with in_kernel_invocation_manager(self._mode):
+            with _torch.in_kernel_invocation_manager(self._mode):
                 self._known[key] = _map_results(result, Tensor.detach)
         return result
 
     def _compute(self, op: Any, args: list[Any]) -> Any:
-        with self._mode, enable_python_dispatcher():
+        with self._mode, _torch.enable_python_dispatcher():
             return invoke(op, args)
 
     def _is_plain(self, fake: Any) -> bool:
         return (
-            isinstance(fake, FakeTensor)
+            isinstance(fake, _torch.FakeTensor)
             and (fake.fake_mode, fake.fake_device, fake.layout) == (self._mode, _CPU, torch.strided)
             and not (fake.is_conj() or fake.is_neg() or fake.constant is not None)
         )
 
     def _fakes(self, metas: Any) -> Any:
-        with torch._C._AutoDispatchBelowADInplaceOrView():  # each gets its own version counter
-            return _map_results(metas, lambda meta: FakeTensor(self._mode, meta, _CPU))
+        with _torch.BelowADInplaceOrView():  # each gets its own version counter
+            return _map_results(metas, lambda meta: _torch.FakeTensor(self._mode, meta, _CPU))
 
     def _meta(self, shape: Sequence[Any], dtype: torch.dtype, strides: Sequence[int] | None = None) -> Any:
         key = (dtype, _sizes(shape), strides, torch.is_inference_mode_enabled())
         if key not in self._known:
-            with in_kernel_invocation_manager(self._mode):
+            with _torch.in_kernel_invocation_manager(self._mode):
                 self._known[key] = (
                     torch.empty(shape, dtype=dtype, device="meta")
                     if strides is None
@@ -103,7 +102,7 @@ class FakeResults:
         """For common operators that PyTorch would decompose, where no size needs a guard; else None."""
         normalizes = op is aten._native_batch_norm_legit_functional.default and args[5]
         differentiates = op is aten.native_batch_norm_backward.default and all(args[-1])
-        if not tensors or not (normalizes or differentiates or op._opname in _ARITHMETIC):
+        if not tensors or not (normalizes or differentiates or _torch.opname(op) in _ARITHMETIC):
             return None
         dtype = tensors[0].dtype
         if dtype not in (torch.float32, torch.float64) or any(isinstance(arg, complex) for arg in args):

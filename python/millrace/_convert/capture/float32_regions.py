@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from ... import _torch
 from ..ir.custom_gradient import CustomGradient
 from ..ir.graph import Json, Node, Value, dependents, replay, to_json
 from ..ir.sizes import Expr
@@ -48,7 +49,7 @@ class Regions:
 
         def enter(region: Any, original: Any = torch.autocast.__enter__) -> Any:
             outer.append(marker.is_on)
-            marker.switch(not region._enabled)
+            marker.switch(not _torch.is_region_enabled(region))
             return original(region)
 
         def leave(region: Any, *exception: Any, original: Any = torch.autocast.__exit__) -> Any:

@@ -7,10 +7,10 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch._subclasses.fake_tensor import FakeTensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
+from ... import _torch
 from ..ir import operators, traits
 from ..ir.graph import Value
 from ..ir.traits import Trait
@@ -37,7 +37,7 @@ class Functions(TorchFunctionMode):
             raise recorder.reject("it differentiates inside the forward pass", "remove that term")
         if func == Tensor.data.__set__:  # type: ignore[attr-defined]
             raise recorder.reject("it assigns to a tensor's data", "update a buffer with copy_")
-        if isinstance(func, torch._ops.HigherOrderOperator):
+        if isinstance(func, _torch.HigherOrderOperator):
             raise recorder.reject(f"it uses the control-flow operator {func.__name__}", "use torch.where")
         if func is Tensor.tolist:
             return recorder.read(args[0]).tolist()
@@ -128,7 +128,7 @@ _REPLACEMENTS: dict[Any, Callable[..., Any]] = {functional.max_pool1d: _max_pool
 _CHECKING: dict[Any, Callable[..., Any]] = {
     functional.gaussian_nll_loss: _gaussian_nll_loss,
     functional.one_hot: _one_hot,
-    torch._assert: _assert,
+    _torch.assert_: _assert,
 } | {
     each: _quantile(each) for each in (torch.quantile, torch.nanquantile, Tensor.quantile, Tensor.nanquantile)
 }
@@ -150,7 +150,7 @@ def symbolic_text(kind: Any) -> Callable[[Any], str]:
 
 def symbolic_len(sized: Any, original: Any = len) -> Any:
     """The builtin would turn the batch size into a plain number."""
-    return sized.shape[0] if type(sized) is FakeTensor and sized.dim() else original(sized)
+    return sized.shape[0] if type(sized) is _torch.FakeTensor and sized.dim() else original(sized)
 
 
 def symbolic_sqrt(number: Any, original: Any = math.sqrt) -> Any:

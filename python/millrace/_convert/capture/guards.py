@@ -10,6 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ... import _torch
+
 MISSING: Any = object()
 
 _Test = Callable[[Any], bool]
@@ -50,7 +52,8 @@ class Guards:
         for label, holder, name in self._places.values():
             value = holder.get(name, MISSING)
             is_mutable = isinstance(value, (*CONTAINERS, Tensor)) or is_array(value)
-            test = self._test_hooks(value) if name == "_forward_hooks" and is_mutable else self._test(value)
+            are_hooks = name == _torch.FORWARD_HOOKS and is_mutable
+            test = self._test_hooks(value) if are_hooks else self._test(value)
             self._tests.append((label, holder, name, object() if is_mutable else value, test))
         first: dict[int, tuple[dict[str, Any], str]] = {}
         for label, registry in self._registries.values():
@@ -92,8 +95,8 @@ class Guards:
             return lambda now: type(now) is kind and (now.shape, now.tobytes()) == content
         if isinstance(value, Tensor):
             counts = self._versions and not isinstance(value, torch.nn.Parameter) and not value.is_inference()
-            state = (_type_of(value), counts and value._version)
-            return lambda now: now is value and (_type_of(now), counts and now._version) == state
+            state = (_type_of(value), counts and _torch.version(value))
+            return lambda now: now is value and (_type_of(now), counts and _torch.version(now)) == state
         if (parts := _parts_of(value)) and id(value) not in outer:
             test = self._test(parts, (*outer, id(value)))
             return lambda now: now is value or test(_parts_of(now))

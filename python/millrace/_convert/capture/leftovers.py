@@ -12,9 +12,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch._subclasses.fake_tensor import FakeTensor
-from torch.utils._python_dispatch import _disable_current_modes
 
+from ... import _torch
 from ..._errors import Error
 from ..ir import sizes
 from ..ir.graph import Node, Value, dependents, needed, replay
@@ -56,7 +55,7 @@ class Leftovers:
             constants = {tracer.sources[name]: tracer.tensors[name] for name in names}
             own = _Pass(tracer.recorder.nodes, constants, tracer.hints)
             for key, slot in tracer.recorder._slots.items():
-                if isinstance(slot.tensor, FakeTensor):
+                if isinstance(slot.tensor, _torch.FakeTensor):
                     self._fakes.setdefault(key, (weakref.ref(slot.tensor), slot.value, own))
             vars(tracer.recorder).clear()
             vars(tracer).clear()
@@ -70,7 +69,7 @@ class Leftovers:
             if any(reference() is not None for reference, _, _ in self._fakes.values()):
                 gc.collect(generation)
         varying = []
-        with _disable_current_modes(), torch._C.DisableTorchFunction(), torch.no_grad():
+        with _torch.disable_current_modes(), _torch.DisableTorchFunction(), torch.no_grad():
             for reference, value, own in self._fakes.values():
                 if (fake := reference()) is not None:
                     if (real := own.compute(value)) is None:
@@ -103,7 +102,7 @@ def _leave_holders(fakes: list[Tensor]) -> list[Tensor]:
     by_id, held = {id(fake): fake for fake in fakes}, set[int]()
     for holder in gc.get_referrers(*fakes) if fakes else ():
         is_own = holder is fakes or holder is by_id
-        if not is_own and not isinstance(holder, types.FrameType | FakeTensor):
+        if not is_own and not isinstance(holder, types.FrameType | _torch.FakeTensor):
             held.update(map(id, gc.get_referents(holder)))
             if type(holder) is list:
                 holder[:] = [item for item in holder if id(item) not in by_id]
@@ -112,6 +111,6 @@ def _leave_holders(fakes: list[Tensor]) -> list[Tensor]:
 
 def _become(fake: Any, real: Any) -> None:
     with contextlib.suppress(RuntimeError):
-        torch._C._swap_tensor_impl(fake, real)
-        fake.__class__, real.__class__ = Tensor, FakeTensor
+        _torch.swap_tensor_impl(fake, real)
+        fake.__class__, real.__class__ = Tensor, _torch.FakeTensor
         fake.__dict__, real.__dict__ = {}, fake.__dict__

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ... import _torch
 from ..ir.graph import aten, bind, operator_name
 
 _SUPPORTED = {
@@ -30,7 +31,7 @@ Uniform = Callable[[Any], Tensor]
 
 
 def is_random(op: Any) -> bool:
-    return torch.Tag.nondeterministic_seeded in op.tags and "flash_attention_for_cpu" not in op._opname
+    return torch.Tag.nondeterministic_seeded in op.tags and "flash_attention_for_cpu" not in _torch.opname(op)
 
 
 def is_discrete(op: Any) -> bool:
@@ -42,12 +43,13 @@ def is_supported(op: Any) -> bool:
 
 
 def _arguments(op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
-    return dict(zip((formal.name for formal in op._schema.arguments), bind(op, args, kwargs), strict=True))
+    names = (formal.name for formal in _torch.schema(op).arguments)
+    return dict(zip(names, bind(op, args, kwargs), strict=True))
 
 
 def valid_parameters(op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Tensor | None:
     """Where the tensors that define the distribution are valid; None if numbers define it."""
-    named, name = _arguments(op, args, kwargs), op._opname.rstrip("_")
+    named, name = _arguments(op, args, kwargs), _torch.opname(op).rstrip("_")
     given = {"bernoulli": named.get("p", named.get("self")), "multinomial": named.get("self")}
     parameter = given.get(name, named.get("std"))
     if not isinstance(parameter, Tensor):
@@ -59,13 +61,13 @@ def valid_parameters(op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Te
 
 
 def draw(op: Any, args: Sequence[Any], kwargs: dict[str, Any], uniform: Uniform) -> Any:
-    named, name = _arguments(op, args, kwargs), op._opname.rstrip("_")
+    named, name = _arguments(op, args, kwargs), _torch.opname(op).rstrip("_")
     if "out" in named:
         named["dtype"] = named["out"].dtype
     result = _discrete(name, named, uniform) if is_discrete(op) else _continuous(name, args, named, uniform)
     if "out" in named:
         return aten.mul.out(result, True, out=named["out"])
-    return args[0].copy_(result) if op._schema.is_mutable else result
+    return args[0].copy_(result) if _torch.schema(op).is_mutable else result
 
 
 def _integers(shape: Any, uniform: Uniform) -> Any:

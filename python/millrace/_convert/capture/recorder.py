@@ -7,9 +7,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch._subclasses import fake_tensor
-from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 
+from ... import _torch
 from ..._errors import Error
 from ..ir import sizes, traits
 from ..ir.custom_gradient import straight_through
@@ -70,7 +69,7 @@ def _is_whole_view(op: Any, args: Sequence[Any], result: Value | None) -> bool:
     )
 
 
-class Recorder(TorchDispatchMode):
+class Recorder(_torch.TorchDispatchMode):
     """Runs operators on fake tensors. Real tensors are only read: ``adopt`` gives each its value.
 
     ``decide`` gives a tensor's contents if they are known. With ``keeps_detach`` the graph
@@ -112,7 +111,7 @@ class Recorder(TorchDispatchMode):
 
     def given(self, value: Value) -> Tensor:
         """A fake tensor that stands for an input of the graph."""
-        with _disable_current_modes():
+        with _torch.disable_current_modes():
             fake = self.symbols.empty(value.shape, value.dtype)
         self._slots[id(fake)] = _Slot(fake, fake, value)
         self._sources.append((fake, value))
@@ -151,9 +150,9 @@ class Recorder(TorchDispatchMode):
         if value.node and value.node.name in ("_is_all_true", "_is_any_true"):  # only assertions use them
             holds = value.node.name == "_is_all_true"
             (self.checks.require if holds else self.checks.forbid)(value.node.args[0], "an assertion fails")
-            with _disable_current_modes():
+            with _torch.disable_current_modes():
                 return torch.tensor(holds)
-        with _disable_current_modes():
+        with _torch.disable_current_modes():
             contents = self._decide(value)
         if contents is None:
             raise self._reads_data()
@@ -175,15 +174,19 @@ class Recorder(TorchDispatchMode):
         if randomness.is_random(func):
             if not randomness.is_supported(func):
                 advice = "derive the numbers from torch.rand, or draw them in the data set"
-                raise self.reject(f"Millrace's generator has no {func._opname}", advice)
+                raise self.reject(f"Millrace's generator has no {_torch.opname(func)}", advice)
             if (kwargs or {}).get("generator") is not None and randomness.is_discrete(func):
-                raise self.reject(f"{func._opname} has a generator of its own", "leave that argument out")
+                raise self.reject(
+                    f"{_torch.opname(func)} has a generator of its own", "leave that argument out"
+                )
             with self:
                 if (valid := randomness.valid_parameters(func, args, kwargs or {})) is not None:
-                    self.checks.require(self.value(valid), f"{func._opname} gets an invalid distribution")
+                    self.checks.require(
+                        self.value(valid), f"{_torch.opname(func)} gets an invalid distribution"
+                    )
                 return randomness.draw(func, args, kwargs or {}, self._uniform)
         args = bind(func, args, kwargs or {})
-        if not func._schema.returns and not func._schema.is_mutable:
+        if not _torch.schema(func).returns and not _torch.schema(func).is_mutable:
             return self._record_check(func, args)
         if func is aten._efficientzerotensor.default:  # it has no memory for a kernel to read
             func = aten.zeros.default
@@ -193,7 +196,7 @@ class Recorder(TorchDispatchMode):
         if func is aten.sgn.default and not args[0].is_complex():  # its gradient formula fixes all sizes
             func = aten.sign.default
         if func in (aten.embedding.default, aten._embedding_bag.default):
-            args[[formal.name for formal in func._schema.arguments].index("sparse")] = False
+            args[[formal.name for formal in _torch.schema(func).arguments].index("sparse")] = False
         if func is aten._local_scalar_dense.default:
             return self.read(args[0]).item()
         if func in (aten.native_batch_norm.default, aten._native_batch_norm_legit.default):
@@ -202,25 +205,27 @@ class Recorder(TorchDispatchMode):
             raise self.reject("the sizes of a packed sequence depend on the data", KEEP_ALL_ELEMENTS)
         if func is aten.masked_select.default:
             with self:
-                source, mask = (aten.unsqueeze(each, 0) for each in torch._refs.broadcast_tensors(*args))
+                source, mask = (aten.unsqueeze(each, 0) for each in _torch.broadcast_tensors(*args))
                 return aten.index(source, [mask])
         if func is aten.index.Tensor or (
             func in _INDEX_PUTS and sizes.depends_on_data(self.value(args[2]).shape)
         ):
             args[1] = self._without_masks(*args[:2])
-        if any(formal.is_out for formal in func._schema.arguments):
+        if any(formal.is_out for formal in _torch.schema(func).arguments):
             return self._write_out(func, args)
-        return self._mutate(func, args) if func._schema.is_mutable else self._record(func, args)
+        return self._mutate(func, args) if _torch.schema(func).is_mutable else self._record(func, args)
 
     def _record_check(self, op: Any, args: list[Any]) -> None:
         if op is aten._linalg_check_errors.default:
             self.checks.forbid(self.value(args[0]), f"{args[1]} fails on a singular or invalid matrix")
-        elif op._opname == "_assert_async":
+        elif _torch.opname(op) == "_assert_async":
             self.checks.require(self.value(args[0]), ": ".join(["an assertion fails", *args[1:]]))
-        elif op._opname == "_assert_scalar":
-            torch._check(args[0] != 0, lambda: args[1])
-        elif op._opname not in _SIZE_CHECKS:
-            raise self.reject(f"{op._opname} has no result, and would not run", "do that outside the model")
+        elif _torch.opname(op) == "_assert_scalar":
+            _torch.check(args[0] != 0, lambda: args[1])
+        elif _torch.opname(op) not in _SIZE_CHECKS:
+            raise self.reject(
+                f"{_torch.opname(op)} has no result, and would not run", "do that outside the model"
+            )
         else:
             self._run(op, args)
 
@@ -232,7 +237,7 @@ class Recorder(TorchDispatchMode):
                 result.append(index)
                 continue
             for dim, size in enumerate(index.shape, len(result)):
-                torch._check(size == base.shape[dim])
+                _torch.check(size == base.shape[dim])
             result += self._record(aten.unbind.int, [self._record(aten.nonzero.default, [index]), 1])
         return result
 
@@ -250,8 +255,8 @@ class Recorder(TorchDispatchMode):
             assert self._adopt is not None
             value = self._adopt(tensor)
             fake = tensor
-            if not isinstance(tensor, fake_tensor.FakeTensor):
-                with _disable_current_modes():
+            if not isinstance(tensor, _torch.FakeTensor):
+                with _torch.disable_current_modes():
                     fake = self.symbols.fakes.empty(tensor.shape, tensor.dtype, tensor.stride())
             self._slots[id(tensor)] = _Slot(tensor, fake, value)
             self._sources.append((tensor, value))
@@ -282,7 +287,7 @@ class Recorder(TorchDispatchMode):
         guards: Any = contextlib.nullcontext()
         if op is aten.convolution.default:  # its other guards only choose a backend
             x, weight, transposed, groups = fakes[0], fakes[1], fakes[6], fakes[8]
-            torch._check(x.shape[1] == (weight.shape[0] if transposed else weight.shape[1] * groups))
+            _torch.check(x.shape[1] == (weight.shape[0] if transposed else weight.shape[1] * groups))
             guards = self.symbols.suppress_guards()
         if torch.Tag.dynamic_output_shape in op.tags:
             self.symbols.mode.epoch += 1  # a fake tensor remembers its count, even after a recorded write
@@ -291,14 +296,14 @@ class Recorder(TorchDispatchMode):
                 return self.symbols.fakes.call(
                     aten.alias.default if op is aten.lift_fresh.default else op, fakes
                 )
-        except fake_tensor.DataDependentOutputException:
+        except _torch.fake_tensor.DataDependentOutputException:
             raise self._reads_data() from None
-        except fake_tensor.DynamicOutputShapeException:
-            reason = f"the size of {op._opname}'s result depends on the data"
+        except _torch.fake_tensor.DynamicOutputShapeException:
+            reason = f"the size of {_torch.opname(op)}'s result depends on the data"
             raise self.reject(reason, KEEP_ALL_ELEMENTS) from None
         except RuntimeError:  # it has no fake form, or none for symbolic sizes
-            names = [formal.name for formal in op._schema.arguments]
-            if is_extension(op) or not op._opname.endswith("_backward") or names[1:2] != ["self"]:
+            names = [formal.name for formal in _torch.schema(op).arguments]
+            if is_extension(op) or not _torch.opname(op).endswith("_backward") or names[1:2] != ["self"]:
                 raise
             with self.symbols.mode:  # a gradient has the shape of its input
                 return torch.empty_like(fakes[1])
@@ -324,7 +329,7 @@ class Recorder(TorchDispatchMode):
         if self._adopt is None:  # a backward pass, whose sizes agree by construction
             return
         if self.symbols.assumes_count:
-            reason = f"{op._opname} needs a certain value of a size that depends on the data"
+            reason = f"{_torch.opname(op)} needs a certain value of a size that depends on the data"
             raise self.reject(reason, KEEP_ALL_ELEMENTS)
 
     def _guard_squeeze(self, args: list[Any]) -> None:
@@ -345,7 +350,7 @@ class Recorder(TorchDispatchMode):
         if not any(isinstance(fake, Tensor) for fake in fakes):
             return result
         if any(isinstance(fake, Tensor) and fake.layout != torch.strided for fake in fakes):
-            raise self.reject(f"{op._opname} makes a sparse tensor", "keep it dense")
+            raise self.reject(f"{_torch.opname(op)} makes a sparse tensor", "keep it dense")
         if self.symbols.pending_fresh_unbacked_symbols:
             self._name_counts(op, args, fakes)
         if operator_name(op) == "squeeze" and self._adopt is not None:
@@ -360,9 +365,9 @@ class Recorder(TorchDispatchMode):
             )
         if _is_whole_view(op, recorded, outputs[0]):
             op, recorded = aten.alias.default, recorded[:1]
-        if operator_name(op) in _FILLS and not (op._opname == "fill" and isinstance(args[1], Tensor)):
-            fill = _FILLS[op._opname]
-            number = recorded[2 if op._opname == "new_full" else 1] if fill is None else fill
+        if operator_name(op) in _FILLS and not (_torch.opname(op) == "fill" and isinstance(args[1], Tensor)):
+            fill = _FILLS[_torch.opname(op)]
+            number = recorded[2 if _torch.opname(op) == "new_full" else 1] if fill is None else fill
             shape = self._shape_argument(self._describe(result).shape)
             op, recorded = (
                 aten.full.default,
@@ -397,11 +402,11 @@ class Recorder(TorchDispatchMode):
 
     def _mutate(self, op: Any, args: list[Any]) -> Any:
         target = args[0]
-        if op._opname == "as_strided_" and _is_same_layout(target, *args[1:3]):
+        if _torch.opname(op) == "as_strided_" and _is_same_layout(target, *args[1:3]):
             return target  # pooling marks its result as channels-last
         if op is aten.resize_.default and self._resize(target, args[1]):
             return target
-        if op._opname == "copy_":
+        if _torch.opname(op) == "copy_":
             op, args = aten.expand.default, [args[1], list(target.shape), False]
             if args[0].dim() > target.dim():
                 args[0] = self._record(aten.view.default, [args[0], list(target.shape)])
@@ -430,7 +435,7 @@ class Recorder(TorchDispatchMode):
         return True
 
     def _write_out(self, op: Any, args: list[Any]) -> Any:
-        count = sum(formal.is_out for formal in op._schema.arguments)
+        count = sum(formal.is_out for formal in _torch.schema(op).arguments)
         targets, functional = list(leaves(args[-count:])), self._functional(op)
         results = self._record(functional, bind(functional, args[:-count], {"dtype": targets[0].dtype}))
         for target, new in zip(targets, leaves(results), strict=True):
@@ -439,7 +444,7 @@ class Recorder(TorchDispatchMode):
                 reason = f"{op.name()} resizes an out= argument that is not new and empty"
                 raise self.reject(reason, "use the returned tensor instead")
             self._store(target, new)
-        if not op._schema.returns:
+        if not _torch.schema(op).returns:
             return None
         return targets[0] if count == 1 else tuple(targets)
 
@@ -453,17 +458,17 @@ class Recorder(TorchDispatchMode):
 
     def _functional(self, op: Any) -> Any:
         def signature(overload: Any) -> list[str]:
-            return [str(formal.type) for formal in overload._schema.arguments if not formal.is_out]
+            return [str(formal.type) for formal in _torch.schema(overload).arguments if not formal.is_out]
 
-        written = [formal for formal in op._schema.arguments if formal.is_write]
+        written = [formal for formal in _torch.schema(op).arguments if formal.is_write]
         returns_all = len(written) == 1 or all(formal.is_out for formal in written)
-        packet = getattr(aten, op._opname.removesuffix("_"), None) if returns_all else None
+        packet = getattr(aten, _torch.opname(op).removesuffix("_"), None) if returns_all else None
         for name in packet.overloads() if packet else ():
             overload = getattr(packet, name)
             # A factory takes its dtype, layout, device and pinning from its out= argument.
-            is_factory = [formal.name for formal in overload._schema.arguments[-1:]] == ["pin_memory"]
+            is_factory = [formal.name for formal in _torch.schema(overload).arguments[-1:]] == ["pin_memory"]
             own = signature(overload)[:-4] if is_factory else signature(overload)
-            if not overload._schema.is_mutable and own == signature(op):
+            if not _torch.schema(overload).is_mutable and own == signature(op):
                 return overload
         raise self.reject(f"{op.name()} writes into an argument", "use the form that returns a new tensor")
 

@@ -6,10 +6,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
-from torch._guards import Source
-from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.fx.experimental.symbolic_shapes import DimDynamic, ShapeEnv, free_unbacked_symbols
 
+from ... import _torch
 from ..ir import sizes
 from ..ir.sizes import Expr
 from ..rejection import source_line, unsupported
@@ -82,7 +81,7 @@ def _chooses_layout(condition: Expr) -> bool:
     return _holds_from(condition, 3) or condition[:2] in (("lt", 1), ("le", 2))
 
 
-class _Named(Source):
+class _Named(_torch.Source):
     def __init__(self, symbol: str) -> None:
         object.__setattr__(self, "symbol", symbol)
 
@@ -112,7 +111,7 @@ class Symbols(ShapeEnv):
     def __init__(self, hints: Mapping[str, int]) -> None:
         super().__init__(duck_shape=False, allow_scalar_outputs=False, allow_dynamic_output_shape_ops=True)
         _start_autograd()
-        self.mode = FakeTensorMode(shape_env=self)
+        self.mode = _torch.FakeTensorMode(shape_env=self)
         self.fakes = FakeResults(self.mode)
         self.in_model_code = False
         self.branches: dict[Expr, str] = {}
@@ -148,7 +147,7 @@ class Symbols(ShapeEnv):
                 self.fixed.setdefault(self._names[symbol], source_line())
         elif asked.free_symbols and self.in_model_code:
             self.branches.setdefault(self._convert(asked if answer else ~asked), source_line())
-        elif asked.free_symbols and self._has_cases is not False and not self._suppress_guards_tls():
+        elif asked.free_symbols and self._has_cases is not False and not _torch.suppresses_guards(self)():
             with contextlib.suppress(NotImplementedError):  # `conditions` reports it, unless it always holds
                 self._note_decision(self._convert(asked if answer else ~asked))
         return answer

@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor
-from torch.utils import _pytree as pytree
 
+from ... import _torch
 from ..ir.graph import Call, Value, dependents, leaves, map_leaves, needed
 from ..ir.sizes import Expr
 from ..module import state
@@ -66,7 +66,7 @@ class Task(Traceable):
             holder[name] = setting
         if self.training:
             tracer.reject_lost_gradients([done.output])
-        parts, tree = pytree.tree_flatten(done.output)
+        parts, tree = _torch.tree_flatten(done.output)
         for part in parts:
             if not (part is None or isinstance(part, Tensor | bool | int | float | str)):
                 reason = f"its output holds a {type(part).__name__}"
@@ -81,7 +81,7 @@ class Task(Traceable):
         holders = {
             id(leaf): (path, name)
             for path, module in state.named_modules(*self.modules)
-            for name, value in (*vars(module).items(), *module._buffers.items())
+            for name, value in (*vars(module).items(), *_torch.buffers(module).items())
             for leaf in leaves(value)
         }
         buffers = {id(buffer) for buffer in self.model.buffers()}
@@ -115,7 +115,7 @@ class Task(Traceable):
 
 def _known_tensors(tracer: Tracer, value: Any) -> list[Tensor]:
     return [
-        leaf for leaf in pytree.tree_leaves(value) if isinstance(leaf, Tensor) and tracer.recorder.knows(leaf)
+        leaf for leaf in _torch.tree_leaves(value) if isinstance(leaf, Tensor) and tracer.recorder.knows(leaf)
     ]
 
 

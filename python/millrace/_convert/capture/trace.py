@@ -14,10 +14,9 @@ from typing import Any, ClassVar
 
 import torch
 from torch import Tensor
-from torch._subclasses.fake_tensor import FakeTensor
 from torch.fx.experimental.symbolic_shapes import GuardOnDataDependentSymNode
-from torch.utils._python_dispatch import _disable_current_modes
 
+from ... import _torch
 from ..._errors import Error
 from ..analysis import exactness
 from ..ir import half, sizes
@@ -231,7 +230,7 @@ class Tracer:
 
     def enter(self, scope: tuple[Call, ...]) -> None:
         self.recorder.scope = scope
-        self._entries.append((torch._C._autograd._get_sequence_nr(), self.recorder.path))
+        self._entries.append((_torch.next_sequence_number(), self.recorder.path))
 
     @contextlib.contextmanager
     def _scopes(self) -> Iterator[None]:
@@ -252,7 +251,7 @@ class Tracer:
 
     def adopt(self, tensor: Tensor) -> Value:
         value = Value(tensor.dtype, tuple(map(self.recorder.symbols.expr, tensor.shape)))
-        if isinstance(tensor, FakeTensor):
+        if isinstance(tensor, _torch.FakeTensor):
             self.leftovers[value] = tensor
             return value
         name = self._names.get(id(tensor))
@@ -277,7 +276,7 @@ class Tracer:
                 reason = "it reads a tensor that needs a gradient, and is neither an argument nor its own"
                 raise self.recorder.reject(reason, "pass that tensor as an argument")
             return f"constant.{len(self.sources)}", tensor
-        with _disable_current_modes():
+        with _torch.disable_current_modes():
             tensor = tensor.detach()
             content = tensor.contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
         digest = hashlib.sha256(f"{tensor.dtype}{tuple(tensor.shape)}".encode() + content)
@@ -324,9 +323,11 @@ class Tracer:
                 continue
             seen.add(node)
             pending += [following for following, _ in node.next_functions]
-            function = getattr(node, "_forward_cls", None)
+            function = getattr(node, _torch.FUNCTION_CLASS, None)
             if function and "millrace_rnn" not in function.__name__ and not self._custom.has_traced(node):
-                place = bisect.bisect_right([count for count, _ in self._entries], node._sequence_nr())
+                place = bisect.bisect_right(
+                    [count for count, _ in self._entries], _torch.sequence_number(node)()
+                )
                 reason = (
                     f"the backward pass of the custom autograd.Function {function.__name__} would be lost"
                 )

@@ -18,13 +18,13 @@ from typing import Any
 from torch import Tensor
 from torch.nn import Module
 
+from ... import _torch
 from ..module import state
 from ..rejection import is_installed
 from .bytecode import Names, names_in
 from .guards import CONTAINERS, MISSING, Guards, is_array, items_of
 from .holders import Attributes, Cell, Context, Memory, Parts, Viewed
 
-_REGISTRIES = ("_parameters", "_buffers", "_modules")
 # Their global variables are registries and caches, which no script changes between steps.
 _LIBRARIES = {*sys.stdlib_module_names, "accelerate", "millrace", "numpy", "peft", "torch", "transformers"}
 _IMMUTABLE_TYPE = 1 << 8
@@ -221,7 +221,7 @@ class Watcher:
             self._replace(kind, "__getattribute__", read)
 
     def _read_attribute(self, owner: Any, name: str) -> None:
-        is_own = name in _REGISTRIES or name == "_compiled_call_impl" or (id(owner), name) in self.assigned
+        is_own = name in (*_torch.REGISTRIES, _torch.COMPILED_CALL) or (id(owner), name) in self.assigned
         if name == "__dict__" and not isinstance(owner, Module):
             self._read_all(owner)
         elif not is_own and not name.startswith("__"):
@@ -264,7 +264,7 @@ class Watcher:
         if isinstance(value, Module):
             self._intercept(Module)
             self._watch_class(type(value), methods=False)
-            for registry in (vars(value)[name] for name in _REGISTRIES):
+            for registry in (vars(value)[name] for name in _torch.REGISTRIES):
                 self._guards.add_registry(label, registry)
                 for name, item in registry.items():
                     self._watch(f"{label}.{name}", item)

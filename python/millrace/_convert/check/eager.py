@@ -10,9 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
-from torch.utils import _pytree as pytree
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from ... import _torch
 from ..capture import randomness
 from ..capture.task import Task
 from ..ir.operators import millrace
@@ -35,7 +34,7 @@ class Result:
     buffers: dict[str, Tensor] = field(default_factory=dict)
 
 
-class Draws(TorchDispatchMode):
+class Draws(_torch.TorchDispatchMode):
     supports_higher_order_operators = True
 
     def __init__(self, batch_dims: Sequence[int], key: Tensor) -> None:
@@ -45,7 +44,7 @@ class Draws(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if (
-            isinstance(func, torch._ops.OpOverload)
+            isinstance(func, _torch.OpOverload)
             and randomness.is_random(func)
             and randomness.is_supported(func)
         ):
@@ -58,7 +57,7 @@ class Draws(TorchDispatchMode):
         return millrace.uniform(list(shape), batch_dim, site, self._key)
 
 
-class ExactSoftmax(TorchDispatchMode):
+class ExactSoftmax(_torch.TorchDispatchMode):
     """Computes log-softmax in float64.
 
     In float32, PyTorch's sum over 50,000 classes can move a gradient by 1e-4. Millrace's fused
@@ -90,7 +89,7 @@ class Jitter(ExactSoftmax):  # type: ignore[no-untyped-call]
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = super().__torch_dispatch__(func, types, args, kwargs)
-        name = getattr(func, "_opname", None)
+        name = getattr(func, _torch.OPNAME, None)
         if name in _PRODUCTS and result.is_floating_point():
             self._disturb(result, name == "convolution" and result.dtype == torch.float32)
         elif name in _FUSED_NORMS and result[0].dtype == torch.float32:
@@ -159,7 +158,7 @@ def run(
             output = task.signature.call(model, inputs)
             if task.purpose != "predict":
                 output = task.signature.loss(output, task.loss, inputs)
-        parts = [part for part in pytree.tree_leaves(output) if isinstance(part, Tensor)]
+        parts = [part for part in _torch.tree_leaves(output) if isinstance(part, Tensor)]
         result = Result([task.weights.load(part.detach()) for part in parts])
         if task.training:
             result.gradients = gradients(task, output)

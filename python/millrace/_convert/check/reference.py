@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ... import _torch
 from ..capture.trace import Trace
 from ..ir import sizes
 from ..ir.graph import Value, needed, replay
@@ -54,7 +55,7 @@ class _Recurrent:
     """PyTorch's own function, which has a second derivative."""
 
     def __init__(self, op: Any) -> None:
-        self._schema = op._schema
+        self._schema = _torch.schema(op)
 
     def __call__(self, mode: str, x: Tensor, state: Any, weights: Any, biases: bool, both_ways: bool) -> Any:
         initial = state if mode == "lstm" else state[0]
@@ -63,7 +64,7 @@ class _Recurrent:
 
 class _NormalizeParts:
     def __init__(self, op: Any, parts: list[int]) -> None:
-        self._op, self._schema, self._parts = op, op._schema, parts
+        self._op, self._schema, self._parts = op, _torch.schema(op), parts
 
     def __call__(self, x: Tensor, *rest: Any) -> list[Any]:
         total = sum(self._parts)

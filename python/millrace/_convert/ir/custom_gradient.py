@@ -11,8 +11,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch._subclasses.fake_tensor import FakeTensor
 
+from ... import _torch
 from ..rejection import unsupported
 from . import traits
 from .graph import Node, Value, dependents, replay, to_json
@@ -23,7 +23,7 @@ class CustomGradient:
     """The marker's operator. It returns its first argument, with the gradient of the recorded nodes."""
 
     _opname = "custom_gradient"
-    _schema = torch._C.parse_schema(
+    _schema = _torch.parse_schema(
         "millrace::custom_gradient(Tensor[] results, Tensor[] inputs, Tensor[] saved, SymInt[] sizes) "
         "-> Tensor[]"
     )
@@ -54,7 +54,7 @@ class CustomGradient:
         """A trace cannot see into an extension's operator, so the first real backward pass is repeated."""
         node = next((node for node in self.nodes if node.is_extension), None)
         seeds = {seed: values[seed] for seed in self.seeds if seed}
-        if self._scales or node is None or any(isinstance(seed, FakeTensor) for seed in seeds.values()):
+        if self._scales or node is None or any(isinstance(s, _torch.FakeTensor) for s in seeds.values()):
             return
         for factor in (-(2.0**12), 2.0**-8):
             scaled = values | {seed: factor * tensor for seed, tensor in seeds.items()}

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from ... import _torch
 from . import sizes
 from .sizes import Expr
 
@@ -91,7 +92,7 @@ class Node:
 
     @property
     def named(self) -> dict[str, Any]:
-        return {formal.name: arg for formal, arg in zip(self.op._schema.arguments, self.args, strict=True)}
+        return {each.name: arg for each, arg in zip(_torch.schema(self.op).arguments, self.args, strict=True)}
 
     @property
     def site(self) -> int | None:
@@ -124,7 +125,7 @@ def is_extension(op: Any) -> bool:
 
 def operator_name(op: Any) -> str:
     """An extension's includes its namespace, so that no rule mistakes it for one of PyTorch's."""
-    return str(op._schema.name if is_extension(op) else op._opname)
+    return str(_torch.schema(op).name if is_extension(op) else _torch.opname(op))
 
 
 def leaves(tree: Any) -> Iterator[Any]:
@@ -143,7 +144,7 @@ def map_leaves(tree: Any, function: Callable[[Any], Any]) -> Any:
 
 def bind(op: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
     """All arguments, in the schema's order."""
-    rest = op._schema.arguments[len(args) :]
+    rest = _torch.schema(op).arguments[len(args) :]
     return [*args, *(kwargs.get(formal.name, _default(formal)) for formal in rest)]
 
 
@@ -155,7 +156,7 @@ def _default(formal: Any) -> Any:
 
 
 def invoke(op: Any, args: Sequence[Any]) -> Any:
-    pairs = list(zip(op._schema.arguments, args, strict=True))
+    pairs = list(zip(_torch.schema(op).arguments, args, strict=True))
     keywords = {formal.name: arg for formal, arg in pairs if formal.kwarg_only}
     return op(*(arg for formal, arg in pairs if not formal.kwarg_only), **keywords)
 

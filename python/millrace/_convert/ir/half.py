@@ -12,9 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
-from torch.utils._python_dispatch import TorchDispatchMode
 
+from ... import _torch
 from . import sizes
 from .graph import Json, Node, Value, aten, bind, map_leaves, torch_name
 
@@ -70,7 +69,7 @@ def widened(item: Any) -> Any:
     return torch.float32 if isinstance(item, torch.dtype) and item in DTYPES else item
 
 
-class InFloat32(TorchDispatchMode):
+class InFloat32(_torch.TorchDispatchMode):
     """No operator reads or makes 16 bits. A weight is widened for each use, so no copy of it is kept."""
 
     supports_higher_order_operators = True
@@ -80,11 +79,11 @@ class InFloat32(TorchDispatchMode):
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if not getattr(func, "is_view", True):
-            args, kwargs = pytree.tree_map(widened, (args, kwargs))
+            args, kwargs = _torch.tree_map(widened, (args, kwargs))
         return func(*args, **(kwargs or {}))
 
 
-class Float32Sums(TorchDispatchMode):
+class Float32Sums(_torch.TorchDispatchMode):
     """Computes matrix products and the cross-entropy's mean in float32 and rounds them, as the workers do.
 
     PyTorch's 16-bit kernels are slow for the first and sum the second in 16 bits. They do that for some
@@ -98,11 +97,11 @@ class Float32Sums(TorchDispatchMode):
         self._names = _SUMS | _GRADIENT_SUMS if gradients else _SUMS
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if getattr(func, "_opname", None) in self._names and not func._schema.is_mutable:
+        if getattr(func, _torch.OPNAME, None) in self._names and not _torch.schema(func).is_mutable:
             dtypes = {arg.dtype for arg in args if isinstance(arg, Tensor) and arg.is_floating_point()}
             if len(dtypes) == 1 and (dtype := coarsest(dtypes)):
                 results = func(*map(widened, args), **(kwargs or {}))
-                return pytree.tree_map_only(Tensor, lambda result: result.to(dtype), results)
+                return _torch.tree_map_only(Tensor, lambda result: result.to(dtype), results)
         return func(*args, **(kwargs or {}))
 
 

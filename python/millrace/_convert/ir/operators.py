@@ -4,9 +4,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._python_dispatch import _disable_current_modes
 
-from ... import _native  # noqa: F401
+from ... import _native, _torch  # noqa: F401
 from ..module import device_autocast
 from ..rejection import source_line, unsupported
 
@@ -20,8 +19,8 @@ def _uniform(size: list[int], batch_dim: int, site: int, key: Tensor) -> Tensor:
 
 
 def _rnn(mode: str, x: Tensor, state: list[Tensor], weights: list[Tensor], *options: bool) -> list[Tensor]:
-    torch._check(x.shape[2] == weights[0].shape[1])
-    torch._check(x.shape[1] == state[0].shape[1])
+    _torch.check(x.shape[2] == weights[0].shape[1])
+    _torch.check(x.shape[1] == state[0].shape[1])
     directions, _, width = state[0].shape
     return [x.new_empty((*x.shape[:2], directions * width)), *(x.new_empty(part.shape) for part in state)]
 
@@ -50,7 +49,7 @@ def _dtype_under_autocast(
     mode: str, of_input: torch.dtype, of_state: torch.dtype, of_weights: torch.dtype
 ) -> torch.dtype:
     """Of a recurrent layer's result. It depends on the kernel that PyTorch chooses, so this runs one."""
-    with _disable_current_modes(), torch._C.DisableTorchFunction():
+    with _torch.disable_current_modes(), _torch.DisableTorchFunction():
         x, state = (torch.zeros(1, 1, 1, dtype=dtype, device="cpu") for dtype in (of_input, of_state))
         weight = x.new_zeros({"lstm": 4, "gru": 3}.get(mode, 1), 1, dtype=of_weights)
         initial = (state, state) if mode == "lstm" else state

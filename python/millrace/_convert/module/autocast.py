@@ -12,10 +12,10 @@ from typing import Any
 
 import torch
 
+from ... import _torch
 from . import device_autocast, threads
 
-_internal: Any = torch._C
-_DEVICE_TYPES = [kind for kind in _internal._autocast_supported_devices() if kind != device_autocast.SPARE]
+_DEVICE_TYPES = [kind for kind in _torch.autocast_devices() if kind != device_autocast.SPARE]
 
 Settings = tuple[tuple[bool, torch.dtype], ...]
 """Whether autocast is on, and its dtype, for each device type."""
@@ -30,14 +30,14 @@ _thread = _Thread()
 
 def settings() -> Settings:
     return tuple(
-        [(_internal.is_autocast_enabled(kind), _internal.get_autocast_dtype(kind)) for kind in _DEVICE_TYPES]
+        [(_torch.is_autocast_enabled(kind), _torch.get_autocast_dtype(kind)) for kind in _DEVICE_TYPES]
     )
 
 
 def _set(wanted: Settings) -> None:
     for kind, (is_enabled, dtype) in zip(_DEVICE_TYPES, wanted, strict=True):
-        _internal.set_autocast_enabled(kind, is_enabled)
-        _internal.set_autocast_dtype(kind, dtype)
+        _torch.set_autocast_enabled(kind, is_enabled)
+        _torch.set_autocast_dtype(kind, dtype)
     device_autocast.update()
 
 
@@ -53,7 +53,7 @@ def applied(wanted: Settings) -> Iterator[None]:
 
 def disabled() -> contextlib.AbstractContextManager[Any]:
     """For all device types."""
-    return _internal._DisableAutocast()  # type: ignore[no-any-return]
+    return _torch.DisableAutocast()  # type: ignore[no-any-return]
 
 
 @contextlib.contextmanager

@@ -15,14 +15,13 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.amp import autocast_mode
-from torch.utils import _pytree as pytree
 
+from ... import _torch
 from . import threads
 
 SPARE = "ipu"  # PyTorch has no kernels for its autocast key, which ranks below those of GPUs
 
-_internal: Any = torch._C
-_KEY = _internal.DispatchKey.AutocastIPU
+_KEY = _torch.AUTOCAST_IPU
 
 
 class _Thread(threading.local):
@@ -37,23 +36,23 @@ def emulating(device: torch.device) -> Iterator[None]:
     """Inside, tensors on the host stand for tensors on ``device``."""
     outer, _thread.device = _thread.device, device
     try:
-        with _internal._IncludeDispatchKeyGuard(_KEY):
+        with _torch.IncludeDispatchKeyGuard(_KEY):
             yield
     finally:
         _thread.device = outer
 
 
 def is_active() -> bool:
-    return bool(_internal.is_autocast_enabled(SPARE))
+    return bool(_torch.is_autocast_enabled(SPARE))
 
 
 def update() -> None:
     """Call after autocast has been turned on or off."""
     if _thread.device is not None:
-        if is_enabled := _internal.is_autocast_enabled(_thread.device.type):
+        if is_enabled := _torch.is_autocast_enabled(_thread.device.type):
             _intercept(_thread.device.type)
-        _internal.set_autocast_enabled(SPARE, is_enabled)
-        _internal.set_autocast_enabled("cpu", False)
+        _torch.set_autocast_enabled(SPARE, is_enabled)
+        _torch.set_autocast_enabled("cpu", False)
 
 
 @contextlib.contextmanager
@@ -64,15 +63,16 @@ def redirected() -> Iterator[None]:
         return
 
     def on_device(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        args, kwargs = pytree.tree_map_only(str, lambda s: device.type if s == "cpu" else s, (args, kwargs))
+        args, kwargs = _torch.tree_map_only(str, lambda s: device.type if s == "cpu" else s, (args, kwargs))
         result = original(*args, **kwargs)
-        if original is _internal.set_autocast_enabled:
+        if original is _torch.set_autocast_enabled:
             update()
         return result
 
-    def cast_on_host(value: Any, _: str, dtype: torch.dtype, original: Any = autocast_mode._cast) -> Any:
-        return original(value, "cpu", dtype)
+    def cast_on_host(value: Any, _: str, dtype: torch.dtype) -> Any:
+        return cast(value, "cpu", dtype)
 
+    cast = getattr(autocast_mode, _torch.CAST)
     with contextlib.ExitStack() as stack:
         for name in (
             "is_autocast_enabled",
@@ -80,18 +80,18 @@ def redirected() -> Iterator[None]:
             "get_autocast_dtype",
             "set_autocast_dtype",
         ):
-            function = functools.partial(on_device, getattr(_internal, name))
+            function = functools.partial(on_device, getattr(_torch, name))
             stack.enter_context(threads.replaced(torch, name, function))
-        stack.enter_context(threads.replaced(autocast_mode, "_cast", cast_on_host))  # of custom_fwd
+        stack.enter_context(threads.replaced(autocast_mode, _torch.CAST, cast_on_host))  # of custom_fwd
         yield
 
 
 class _Proxy(Tensor):
     host: Tensor
-    __torch_function__: Any = _internal._disabled_torch_function_impl
+    __torch_function__: Any = _torch.disabled_torch_function
 
     def __new__(cls, host: Tensor) -> "_Proxy":
-        proxy = Tensor._make_wrapper_subclass(cls, (), dtype=host.dtype, device=_thread.device)
+        proxy = _torch.make_wrapper_subclass(cls, (), dtype=host.dtype, device=_thread.device)
         proxy.host = host
         return proxy
 
@@ -101,17 +101,17 @@ class _Proxy(Tensor):
 
 
 def _before_casts(op: Any, /, *args: Any, **kwargs: Any) -> Any:
-    tensors = [leaf for leaf in pytree.tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
+    tensors = [leaf for leaf in _torch.tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
     if not tensors or any(isinstance(tensor, _Proxy) for tensor in tensors):
         return _after_casts(op, *args, **kwargs)
-    with _internal.DisableTorchFunction():
-        args, kwargs = pytree.tree_map_only(Tensor, _Proxy, (args, kwargs))
+    with _torch.DisableTorchFunction():
+        args, kwargs = _torch.tree_map_only(Tensor, _Proxy, (args, kwargs))
         return op(*args, **kwargs)
 
 
 def _after_casts(op: Any, /, *args: Any, **kwargs: Any) -> Any:
-    args, kwargs = pytree.tree_map_only(_Proxy, lambda proxy: proxy.host, (args, kwargs))
-    with _internal.DisableTorchFunction(), _internal._DisableAutocast():
+    args, kwargs = _torch.tree_map_only(_Proxy, lambda proxy: proxy.host, (args, kwargs))
+    with _torch.DisableTorchFunction(), _torch.DisableAutocast():
         return op(*args, **kwargs)
 
 
@@ -127,17 +127,17 @@ def _library(namespace: str) -> Any:
 
 
 def _register(op: Any, kernel: Callable[..., Any]) -> None:
-    if not _internal._dispatch_has_kernel_for_dispatch_key(op.name(), _KEY):
+    if not _torch.has_kernel(op.name(), _KEY):
         _library(op.namespace).impl(op, kernel, _KEY.name)
 
 
 @functools.cache
 def _intercept(device_type: str) -> None:
-    if not _internal._dispatch_has_backend_fallback(_KEY):
+    if not _torch.has_fallback(_KEY):
         _library("_").fallback(torch.library.fallthrough_kernel, _KEY.name)
     _register(torch.ops.aten.to.dtype, _cast)
-    key = "Autocast" + _internal._dispatch_key_for_device(device_type)
-    listed = set(_internal._dispatch_get_registrations_for_dispatch_key(key))
+    key = "Autocast" + _torch.key_for_device(device_type)
+    listed = set(_torch.registrations(key))
     for name in {name.partition(".")[0] for name in listed}:
         packet: Any = functools.reduce(getattr, name.split("::"), torch.ops)
         for op in (getattr(packet, overload) for overload in packet.overloads()):

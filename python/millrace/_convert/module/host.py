@@ -7,8 +7,8 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
-from torch.utils._python_dispatch import _disable_current_modes
 
+from ... import _torch
 from . import device_autocast, state
 
 
@@ -54,7 +54,7 @@ class HostCopies(TorchFunctionMode):
         if not is_on_device(part):
             return part
         if id(part) not in self._pairs:
-            with _disable_current_modes():
+            with _torch.disable_current_modes():
                 self.add(part, part.detach().cpu().requires_grad_(part.requires_grad))
         return self._pairs[id(part)][1]
 
@@ -85,7 +85,7 @@ def on_host(model: torch.nn.Module, earlier: Mapping[str, Tensor] | None = None)
                 copies.add(originals[name], copy)
         for module in model.modules():
             if isinstance(module, torch.nn.RNNBase):  # or its forward pass would assign attributes
-                module._init_flat_weights()
+                _torch.init_flat_weights(module)()
         if torch.get_default_device().type != "cpu":
             stack.enter_context(torch.device("cpu"))
         if originals:

@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 from torch.nn.modules.lazy import LazyModuleMixin
 from torch.nn.parameter import is_lazy
-from torch.utils import _pytree as pytree
 
+from ... import _torch
 from . import state
 
 
@@ -38,7 +38,7 @@ def initialize(model: torch.nn.Module, forward: Callable[..., Any], args: Any, k
         if not hooks:
             raise _AllInitialized
 
-    args, kwargs = pytree.tree_map_only(Tensor, Tensor.clone, (args, kwargs))  # the model may write into them
+    args, kwargs = _torch.tree_map_only(Tensor, Tensor.clone, (args, kwargs))  # the model may write into them
     hooks.update({module: module.register_forward_pre_hook(accept) for module in waiting})
     generators = state.Generators(model)
     try:
@@ -61,12 +61,13 @@ def initialize(model: torch.nn.Module, forward: Callable[..., Any], args: Any, k
 def initialize_for_call(model: torch.nn.Module, args: Any, kwargs: Any) -> None:
     """Does nothing if a submodule has a hook of the user's, which would see two calls."""
     for module in list(model.modules())[1:]:
-        if module._forward_hooks or len(module._forward_pre_hooks) > ("_initialize_hook" in vars(module)):
+        own_hooks = _torch.LAZY_HOOK in vars(module)
+        if _torch.forward_hooks(module) or len(_torch.forward_pre_hooks(module)) > own_hooks:
             return
     initialize(model, model.forward, args, kwargs)
 
 
 def _is_waiting(module: torch.nn.Module) -> bool:
     """After ``load_state_dict`` the tensors exist, but the first call still changes the module's class."""
-    has_hook = isinstance(module, LazyModuleMixin) and "_initialize_hook" in vars(module)
+    has_hook = isinstance(module, LazyModuleMixin) and _torch.LAZY_HOOK in vars(module)
     return has_hook or any(map(is_lazy, (*module.parameters(recurse=False), *module.buffers(recurse=False))))

@@ -16,6 +16,7 @@ import torch.utils.checkpoint
 from torch import Tensor
 from torch.nn.modules import transformer
 
+from ... import _torch
 from ..rejection import unsupported
 from . import autocast, threads
 
@@ -33,7 +34,7 @@ def patched(owner: Any, name: str, value: Any) -> Iterator[None]:
 @contextlib.contextmanager
 def quiet() -> Iterator[None]:
     """Traces try sizes that the model rejects, and PyTorch logs or warns about each."""
-    logger = logging.getLogger("torch._subclasses.fake_tensor")
+    logger = logging.getLogger(_torch.fake_tensor.__name__)
     with patched(logger, "disabled", True), warnings.catch_warnings():
         warnings.simplefilter("ignore")
         yield
@@ -69,8 +70,8 @@ class Snapshot:
         for path, module, attributes, contents in self._modules:
             now = vars(module)
             if module in self._of_losses:
-                buffers = next(items for container, items in contents if container is module._buffers)
-                now, attributes = now | module._buffers, attributes | buffers
+                buffers = next(items for container, items in contents if container is _torch.buffers(module))
+                now, attributes = now | _torch.buffers(module), attributes | buffers
             for name, value in now.items():
                 old = attributes.get(name)
                 if value is not old and not (isinstance(value, int | float | str) and _equal(value, old)):
@@ -113,8 +114,8 @@ def substituted(model: torch.nn.Module, values: Mapping[str, Tensor]) -> Iterato
     before = Snapshot(model)
     try:
         for module in model.modules():
-            for holder in (module._parameters, module._buffers):
-                holder.update({name: replacements.get(id(old), old) for name, old in holder.items()})  # type: ignore[misc]
+            for holder in (_torch.parameters(module), _torch.buffers(module)):
+                holder.update({name: replacements.get(id(old), old) for name, old in holder.items()})
         yield
     finally:
         before.restore()
@@ -125,7 +126,7 @@ def _in_place_of(tensor: Tensor, value: Tensor) -> Tensor:
         return value
     parameter = torch.nn.Parameter(value, tensor.requires_grad)
     # For reject_unsupported_state.
-    parameter._backward_hooks = tensor._backward_hooks or tensor._post_accumulate_grad_hooks or None
+    setattr(parameter, _torch.TENSOR_HOOKS, _torch.gradient_hooks(tensor) or None)
     return parameter
 
 
@@ -195,24 +196,24 @@ def without_checkpoints() -> Iterator[threading.Event]:
     with (
         threads.replaced(reentrant, "apply", direct),
         patched(checkpoint, "CheckpointFunction", reentrant),
-        threads.replaced(checkpoint, "_checkpoint_without_reentrant_generator_impl", no_checkpoint),
+        threads.replaced(checkpoint, _torch.CHECKPOINT_GENERATOR, no_checkpoint),
     ):
         yield used
 
 
 def uncompiled(module: torch.nn.Module) -> torch.nn.Module:
     """Without the wrapper that ``torch.compile`` returns."""
-    inner = module._modules.get("_orig_mod")
+    inner = _torch.children(module).get(_torch.ORIGINAL_MODULE)
     return module if inner is None else uncompiled(inner)
 
 
 def uncompiled_name(name: str) -> str:
-    return ".".join(part for part in name.split(".") if part != "_orig_mod")
+    return ".".join(part for part in name.split(".") if part != _torch.ORIGINAL_MODULE)
 
 
 def without_compilation() -> contextlib.AbstractContextManager[Any]:
     """Inside, compiled modules and functions run their Python code."""
-    is_in_use = "torch._dynamo" in sys.modules
+    is_in_use = _torch.DYNAMO in sys.modules
     return torch.compiler.set_stance("force_eager") if is_in_use else contextlib.nullcontext()
 
 
@@ -236,8 +237,8 @@ def isolated(model: torch.nn.Module, gradients: bool) -> Iterator[None]:
         stack.enter_context(without_compilation())
         stack.enter_context(autocast.isolated())
         # Both shortcuts inspect a mask's values to choose between equivalent kernels.
-        stack.enter_context(patched(transformer, "_detect_is_causal_mask", lambda _, hint, size: bool(hint)))
-        stack.enter_context(patched(torch.backends.mha, "_is_fastpath_enabled", False))
+        stack.enter_context(patched(transformer, _torch.DETECT_CAUSAL_MASK, lambda _, hint, size: bool(hint)))
+        stack.enter_context(patched(torch.backends.mha, _torch.FASTPATH, False))
         yield
 
 
@@ -258,8 +259,8 @@ def copy_buffers(model: torch.nn.Module) -> None:
     """Gives an ``isolated`` model buffers that it may change."""
     clones = {id(buffer): buffer.clone() for buffer in model.buffers()}
     for module in model.modules():
-        for name, buffer in module._buffers.items():
-            module._buffers[name] = clones.get(id(buffer), buffer)
+        for name, buffer in _torch.buffers(module).items():
+            _torch.buffers(module)[name] = clones.get(id(buffer), buffer)
 
 
 def reject_unsupported_state(model: torch.nn.Module, training: bool) -> None:
@@ -278,10 +279,10 @@ def reject_unsupported_state(model: torch.nn.Module, training: bool) -> None:
         is_float8 = tensor.is_floating_point() and tensor.element_size() < 2
         if isinstance(tensor, torch.nn.Parameter) and (is_float8 or tensor.is_complex()):
             raise unsupported(path, f"'{leaf}' is {tensor.dtype}", "use real parameters of 16, 32 or 64 bits")
-        if training and (tensor._backward_hooks or tensor._post_accumulate_grad_hooks):
+        if training and _torch.gradient_hooks(tensor):
             raise unsupported(path, f"'{leaf}' has a gradient hook, which would not run", "remove the hook")
     for path, module in model.named_modules():
         if isinstance(module, torch.jit.ScriptModule):
             raise unsupported(path, "it is TorchScript", "pass the original module")
-        if training and any((*module._get_backward_hooks(), module._get_backward_pre_hooks())):
+        if training and _torch.has_backward_hooks(module):
             raise unsupported(path, "it has a backward hook, which would not run", "remove the hook")

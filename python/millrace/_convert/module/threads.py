@@ -8,6 +8,7 @@ from typing import Any
 
 from torch.nn.modules import module as modules
 
+from ... import _torch
 from ..._errors import Error
 
 _WAIT_S = 3600
@@ -62,10 +63,4 @@ def around_modules(before: Callable[[Any], None], after: Callable[[Any], None]) 
 
 def has_global_hooks() -> bool:
     """Whether the script has registered a hook for all modules."""
-    hooks = [
-        *modules._global_forward_pre_hooks.values(),
-        *modules._global_forward_hooks.values(),
-        *modules._global_backward_pre_hooks.values(),
-        *modules._global_backward_hooks.values(),
-    ]
-    return not all(isinstance(hook, _Hook) for hook in hooks)
+    return not all(isinstance(hook, _Hook) for hooks in _torch.GLOBAL_HOOKS for hook in hooks.values())

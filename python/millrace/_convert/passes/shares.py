@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from ... import _torch
 from ..analysis.order import Indivisible, SampleOrder
 from ..analysis.positions import Positions
 from ..analysis.routing import Routing
@@ -98,7 +99,7 @@ class _Rewriter:
             if sizes.has_batch(value.shape) and sizes.batch_dim(map(sizes.estimate, value.shape)) is None:
                 raise Indivisible(node, "pairs or selects samples of the batch")
         if node.name != "arange":
-            for index, formal in enumerate(node.op._schema.arguments):
+            for index, formal in enumerate(_torch.schema(node.op).arguments):
                 if isinstance(node.args[index], Size) and "int" not in str(formal.type).lower():
                     node.args[index] = _whole(node.args[index].expr)
         if node.name.startswith("_native_batch_norm_legit") and node.named.get("training"):

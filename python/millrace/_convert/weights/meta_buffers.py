@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 import torch
 from torch import Tensor
 
+from ... import _torch
 from ..module import state
 from ..rejection import unsupported
 
@@ -16,7 +17,7 @@ def recompute(model: torch.nn.Module) -> dict[str, Tensor]:
     values = {}
     for name, buffer in model.named_buffers():
         path, _, leaf = name.rpartition(".")
-        if buffer.is_meta and leaf in model.get_submodule(path)._non_persistent_buffers_set:
+        if buffer.is_meta and leaf in _torch.non_persistent_buffers(model.get_submodule(path)):
             values[name] = _computed(model, path, leaf)
     return values
 

@@ -4,9 +4,8 @@ from collections.abc import Collection, Iterator, Mapping
 from math import prod
 
 from torch import Tensor
-from torch.utils import _pytree as pytree
 
-from ... import _native
+from ... import _native, _torch
 from ..._errors import invalid, warn
 from ..ir.graph import Json
 
@@ -25,7 +24,7 @@ def choose_formats(training: Json, mapped: Collection[str], wanted: str) -> dict
         if entry["kind"] == "constant" and entry["name"] in mapped and "float" in entry["dtype"]
     }
     uses = {use for layer in training["layers"] for use in _weight_uses(layer["forward"])}
-    eligible = {value for value, _ in uses} - set(pytree.tree_leaves(training["statistics"]))
+    eligible = {value for value, _ in uses} - set(_torch.tree_leaves(training["statistics"]))
     formats = {
         name: "int8" if (f"tensor.{name}", "aten::embedding") in uses else wanted
         for name, shape in shapes.items()

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ... import _torch
 from ..._errors import Error
 from ..ir.graph import torch_name
 
@@ -96,7 +97,7 @@ def _is_placeholder_buffer(model: torch.nn.Module, name: str) -> bool:
     path, _, leaf = name.rpartition(".")
     module = model.get_submodule(path)
     parameters = list(module.parameters())
-    return leaf in module._buffers and (not parameters or any(each.is_meta for each in parameters))
+    return leaf in _torch.buffers(module) and (not parameters or any(each.is_meta for each in parameters))
 
 
 def _check_fits(name: str, tensor: Tensor, found: Mapping[str, Tensor], path: str) -> None:

@@ -11,10 +11,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils import _pytree as pytree
-from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 
-from ... import _native
+from ... import _native, _torch
 from ..._errors import invalid
 from ..._mapped import InFile, read
 from ..ir import half
@@ -123,7 +121,7 @@ class FileWeights(Weights):
         placeholder, stored = self._placeholders[tensor.untyped_storage().data_ptr()]
         if tensor.dtype != placeholder.dtype:
             return self.load(tensor)
-        with _disable_current_modes():
+        with _torch.disable_current_modes():
             whole = _native.as_operand(stored, stored)
             return whole.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
 
@@ -131,7 +129,7 @@ class FileWeights(Weights):
         if not self.is_placeholder(tensor):
             return tensor
         placeholder, stored = self._placeholders[tensor.untyped_storage().data_ptr()]
-        with _disable_current_modes():
+        with _torch.disable_current_modes():
             whole = _native.as_operand(stored, placeholder).view(tensor.dtype)
             return whole.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
 
@@ -154,7 +152,7 @@ class FileWeights(Weights):
         rows, rest = divmod(gradient.numel(), _SUMMARY_ELEMENTS)
         if rows == 0:
             return gradient
-        with _disable_current_modes():
+        with _torch.disable_current_modes():
             signs = torch.randint(2, (rows,), generator=torch.Generator().manual_seed(0)) * 2 - 1
             body, tail = gradient.reshape(-1).split_with_sizes([rows * _SUMMARY_ELEMENTS, rest])
             sums = signs.to(gradient.dtype) @ body.view(rows, -1)
@@ -180,7 +178,7 @@ class FileWeights(Weights):
         return {name: read(value, tensors[name].dtype) for name, value in (self._values | mapped).items()}
 
 
-class _LoadOperands(TorchDispatchMode):
+class _LoadOperands(_torch.TorchDispatchMode):
     """Autograd saves the placeholders, so the backward pass too holds one operator's weights at a time."""
 
     supports_higher_order_operators = True
@@ -192,12 +190,12 @@ class _LoadOperands(TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         weights, kwargs = self._weights, kwargs or {}
         if getattr(func, "is_view", True) or not any(
-            map(weights.is_placeholder, pytree.tree_leaves((args, kwargs)))
+            map(weights.is_placeholder, _torch.tree_leaves((args, kwargs)))
         ):
             return func(*args, **kwargs)
 
         def operand(tensor: Tensor) -> Tensor:  # mapped memory is read-only
-            return weights.load(tensor).clone() if func._schema.is_mutable else weights.load(tensor)
+            return weights.load(tensor).clone() if _torch.schema(func).is_mutable else weights.load(tensor)
 
         try:
             # These two never convert a whole matrix, which can take gigabytes.
@@ -207,7 +205,7 @@ class _LoadOperands(TorchDispatchMode):
                 left, right = args
                 blocks = torch.split(weights.stored_view(right), max(_BLOCK_ELEMENTS // len(right), 64), 1)
                 return torch.cat([func(left, block.to(right.dtype)) for block in blocks], 1)
-            args, kwargs = pytree.tree_map_only(weights.is_placeholder, operand, (args, kwargs))
+            args, kwargs = _torch.tree_map_only(weights.is_placeholder, operand, (args, kwargs))
             return func(*args, **kwargs)
         finally:
             weights.release()

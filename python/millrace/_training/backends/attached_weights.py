@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ... import _native
+from ... import _native, _torch
 from ..._convert import write_folder
 from ..._convert.ir.graph import Json
 from ..._convert.module.state import named_tensors
@@ -54,9 +54,9 @@ class AttachedWeights:
         weights = {name: value for name, value in values.items() if name.rpartition("/")[0] not in values}
         own = self._tensors()
         buffers = {
-            f"{path}.{key}".lstrip("."): (module._buffers, key)
+            f"{path}.{key}".lstrip("."): (_torch.buffers(module), key)
             for path, module in self._model.named_modules()
-            for key in module._buffers
+            for key in _torch.buffers(module)
         }
         fitting = {name for name, value in weights.items() if name in own and own[name].shape == value.shape}
         missing = self._optimizer.named_parameters().keys() - weights.keys() if is_complete else set()

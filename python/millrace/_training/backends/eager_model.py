@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 from torch.overrides import TorchFunctionMode
-from torch.utils import _pytree as pytree
 
+from ... import _torch
 from ..._convert.capture import effects
 from ..._convert.module import lazy, state
 from ..._convert.module.batch import Loss, call_model, copy_batch, count_samples, loss_of, split_batch
@@ -21,7 +21,7 @@ from ..data.columns import Columns
 from ..data.data import LossSums
 from ..serialization import pack
 
-_LAYERS_WITH_PARTS = (torch.nn.MultiheadAttention, torch.nn.modules.batchnorm._BatchNorm)
+_LAYERS_WITH_PARTS = (torch.nn.MultiheadAttention, _torch.BatchNorm)
 
 
 class EagerModel:
@@ -65,7 +65,7 @@ class EagerModel:
         return state.patched(self, "_not_training", modules)
 
     def restoring_buffers(self) -> contextlib.ExitStack:
-        return _restoring([module._buffers for root in self._roots() for module in root.modules()])
+        return _restoring([_torch.buffers(module) for root in self._roots() for module in root.modules()])
 
     @contextlib.contextmanager
     def restoring_all(self) -> Iterator[None]:
@@ -76,7 +76,7 @@ class EagerModel:
                 stack.callback(state.Generators(root).rewind)
                 stack.callback(_restore_attributes, root, state.Snapshot(root))
                 stack.enter_context(
-                    _restoring([h for each in root.modules() for h in (each._parameters, vars(each))])
+                    _restoring([h for each in root.modules() for h in (_torch.parameters(each), vars(each))])
                 )
             yield
 
@@ -86,7 +86,7 @@ class EagerModel:
             f"{path}.{key}": pack(value)
             for root in self._roots()
             for path, module in root.named_modules(prefix="model" if root is self.model else "loss")
-            for key, value in (vars(module) | ({} if root is self.model else module._buffers)).items()
+            for key, value in (vars(module) | ({} if root is self.model else _torch.buffers(module))).items()
             if type(value) in (int, float)
             or (type(value) is Tensor and value.layout == torch.strided and not value.is_meta)
         }
@@ -99,7 +99,7 @@ class EagerModel:
         batch, device = self.columns.adapt(batch), device_of(self.model)
         if device.type == "cpu":
             return batch
-        tensors = (leaf for leaf in pytree.tree_leaves(batch) if isinstance(leaf, Tensor))
+        tensors = (leaf for leaf in _torch.tree_leaves(batch) if isinstance(leaf, Tensor))
         return moved(batch, device) if all(each.is_cpu for each in tensors) else batch
 
     def output_on(self, batch: Any) -> tuple[Any, Any]:
@@ -160,7 +160,9 @@ class EagerModel:
             if not self._has_loss_in_eval:
                 stack.enter_context(self.restoring_all())
                 for module in self.model.modules():
-                    module.training = bool(module._modules) and not isinstance(module, _LAYERS_WITH_PARTS)
+                    module.training = bool(_torch.children(module)) and not isinstance(
+                        module, _LAYERS_WITH_PARTS
+                    )
             yield
 
     def evaluate(self, batch: Any, sums: LossSums) -> None:
@@ -208,11 +210,11 @@ def reporting_failures() -> Iterator[None]:
 
 def _restore_attributes(model: torch.nn.Module, before: state.Snapshot) -> None:
     """Except the interceptors that an attached model has gained, which hold its conversions."""
-    interceptors = {module: module._compiled_call_impl for module in model.modules()}
+    interceptors = {module: getattr(module, _torch.COMPILED_CALL) for module in model.modules()}
     before.restore()
     for module, interceptor in interceptors.items():
         if interceptor is not None:
-            vars(module)["_compiled_call_impl"] = interceptor
+            vars(module)[_torch.COMPILED_CALL] = interceptor
 
 
 def _restoring(holders: list[dict[str, Any]]) -> contextlib.ExitStack:

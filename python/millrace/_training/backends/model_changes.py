@@ -1,10 +1,8 @@
 """Notices what the user changes in a model after its conversion."""
 
 import torch
-from torch.nn.modules import module as torch_module
-from torch.nn.modules.batchnorm import _BatchNorm
-from torch.nn.modules.dropout import _DropoutNd
 
+from ... import _torch
 from ..._convert import Conversion
 from ..._errors import warn
 
@@ -18,10 +16,10 @@ class ModelChanges:
         self._tensors = [
             (f"{path}.{key}", holder, key, tensor)
             for path, module in self._modules.items()
-            for holder in (module._parameters, module._buffers)
+            for holder in (_torch.parameters(module), _torch.buffers(module))
             for key, tensor in holder.items()
         ]
-        self._children = {path: dict(module._modules) for path, module in self._modules.items()}
+        self._children = {path: dict(_torch.children(module)) for path, module in self._modules.items()}
         # A model whose top module is in eval() trains in training mode.
         self._modes = {path: each.training or not model.training for path, each in self._modules.items()}
         self._reports_eval = model.training
@@ -34,16 +32,16 @@ class ModelChanges:
             if holder.get(key) is not tensor:
                 return name
         for path, module in self._modules.items():
-            if module._modules != self._children[path]:
+            if _torch.children(module) != self._children[path]:
                 return f"a submodule of {path}"
         return None
 
     def of_training(self, training: Conversion) -> str | None:
         for name, _, _, tensor in self._tensors:
-            if tensor is not None and (tensor._backward_hooks or tensor._post_accumulate_grad_hooks):
+            if tensor is not None and _torch.gradient_hooks(tensor):
                 return f"the gradient hooks of {name}"
         for path, module in self._modules.items():
-            if module._backward_hooks or module._backward_pre_hooks:
+            if any(_torch.backward_hooks(module)):
                 return f"the backward hooks of {path}"
             if self._model.training and module.training != self._modes[path]:
                 return f"the mode of {path}"
@@ -85,7 +83,8 @@ def describe_modes(model: torch.nn.Module) -> str | None:
     names = [
         name
         for name, each in model.named_modules(prefix="model")
-        if not each.training and (isinstance(each, _BatchNorm) or (isinstance(each, _DropoutNd) and each.p))
+        if not each.training
+        and (isinstance(each, _torch.BatchNorm) or (isinstance(each, _torch.DropoutNd) and each.p))
     ]
     if not names or not model.training:
         return None
@@ -97,5 +96,4 @@ def describe_modes(model: torch.nn.Module) -> str | None:
 
 
 def _global_hooks() -> list[int]:
-    kinds = ("forward_pre", "forward", "backward_pre", "backward")
-    return [key for kind in kinds for key in getattr(torch_module, f"_global_{kind}_hooks")]
+    return [key for hooks in _torch.GLOBAL_HOOKS for key in hooks]

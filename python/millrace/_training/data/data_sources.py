@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
+from ... import _torch
 from ..serialization import Packer, equal, has_state, pack, unpack
 
 _MAX_OBJECTS = 4096
@@ -184,5 +185,7 @@ def _references(value: Any) -> Iterator[tuple[Any, Any]]:
     elif isinstance(value, functools.partial):
         yield from enumerate((value.func, value.args, value.keywords))
     elif not type(value).__module__.startswith("millrace."):
-        yield from (item for item in getattr(value, "__dict__", {}).items() if item[0] != "_iterator")
+        yield from (
+            item for item in getattr(value, "__dict__", {}).items() if item[0] != _torch.LOADER_ITERATOR
+        )
         yield from ((name, getattr(type(value), name, None)) for name in _METHODS)

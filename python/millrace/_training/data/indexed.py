@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
 
+from ... import _torch
 from ..serialization import equal, pack
 from .collators import stacks_samples
 from .data import Batches, loader_like
@@ -70,7 +71,7 @@ class IndexedReader:
         """In process 0. It draws what starting the loader would, so that the shuffling stays the same."""
         loader = self._template()
         generator = loader.generator or torch.default_generator
-        if loader.persistent_workers and loader._iterator is not None:
+        if loader.persistent_workers and getattr(loader, _torch.LOADER_ITERATOR) is not None:
             generator = generator.clone_state()
         elif loader.persistent_workers:  # started workers tell it and `Position` that the seed is drawn
             with Generators(loader).restoring():

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ... import _torch
 from ..._errors import warn
 from ..._wording import counted
 from ..serialization import Packer, decode, encode, equal, pack, unpack
@@ -126,15 +127,15 @@ class Position:
         return {
             "generators": pack(self._generators.get()),
             "samplers": self._samplers.get(),
-            "has_workers": getattr(self._data, "_iterator", None) is not None,
+            "has_workers": getattr(self._data, _torch.LOADER_ITERATOR, None) is not None,
         }
 
     def _return_to(self, start: Mapping[str, Any]) -> None:
         # A loader draws a seed when it starts persistent workers, and none in later epochs.
         if getattr(self._data, "persistent_workers", False):
             if not start["has_workers"]:
-                self._data._iterator = None
-            elif self._data._iterator is None:
+                setattr(self._data, _torch.LOADER_ITERATOR, None)
+            elif getattr(self._data, _torch.LOADER_ITERATOR) is None:
                 iter(self._data)
         self._samplers.set(start["samplers"])
         self._generators.set(unpack(start["generators"]))

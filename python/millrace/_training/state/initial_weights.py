@@ -15,7 +15,7 @@ from collections.abc import Iterable
 import torch
 from torch import Tensor
 
-from ... import _native
+from ... import _native, _torch
 from ..._convert import cache
 
 _LEAST_TENSOR_BYTES = 64 << 10
@@ -32,7 +32,7 @@ def is_dense(tensor: Tensor) -> bool:
 
 def has_other_views(tensor: Tensor) -> bool:
     storage = tensor.untyped_storage()  # which counts too
-    return torch._C._storage_Use_Count(storage._cdata) > 2
+    return _torch.storage_use_count(storage) > 2
 
 
 def move_to_file(parameters: Iterable[Tensor]) -> None:

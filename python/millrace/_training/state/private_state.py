@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ... import _native
+from ... import _native, _torch
 from ..._errors import warn
 from ..._optimizer import OptimizerReader
 from ..engine import Engine
@@ -61,12 +61,12 @@ class PrivateState:
             if own := self._own_tensors(module):
                 call, save = (functools.partial(self._use, verb, own) for verb in ("called", "saved"))
                 self._hooks += [
-                    (module._forward_pre_hooks, _Hook(call)),
-                    (module._state_dict_pre_hooks, _Hook(save, on_copy=save)),
-                    (module._load_state_dict_pre_hooks, _Hook(functools.partial(self._load, own))),
+                    (_torch.forward_pre_hooks(module), _Hook(call)),
+                    (_torch.save_hooks(module), _Hook(save, on_copy=save)),
+                    (_torch.load_hooks(module), _Hook(functools.partial(self._load, own))),
                 ]
         for each in optimizer.optimizers:
-            hooks = getattr(each, "_optimizer_state_dict_pre_hooks", {})  # a wrapper may have none
+            hooks = getattr(each, _torch.OPTIMIZER_SAVE_HOOKS, {})  # a wrapper may have none
             self._hooks.append((hooks, _Hook(self._save_optimizer)))
 
     def pull(self, advanced: bool) -> None:
@@ -167,7 +167,7 @@ class PrivateState:
         }
 
     def _own_tensors(self, module: torch.nn.Module) -> dict[str, str]:
-        tensors = {**module._parameters, **module._buffers}
+        tensors = {**_torch.parameters(module), **_torch.buffers(module)}
         return {key: self._names[id(tensor)] for key, tensor in tensors.items() if id(tensor) in self._names}
 
     def _load(self, own: Mapping[str, str], state: Mapping[str, Any], prefix: str, *unused: Any) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LambdaLR
 
+from ... import _torch
 from ..._errors import invalid
 from ..._optimizer import as_list
 from ..serialization import has_state, pack, unpack
@@ -96,7 +97,7 @@ def _steps_made(scheduler: Any) -> int:
     """A ChainedScheduler leaves the counting to its parts."""
     if hasattr(scheduler, "last_epoch"):
         return int(scheduler.last_epoch)
-    return max(map(_steps_made, getattr(scheduler, "_schedulers", ())), default=0)
+    return max(map(_steps_made, getattr(scheduler, _torch.SCHEDULERS, ())), default=0)
 
 
 def _calls_of(scheduler: Any, interval: str) -> list[_Call]:

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ... import _torch
 from ..._errors import invalid, warn
 from ..._optimizer import OptimizerReader, Settings
 from ..._wording import counted
@@ -38,7 +39,7 @@ class Updates:
 
     def after_step(self, steps: int) -> None:
         for optimizer in self.optimizer.optimizers:
-            optimizer._opt_called = True  # type: ignore[attr-defined]  # or the user's schedulers warn
+            setattr(optimizer, _torch.STEP_WAS_CALLED, True)  # or the user's schedulers warn
         self._read_ahead = {later: groups for later, groups in self._read_ahead.items() if later >= steps}
         self.schedulers.advance_to("step", steps)
 

@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable, Mapping
 import torch
 from torch import Tensor
 
-from ... import _native
+from ... import _native, _torch
 from .initial_weights import page_out
 
 _BLOCK = 8 << 20
@@ -39,7 +39,7 @@ class Writes:
 
 
 def _version(tensor: Tensor) -> tuple[int, int]:
-    return 0 if tensor.is_inference() else tensor._version, tensor.data_ptr()
+    return 0 if tensor.is_inference() else _torch.version(tensor), tensor.data_ptr()
 
 
 def _checksum(tensor: Tensor, idle: bool) -> int:

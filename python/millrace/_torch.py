@@ -1,0 +1,193 @@
+"""Every private name of PyTorch that Millrace uses, other than those of ATen operators.
+
+Any release of PyTorch may change them. tests/python/test_private_torch_names.py then says which, and it
+rejects such names in other files. Most keep PyTorch's spelling without the underscore.
+"""
+
+# ruff: noqa: F401
+# mypy: implicit-reexport, allow-untyped-calls
+
+import contextlib
+import types
+from collections.abc import Callable, Iterator
+from operator import attrgetter
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch._C import DisableTorchFunction, parse_schema
+from torch._C._dynamo.eval_frame import set_eval_frame
+from torch._dispatch.python import enable_python_dispatcher
+from torch._guards import Source
+from torch._library.custom_ops import OPDEFS, CustomOpDef
+from torch._ops import HigherOrderOperator, OpOverload
+from torch._subclasses import fake_tensor
+from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode, in_kernel_invocation_manager
+from torch.distributed.algorithms import join
+from torch.nn import Module
+from torch.nn.parallel import DistributedDataParallel
+from torch.optim.optimizer import _global_optimizer_post_hooks, _global_optimizer_pre_hooks
+from torch.utils._device import DeviceContext
+from torch.utils._mode_utils import no_dispatch
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_map_only, tree_unflatten
+
+Hooks = dict[int, Callable[..., object]]
+_C: Any = torch._C  # whose stubs are incomplete
+_dist: Any = torch.distributed
+
+# Operators. The argument may be an imitation of an OpOverload.
+OPNAME = "_opname"
+opname: Callable[[object], str] = attrgetter(OPNAME)
+schema: Callable[[object], torch.FunctionSchema] = attrgetter("_schema")
+custom_op_function: Callable[[CustomOpDef], Callable[..., object]] = attrgetter("_init_fn")
+custom_op_backward: Callable[[CustomOpDef], tuple[object, ...]]
+custom_op_backward = attrgetter("_backward_fn", "_setup_context_fn")
+check, assert_ = torch._check, torch._assert
+broadcast_tensors, foreach_mul_ = torch._refs.broadcast_tensors, torch._foreach_mul_
+suppresses_guards: Callable[[object], Callable[[], bool]] = attrgetter("_suppress_guards_tls")
+
+# Tensors.
+TENSOR_HOOKS = "_backward_hooks"
+version: Callable[[Tensor], int] = attrgetter("_version")
+tensor_hooks: Callable[[Tensor], Hooks | None] = attrgetter(TENSOR_HOOKS)
+post_accumulate_hooks: Callable[[Tensor], Hooks | None] = attrgetter("_post_accumulate_grad_hooks")
+make_wrapper_subclass, swap_tensor_impl = Tensor._make_wrapper_subclass, _C._swap_tensor_impl
+has_storage, storage_id = _C._has_storage, _C._storage_id
+privateuse1_backend_name = _C._get_privateuse1_backend_name
+
+# Modules.
+REGISTRIES = ("_parameters", "_buffers", "_modules")
+MODULE_HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+FORWARD_HOOKS, LOAD_HOOKS, LAZY_HOOK = "_forward_hooks", "_load_state_dict_pre_hooks", "_initialize_hook"
+CALL, COMPILED_CALL, ORIGINAL_MODULE = "_call_impl", "_compiled_call_impl", "_orig_mod"
+parameters: Callable[[Module], dict[str, Any]] = attrgetter("_parameters")
+buffers: Callable[[Module], dict[str, Any]] = attrgetter("_buffers")
+children: Callable[[Module], dict[str, Module | None]] = attrgetter("_modules")
+non_persistent_buffers: Callable[[Module], set[str]] = attrgetter("_non_persistent_buffers_set")
+module_hooks: Callable[[Module], tuple[Hooks, ...]] = attrgetter(*MODULE_HOOKS)
+forward_pre_hooks: Callable[[Module], Hooks] = attrgetter("_forward_pre_hooks")
+forward_hooks: Callable[[Module], Hooks] = attrgetter(FORWARD_HOOKS)
+backward_hooks: Callable[[Module], tuple[Hooks, ...]] = attrgetter("_backward_pre_hooks", "_backward_hooks")
+save_hooks: Callable[[Module], Hooks] = attrgetter("_state_dict_pre_hooks")
+load_hooks: Callable[[Module], Hooks] = attrgetter(LOAD_HOOKS)
+init_flat_weights: Callable[[torch.nn.RNNBase], Callable[[], None]] = attrgetter("_init_flat_weights")
+register_load_hook: Callable[..., Any] = Module._register_load_state_dict_pre_hook
+BatchNorm, DropoutNd = torch.nn.modules.batchnorm._BatchNorm, torch.nn.modules.dropout._DropoutNd
+GLOBAL_HOOKS: list[Hooks] = [getattr(torch.nn.modules.module, f"_global{name}") for name in MODULE_HOOKS]
+
+# What a conversion replaces or turns off in PyTorch's Python modules.
+CHECKPOINT_GENERATOR, CAST = "_checkpoint_without_reentrant_generator_impl", "_cast"
+DETECT_CAUSAL_MASK, FASTPATH = "_detect_is_causal_mask", "_is_fastpath_enabled"
+DYNAMO = "torch._dynamo"  # the module, which is loaded only if the script compiles
+
+# Optimizers, schedulers and data loaders.
+OPTIMIZER_SAVE_HOOKS, STEP_WAS_CALLED = "_optimizer_state_dict_pre_hooks", "_opt_called"
+WRAPPED_BY_SCHEDULER, SCHEDULERS, LOADER_ITERATOR = "_wrapped_by_lr_sched", "_schedulers", "_iterator"
+
+# The dispatcher and its modes.
+disable_current_modes = torch.utils._python_dispatch._disable_current_modes
+get_current_dispatch_mode = torch.utils._python_dispatch._get_current_dispatch_mode
+pop_mode_temporarily = torch.utils._python_dispatch._pop_mode_temporarily
+DisableTorchDispatch, DisableFuncTorch = _C._DisableTorchDispatch, _C._DisableFuncTorch
+IncludeDispatchKeyGuard, ForceDispatchKeyGuard = _C._IncludeDispatchKeyGuard, _C._ForceDispatchKeyGuard
+BelowADInplaceOrView, AUTOCAST_IPU = _C._AutoDispatchBelowADInplaceOrView, _C.DispatchKey.AutocastIPU
+included_keys, excluded_keys = _C._dispatch_tls_local_include_set, _C._dispatch_tls_local_exclude_set
+has_kernel, has_fallback = _C._dispatch_has_kernel_for_dispatch_key, _C._dispatch_has_backend_fallback
+key_for_device, registrations = _C._dispatch_key_for_device, _C._dispatch_get_registrations_for_dispatch_key
+count_dispatch_modes, count_function_modes = _C._len_torch_dispatch_stack, _C._len_torch_function_stack
+pop_function_mode, push_function_mode = _C._pop_torch_function_stack, _C._push_on_torch_function_stack
+disabled_torch_function, get_tracing_state = _C._disabled_torch_function_impl, _C._get_tracing_state
+are_functorch_transforms_active = _C._are_functorch_transforms_active
+
+# Autocast and precision. The first four stay the originals while a conversion replaces those in `torch`.
+is_autocast_enabled, set_autocast_enabled = _C.is_autocast_enabled, _C.set_autocast_enabled
+get_autocast_dtype, set_autocast_dtype = _C.get_autocast_dtype, _C.set_autocast_dtype
+DisableAutocast, autocast_devices = _C._DisableAutocast, _C._autocast_supported_devices
+is_region_enabled: Callable[[torch.autocast], bool] = attrgetter("_enabled")
+get_fp32_precision_state: Callable[[], object] = torch.backends._get_fp32_precision_state
+set_fp32_precision_state: Callable[..., None] = torch.backends._set_fp32_precision_state
+
+# Autograd.
+FUNCTION_CLASS = "_forward_cls"
+sequence_number: Callable[[torch.autograd.graph.Node], Callable[[], int]] = attrgetter("_sequence_nr")
+next_sequence_number, is_fwd_grad_enabled = _C._autograd._get_sequence_nr, _C._is_fwd_grad_enabled
+current_graph_task_id, current_autograd_node = _C._current_graph_task_id, _C._current_autograd_node
+keeps_graph = _C._autograd._get_current_graph_task_keep_graph
+top_saved_tensors_hooks = _C._autograd._top_saved_tensors_default_hooks
+queue_callback = torch.autograd.Variable._execution_engine.queue_callback
+
+# DistributedDataParallel, its reducer, and process groups.
+DDP_IGNORED, JOIN_CONFIG, NCCL_TIMEOUT = "_ddp_params_and_buffers_to_ignore", "_join_config", "_timeout"
+active_ddp_module: Callable[[type[DistributedDataParallel]], Module | None] = attrgetter("_active_ddp_module")
+is_joining: Callable[[Module], bool] = attrgetter(f"{JOIN_CONFIG}.enable")
+disabled_join_config: Callable[[], object] = join._JoinConfig.construct_disabled_join_config
+register_comm_hook, assign_buckets = _dist._register_comm_hook, _dist._compute_bucket_assignment_by_size
+broadcast_coalesced, get_default_store = _dist._broadcast_coalesced, _dist.distributed_c10d._get_default_store
+set_default_backend = _dist.ProcessGroup._set_default_backend
+register_backend = _dist.ProcessGroup._register_backend
+rebuild_buckets, autograd_hook = _dist.Reducer._rebuild_buckets, _dist.Reducer._autograd_hook
+remove_autograd_hooks = _dist.Reducer._remove_autograd_hooks
+set_forward_pass_work_handle = _dist.Reducer._set_forward_pass_work_handle
+require_manual_finalization = _dist.Reducer._set_manual_finalization_required
+finalize_backward = _dist.Reducer._finalize_backward_manual
+
+
+class Join(join.Join):
+    """PyTorch's ``Join``, except that it needs no default process group."""
+
+    def _extract_dist_info(self) -> None:
+        (model,) = self._joinables
+        self._process_group, self._device = model.join_process_group, model.join_device
+        self._rank = self._process_group.rank()
+
+
+def check_comm_hook(hook: Callable[..., object]) -> None:
+    """Raises what DistributedDataParallel would for a hook with the wrong signature."""
+
+    def fail(kind: type[Exception], message: str) -> None:
+        raise kind(message)
+
+    DistributedDataParallel._check_comm_hook(types.SimpleNamespace(_log_and_throw=fail), hook)  # type: ignore[arg-type]
+
+
+def storage_use_count(storage: torch.UntypedStorage) -> int:
+    return int(_C._storage_Use_Count(storage._cdata))
+
+
+def gradient_hooks(tensor: Tensor) -> Hooks | None:
+    return tensor_hooks(tensor) or post_accumulate_hooks(tensor)
+
+
+def has_backward_hooks(module: Module) -> bool:
+    """Counts those that are registered for all modules too."""
+    return any((*module._get_backward_hooks(), module._get_backward_pre_hooks()))
+
+
+def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    own = (optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks)
+    return any((*own, _global_optimizer_pre_hooks, _global_optimizer_post_hooks))
+
+
+def is_in_forward_ad() -> bool:
+    return torch.autograd.forward_ad._current_level >= 0
+
+
+def is_fullgraph() -> bool:
+    from torch._dynamo.symbolic_convert import InstructionTranslator  # importing Dynamo takes seconds
+
+    return bool(InstructionTranslator.current_tx().one_graph)
+
+
+@contextlib.contextmanager
+def without_saved_tensors_hooks() -> Iterator[list[Callable[..., object]]]:
+    """Suspends this thread's hooks for saved tensors, and yields their pack functions, innermost first."""
+    stack = []
+    while hooks := top_saved_tensors_hooks(True):
+        stack.append(hooks)
+        _C._autograd._pop_saved_tensors_default_hooks()
+    try:
+        yield [pack for pack, _ in stack]
+    finally:
+        for hooks in reversed(stack):
+            _C._autograd._push_saved_tensors_default_hooks(*hooks)
