@@ -10,6 +10,7 @@
 #include "millrace/base/find_entry.h"
 #include "millrace/base/text.h"
 #include "millrace/planner/internal/given_stages.h"
+#include "millrace/planner/memory/trial.h"
 #include "millrace/planner/planner.h"
 #include "millrace/sim/link_codecs.h"
 
@@ -105,25 +106,7 @@ void check_replicas(const PlanRequest& request) {
 
 // The same question about `encoded`, a profile that already accounts for the boundary codec.
 PlanRequest request_with_encoded(const PlanRequest& request, const Profile& encoded) {
-  PlanRequest result{.profile = encoded,
-                     .cluster = request.cluster,
-                     .workers = request.workers,
-                     .stages = request.stages,
-                     .replicas = request.replicas,
-                     .straight = request.straight,
-                     .schedule = request.schedule,
-                     .rule = request.rule,
-                     .microbatches = request.microbatches,
-                     .recompute = request.recompute,
-                     .shard = request.shard,
-                     .rule_options = request.rule_options,
-                     .splits = request.splits,
-                     .run = request.run,
-                     .refuses = request.refuses,
-                     .ranked = request.ranked,
-                     .encoder_layers = request.encoder_layers,
-                     .update = request.update,
-                     .bucket_choices = request.bucket_choices};
+  PlanRequest result = internal::with_inputs(request, encoded, request.cluster);
   result.run.boundary_codec = BoundaryCodec();
   return result;
 }

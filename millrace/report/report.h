@@ -89,8 +89,4 @@ std::string timeline_svg(const Trace& trace, const std::string& title,
 std::string timeline_html(const Trace& trace, const std::string& title,
                           TraceClock clock = TraceClock::kSeconds);
 
-// Terminal timeline of the steady part of a trace: one row a rank, at most `columns` wide (at least
-// 40 are used), then a key. Each column shows what took most of its time.
-std::string timeline_text(const Trace& trace, int columns = 100);
-
 }  // namespace millrace

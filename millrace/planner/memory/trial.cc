@@ -35,8 +35,9 @@ std::optional<PlanTrial> try_plan(const Plan& plan, const PlanRequest& request) 
   return trial;
 }
 
-PlanRequest on_cluster(const PlanRequest& request, const Cluster& cluster) {
-  return {.profile = request.profile,
+PlanRequest with_inputs(const PlanRequest& request, const Profile& profile,
+                        const Cluster& cluster) {
+  return {.profile = profile,
           .cluster = cluster,
           .workers = request.workers,
           .stages = request.stages,

@@ -21,8 +21,11 @@ double relative_memory(const Cluster& cluster, int device);
 // Nothing if the request, the schedule or the simulator rejects the plan.
 std::optional<PlanTrial> try_plan(const Plan& plan, const PlanRequest& request);
 
-// The same request for another cluster, which must outlive it.
-PlanRequest on_cluster(const PlanRequest& request, const Cluster& cluster);
+// The same request for another profile and cluster, which must outlive it.
+PlanRequest with_inputs(const PlanRequest& request, const Profile& profile, const Cluster& cluster);
+inline PlanRequest on_cluster(const PlanRequest& request, const Cluster& cluster) {
+  return with_inputs(request, request.profile, cluster);
+}
 
 // Without what depends on the ranks' numbers, for plans on other ranks than the run's.
 PlanSimulation without_placement(PlanSimulation run);
