@@ -45,8 +45,9 @@ millrace_fuzzed(data -O0
 millrace_fuzzed(launch -O0 millrace/launch/hosts.cc)
 millrace_fuzzed(comm -O0 millrace/comm/frame.cc millrace/comm/control/message.cc)
 millrace_fuzzed(model -O0
-  millrace/model/graph/arguments.cc millrace/model/graph/co*.cc millrace/model/graph/*_reader.cc
-  millrace/model/graph/graph.cc millrace/model/graph/si*.cc)
+  millrace/model/ir/arguments.cc millrace/model/ir/graph.cc millrace/model/ir/size_expression.cc
+  millrace/model/exec/compiled_graph.cc millrace/model/convert/converted.cc
+  millrace/model/convert/*_reader.cc millrace/model/convert/signature.cc)
 millrace_fuzzed(checkpoint -O0 millrace/checkpoint/safetensors*.cc)
 if(MILLRACE_METHOD_FUZZED)
   millrace_fuzzed(methods -O0 ${MILLRACE_METHOD_FUZZED})

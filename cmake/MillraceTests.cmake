@@ -26,7 +26,7 @@ set(MILLRACE_UNBATCHED_TESTS
   comm/inproc/device_test.cc comm/joined/device_test.cc
   config/emulate_config_test.cc
   exchange/device_test.cc
-  model/emulated_test.cc model/gpu/fused_operators_test.cc
+  model/emulated_test.cc model/passes/fused_operators_test.cc
   profiler/device_links_test.cc
   sim/reductions_test.cc
   train/membership_multiproc_test.cc)

@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <numeric>
 
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 
 namespace millrace {
 

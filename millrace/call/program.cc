@@ -4,7 +4,7 @@
 #include <ATen/ops/zeros.h>
 
 #include "millrace/base/text.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/pass_order.h"
 #include "millrace/schedule/registry.h"

@@ -17,7 +17,7 @@
 #include "millrace/base/safetensors_header.h"
 #include "millrace/checkpoint/safetensors.h"
 #include "millrace/checkpoint/safetensors_index.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/model/mapped_tensor.h"
 
 namespace millrace {

@@ -19,7 +19,7 @@
 #include <vector>
 
 #include "millrace/model/device.h"
-#include "millrace/model/gpu/device_loss.h"
+#include "millrace/model/internal/device_loss.h"
 #include "millrace/model/internal/loss_checks.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/loss.h"

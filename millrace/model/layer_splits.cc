@@ -8,11 +8,11 @@
 #include <string_view>
 #include <utility>
 
-#include "millrace/model/graph/channel_shard.h"
-#include "millrace/model/graph/converted.h"
-#include "millrace/model/graph/row_window.h"
-#include "millrace/model/internal/tiled_layer.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/model/split.h"
+#include "millrace/model/transforms/channel_shard.h"
+#include "millrace/model/transforms/row_window.h"
+#include "millrace/model/transforms/tiled_layer.h"
 #include "millrace/model/whole_parameter.h"
 
 namespace millrace {

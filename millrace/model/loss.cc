@@ -11,7 +11,7 @@
 
 #include "millrace/kernels/cross_entropy.h"
 #include "millrace/model/device.h"
-#include "millrace/model/gpu/device_loss.h"
+#include "millrace/model/internal/device_loss.h"
 #include "millrace/model/internal/loss_checks.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/intra_op.h"

@@ -19,7 +19,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/file_mapping.h"
-#include "millrace/model/cpu/compact_tensor.h"
+#include "millrace/model/compact_tensor.h"
 
 namespace millrace {
 namespace {

@@ -7,7 +7,7 @@
 #include <utility>
 
 #include "millrace/base/counted.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/model/internal/native.h"
 
 namespace millrace {

@@ -24,7 +24,7 @@ constexpr int kModelInput = -1;
 // Parameters and buffers by name, such as "fc1.weight" and "bn1.running_mean".
 using StateDict = std::map<std::string, at::Tensor>;
 
-// What a model that was converted from PyTorch has beside its layers (model/graph/converted.h).
+// What a model that was converted from PyTorch has beside its layers (model/convert/converted.h).
 struct ConvertedParts;
 struct Diffusion;  // methods/diffusion/torch/diffusion.h
 

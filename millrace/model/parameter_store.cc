@@ -8,7 +8,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/heap.h"
-#include "millrace/model/cpu/compact_tensor.h"
+#include "millrace/model/compact_tensor.h"
 #include "millrace/model/mapped_tensor.h"
 
 namespace millrace {

@@ -22,7 +22,7 @@ class ParameterStore {
   at::ScalarType dtype() const { return dtype_; }
   at::Device device() const { return device_; }
   Precision precision() const { return precision_; }
-  // What passes cast weights and activations to (graph/autocast.h). The state keeps dtype().
+  // What passes cast weights and activations to (transforms/autocast.h). The state keeps dtype().
   at::ScalarType compute_dtype() const;
 
   // Flat buffers.

@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <utility>
 
-#include "millrace/model/graph/sharded_blocks.h"
+#include "millrace/model/transforms/sharded_blocks.h"
 #include "millrace/model/whole_parameter.h"
 
 namespace millrace {

@@ -1,10 +1,10 @@
 // Tensor parallelism: which layers a rank has a shard of. Pure functions; thread-safe.
 //
-// Attention and feed-forward blocks are sharded as in Megatron-LM (graph/sharded_blocks.h). Another
-// layer is split by its outputs, if Layer::split() can: a shard has some rows of the weights,
-// all-gathers the output and all-reduces the input gradient. That setting is the one of Shrivastava
-// et al., "A Data and Model-Parallel, Distributed and Scalable Framework for Training of Deep
-// Networks in Apache Spark", 2017, whose algorithm we reconstructed.
+// Attention and feed-forward blocks are sharded as in Megatron-LM (transforms/sharded_blocks.h).
+// Another layer is split by its outputs, if Layer::split() can: a shard has some rows of the
+// weights, all-gathers the output and all-reduces the input gradient. That setting is the one of
+// Shrivastava et al., "A Data and Model-Parallel, Distributed and Scalable Framework for Training
+// of Deep Networks in Apache Spark", 2017, whose algorithm we reconstructed.
 #pragma once
 
 #include <map>

@@ -10,14 +10,14 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/base/random.h"
-#include "millrace/model/cpu/images.h"
 #include "millrace/model/device.h"
-#include "millrace/model/gpu/device_loss.h"
-#include "millrace/model/graph/graph_layer.h"
+#include "millrace/model/exec/graph_layer.h"
+#include "millrace/model/internal/device_loss.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/kernel_settings.h"
 #include "millrace/model/loss_kernels.h"
 #include "millrace/model/mapped_tensor.h"
+#include "millrace/model/ops/cpu/images.h"
 #include "millrace/model/whole_parameter.h"
 
 namespace millrace {

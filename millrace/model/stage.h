@@ -14,10 +14,10 @@
 // Thread rule: one thread at a time; different Stage objects of one Model may run at once.
 //
 // - A Stage rewrites its layers, first for tensor parallelism and then for mixed precision
-//   (model/graph/autocast). The Model never changes, so references and checkpoints see whole
+//   (model/transforms/autocast). The Model never changes, so references and checkpoints see whole
 //   float32 layers.
 // - A plan's `layer_splits` replace that choice (model/layer_splits). A layer that is split by
-//   samples or rows runs unchanged on its window of the input (model/internal/tiled_layer). Tiles
+//   samples or rows runs unchanged on its window of the input (model/transforms/tiled_layer). Tiles
 //   never cross a stage boundary.
 // - Passes get each layer's weights and gradient sums from PassParameters. In the stages that
 //   schedule/layerwise selects, ZeRO gathers and reduces there, unit by unit. A replica with an

@@ -9,11 +9,11 @@
 #include <set>
 #include <utility>
 
-#include "millrace/model/graph/autocast.h"
 #include "millrace/model/internal/host_layer.h"
 #include "millrace/model/layer_splits.h"
 #include "millrace/model/split.h"
 #include "millrace/model/stage.h"
+#include "millrace/model/transforms/autocast.h"
 #include "millrace/model/whole_parameter.h"
 
 namespace millrace {

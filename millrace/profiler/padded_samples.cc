@@ -5,7 +5,7 @@
 #include <numeric>
 #include <string>
 
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 
 namespace millrace {
 

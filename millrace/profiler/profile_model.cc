@@ -14,8 +14,8 @@
 #include <vector>
 
 #include "millrace/base/heap.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/model/device.h"
-#include "millrace/model/graph/converted.h"
 #include "millrace/model/layer_groups.h"
 #include "millrace/model/layer_splits.h"
 #include "millrace/model/mapped_tensor.h"

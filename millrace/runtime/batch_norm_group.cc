@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <utility>
 
-#include "millrace/model/graph/sync_batch_norm.h"
+#include "millrace/model/ops/sync_batch_norm.h"
 
 namespace millrace {
 namespace {

@@ -12,7 +12,7 @@
 #include "millrace/base/error_text.h"
 #include "millrace/base/file.h"
 #include "millrace/comm/world_collectives.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/train/coordination.h"
 

@@ -14,8 +14,8 @@
 #include "millrace/checkpoint/safetensors_index.h"
 #include "millrace/data/class_notes.h"
 #include "millrace/data/description.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/model/emulated.h"
-#include "millrace/model/graph/converted.h"
 #include "millrace/train/prepare/hooks.h"
 
 namespace millrace {

@@ -8,7 +8,7 @@
 
 #include <utility>
 
-#include "millrace/model/graph/signature.h"
+#include "millrace/model/convert/signature.h"
 
 namespace millrace {
 

@@ -14,7 +14,7 @@
 #include "millrace/collective/codec.h"
 #include "millrace/config/load.h"
 #include "millrace/launch/find_world.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/report/brief.h"
 #include "millrace/report/report.h"
 #include "millrace/report/run_metrics.h"

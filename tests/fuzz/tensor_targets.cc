@@ -8,7 +8,7 @@
 #include "millrace/base/text.h"
 #include "millrace/checkpoint/safetensors.h"
 #include "millrace/checkpoint/safetensors_index.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "tests/fuzz/target.h"
 
 namespace millrace::testing {

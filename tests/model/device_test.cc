@@ -12,9 +12,9 @@
 #include <string>
 #include <vector>
 
+#include "millrace/model/convert/converted.h"
 #include "millrace/model/float32_mode.h"
-#include "millrace/model/gpu/device_loss.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/internal/device_loss.h"
 #include "millrace/model/layers.h"
 #include "millrace/model/stage.h"
 #include "tests/base/caught.h"

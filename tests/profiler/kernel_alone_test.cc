@@ -8,7 +8,7 @@
 #include <functional>
 #include <map>
 
-#include "millrace/model/graph/operator_table.h"
+#include "millrace/model/ir/operator_table.h"
 #include "millrace/profiler/internal/kernel_recorder.h"
 
 namespace millrace::internal {

@@ -11,7 +11,7 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/scratch_folder.h"
-#include "millrace/model/gpu/tape.h"
+#include "millrace/model/ops/tape.h"
 #include "millrace/train/prepare.h"
 #include "tests/support/test_device.h"
 #include "tests/support/torch/tiny.h"

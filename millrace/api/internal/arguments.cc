@@ -9,7 +9,7 @@
 #include <utility>
 
 #include "millrace/base/counted.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/train/workload.h"
 
 namespace millrace::internal {

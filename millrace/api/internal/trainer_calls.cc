@@ -7,7 +7,7 @@
 #include "millrace/api/internal/output_check.h"
 #include "millrace/api/internal/trainer_impl.h"
 #include "millrace/checkpoint/export.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/train/between_processes.h"
 #include "millrace/train/indexed_input.h"
 

@@ -6,8 +6,8 @@
 
 #include <utility>
 
-#include "millrace/model/internal/builtin_layer.h"
 #include "millrace/model/layers.h"
+#include "millrace/model/layers/builtin_layer.h"
 
 namespace millrace {
 namespace {

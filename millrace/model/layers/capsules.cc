@@ -9,7 +9,7 @@
 #include <cmath>
 #include <utility>
 
-#include "millrace/model/internal/builtin_layer.h"
+#include "millrace/model/layers/builtin_layer.h"
 #include "millrace/model/opaque.h"
 
 namespace millrace {

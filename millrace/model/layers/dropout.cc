@@ -12,12 +12,12 @@
 #include <vector>
 
 #include "millrace/kernels/philox.h"
-#include "millrace/model/gpu/keyed_dropout.h"
-#include "millrace/model/gpu/random_words.h"
-#include "millrace/model/graph/operator_table.h"
-#include "millrace/model/internal/builtin_layer.h"
 #include "millrace/model/intra_op.h"
+#include "millrace/model/ir/operator_table.h"
 #include "millrace/model/layers.h"
+#include "millrace/model/layers/builtin_layer.h"
+#include "millrace/model/ops/random_words.h"
+#include "millrace/model/passes/keyed_dropout.h"
 
 namespace millrace {
 namespace {

@@ -1,8 +1,8 @@
 // Layers that change no value's place: activations and flatten. None has parameters.
 #include <utility>
 
-#include "millrace/model/internal/builtin_layer.h"
 #include "millrace/model/layers.h"
+#include "millrace/model/layers/builtin_layer.h"
 
 namespace millrace {
 namespace {

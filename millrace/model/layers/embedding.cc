@@ -4,9 +4,9 @@
 #include <utility>
 
 #include "millrace/model/device.h"
-#include "millrace/model/graph/operator_table.h"
-#include "millrace/model/internal/builtin_layer.h"
+#include "millrace/model/ir/operator_table.h"
 #include "millrace/model/layers.h"
+#include "millrace/model/layers/builtin_layer.h"
 
 namespace millrace {
 namespace {

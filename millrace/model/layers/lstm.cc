@@ -10,7 +10,7 @@
 //
 // On the CPU, a whole float32 layer runs its steps in kernels/lstm.h. The loops here serve the
 // rest.
-#include "millrace/model/cpu/lstm.h"
+#include "millrace/model/ops/cpu/lstm.h"
 
 #include <ATen/ops/add.h>
 #include <ATen/ops/addmm.h>
@@ -28,9 +28,9 @@
 #include <cmath>
 #include <utility>
 
-#include "millrace/model/graph/operator_table.h"
-#include "millrace/model/internal/builtin_layer.h"
+#include "millrace/model/ir/operator_table.h"
 #include "millrace/model/layers.h"
+#include "millrace/model/layers/builtin_layer.h"
 
 namespace millrace {
 namespace {

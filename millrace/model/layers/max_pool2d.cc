@@ -6,11 +6,11 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/model/graph/operator_table.h"
-#include "millrace/model/internal/builtin_layer.h"
 #include "millrace/model/internal/pool_kernels.h"
 #include "millrace/model/intra_op.h"
+#include "millrace/model/ir/operator_table.h"
 #include "millrace/model/layers.h"
+#include "millrace/model/layers/builtin_layer.h"
 
 namespace millrace {
 namespace {

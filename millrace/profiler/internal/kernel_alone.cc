@@ -12,7 +12,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/error.h"
-#include "millrace/model/graph/operator_table.h"
+#include "millrace/model/ir/operator_table.h"
 
 namespace millrace::internal {
 namespace {

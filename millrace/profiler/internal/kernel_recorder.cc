@@ -5,7 +5,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
-#include "millrace/model/graph/operator_table.h"
+#include "millrace/model/ir/operator_table.h"
 #include "millrace/model/layer.h"
 
 namespace millrace::internal {

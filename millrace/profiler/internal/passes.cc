@@ -10,8 +10,8 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/cores.h"
 #include "millrace/core/optimizer_keys.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/model/device.h"
-#include "millrace/model/graph/converted.h"
 #include "millrace/optim/find_nonfinite.h"
 #include "millrace/profiler/internal/operator_watch.h"
 

@@ -6,7 +6,7 @@
 #include "millrace/base/error.h"
 #include "millrace/core/assignment.h"
 #include "millrace/device/copies.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 
 namespace millrace {
 

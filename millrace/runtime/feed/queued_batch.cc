@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <utility>
 
-#include "millrace/model/graph/signature.h"
+#include "millrace/model/convert/signature.h"
 
 namespace millrace {
 

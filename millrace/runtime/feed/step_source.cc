@@ -3,7 +3,7 @@
 #include <map>
 #include <utility>
 
-#include "millrace/model/graph/row_balance.h"
+#include "millrace/model/convert/row_balance.h"
 #include "millrace/runtime/feed/queued_batch.h"
 
 namespace millrace {

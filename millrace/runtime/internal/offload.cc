@@ -12,7 +12,7 @@
 #include "millrace/base/file.h"
 #include "millrace/base/scratch_folder.h"
 #include "millrace/device/copies.h"
-#include "millrace/model/gpu/tape.h"
+#include "millrace/model/ops/tape.h"
 
 namespace millrace::internal {
 namespace {

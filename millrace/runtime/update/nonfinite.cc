@@ -16,7 +16,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/optim/find_nonfinite.h"
 
 namespace millrace::internal {

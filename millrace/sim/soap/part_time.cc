@@ -28,7 +28,7 @@ WindowCost window_cost(const LayerProfile& layer) {
   return {1 + halo / stride, std::ceil(padding / stride) / out};
 }
 
-// Those of model/internal/tiled_layer and of a shard's graphs.
+// Those of model/transforms/tiled_layer and of a shard's graphs.
 PartTime part_copies(const LayerProfile& layer, const LayerPart& part) {
   const double tile_s_per_byte = part.share * part.copy_s_per_byte;
   PartTime time;

@@ -1,4 +1,4 @@
-// What the parts of a split operator compute and send, as model/internal/tiled_layer runs them.
+// What the parts of a split operator compute and send, as model/transforms/tiled_layer runs them.
 // Pure functions.
 #pragma once
 

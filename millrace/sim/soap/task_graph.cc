@@ -79,7 +79,8 @@ TaskGraph::OperatorTasks TaskGraph::make_operator(int op) const {
   return block;
 }
 
-// The channels of a tile hold equal copies of it. The sender is chosen as in model/internal/tiles.
+// The channels of a tile hold equal copies of it. The sender is chosen as in
+// model/transforms/tiles.
 TaskGraph::Flow TaskGraph::make_flow(int edge, Kind kind, const std::vector<TileOverlap>& overlaps,
                                      std::vector<Task>& tasks) const {
   const auto [producer, consumer] = problem_.edges[edge];

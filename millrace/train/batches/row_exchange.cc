@@ -12,7 +12,7 @@
 #include <vector>
 
 #include "millrace/device/copies.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/runtime/feed/queued_batch.h"
 
 namespace millrace {

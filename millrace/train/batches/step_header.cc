@@ -8,7 +8,7 @@
 
 #include "millrace/base/file.h"
 #include "millrace/comm/value_bytes.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/runtime/feed.h"
 #include "millrace/train/batches/batch_channel.h"
 

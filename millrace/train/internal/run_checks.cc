@@ -11,7 +11,7 @@
 #include "millrace/base/error.h"
 #include "millrace/config/features.h"
 #include "millrace/core/lr_schedule.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/model/layer_splits.h"
 #include "millrace/model/split.h"
 #include "millrace/optim/optimizer.h"

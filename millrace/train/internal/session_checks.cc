@@ -10,7 +10,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/model/split.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/train/session/setup.h"

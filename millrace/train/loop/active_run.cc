@@ -4,8 +4,8 @@
 
 #include "millrace/base/heap.h"
 #include "millrace/comm/world_collectives.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/model/device.h"
-#include "millrace/model/graph/converted.h"
 #include "millrace/model/kernel_settings.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/train/coordination.h"

@@ -4,7 +4,7 @@
 #include <cmath>
 #include <string_view>
 
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/train/batches/shared_epoch.h"
 #include "millrace/train/loop/pausing_stream.h"
 

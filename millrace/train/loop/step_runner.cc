@@ -6,7 +6,7 @@
 #include <tuple>
 
 #include "millrace/comm/world_collectives.h"
-#include "millrace/model/graph/signature.h"
+#include "millrace/model/convert/signature.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/train/batches/shared_epoch.h"
 #include "millrace/train/between_processes.h"

@@ -1,8 +1,8 @@
 #include "millrace/train/prepare/hooks.h"
 
 #include "millrace/base/error.h"
-#include "millrace/model/graph/deferred_batch_norm.h"
 #include "millrace/model/kernel_settings.h"
+#include "millrace/model/transforms/deferred_batch_norm.h"
 #include "millrace/train/prepare.h"
 
 namespace millrace {

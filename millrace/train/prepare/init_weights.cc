@@ -9,7 +9,7 @@
 
 #include "millrace/base/text.h"
 #include "millrace/checkpoint/safetensors_index.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/model/mapped_tensor.h"
 
 namespace millrace {

@@ -8,7 +8,7 @@
 #include <string>
 
 #include "millrace/comm/world_collectives.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/runtime/feed/stream_feed.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/train/between_processes.h"

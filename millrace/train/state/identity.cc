@@ -19,7 +19,7 @@
 #include "millrace/comm/world_collectives.h"
 #include "millrace/config/parse.h"
 #include "millrace/data/description.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/train/coordination.h"
 

@@ -8,7 +8,7 @@
 
 #include "millrace/base/text.h"
 #include "millrace/comm/world_collectives.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/train/between_processes.h"
 #include "millrace/train/state/checkpointing.h"

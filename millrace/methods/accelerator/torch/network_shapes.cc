@@ -12,9 +12,9 @@
 
 #include "millrace/core/limits.h"
 #include "millrace/methods/accelerator/torch/product_finder.h"
-#include "millrace/model/graph/converted.h"
-#include "millrace/model/graph/graph_layer.h"
-#include "millrace/model/graph/packed_rows.h"
+#include "millrace/model/convert/converted.h"
+#include "millrace/model/exec/graph_layer.h"
+#include "millrace/model/passes/packed_rows.h"
 
 namespace millrace {
 namespace {

@@ -4,7 +4,7 @@
 #include <array>
 #include <string_view>
 
-#include "millrace/model/graph/node_arguments.h"
+#include "millrace/model/ir/node_arguments.h"
 
 namespace millrace::internal {
 namespace {

@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "millrace/methods/accelerator/network.h"
-#include "millrace/model/graph/graph.h"
+#include "millrace/model/ir/graph.h"
 #include "millrace/model/layer.h"
 
 namespace millrace::internal {

@@ -6,9 +6,9 @@
 #include <utility>
 
 #include "millrace/methods/fusion/torch/wavefront_graphs.h"
-#include "millrace/model/graph/channels_last.h"
-#include "millrace/model/graph/node_arguments.h"
-#include "millrace/model/graph/pointwise_node.h"
+#include "millrace/model/ir/node_arguments.h"
+#include "millrace/model/ir/pointwise_node.h"
+#include "millrace/model/passes/channels_last.h"
 
 namespace millrace {
 namespace {

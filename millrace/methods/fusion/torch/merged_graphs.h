@@ -4,7 +4,7 @@
 #include <cstdint>
 #include <vector>
 
-#include "millrace/model/graph/graph_layer.h"
+#include "millrace/model/exec/graph_layer.h"
 
 namespace millrace {
 

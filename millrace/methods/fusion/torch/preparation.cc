@@ -3,7 +3,7 @@
 
 #include "millrace/kernels/kernel.h"
 #include "millrace/methods/fusion/torch/fuse_layers.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/train/prepare/hooks.h"
 
 namespace millrace {

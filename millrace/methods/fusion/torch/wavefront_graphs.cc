@@ -8,8 +8,8 @@
 #include <vector>
 
 #include "millrace/methods/fusion/torch/wavefront_operators.h"
-#include "millrace/model/graph/node_arguments.h"
-#include "millrace/model/internal/builtin_layer.h"
+#include "millrace/model/ir/node_arguments.h"
+#include "millrace/model/layers/builtin_layer.h"
 
 namespace millrace {
 namespace wavefront {

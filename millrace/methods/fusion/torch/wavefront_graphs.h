@@ -7,7 +7,7 @@
 #include <cstdint>
 #include <string_view>
 
-#include "millrace/model/graph/graph.h"
+#include "millrace/model/ir/graph.h"
 
 namespace millrace {
 

@@ -5,9 +5,9 @@
 #include <algorithm>
 
 #include "millrace/kernels/lstm.h"
-#include "millrace/model/cpu/tensors.h"
-#include "millrace/model/graph/operator_table.h"
 #include "millrace/model/intra_op.h"
+#include "millrace/model/ir/operator_table.h"
+#include "millrace/model/ops/cpu/tensors.h"
 
 namespace millrace::wavefront {
 namespace {

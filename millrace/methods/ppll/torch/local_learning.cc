@@ -13,7 +13,7 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/text.h"
 #include "millrace/methods/ppll/torch/local_head.h"
-#include "millrace/model/graph/converted.h"
+#include "millrace/model/convert/converted.h"
 
 namespace millrace {
 namespace {

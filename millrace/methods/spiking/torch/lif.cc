@@ -6,8 +6,8 @@
 #include <utility>
 
 #include "millrace/methods/spiking/torch/spiking_layers.h"
-#include "millrace/model/graph/operator_table.h"
-#include "millrace/model/internal/builtin_layer.h"
+#include "millrace/model/ir/operator_table.h"
+#include "millrace/model/layers/builtin_layer.h"
 
 namespace millrace {
 namespace {

@@ -4,7 +4,7 @@
 #include <utility>
 
 #include "millrace/methods/spiking/torch/spiking_layers.h"
-#include "millrace/model/internal/builtin_layer.h"
+#include "millrace/model/layers/builtin_layer.h"
 
 namespace millrace {
 namespace {

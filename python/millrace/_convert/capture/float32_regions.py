@@ -1,6 +1,6 @@
 """Finds the regions in which a model turns autocast off, so that ``train.precision`` leaves them in float32.
 
-``Trainer`` and ``convert`` trace in full precision, and C++ adds the casts later (model/graph/autocast). It
+``Trainer`` and ``convert`` trace in full precision, and C++ adds the casts later (model/transforms/autocast). It
 skips the nodes whose ``allows_autocast`` is false.
 """
 

@@ -6,7 +6,7 @@
 #include <algorithm>
 
 #include "millrace/methods/fusion/torch/wavefront_operators.h"
-#include "millrace/model/graph/graph_layer.h"
+#include "millrace/model/exec/graph_layer.h"
 #include "millrace/model/intra_op.h"
 #include "millrace/model/stage.h"
 #include "tests/model/reference.h"

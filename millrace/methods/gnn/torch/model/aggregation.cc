@@ -8,8 +8,8 @@
 
 #include "millrace/base/heap.h"
 #include "millrace/kernels/aggregation.h"
-#include "millrace/model/cpu/matmul.h"
 #include "millrace/model/internal/native.h"
+#include "millrace/model/ops/cpu/matmul.h"
 
 namespace millrace::internal {
 namespace {

@@ -9,7 +9,7 @@
 #include "millrace/methods/gnn/torch/model/aggregation.h"
 #include "millrace/methods/gnn/torch/model/layer_kinds.h"
 #include "millrace/methods/gnn/torch/model/row_passes.h"
-#include "millrace/model/cpu/matmul.h"
+#include "millrace/model/ops/cpu/matmul.h"
 
 namespace millrace::internal {
 namespace {

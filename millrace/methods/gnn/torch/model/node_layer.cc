@@ -6,8 +6,8 @@
 #include "millrace/methods/gnn/torch/model/gnn_layers.h"
 #include "millrace/methods/gnn/torch/model/layer_kinds.h"
 #include "millrace/methods/gnn/torch/model/row_passes.h"
-#include "millrace/model/cpu/matmul.h"
 #include "millrace/model/internal/native.h"
+#include "millrace/model/ops/cpu/matmul.h"
 
 namespace millrace {
 

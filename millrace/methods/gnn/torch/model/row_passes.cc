@@ -9,8 +9,8 @@
 #include <vector>
 
 #include "millrace/kernels/philox.h"
-#include "millrace/model/cpu/matmul.h"
 #include "millrace/model/internal/native.h"
+#include "millrace/model/ops/cpu/matmul.h"
 
 namespace millrace::internal {
 namespace {

@@ -1,0 +1,24 @@
+// Reads a layer of a converted model's manifest (docs/model-folder.md) into a GraphLayer.
+#pragma once
+
+#include <map>
+#include <string>
+
+#include "millrace/model/convert/converted.h"
+
+namespace millrace::internal {
+
+struct LayerUse {
+  std::vector<std::size_t> differentiated;          // the model's inputs that get gradients
+  at::ScalarType dtype;                             // in which workers keep the trained parameters
+  bool in_calls;                                    // see called_model.h
+  std::map<std::string, at::ScalarType> quantized;  // constants; see frozen_weights.h
+};
+
+// `previous`: the outputs of the layer before. `owners` has the first layer that lists each
+// parameter or buffer, and gains this layer's.
+LayerPtr read_converted_layer(Reader& reader, const ConvertedParts& parts,
+                              const TensorSpecs& previous, const LayerUse& use,
+                              std::map<std::string, std::string>& owners);
+
+}  // namespace millrace::internal

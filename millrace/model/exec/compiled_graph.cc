@@ -1,0 +1,306 @@
+#include "millrace/model/exec/compiled_graph.h"
+
+#include <ATen/record_function.h>
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <map>
+#include <new>
+#include <optional>
+#include <stdexcept>
+#include <utility>
+
+#include "millrace/base/text.h"
+#include "millrace/model/compact_tensor.h"
+#include "millrace/model/exec/pointwise_chain.h"
+#include "millrace/model/internal/native.h"
+#include "millrace/model/ir/arguments.h"
+#include "millrace/model/ir/operator_table.h"
+#include "millrace/model/ops/cpu/images.h"
+#include "millrace/model/ops/cpu/widening.h"
+#include "millrace/model/weight_casts.h"
+
+namespace millrace {
+namespace {
+
+// Tries to make an operator's first argument its result, without a new tensor.
+using OperatorShortcut = bool (*)(torch::jit::Stack& arguments);
+
+bool has_that_shape(torch::jit::Stack& arguments) {
+  const at::Tensor& self = arguments[0].toTensor();
+  const c10::ArrayRef<c10::IValue> shape = arguments[1].toListRef();
+  return self.defined() &&
+         std::equal(shape.begin(), shape.end(), self.sizes().begin(), self.sizes().end(),
+                    [](const c10::IValue& wanted, int64_t size) { return wanted.toInt() == size; });
+}
+
+bool is_contiguous_already(torch::jit::Stack& arguments) {
+  const at::Tensor& self = arguments[0].toTensor();
+  return self.defined() && arguments[1].toMemoryFormat() == at::MemoryFormat::Contiguous &&
+         self.is_contiguous();
+}
+
+// Type promotion may change the dtype of integers and of tensors without dimensions.
+bool can_hold_result(const at::Tensor& self) {
+  return internal::is_exclusive_dense(self) && self.is_floating_point() && self.dim() > 0;
+}
+
+bool scale_in_place(torch::jit::Stack& arguments) {
+  const at::Tensor& self = arguments[0].toTensor();
+  if (!can_hold_result(self) || arguments[1].isComplexDouble()) {
+    return false;
+  }
+  self.mul_(arguments[1].toScalar());
+  return true;
+}
+
+bool add_in_place(torch::jit::Stack& arguments) {
+  const at::Tensor& self = arguments[0].toTensor();
+  const at::Tensor& other = arguments[1].toTensor();
+  if (!self.defined() || !other.defined() || !self.is_same_size(other) ||
+      self.scalar_type() != other.scalar_type()) {
+    return false;
+  }
+  if (!can_hold_result(self)) {
+    if (!can_hold_result(other) || self.strides() != other.strides() ||
+        !arguments[2].toScalar().equal(1)) {
+      return false;
+    }
+    arguments[0].swap(arguments[1]);
+  }
+  arguments[0].toTensor().add_(arguments[1].toTensor(), arguments[2].toScalar());
+  return true;
+}
+
+// For aten::_to_copy of a weight to 16 bits, as autocast calls it.
+bool share_weight_cast(torch::jit::Stack& arguments) {
+  const at::Tensor& self = arguments[0].toTensor();
+  if (!self.defined() || arguments[1].isNone() || !arguments.back().isNone() ||
+      !internal::is_16_bit_float(arguments[1].toScalarType())) {
+    return false;
+  }
+  at::Tensor shared = shared_weight_cast(self, arguments[1].toScalarType());
+  if (!shared.defined()) {
+    return false;
+  }
+  arguments[0] = std::move(shared);
+  return true;
+}
+
+OperatorShortcut find_shortcut(const std::string& op) {
+  static const std::map<std::string, OperatorShortcut> shortcuts = {
+      {"aten::view", &has_that_shape},
+      {"aten::reshape", &has_that_shape},
+      {"aten::contiguous", &is_contiguous_already},
+      {"aten::_to_copy", &share_weight_cast},
+      {"aten::mul.Scalar", &scale_in_place},
+      {"aten::add.Tensor", &add_in_place}};
+  const auto found = shortcuts.find(op);
+  return found == shortcuts.end() ? nullptr : found->second;
+}
+
+bool is_device_type(const c10::TypePtr& type) {
+  return type->kind() == c10::TypeKind::OptionalType ? is_device_type(type->containedType(0))
+                                                     : type->kind() == c10::TypeKind::DeviceObjType;
+}
+
+void store_results(torch::jit::Stack& results, const GraphValues& outputs, Tensors& values) {
+  std::size_t count = 0;
+  const auto store = [&](at::Tensor tensor) {
+    if (count < outputs.size() && outputs[count].defined()) {
+      values[outputs[count].index] = std::move(tensor);
+    }
+    ++count;
+  };
+  for (c10::IValue& result : results) {
+    if (result.isList()) {
+      for (const c10::IValue& item : result.toListRef()) {
+        store(item.toTensor());
+      }
+    } else {
+      store(result.isTensor() ? std::move(result).toTensor() : at::Tensor());
+    }
+  }
+  TORCH_CHECK(count == outputs.size(), "it returned ", count, " tensors, and the graph expects ",
+              outputs.size());
+}
+
+}  // namespace
+
+struct CompiledGraph::Step {
+  GraphOperator op;
+  OperatorShortcut shortcut = nullptr;
+  std::vector<internal::CompiledArgument> arguments{};
+  GraphValues outputs{};  // no value where nothing reads it
+  GraphValues last_reads{};
+  std::vector<std::size_t> device_arguments{};  // a graph names the CPU there, or nothing
+  std::optional<internal::PointwiseNode> pointwise{};
+
+  // Replaces the arguments on the stack by the results.
+  void call(torch::jit::Stack& stack, const LayerContext& context, const std::string& layer) const {
+    Kernel kernel = op.kernel;
+    if (const at::Device device = context.device(); !device.is_cpu()) {
+      kernel = kernel != nullptr ? kernel : op.device_kernel;
+      for (const std::size_t i : device_arguments) {
+        stack[i] = device;
+      }
+    }
+    const KernelCall own{context, layer, stack, outputs};
+    if (kernel != nullptr || (op.cpu_kernel != nullptr &&
+                              context.kernels != CpuKernels::kLibtorch && op.cpu_accepts(own))) {
+      Tensors results = kernel != nullptr ? kernel(own) : op.run_cpu_kernel(own);
+      stack.assign(std::make_move_iterator(results.begin()),
+                   std::make_move_iterator(results.end()));
+    } else if (shortcut != nullptr && shortcut(stack)) {
+      stack.resize(1);
+    } else if (!internal::run_widened(op, own)) {
+      op.dispatch(stack);
+    }
+  }
+};
+
+CompiledGraph::CompiledGraph(const Graph& graph, ValueSet kept, std::string layer)
+    : outputs_(graph.outputs), layer_(std::move(layer)) {
+  ValueSet live = std::move(kept);
+  live.insert(outputs_.begin(), outputs_.end());
+  for (auto node = graph.nodes.rbegin(); node != graph.nodes.rend(); ++node) {
+    Step step{find_graph_operator(node->op), find_shortcut(node->op)};
+    const std::vector<c10::Argument>& expected = step.op.schema().arguments();
+    MILLRACE_CHECK(node->arguments.size() == expected.size(), "arguments of " + node->op);
+    for (std::size_t i = 0; i < expected.size(); ++i) {
+      step.arguments.push_back(internal::compile_argument(node->arguments[i], expected[i]));
+      if (is_device_type(expected[i].type())) {
+        step.device_arguments.push_back(i);
+      }
+    }
+    step.pointwise = internal::pointwise_node(*node);
+    for (const GraphValue output : node->outputs) {
+      step.outputs.push_back(live.contains(output) ? output : GraphValue());
+    }
+    for (const GraphValue read : reads_of(*node)) {
+      if (live.insert(read).second) {
+        step.last_reads.push_back(read);
+      }
+    }
+    steps_.push_back(std::move(step));
+  }
+  std::reverse(steps_.begin(), steps_.end());
+}
+
+CompiledGraph::~CompiledGraph() = default;
+
+void CompiledGraph::fail(const Step& step, const std::string& reason) const {
+  const bool memory = reason.find("allocate memory") != std::string::npos ||
+                      reason.find("out of memory") != std::string::npos;
+  throw Error(memory ? ErrorCode::kOutOfMemory : ErrorCode::kInvalidArgument,
+              fmt::format("{}{} failed: {}{}",
+                          layer_.empty() ? "" : fmt::format("layer {}: ", in_quotes(layer_)),
+                          step.op.schema().name(), reason,
+                          memory ? "; use a smaller batch or more microbatches" : ""));
+}
+
+void CompiledGraph::reject_on_device(const Step& step, at::Device device,
+                                     const std::string& reason) const {
+  // After its first sentence, libtorch lists all backends that have the operator.
+  throw Error(ErrorCode::kUnsupported,
+              fmt::format("layer {}: {} does not run on {} ({}); replace that operator in the "
+                          "model, or set device = \"cpu\"",
+                          in_quotes(layer_), step.op.schema().name(), device.str(),
+                          reason.substr(0, reason.find(". "))))
+      .at_key("train.device");
+}
+
+// Runs as many steps from `first` on as form a pointwise chain, and returns their number. A single
+// exact operation gains nothing from a chain.
+std::size_t CompiledGraph::run_chain(std::size_t first, Tensors& values,
+                                     SymbolValues symbols) const {
+  const auto is_pointwise = [this](std::size_t s) {
+    return s < steps_.size() && steps_[s].pointwise.has_value();
+  };
+  if (!is_pointwise(first)) {
+    return 0;
+  }
+  const std::size_t shortest = steps_[first].pointwise->is_exact() ? 2 : 1;
+  if (!is_pointwise(first + shortest - 1)) {
+    return 0;
+  }
+  internal::PointwiseChain chain(values, symbols);
+  ValueSet dead;
+  std::size_t end = first;
+  for (; is_pointwise(end) && chain.append(*steps_[end].pointwise, steps_[end].arguments); ++end) {
+    const Step& step = steps_[end];
+    dead.insert(step.last_reads.begin(), step.last_reads.end());
+    if (!step.outputs.front().defined()) {
+      dead.insert(step.pointwise->output);
+    }
+  }
+  if (end - first < shortest) {
+    return 0;
+  }
+  // The profiler tells layers apart by their operators, and counts the memory of the results.
+  at::RecordFunction record(at::RecordScope::FUNCTION);
+  std::vector<c10::IValue> operands;
+  if (record.isActive()) {
+    for (std::size_t s = first; s < end; ++s) {
+      operands.emplace_back(steps_[s].op.schema().name());
+      for (const GraphValue read : steps_[s].last_reads) {
+        operands.emplace_back(values[read.index]);
+      }
+    }
+    record.before("millrace::pointwise", &operands);
+    operands.clear();  // so that the chain may overwrite them
+  }
+  chain.run(dead);
+  for (std::size_t s = first; record.isActive() && s < end; ++s) {
+    operands.emplace_back(values[steps_[s].pointwise->output.index]);
+  }
+  record.setOutputs(std::move(operands));
+  return end - first;
+}
+
+Tensors CompiledGraph::run(Tensors& values, SymbolValues symbols,
+                           const LayerContext& context) const {
+  const internal::NativeGuard guard;
+  torch::jit::Stack stack;
+  const bool fuses = runs_own_kernels(context);
+  for (std::size_t s = 0; s < steps_.size(); ++s) {
+    const Step& step = steps_[s];
+    try {
+      if (const std::size_t fused = fuses ? run_chain(s, values, symbols) : 0; fused > 0) {
+        s += fused - 1;
+        continue;
+      }
+      stack.reserve(step.arguments.size());
+      for (const internal::CompiledArgument& argument : step.arguments) {
+        stack.push_back(argument(values, symbols));
+      }
+      for (const GraphValue value : step.last_reads) {
+        values[value.index].reset();
+      }
+      step.call(stack, context, layer_);
+      store_results(stack, step.outputs, values);
+    } catch (const c10::NotImplementedError& error) {
+      if (!context.device().is_cpu()) {
+        reject_on_device(step, context.device(), error.msg());
+      }
+      fail(step, error.msg());
+    } catch (const c10::Error& error) {
+      fail(step, error.msg());
+    } catch (const Error&) {
+      throw;
+    } catch (const std::bad_alloc&) {
+      throw;
+    } catch (const std::exception& error) {  // a size out of range, or an operator in Python
+      fail(step, error.what());
+    }
+    stack.clear();
+  }
+  Tensors outputs;
+  outputs.reserve(outputs_.size());
+  for (const GraphValue value : outputs_) {
+    outputs.push_back(value.defined() ? values[value.index] : at::Tensor());
+  }
+  return outputs;
+}
+
+}  // namespace millrace

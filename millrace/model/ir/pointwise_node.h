@@ -1,0 +1,29 @@
+// The nodes that kernels/pointwise.h can compute, given suitable tensors. Private to `model`.
+#pragma once
+
+#include <optional>
+#include <vector>
+
+#include "millrace/kernels/pointwise.h"
+#include "millrace/model/ir/graph.h"
+
+namespace millrace::internal {
+
+struct PointwiseNode {
+  struct Operand {
+    GraphValue value;  // no value: `constant`
+    float constant = 0;
+  };
+
+  std::optional<kernels::PointwiseOp> op;  // nothing: millrace::uniform, without operands
+  std::vector<Operand> operands;           // in the kernel's order
+  GraphValue output;
+
+  bool is_exact() const { return !op || kernels::is_exact(*op); }
+};
+
+// Nothing for any other node. All values that such a node reads are among its own arguments, not in
+// lists or Dimensions.
+std::optional<PointwiseNode> pointwise_node(const GraphNode& node);
+
+}  // namespace millrace::internal

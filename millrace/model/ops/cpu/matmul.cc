@@ -1,0 +1,304 @@
+// libtorch's matrix multiplications on Millrace's kernel.
+#include "millrace/model/ops/cpu/matmul.h"
+
+#include <ATen/Context.h>
+#include <ATen/ops/_grouped_mm.h>
+#include <ATen/ops/addmm.h>
+#include <ATen/ops/empty.h>
+#include <ATen/ops/mm.h>
+
+#include <algorithm>
+#include <vector>
+
+#include "millrace/base/heap.h"
+#include "millrace/kernels/matmul.h"
+#include "millrace/kernels/parallel.h"
+#include "millrace/kernels/tuned.h"
+#include "millrace/model/compact_tensor.h"
+#include "millrace/model/exec/compiled_graph.h"
+#include "millrace/model/intra_op.h"
+#include "millrace/model/ir/operator_table.h"
+#include "millrace/model/kernel_settings.h"
+#include "millrace/model/ops/cpu/tensors.h"
+
+namespace millrace::internal {
+namespace {
+
+// MKL is tuned for Intel's processors.
+bool own_matmul_is_faster() {
+#if defined(__x86_64__)
+  static const bool faster =
+      kernels::has_wide_vectors() && !(at::hasMKL() && __builtin_cpu_is("intel"));
+  return faster;
+#else
+  return false;
+#endif
+}
+
+// A product with a few vectors is bound by memory, and BLAS streams the matrix faster. In a small
+// product, libtorch's overhead per call outweighs that.
+bool suits_own_matmul(const at::Tensor& left, const at::Tensor& right) {
+  constexpr int64_t kFewRows = 3;
+  constexpr int64_t kSmallProduct = 1 << 12;
+  const int64_t rows = left.size(-2);
+  const int64_t columns = right.size(-1);
+  const int64_t depth = left.size(-1);
+  return rows * columns * depth < kSmallProduct || (rows > kFewRows && columns > 1 && depth > 1);
+}
+
+// A tuned schedule was measured to beat the library. `sum`: what the product is added to, if any.
+bool has_tuned_schedule(const LayerContext& context, const at::Tensor& left,
+                        const at::Tensor& right, const at::Tensor* sum) {
+  if (context.tuning == nullptr) {
+    return false;
+  }
+  const bool flipped = sum != nullptr && sum->stride(1) != 1;  // as in cpu_addmm_in_place
+  const at::Tensor first = flipped ? right.t() : left;
+  const at::Tensor second = flipped ? left.t() : right;
+  const kernels::MatmulTask task{{first.size(-2), second.size(-1), first.size(-1)},
+                                 matrix_of(first).column_stride != 1,
+                                 matrix_of(second).column_stride != 1,
+                                 sum != nullptr};
+  return context.tuning->find(kernels::kernel_task(task)) != nullptr;
+}
+
+// Batched products never go to a hook.
+bool can_multiply(const LayerContext& context, const at::Tensor& left, const at::Tensor& right,
+                  int64_t dims, const at::Tensor* sum = nullptr) {
+  const bool has_hook = dims == 2 && find_matrix_product_hook(context) != nullptr;
+  return is_cpu_float(left, dims) && is_cpu_float(right, dims) && left.size(-1) == right.size(-2) &&
+         (has_hook || (own_matmul_is_faster() && suits_own_matmul(left, right)) ||
+          has_tuned_schedule(context, left, right, sum));
+}
+
+void run_product(const LayerContext& context, const kernels::Matmul& product) {
+  if (const MatrixProductHook* hook = find_matrix_product_hook(context)) {
+    hook->multiply(context, product);
+  } else {
+    kernels::parallel_matmul(intra_op_threads(), kernels::with_schedule(product, context.tuning));
+  }
+}
+
+bool has_no_factors(const KernelCall& call) {
+  return call.arguments[3].toScalar().equal(1) && call.arguments[4].toScalar().equal(1);
+}
+
+kernels::Matmul product_of_tensors(const at::Tensor& left, const at::Tensor& right,
+                                   const at::Tensor& out) {
+  return {{left.size(-2), right.size(-1), left.size(-1)},
+          matrix_of(left),
+          matrix_of(right),
+          {out.data_ptr<float>(), out.stride(-2)}};
+}
+
+bool can_multiply_compact(const at::Tensor& left, const at::Tensor& right) {
+  return is_cpu_float(left, 2) && compact_matrix_of(right) && left.size(1) == right.size(0);
+}
+
+// Decodes some columns of `right` at a time, because a vocabulary projection can take gigabytes.
+void multiply_in_decoded_blocks(const LayerContext& context, const at::Tensor& left,
+                                const kernels::CompactMatrix& right, const at::Tensor& addend,
+                                const at::Tensor& out) {
+  constexpr int64_t kBlockColumns = 256;
+  for (int64_t first = 0; first < out.size(1); first += kBlockColumns) {
+    const int64_t count = std::min(kBlockColumns, out.size(1) - first);
+    const at::Tensor block =
+        matrix_product(context, left, decode_matrix(right.from(0, first), left.size(1), count));
+    out.narrow(1, first, count)
+        .copy_(addend.defined() ? block.add_(addend.narrow(-1, first, count)) : block);
+  }
+}
+
+// `addend` is undefined, a bias, or a matrix with contiguous rows, which may be `out`.
+void multiply_into(const LayerContext& context, const at::Tensor& left, const at::Tensor& right,
+                   const at::Tensor& addend, const at::Tensor& out) {
+  const int64_t addend_stride = addend.defined() && addend.dim() == 2 ? addend.stride(0) : 0;
+  const std::optional<kernels::CompactMatrix> compact = compact_matrix_of(right);
+  const kernels::Matmul product{
+      {left.size(0), right.size(1), left.size(1)},
+      matrix_of(left),
+      compact ? kernels::MatrixView() : matrix_of(right),
+      {out.data_ptr<float>(), out.stride(0), floats_or_null(addend), addend_stride}};
+  if (!compact) {
+    run_product(context, product);
+  } else if (kernels::has_wide_vectors() && find_matrix_product_hook(context) == nullptr) {
+    kernels::parallel_compact_matmul(intra_op_threads(), product, *compact);
+  } else {
+    multiply_in_decoded_blocks(context, left, *compact, addend, out);
+  }
+}
+
+at::Tensor new_product(const LayerContext& context, const at::Tensor& left, const at::Tensor& right,
+                       const at::Tensor& addend) {
+  at::Tensor out = new_matrix(left.size(0), right.size(1), left);
+  multiply_into(context, left, right, addend, out);
+  return out;
+}
+
+bool accepts_factors(const LayerContext& context, const at::Tensor& left, const at::Tensor& right) {
+  return can_multiply(context, left, right, 2) || can_multiply_compact(left, right);
+}
+
+bool accepts_mm(const KernelCall& call) {
+  return accepts_factors(call.context, call.tensor(0), call.tensor(1));
+}
+
+Tensors cpu_mm(const KernelCall& call) {
+  return {new_product(call.context, call.tensor(0), call.tensor(1), {})};
+}
+
+bool accepts_addmm(const KernelCall& call) {
+  const at::Tensor& addend = call.tensor(0);
+  if (!accepts_factors(call.context, call.tensor(1), call.tensor(2)) || !has_no_factors(call) ||
+      !is_cpu_float(addend) || !addend.is_contiguous()) {
+    return false;
+  }
+  const int64_t columns = call.tensor(2).size(1);
+  return addend.sizes().equals({columns}) ||
+         addend.sizes().equals({call.tensor(1).size(0), columns});
+}
+
+Tensors cpu_addmm(const KernelCall& call) {
+  const at::Tensor& addend = call.tensor(0);
+  if (addend.dim() == 2 && is_exclusive(addend)) {
+    multiply_into(call.context, call.tensor(1), call.tensor(2), addend, addend);
+    return {addend};
+  }
+  return {new_product(call.context, call.tensor(1), call.tensor(2), addend)};
+}
+
+bool accepts_addmm_in_place(const KernelCall& call) {
+  const at::Tensor& sum = call.tensor(0);
+  return is_cpu_float(sum, 2) &&
+         can_multiply(call.context, call.tensor(1), call.tensor(2), 2, &sum) &&
+         has_no_factors(call) && sum.size(0) == call.tensor(1).size(0) &&
+         sum.size(1) == call.tensor(2).size(1) && (sum.stride(1) == 1 || sum.stride(0) == 1);
+}
+
+Tensors cpu_addmm_in_place(const KernelCall& call) {
+  const at::Tensor& sum = call.tensor(0);
+  const at::Tensor& left = call.tensor(1);
+  const at::Tensor& right = call.tensor(2);
+  kernels::Matmul product = sum.stride(1) == 1 ? product_of_tensors(left, right, sum)
+                                               : product_of_tensors(right.t(), left.t(), sum.t());
+  product.output = product.output.accumulating();
+  run_product(call.context, product);
+  return {sum};
+}
+
+bool accepts_bmm(const KernelCall& call) {
+  return can_multiply(call.context, call.tensor(0), call.tensor(1), 3) &&
+         call.tensor(0).size(0) == call.tensor(1).size(0);
+}
+
+Tensors cpu_bmm(const KernelCall& call) {
+  const at::Tensor& left = call.tensor(0);
+  const at::Tensor& right = call.tensor(1);
+  at::Tensor out = at::empty({left.size(0), left.size(1), right.size(2)}, left.options());
+  const kernels::Matmul first =
+      kernels::with_schedule(product_of_tensors(left, right, out), call.context.tuning);
+  const kernels::Work work{left.size(0), 2 * static_cast<double>(out.stride(0) * first.size.depth)};
+  kernels::for_ranges(intra_op_threads(), work, [&](kernels::WorkRange range) {
+    for (int64_t n = range.first; n < range.end(); ++n) {
+      kernels::Matmul product = first;
+      product.left.data += n * left.stride(0);
+      product.right.data += n * right.stride(0);
+      product.output.out += n * out.stride(0);
+      kernels::matmul(product);
+    }
+  });
+  return {std::move(out)};
+}
+
+// 0, then the end of each group of a grouped product. Empty if `ends` does not divide `rows` so.
+std::vector<int64_t> group_bounds(const at::Tensor& ends, int64_t groups, int64_t rows) {
+  if (!ends.defined() || !ends.is_cpu() || ends.scalar_type() != at::kInt || ends.dim() != 1 ||
+      ends.size(0) != groups || !ends.is_contiguous()) {
+    return {};
+  }
+  std::vector<int64_t> bounds(static_cast<std::size_t>(groups) + 1);
+  std::copy_n(ends.const_data_ptr<int32_t>(), groups, bounds.begin() + 1);
+  return std::ranges::is_sorted(bounds) && bounds.back() <= rows ? bounds : std::vector<int64_t>();
+}
+
+// Groups of rows, each times its own matrix.
+bool accepts_grouped_mm(const KernelCall& call) {
+  const at::Tensor& left = call.tensor(0);
+  const at::Tensor& right = call.tensor(1);
+  return is_cpu_float(right, 3) && can_multiply(call.context, left, right.select(0, 0), 2) &&
+         call.arguments[3].isNone() && call.arguments[4].isNone() &&
+         right.size(2) % 4 == 0 &&  // libtorch pads other rows, and its backward pass needs that
+         !group_bounds(tensor_or_undefined(call.arguments[2]), right.size(0), left.size(0)).empty();
+}
+
+Tensors cpu_grouped_mm(const KernelCall& call) {
+  const at::Tensor& left = call.tensor(0);
+  const at::Tensor& right = call.tensor(1);
+  const std::vector<int64_t> bounds = group_bounds(call.tensor(2), right.size(0), left.size(0));
+  at::Tensor out = new_matrix(left.size(0), right.size(2), left);
+  for (std::size_t g = 0; g + 1 < bounds.size(); ++g) {
+    if (bounds[g] < bounds[g + 1]) {
+      run_product(call.context, product_of_tensors(left.slice(0, bounds[g], bounds[g + 1]),
+                                                   right.select(0, static_cast<int64_t>(g)),
+                                                   out.slice(0, bounds[g], bounds[g + 1])));
+    }
+  }
+  out.slice(0, bounds.back()).zero_();
+  return {std::move(out)};
+}
+
+const CpuKernel kCpuGroupedMm("aten::_grouped_mm", &accepts_grouped_mm, &cpu_grouped_mm);
+const CpuKernel kCpuMm("aten::mm", &accepts_mm, &cpu_mm);
+const CpuKernel kCpuAddmm("aten::addmm", &accepts_addmm, &cpu_addmm);
+const CpuKernel kCpuAddmmInPlace("aten::addmm_", &accepts_addmm_in_place, &cpu_addmm_in_place);
+const CpuKernel kCpuBmm("aten::bmm", &accepts_bmm, &cpu_bmm);
+
+}  // namespace
+
+at::Tensor matrix_product(const LayerContext& context, const at::Tensor& left,
+                          const at::Tensor& right, const at::Tensor& bias) {
+  if (runs_own_kernels(context) && accepts_factors(context, left, right)) {
+    return new_product(context, left, right, bias);
+  }
+  const at::Tensor decoded = decode_tensor(right, left.scalar_type());
+  return bias.defined() ? at::addmm(bias, left, decoded) : at::mm(left, decoded);
+}
+
+void add_matrix_product(const LayerContext& context, const at::Tensor& sum, const at::Tensor& left,
+                        const at::Tensor& right) {
+  MILLRACE_CHECK(sum.size(0) == left.size(0) && sum.size(1) == right.size(1));
+  if (runs_own_kernels(context) && can_multiply(context, left, right, 2, &sum)) {
+    kernels::Matmul product = product_of_tensors(left, right, sum);
+    product.output = product.output.accumulating();
+    run_product(context, product);
+  } else {
+    sum.addmm_(left, right);
+  }
+}
+
+void add_grouped_product(const LayerContext& context, const at::Tensor& sum, const at::Tensor& left,
+                         const at::Tensor& right, const at::Tensor& ends) {
+  const bool fits = is_cpu_float(sum, 3) && is_cpu_float(left, 2) && is_cpu_float(right, 2) &&
+                    sum.stride(2) == 1 && sum.size(1) == left.size(0) &&
+                    sum.size(2) == right.size(1) && left.size(1) == right.size(0);
+  const std::vector<int64_t> bounds =
+      fits ? group_bounds(ends, sum.size(0), left.size(1)) : std::vector<int64_t>();
+  if (bounds.empty()) {
+    sum.add_(at::_grouped_mm(left, right, ends));
+  }
+  for (std::size_t g = 0; g + 1 < bounds.size(); ++g) {
+    if (bounds[g] < bounds[g + 1]) {
+      add_matrix_product(context, sum.select(0, static_cast<int64_t>(g)),
+                         left.slice(1, bounds[g], bounds[g + 1]),
+                         right.slice(0, bounds[g], bounds[g + 1]));
+    }
+  }
+}
+
+at::Tensor new_matrix(int64_t rows, int64_t columns, const at::Tensor& like) {
+  at::Tensor matrix = at::empty({rows, columns}, like.options());
+  prefer_huge_pages(matrix.data_ptr(), matrix.nbytes());
+  return matrix;
+}
+
+}  // namespace millrace::internal

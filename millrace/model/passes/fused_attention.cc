@@ -1,0 +1,227 @@
+#include "millrace/model/passes/fused_attention.h"
+
+#include <ATen/Context.h>
+#include <ATen/SDPBackend.h>
+#include <ATen/ops/_fused_sdp_choice.h>
+#include <ATen/ops/empty.h>
+#include <ATen/ops/scaled_dot_product_attention.h>
+#include <c10/util/ScopeExit.h>
+
+#include <functional>
+#include <limits>
+#include <mutex>
+#include <optional>
+#include <utility>
+#include <vector>
+
+#include "millrace/model/float32_mode.h"
+#include "millrace/model/ir/node_arguments.h"
+#include "millrace/model/ir/operator_table.h"
+#include "millrace/model/ops/attention.h"
+#include "millrace/model/ops/operators.h"
+#include "millrace/model/ops/tape.h"
+#include "millrace/model/passes/data_flow.h"
+
+namespace millrace::internal {
+namespace {
+
+// The kernels take no generator, so ranks take turns with the device's own.
+at::Tensor with_seeded_generator(const AttentionCall& call,
+                                 const std::function<at::Tensor()>& attend) {
+  const kernels::UniformDraws draws =
+      uniform_draws(call.draw_sizes(), call.batch_dim, call.site, call.random_key);
+  static std::mutex turns;  // before the generator's mutex
+  const std::lock_guard turn(turns);
+  at::Generator generator = at::globalContext().defaultGenerator(call.query.device());
+  at::Tensor before;
+  {
+    const std::lock_guard lock(generator.mutex());
+    before = generator.get_state();
+    generator.set_current_seed(draws.key_of(0).with(static_cast<uint64_t>(call.part)).value());
+  }
+  const auto restore = c10::make_scope_exit([&] {
+    const std::lock_guard lock(generator.mutex());
+    generator.set_state(before);
+  });
+  return attend();
+}
+
+// libtorch takes either a mask or `is_causal`.
+std::optional<at::Tensor> mask_for_fused_kernel(const AttentionCall& call) {
+  if (!call.mask.defined()) {
+    return std::nullopt;
+  }
+  at::Tensor mask = call.has_boolean_mask() ? call.mask : call.mask.type_as(call.query);
+  if (!call.is_causal) {
+    return mask;
+  }
+  const at::Tensor ones =
+      mask.new_ones({call.query.size(2), call.key.size(2)}, mask.options().dtype(at::kBool));
+  return call.has_boolean_mask()
+             ? mask.logical_and(ones.tril())
+             : mask.masked_fill(ones.triu(1), -std::numeric_limits<double>::infinity());
+}
+
+// The output, or nothing if no fused kernel takes the call.
+Tensors attend_fused(AttentionCall call) {
+  if ((call.keep < 1 && exact_kernels()) || call.live_queries.defined() ||
+      call.query.numel() == 0 || call.value.numel() == 0) {
+    return {};
+  }
+  call.make_rows_contiguous();
+  const std::optional<at::Tensor> mask = mask_for_fused_kernel(call);
+  const bool is_causal = call.is_causal && !mask.has_value();
+  const auto group = [&] { return call.query.size(1) / call.key.size(1); };
+  const auto has_kernel = [&] {
+    return at::_fused_sdp_choice(call.query, call.key, call.value, mask, 1 - call.keep, is_causal,
+                                 call.scale,
+                                 group() > 1) > static_cast<int64_t>(at::SDPBackend::math);
+  };
+  if (const int64_t repeats = group(); repeats > 1 && !has_kernel()) {
+    for (at::Tensor* heads : {&call.key, &call.value}) {
+      *heads = heads->unsqueeze(2).expand({-1, -1, repeats, -1, -1}).flatten(1, 2).contiguous();
+    }
+  }
+  if (!has_kernel()) {
+    return {};
+  }
+  const auto attend = [&] {
+    return at::scaled_dot_product_attention(call.query, call.key, call.value, mask, 1 - call.keep,
+                                            is_causal, call.scale, group() > 1);
+  };
+  return {call.keep < 1 ? with_seeded_generator(call, attend) : attend()};
+}
+
+Tape record_attention(const AttentionCall& call) {
+  Tensors inputs = {call.query, call.key, call.value};
+  if (call.needs_score_gradient) {
+    inputs.push_back(call.mask.type_as(call.query).expand(call.score_sizes()));
+  }
+  const auto attend = [&call](at::TensorList leaves) {
+    AttentionCall recorded = call;
+    recorded.query = leaves[0];
+    recorded.key = leaves[1];
+    recorded.value = leaves[2];
+    recorded.mask = call.needs_score_gradient ? leaves[3] : call.mask;
+    return attend_fused(std::move(recorded));
+  };
+  return {inputs, attend};
+}
+
+// The forward call of either operator.
+AttentionCall read_fused_attention(const KernelCall& given) {
+  AttentionCall call = read_attention(
+      c10::ArrayRef<c10::IValue>(given.arguments).slice(0, AttentionCall::kGradient));
+  call.needs_score_gradient = given.arguments.back().toBool();
+  // A schedule's operation may have replaced the saved tag by a copy.
+  if (call.mask.defined() && call.mask.sizes() == causal_mask_tag().sizes()) {
+    call.mask.reset();
+    call.is_causal = true;
+  }
+  call.check();
+  return call;
+}
+
+// Ranks that each compute all heads must get equal gradients, or their weights drift apart. The
+// fused backward kernels add in no fixed order.
+bool is_replicated_attention(const AttentionCall& call, const LayerContext& context) {
+  return context.training && context.peers != nullptr && call.parts == 1;
+}
+
+Tensors fused_attention_kernel(const KernelCall& given) {
+  const AttentionCall call = read_fused_attention(given);
+  if (is_replicated_attention(call, given.context)) {
+    return unfused_attention(call);
+  }
+  Tensors outputs;
+  at::Tensor saved;
+  if (given.context.training && given.needs_output(1)) {
+    Tape tape = record_attention(call);
+    outputs = tape.outputs();
+    saved = tape_as_tensor(std::move(tape));
+  } else {
+    outputs = attend_fused(call);
+  }
+  return {outputs.empty() ? unfused_attention(call).front() : outputs.front(), saved};
+}
+
+Tensors fused_attention_backward_kernel(const KernelCall& given) {
+  AttentionCall call = read_fused_attention(given);
+  const Tensors operands = {call.query, call.key, call.value};
+  std::optional<Tape> repeated;
+  Tape* tape = tape_in(given.tensor(AttentionCall::kLogSums));
+  const auto is_recorded = [&] { return tape != nullptr && tape->was_recorded_on(operands); };
+  if (!is_recorded() && !is_replicated_attention(call, given.context)) {
+    tape = &repeated.emplace(record_attention(call));
+  }
+  call.gradient = given.tensor(AttentionCall::kGradient);
+  call.num_results = 4;
+  Tensors results = is_recorded() ? tape->differentiate(call.gradient) : unfused_attention(call);
+  results.resize(call.num_results);
+  return results;
+}
+
+const InternalOperator kFusedAttentionOperator(
+    "millrace::fused_attention(Tensor query, Tensor key, Tensor value, Tensor? mask, "
+    "Tensor? live_queries, bool is_causal, float? scale, str softmax, float dropout_p, "
+    "int batch_dim, int? site, Tensor? random_key, int part, int parts, "
+    "bool needs_score_gradient) -> (Tensor, Tensor)",
+    &fused_attention_kernel);
+const InternalOperator kFusedAttentionBackwardOperator(
+    "millrace::fused_attention_backward(Tensor query, Tensor key, Tensor value, Tensor? mask, "
+    "Tensor? live_queries, bool is_causal, float? scale, str softmax, float dropout_p, "
+    "int batch_dim, int? site, Tensor? random_key, int part, int parts, Tensor gradient, "
+    "Tensor output, Tensor tape, bool needs_score_gradient) -> (Tensor, Tensor, Tensor, Tensor)",
+    &fused_attention_backward_kernel);
+
+// Turns libtorch's operator for the CPU, or its backward, into Millrace's.
+void replace_cpu_flash_attention(GraphNode& node) {
+  const bool is_backward = is_fused_attention_backward(node.op);
+  const GraphList old = node.arguments;
+  const std::size_t query = is_backward ? 1 : 0;
+  const std::size_t options = old.size() - 4;  // dropout_p, is_causal, attn_mask, scale
+  node = make_node("millrace::attention",
+                   {old[query], old[query + 1], old[query + 2], old[options + 2], GraphArgument(),
+                    old[options + 1], old[options + 3], "flash", old[options]},
+                   node.outputs);
+  if (is_backward) {
+    node.op = "millrace::attention_backward";
+    node.arguments.insert(node.arguments.end(), {old[0], old[4], old[5], GraphArgument(false)});
+    node.outputs.emplace_back();
+  }
+}
+
+}  // namespace
+
+void use_fused_attention(LayerGraphs& layer) {
+  for (Graph* graph : {&layer.forward, &layer.input_gradient, &layer.weight_gradient}) {
+    for (GraphNode& node : graph->nodes) {
+      if (is_fused_attention(node.op) || is_fused_attention_backward(node.op)) {
+        replace_cpu_flash_attention(node);
+      }
+    }
+  }
+  const DataFlow flow(layer);
+  for (GraphNode* node : flow.nodes()) {
+    if (node->op != "millrace::attention" || node->outputs.size() != 2) {
+      continue;
+    }
+    const std::vector<ValueUse> uses = flow.uses(node->outputs[1]);
+    if (uses.empty()) {
+      node->op = kFusedAttention;
+      node->arguments.emplace_back(false);
+    } else if (uses.size() == 1 &&
+               uses[0].is("millrace::attention_backward", AttentionCall::kLogSums)) {
+      node->op = kFusedAttention;
+      node->arguments.push_back(uses[0].node->arguments.back());
+      uses[0].node->op = kFusedAttentionBackward;
+    }
+  }
+}
+
+const at::Tensor& causal_mask_tag() {
+  static const at::Tensor tag = at::empty({0, 0, 0, 0, 0}, at::kBool);  // no mask has this rank
+  return tag;
+}
+
+}  // namespace millrace::internal

@@ -1,0 +1,110 @@
+#include "millrace/model/passes/packed_rows.h"
+
+#include <algorithm>
+#include <map>
+#include <utility>
+
+namespace millrace::internal {
+namespace {
+
+bool finds_live_rows(const GraphNode& node) {
+  return node.op == "millrace::live_rows" && node.outputs.size() == 2;
+}
+
+class PackingRemoval {
+ public:
+  void rewrite(Graph& graph) {
+    for (GraphNode& node : std::exchange(graph.nodes, {})) {
+      for (GraphArgument& argument : node.arguments) {
+        replace(argument);
+      }
+      if (finds_live_rows(node)) {
+        sizes_[node.outputs[0]] = node.arguments;
+        replaced_[node.outputs[1]] = GraphValue();  // attention's live queries
+      }
+      const bool moves = node.op == "millrace::pack_rows" || node.op == "millrace::unpack_rows";
+      const auto* moved = moves ? node.arguments[0].as<GraphValue>() : nullptr;
+      if (moved != nullptr && node.outputs.size() == 1 && node.outputs[0].defined()) {
+        replaced_[node.outputs[0]] = *moved;
+      } else {
+        graph.nodes.push_back(std::move(node));
+      }
+    }
+    for (GraphValue& output : graph.outputs) {
+      output = replacement(output);
+    }
+  }
+
+ private:
+  GraphValue replacement(GraphValue value) const {
+    const auto found = replaced_.find(value);
+    return found == replaced_.end() ? value : found->second;
+  }
+
+  void replace(GraphArgument& argument) const {
+    if (const auto* value = argument.as<GraphValue>()) {
+      const GraphValue other = replacement(*value);
+      argument = other.defined() ? GraphArgument(other) : GraphArgument();
+    } else if (auto* items = std::get_if<GraphList>(&argument.content)) {
+      for (GraphArgument& item : *items) {
+        replace(item);
+      }
+    } else if (auto* size = std::get_if<Dimensions>(&argument.content)) {
+      if (const auto found = sizes_.find(size->of); found != sizes_.end()) {
+        const bool has_samples = size->begin == 0;
+        argument = found->second[!has_samples ? 2 : size->end == 1 ? 1 : 3];
+      } else if (replacement(size->of).defined()) {
+        size->of = replacement(size->of);
+      }
+    }
+  }
+
+  std::map<GraphValue, GraphValue> replaced_;
+  std::map<GraphValue, GraphList>
+      sizes_;  // by rows: the mask, samples, positions and their product
+};
+
+}  // namespace
+
+LayerGraphs on_all_rows(LayerGraphs layer) {
+  if (std::ranges::any_of(layer.forward.nodes, finds_live_rows)) {
+    PackingRemoval removal;
+    for (Graph* graph : {&layer.forward, &layer.input_gradient, &layer.weight_gradient}) {
+      removal.rewrite(*graph);
+    }
+    prune_layer(layer);
+  }
+  return layer;
+}
+
+std::optional<PackedRows> with_packed_rows(const LayerGraphs& layer) {
+  if (std::ranges::none_of(layer.forward.nodes, finds_live_rows)) {
+    return std::nullopt;
+  }
+  PackedRows result{{layer.forward.nodes, {}}, layer};
+  std::erase_if(result.finder.nodes, [](const GraphNode& node) { return node.outputs.empty(); });
+  for (GraphNode& node : result.finder.nodes) {
+    if (finds_live_rows(node)) {
+      for (GraphValue& output : node.outputs) {
+        output = output.defined() ? output : result.graphs.new_value();
+        result.finder.outputs.push_back(output);
+        result.graphs.inputs.push_back(output);
+      }
+    }
+  }
+  result.finder = without_unused_nodes(std::move(result.finder), {});
+  std::erase_if(result.graphs.forward.nodes, finds_live_rows);
+  prune_layer(result.graphs);
+  return result;
+}
+
+bool has_dead_rows(const std::vector<at::Tensor>& found) {
+  for (std::size_t i = 0; i + 1 < found.size(); i += 2) {
+    if (found[i].numel() < found[i + 1].numel()) {
+      return true;
+    }
+  }
+  return false;
+}
+
+}  // namespace millrace::internal
