@@ -23,7 +23,7 @@
 //   schedule/layerwise selects, ZeRO gathers and reduces there, unit by unit. A replica with an
 //   empty microbatch therefore still walks through the pass (Stage::skip).
 // - Code that loops over pointers on the CPU has a form in tensor operators beside it for devices:
-//   optimizers, losses and internal operators. model/gpu rewrites a layer's graphs for
+//   optimizers, losses and internal operators. model/passes rewrites a layer's graphs for
 //   fused kernels. model/internal/host_layer runs all other layers on host copies.
 // - A wrapped autograd module has one copy per microbatch in flight. Its backward must use the
 //   forward's weights, so policies that supply others are rejected.

@@ -17,8 +17,8 @@ enum class TensorKind { kParameter, kBuffer, kConstant };
 
 struct ConvertedTensor {
   TensorKind kind;
-  // Of a parameter or buffer: the initial one. It may be mapped from a file
-  // (model/mapped_tensor.h), and then has the file's dtype.
+  // A constant, or the initial value of a parameter or buffer. If it is mapped from a file
+  // (model/mapped_tensor.h), it has the file's dtype.
   at::Tensor value;
   std::vector<std::string> state_names;  // its keys in PyTorch's state dict
   at::ScalarType dtype;                  // that the graphs expect
@@ -28,7 +28,7 @@ struct ConvertedParts {
   // `values` holds every tensor that the manifest names; they are shared, not copied.
   ConvertedParts(Reader& reader, const StateDict& values);
 
-  // Throws Error(kBadFile) if there is none of that name and kind.
+  // Throws Error(kBadFile) if there is no tensor of that name and kind.
   at::Tensor tensor(const std::string& name, TensorKind kind) const;
   StateDict tensors_of_kind(TensorKind kind) const;
   // Applies `rewrites` to a later conversion of the same module, so that its layers match.
@@ -40,8 +40,8 @@ struct ConvertedParts {
   std::string whole_batch;  // why a batch cannot be divided; empty if it can
   std::string manifest;     // as JSON
 
-  // Of a model for training: the same layers in evaluation mode. Null where not converted. They may
-  // be set between the calls of a trainer.
+  // A training model's conversions in evaluation mode. Each is null until it is converted, which
+  // may happen between the calls of a trainer.
   mutable std::shared_ptr<Model> evaluation;
   mutable std::shared_ptr<Model> prediction;
   // The changes that were made to the layers after conversion, in order.

@@ -18,8 +18,8 @@ class CompiledGraph;
 // Reads the member "dtype" of a manifest's object.
 at::ScalarType read_dtype(Reader& reader);
 
-// A converted model's tensors in the manifest's order, as a batch: the first is its `input`, the
-// second its `target`. And the inverse, which leaves out a missing target.
+// Convert between a batch and a list of tensors in the manifest's order, whose first is the batch's
+// `input` and whose second is its `target`. The list leaves out a missing target.
 Batch batch_of(Tensors tensors);
 Tensors tensors_of(const Batch& batch);
 
@@ -34,26 +34,27 @@ class BatchSignature {
   std::vector<std::string> input_names() const;
   // Whether dimension 0 of that input is the batch.
   bool has_samples(std::size_t input) const;
-  // A layer takes these last: the inputs, the statistics, and then the value of each symbol.
+  // The names of every layer's last inputs: the model's inputs, the statistics and the symbols.
   const std::vector<std::string>& value_names() const { return value_names_; }
   TensorSpecs specs() const;
 
   // Throws Error(kInvalidArgument), naming the input, if the batch does not fit.
   void check(const Batch& whole) const { sizes_of(tensors_of(whole)); }
-  // The same without the guards, which may depend on the number of samples.
+  // Like check(), but skips the guards, which may depend on the number of samples.
   void check_inputs(const Batch& batch) const { bind(tensors_of(batch)); }
 
-  // The inputs() of the result are the tensors of specs(). Its target is [count, whole's samples].
+  // Returns `count` samples from `first` on. The result's inputs() are the tensors of specs(), and
+  // its target is [count, the whole batch's samples].
   Batch microbatch(const Batch& whole, int64_t first, int64_t count) const;
 
-  // For a batch whose rows are in several processes. Only accepts() evaluates the guards.
+  // The next five serve a batch whose rows are in several processes. Only accepts() checks guards.
   //
   // The value of each symbol, with 0 for the numbers of samples. Throws as check_inputs() does.
   std::vector<int64_t> symbols_of_rows(const Batch& rows) const;
-  // Whether a whole batch of so many such rows fits.
+  // Whether the model takes a batch of `whole_samples` rows with these values of the symbols.
   bool accepts(std::vector<int64_t> sizes, int64_t whole_samples) const;
   Tensors statistics_of(const Batch& rows) const;
-  // Whether those of the whole batch are the sums of those of its parts.
+  // Whether the whole batch's statistics are the sums of its parts' statistics.
   bool has_additive_statistics() const { return has_additive_statistics_; }
   // As microbatch(), given the whole batch's statistics.
   Batch microbatch_of_rows(const Batch& rows, const Tensors& statistics,

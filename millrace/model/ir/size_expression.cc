@@ -63,6 +63,7 @@ SizeExpression::SizeExpression(const Value& value, const std::vector<std::string
   const auto symbol = std::ranges::find(symbols, value.string);
   if (value.kind == Value::Kind::kString && symbol != symbols.end()) {
     symbol_ = static_cast<int>(symbol - symbols.begin());
+    symbol_name_ = *symbol;
     return;
   }
   if (value.array.size() > 1) {
@@ -101,6 +102,22 @@ c10::Scalar SizeExpression::evaluate(SymbolValues values) const {
     return static_cast<int64_t>(result);
   }
   return result;
+}
+
+std::string SizeExpression::text() const {
+  if (operation_ == nullptr) {
+    return symbol_ < 0 ? fmt::format("{}", number_.toDouble()) : symbol_name_;
+  }
+  std::string operands;
+  for (const SizeExpression& operand : operands_) {
+    operands += (operands.empty() ? "" : ", ") + operand.text();
+  }
+  return fmt::format("{}({})", operation_->name, operands);
+}
+
+bool SizeExpression::operator==(const SizeExpression& other) const {
+  return operation_ == other.operation_ && operands_ == other.operands_ &&
+         symbol_ == other.symbol_ && number_.toDouble() == other.number_.toDouble();
 }
 
 }  // namespace millrace

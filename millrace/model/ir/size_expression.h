@@ -23,6 +23,9 @@ class SizeExpression {
 
   // An integer, unless a division or a floating-point operand is involved. Conditions are 0 or 1.
   c10::Scalar evaluate(SymbolValues values) const;
+  // Such as "mul(B, 12)".
+  std::string text() const;
+  bool operator==(const SizeExpression& other) const;
 
   struct Operation;
 
@@ -30,6 +33,7 @@ class SizeExpression {
   const Operation* operation_ = nullptr;
   std::vector<SizeExpression> operands_;
   int symbol_ = -1;
+  std::string symbol_name_;
   c10::Scalar number_;
 };
 

@@ -1,4 +1,5 @@
-// The graphs that model/gpu rewrites, on the test device against the original ones on the CPU.
+// The graphs that the device passes rewrite, on the test device against the original ones on the
+// CPU.
 #include <ATen/Context.h>
 #include <ATen/ops/arange.h>
 #include <ATen/ops/ones.h>
