@@ -31,8 +31,6 @@ DTYPES = (torch.float32, torch.complex64, torch.int64, torch.bool)
 UNINITIALIZED = ("empty", "new_empty", "resize_", "resize_as_")
 # PyTorch itself reads out of bounds if their data no longer fit their offsets or strides.
 FIXED_SIZES = ("_segment_reduce", "as_strided", "_unsafe_masked_index", "linalg.ldl_solve")
-# Among equal elements, any may get the gradient. PyTorch chooses another one when it is traced.
-ARBITRARY_TIES = ("quantile", "nanquantile")
 FAILURES = ("wrong", "raises", "crashes")
 
 
@@ -122,8 +120,6 @@ def batches(name, first):
         return
     yield "other values", changed(lambda each: each * (0.5 + torch.rand(each.shape) / 2).to(each.dtype))
     yield "negated values", changed(torch.neg)
-    if name in ARBITRARY_TIES:
-        return
     yield "zeros", changed(lambda each: each * (torch.rand(each.shape) < 0.3))
     shape = first[0].shape
     if shape and 0 not in shape and not name.startswith(FIXED_SIZES):

@@ -194,6 +194,16 @@ def test_a_call_that_fails_a_check_does_what_pytorch_does(function):
     assert assert_same_steps(lambda: between(function), matrices, on_workers=False).native_share > 0.5
 
 
+def test_quantile_gives_the_gradient_of_a_tie_to_the_element_that_pytorch_chooses():
+    def median(h, mask):
+        return h * (h * mask + (h - h.detach())).quantile(0.5, dim=1, keepdim=True)
+
+    def batches():
+        return [(randn(4, 4), torch.full((4, 6), kept).double()) for kept in (1, 1, 0, 1)]
+
+    assert 0 < assert_same_steps(lambda: between(median), batches, on_workers=False).native_share < 1
+
+
 def test_a_check_in_the_backward_pass_raises():
     model = millrace.parallelize(between(Inverting.apply), parallel=REPLICAS, verbose=False)
     good, bad, _ = matrices()

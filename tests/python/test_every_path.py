@@ -242,6 +242,13 @@ def function_with_new_code():
     return changing(read, lambda value: setattr(read, "__code__", codes[value]))
 
 
+def quantile_in_the_loss():
+    def loss(output, target):
+        return (output - target).abs().quantile(0.3, dim=1).mean()
+
+    return Case(net(lambda self, h: h), loss, told="equal elements")
+
+
 CASES = [
     counter_in_the_loss,
     counter_in_a_buffer_of_the_loss,
@@ -267,6 +274,7 @@ CASES = [
     setting_in_an_event,
     setting_in_the_environment,
     function_with_new_code,
+    quantile_in_the_loss,
 ]
 each_case = pytest.mark.parametrize("make", CASES, ids=lambda make: make.__name__)
 pytestmark = pytest.mark.usefixtures("isolated")

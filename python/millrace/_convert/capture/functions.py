@@ -115,10 +115,28 @@ def _has_chosen(indices: Value, count: int) -> bool:
 
 
 def _quantile(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
-    def checking(recorder: Recorder, input: Tensor, q: Any, *args: Any, **options: Any) -> Tensor:
+    """Checks ``q``, and checks for ties, whose gradient a trace would give to another element."""
+
+    def checking(
+        recorder: Recorder,
+        input: Tensor,
+        q: Tensor | float,
+        dim: int | None = None,
+        keepdim: bool = False,
+        **options: str,
+    ) -> Tensor:
         if isinstance(q, Tensor):
             recorder.checks.require(recorder.value((q >= 0) & (q <= 1)), "a quantile is not in [0, 1]")
-        return function(input, q, *args, **options)
+        result = function(input, q, dim, keepdim, **options)
+        if result.requires_grad and input.dim():
+            dims = [each - input.dim() for each in range(input.dim())]
+            for side in ("lower", "higher"):
+                chosen = function(input, q, dim, True, interpolation=side)
+                equal = (input == chosen).sum(dims if dim is None else dims[dim])
+                recorder.checks.forbid(
+                    recorder.value(equal > 1), "quantile chooses among equal elements", is_error=False
+                )
+        return result
 
     return checking
 

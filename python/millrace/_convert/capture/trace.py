@@ -371,7 +371,10 @@ class Tracer:
     def _with_checks(self, outputs: list[Value]) -> list[Value]:
         """Makes the graph raise if a check of values fails. The model cannot catch that error."""
         for check in self.recorder.checks.made:
-            if check.is_handled:
+            if not check.is_error:
+                reason = f"only PyTorch gives its own gradient if {check.message}"
+                self.effects.add(unsupported("", reason, "use sort or kthvalue"))
+            elif check.is_handled:
                 reason = f"it catches the error if {check.message}"
                 self.effects.add(unsupported("", reason, "choose with torch.where instead"))
         return [*self.recorder.checks.attach(outputs[:1]), *outputs[1:]]

@@ -19,6 +19,7 @@ class Check(NamedTuple):
     violations: Value
     message: str
     is_handled: bool  # the model catches its error
+    is_error: bool  # otherwise PyTorch goes on, in a way that a graph cannot
 
 
 def asserted(emit: Callable[..., Value], values: list[Any], violations: Value, message: str) -> list[Any]:
@@ -41,13 +42,13 @@ class ValueChecks:
         self._emit = emit
         self._callers = {(id(frame), frame.f_code) for frame, _ in traceback.walk_stack(None)}
 
-    def forbid(self, flags: Value, what: str) -> None:
+    def forbid(self, flags: Value, what: str, is_error: bool = True) -> None:
         """No element of ``flags`` may be nonzero. ``what`` describes the failure."""
         if flags.dtype != torch.bool:
             flags = self._emit(aten.ne.Scalar, Value(torch.bool, flags.shape), flags, 0)
         count = self._emit(aten.sum.default, Value(torch.int64, ()), flags)
         line = source_line()
-        self.made.append(Check(count, what + (f" ({line})" if line else ""), self._is_handled()))
+        self.made.append(Check(count, what + (f" ({line})" if line else ""), self._is_handled(), is_error))
 
     def require(self, flags: Value, what: str) -> None:
         """No element of ``flags`` may be zero."""
@@ -56,7 +57,8 @@ class ValueChecks:
     def attach(self, values: list[Any], first: int = 0) -> list[Any]:
         """Copies of ``values`` that raise if a check from ``first`` on fails, which are then forgotten."""
         for check in self.made[first:]:
-            values = asserted(self._emit, values, check.violations, check.message)
+            if check.is_error:
+                values = asserted(self._emit, values, check.violations, check.message)
         del self.made[first:]
         return values
 
