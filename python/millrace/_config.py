@@ -5,13 +5,14 @@ import math
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 
 from . import _native
 from ._convert import Conversion
 from ._errors import invalid
+from ._formats import ParallelTable, PlanFile, RunConfig, TrainTable
 from ._optimizer import KEYS
 from ._plan import Plan, stage_replicas
 
@@ -56,7 +57,7 @@ class Config:
             return 'dropout and shuffling use seed 1; train={"seed": N} sets another'
         return None
 
-    def continue_from(self, settings: Table) -> None:
+    def continue_from(self, settings: RunConfig) -> None:
         """A model that is converted again keeps its workers and its weights."""
         self._workers = settings["parallel"]["workers"]
         self.train.pop("init_weights", None)
@@ -74,7 +75,7 @@ class Config:
         except (TypeError, ValueError):
             return self._processes
 
-    def complete(self, manifest: Table, samples: int, optimizer_keys: Table) -> dict[str, Any]:
+    def complete(self, manifest: Table, samples: int, optimizer_keys: Table) -> RunConfig:
         if self.train.get("dtype", manifest["dtype"]) != manifest["dtype"]:
             raise invalid(
                 f"the model's parameters are {manifest['dtype']}; convert the model instead", "train.dtype"
@@ -87,9 +88,9 @@ class Config:
         batch = max(samples, parallel.get("microbatches", 1) * replicas)
         return {
             "name": re.sub(r"\W", "_", manifest["name"]),
-            "parallel": parallel,
+            "parallel": cast(ParallelTable, parallel),
             "rule": self.rule,
-            "train": {"batch": batch} | self.train | dict(optimizer_keys),
+            "train": cast(TrainTable, {"batch": batch} | self.train | dict(optimizer_keys)),
         }
 
     def _default_workers(self, samples: int, manifest: Table) -> int:
@@ -124,7 +125,7 @@ class Config:
                 parallel.setdefault("microbatches", 1)
 
 
-def normalizes_parts(plan: Table) -> bool:
+def normalizes_parts(plan: PlanFile) -> bool:
     """Whether batch norm sees parts of the batch. Replicas with one microbatch each see all of it."""
     replicas = set(stage_replicas(plan))
     is_whole = replicas == {1} or (len(replicas) == 1 and plan.get("rule", "bsp") == "bsp")
@@ -133,7 +134,7 @@ def normalizes_parts(plan: Table) -> bool:
 
 def describe_batch_norm(training: Conversion, plan: Plan) -> str | None:
     """Says if the plan divides the batch of a batch norm."""
-    if _has_batch_norm(training.manifest) and normalizes_parts(plan.to_dict()):
+    if _has_batch_norm(training.manifest) and normalizes_parts(plan._file):
         return (
             "this layout divides the batch, so batch norm uses the statistics of each part; one microbatch "
             "per replica in every stage, under rule bsp, matches PyTorch"
@@ -148,7 +149,7 @@ def check_replacement(training: Conversion, plan: Plan) -> None:
 
 
 def _divides(plan: Plan) -> bool:
-    has_replicas = max(stage_replicas(plan.to_dict())) > 1
+    has_replicas = max(stage_replicas(plan._file)) > 1
     return _native.has_flush(plan.schedule) and (plan.microbatches > 1 or has_replicas)
 
 

@@ -62,6 +62,11 @@ def invalid(message: str, key: str | None = None) -> Error:
     return Error(message, code="invalid-argument", key=key)
 
 
+def is_process_loss(error: BaseException | None) -> bool:
+    """Whether it reports a lost or frozen process."""
+    return isinstance(error, Error) and error.code in ("peer-lost", "timeout")
+
+
 def script_frame() -> tuple[types.FrameType, int]:
     """The nearest frame of the user's code, and its stack level as the caller would pass it to ``warn``."""
     level, frame = 1, sys._getframe(1)

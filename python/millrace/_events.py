@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
-from ._errors import Error, warn
+from ._errors import Error, is_process_loss, warn
 from ._signals import on_stop_signal
 from ._wording import for_trainer
 
@@ -36,11 +36,6 @@ def parse_event(text: str) -> Event:
         if key in event and event[key] is None:  # JSON has no NaN
             event[key] = math.nan
     return event
-
-
-def is_loss(error: BaseException | None) -> bool:
-    """Whether it reports a lost or frozen process."""
-    return isinstance(error, Error) and error.code in ("peer-lost", "timeout")
 
 
 def _is_stop_signal(error: BaseException | None) -> bool:
@@ -200,11 +195,11 @@ class Listener:
     @property
     def is_stopping(self) -> bool:
         """For another reason than a lost process."""
-        return self._pending is not None and not is_loss(self._pending)
+        return self._pending is not None and not is_process_loss(self._pending)
 
     def forget_loss(self) -> bool:
         """After a recovery. Returns whether a call from a callback had met the loss."""
-        if found := is_loss(self._pending):
+        if found := is_process_loss(self._pending):
             self._pending = None
         return found
 
@@ -241,7 +236,7 @@ class Listener:
             with on_stop_signal(stop, lambda: self._may_hang is not None):
                 yield
         except Error as error:
-            if is_loss(error) and _is_stop_signal(self._pending):
+            if is_process_loss(error) and _is_stop_signal(self._pending):
                 warn(f"the run may have stopped without saving: {error}")
             elif self._pending is None or error.code != "interrupted":
                 raise

@@ -2,11 +2,12 @@
 
 import html
 import json
-from collections.abc import Mapping
 from typing import Any
 
+from ._formats import PlanFile
 
-def stage_replicas(plan: Mapping[str, Any]) -> list[int]:
+
+def stage_replicas(plan: PlanFile) -> list[int]:
     """The replicas of each stage of a plan file. A tensor-parallel group is one replica."""
     degree = plan.get("split_parts", 1)
     return [len(stage["ranks"]) // stage.get("split_parts", degree) for stage in plan["stages"]]
@@ -27,11 +28,10 @@ class Plan:
         self, document: str, step_s: float, drawing: str, table: str, slow_step_s: float = 0
     ) -> None:
         self._document, self._drawing, self._table = document, drawing, table
-        fields = self.to_dict()
-        self.stages: list[dict[str, Any]] = fields["stages"]
-        self.schedule: str = fields["schedule"]
-        self.microbatches: int = fields["microbatches"]
-        self._rule: str = fields["rule"]
+        self._file: PlanFile = json.loads(document)
+        self.stages: list[dict[str, Any]] = self.to_dict()["stages"]
+        self.schedule: str = self._file["schedule"]
+        self.microbatches: int = self._file["microbatches"]
         self.step_s = step_s
         self.step_range_s = (step_s, max(step_s, slow_step_s))
 

@@ -1,6 +1,7 @@
-"""Starts, messages and stops local processes. Process 0 is the user's.
+"""Starts, commands, watches and ends local processes, for ``Trainer`` and ``parallelize``.
 
-The others run none of the user's code, so a script needs no ``__main__`` guard and a notebook works too.
+Process 0 is the user's. Each other one holds a ``Follower``, whose methods are the commands. They run none of
+the user's code, so a script needs no ``__main__`` guard and a notebook works too.
 """
 
 import contextlib
@@ -14,18 +15,26 @@ import socket
 import struct
 import subprocess
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable
 from multiprocessing.connection import Connection
-from typing import Any
+from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar
 
 from ._errors import Error
+from ._formats import Place
 
 _EXIT_S = 10
-Place = tuple[int, int, int, int, str, str, int, str]  # see python/native/arguments.h
+_START = (
+    "import os, sys; sys.path[:] = os.environ['PYTHONPATH'].split(os.pathsep); "
+    "from millrace._processes import follow; follow(sys.argv[1], int(sys.argv[2]))"
+)
+
+Pack = Callable[[object], bytes]  # pickles a message; it may leave the tensors in shared memory
+_F = TypeVar("_F", bound="Follower")
+_P = ParamSpec("_P")
 
 
 def cpus_for_children() -> list[int]:
-    """The CPUs of this process; none if a child inherits them all. OpenMP may bind the starting thread."""
+    """Returns the CPUs to give a child, since OpenMP may have bound this thread; none if it cannot have."""
     if "torch" not in sys.modules:  # which loads OpenMP
         return []
     from . import _native
@@ -39,10 +48,44 @@ def set_cpus(pid: int, cpus: list[int]) -> None:
             os.sched_setaffinity(pid, cpus)
 
 
-class LocalProcesses:
-    """Starts ``count - 1`` processes. Each calls ``main``, a ``"module:function"``, with its connection."""
+class Follower:
+    """The state of a started process. A subclass adds commands, whose result or ``Error`` is the reply."""
 
-    def __init__(self, count: int, main: str) -> None:
+    def __init__(self) -> None:
+        self.pack: Pack = pickle.dumps
+
+    def take_place(self, place: Place) -> None:
+        self.place = place
+
+    def exit(self) -> NoReturn:
+        os._exit(0)  # skips the destructors, which could wait for a process that has gone
+
+
+def follow(kind: str, descriptor: int) -> None:
+    """The main loop of a started process. ``kind`` names its class as ``"module:Class"``."""
+    for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP):  # process 0 stops the run and saves
+        signal.signal(number, signal.SIG_IGN)
+    follower, connection = pkgutil.resolve_name(kind)(), Connection(descriptor)
+
+    def obey(command: str, arguments: tuple[object, ...], wants_reply: bool) -> None:
+        try:
+            reply = getattr(follower, command)(*arguments)
+        except Error as error:
+            reply = error.with_traceback(None)
+        if wants_reply:
+            connection.send_bytes(follower.pack(reply))
+
+    with contextlib.suppress(EOFError, ConnectionError):
+        while True:
+            obey(*connection.recv())
+    follower.exit()
+
+
+class LocalProcesses(Generic[_F]):
+    """Starts processes 1 to ``count - 1``, each with a follower of class ``kind``."""
+
+    def __init__(self, count: int, kind: type[_F], pack: Pack = pickle.dumps) -> None:
+        self._pack, main = pack, f"{kind.__module__}:{kind.__name__}"
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._listener.setblocking(False)
         self._count, self._secret = count, secrets.token_hex()
@@ -65,28 +108,46 @@ class LocalProcesses:
             set_cpus(child.pid, cpus_for_children())
             self._children[process] = (child, Connection(ours.detach()))
 
-    @property
-    def connections(self) -> list[Connection]:
-        """To processes 1, 2, ..."""
-        return [connection for _, connection in self._children.values()]
-
-    def place(self, process: int, backend: str = "", restarts: int = 0, cause: str = "") -> Place:
-        """For joining once. It holds the job's secret, so send it only through ``connections``."""
-        port, listener = self._listener.getsockname()[1], self._listener.fileno() if process == 0 else -1
-        return (process, self._count, port, listener, self._secret, backend or "gloo", restarts, cause)
+    def invite(self, backend: str = "", restarts: int = 0, cause: str = "") -> Place:
+        """Gives each follower its place in the job, and returns that of process 0. A place serves once."""
+        port, attempt = self._listener.getsockname()[1], (self._secret, backend or "gloo", restarts, cause)
+        for process, (_, connection) in self._children.items():
+            with contextlib.suppress(OSError):  # the next command reports it
+                connection.send(("take_place", [(process, self._count, port, -1, *attempt)], False))
+        return (0, self._count, port, self._listener.fileno(), *attempt)
 
     def tolerate_losses(self, timeout_s: float) -> None:
-        """``send`` then kills and skips a process that takes no message, and the backend reports the loss."""
+        """From now on, a process that takes no command in time is killed. The backend reports the loss."""
         self._tolerates_losses = True
-        for connection in self.connections:
+        for _, connection in self._children.values():
             with socket.socket(fileno=os.dup(connection.fileno())) as ours:
                 ours.setblocking(True)  # whatever the program's default timeout
                 ours.setsockopt(
                     socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", math.ceil(timeout_s), 0)
                 )
 
-    def send(self, method: str, *arguments: Any) -> None:
-        message = pickle.dumps((method, arguments))
+    def send(self, command: Callable[Concatenate[_F, _P], object], *args: _P.args, **_: _P.kwargs) -> None:
+        """Has every follower run a command, without a reply."""
+        self._broadcast(self._pack((command.__name__, args, False)))
+
+    def ask(self, command: Callable[Concatenate[_F, _P], object], *args: _P.args, **_: _P.kwargs) -> None:
+        """Like ``send``, but ``replies`` must follow. This process can do its own part in between."""
+        self._broadcast(self._pack((command.__name__, args, True)))
+
+    def replies(self, timeout_s: float) -> list[Any]:
+        """Returns each follower's result or ``Error``. Raises if one has ended or does not answer."""
+        found = []
+        for process, (_, connection) in self._children.items():
+            try:
+                if not connection.poll(timeout_s):
+                    message = f"process {process} has not answered for {timeout_s:.0f} s"
+                    raise Error(message, code="timeout", key="parallel.timeout_s")
+                found.append(connection.recv())
+            except (EOFError, OSError) as error:
+                raise Error(f"process {process} has ended", code="peer-lost") from error
+        return found
+
+    def _broadcast(self, message: bytes) -> None:
         for process, (child, connection) in self._children.items():
             try:
                 connection.send_bytes(message)
@@ -101,7 +162,7 @@ class LocalProcesses:
                 ) from error
 
     def kill(self, processes: Iterable[int]) -> None:
-        """They get no further messages."""
+        """Kills these processes, and leaves them out of later commands."""
         for process in self._children.keys() & processes:
             child, connection = self._children.pop(process)
             connection.close()
@@ -110,9 +171,9 @@ class LocalProcesses:
                 child.wait(_EXIT_S)
 
     def stop(self) -> None:
-        for connection in self.connections:
+        for _, connection in self._children.values():
             with contextlib.suppress(OSError):  # forked loader workers may keep the socket open
-                connection.send(("exit", ()))
+                connection.send(("exit", (), False))
             connection.close()
         for child, _ in self._children.values():
             try:
@@ -122,26 +183,3 @@ class LocalProcesses:
                 child.wait()
         self._children.clear()
         self._listener.close()
-
-
-_START = (
-    "import os, sys; sys.path[:] = os.environ['PYTHONPATH'].split(os.pathsep); "
-    "from millrace._processes import run_child; run_child(sys.argv[1], int(sys.argv[2]))"
-)
-
-
-def messages(connection: Connection) -> Iterator[tuple[str, tuple[Any, ...]]]:
-    """In a child: the method and arguments of each ``send``, until ``stop`` ends the process."""
-    while (message := connection.recv())[0] != "exit":
-        yield message
-    os._exit(0)
-
-
-def run_child(main: str, descriptor: int) -> None:
-    for number in (signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP):  # process 0 stops the run and saves
-        signal.signal(number, signal.SIG_IGN)
-    try:
-        pkgutil.resolve_name(main)(Connection(descriptor))
-    except (EOFError, ConnectionError):
-        os._exit(0)  # before the destructors in main's frame wait for a process that has gone
-    os._exit(0)

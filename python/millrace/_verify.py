@@ -22,6 +22,7 @@ from ._convert.weights import quantization
 from ._convert.weights.weights import FileWeights
 from ._devices import device_of
 from ._errors import Error
+from ._formats import PlanFile, RunConfig
 from ._training.engine import Engine
 from ._training.run import Run
 from ._training.state.updates import Updates
@@ -100,7 +101,7 @@ def verify(run: Run, batch: Any) -> Verification | None:
             run.model, run.loss, run.updates, run.graphs.current("train"), run.engine, run.settings
         )
         run.link.advanced |= run.link.is_live  # the trial step gives the workers new memory
-        return verifier.run(run.columns.adapt(batch), tensors, run.plan.to_dict(), run.position.step)
+        return verifier.run(run.columns.adapt(batch), tensors, run.plan._file, run.position.step)
 
 
 @dataclass
@@ -110,13 +111,13 @@ class Verifier:
     updates: Updates
     training: Conversion
     engine: Engine
-    config: Mapping[str, Any]
+    config: RunConfig
 
-    def run(self, batch: Any, tensors: list[Tensor], plan: Mapping[str, Any], step: int) -> Verification:
-        state = self.engine.call("state_dict")
-        optimizer_state = self.engine.call("optimizer_state")
+    def run(self, batch: Any, tensors: list[Tensor], plan: PlanFile, step: int) -> Verification:
+        state = self.engine.call(_native.Trainer.state_dict)
+        optimizer_state = self.engine.call(_native.Trainer.optimizer_state)
         loss, gradients, updated, lr_scale, part_sizes = self.engine.call(
-            "try_step", tensors, self.updates.groups(step)
+            _native.Trainer.try_step, tensors, self.updates.groups(step)
         )
         seed = self.config["train"].get("seed", 1)
         normalized = part_sizes if normalizes_parts({**plan, "rule": "bsp"}) else [sum(part_sizes)]
@@ -254,7 +255,7 @@ class Verifier:
                 optimizer.step()
         return weights
 
-    def _encodes(self, plan: Mapping[str, Any]) -> bool:
+    def _encodes(self, plan: PlanFile) -> bool:
         replicated = any(len(stage["ranks"]) > 1 for stage in plan["stages"])
         return (
             self.config["parallel"].get("codec", "none") != "none"
@@ -290,7 +291,7 @@ class Verifier:
                 error[name] += relative * (value + error[name]) + of_largest * largest + absolute
         return error
 
-    def _describe(self, result: Verification, plan: Mapping[str, Any], num_parts: int) -> None:
+    def _describe(self, result: Verification, plan: PlanFile, num_parts: int) -> None:
         manifest, parallel = self.training.manifest, self.config["parallel"]
         layout = "-".join(str(len(stage["ranks"])) for stage in plan["stages"])
         native = [] if self.updates.optimizer.why_not_native() else self.updates.optimizer.optimizers

@@ -40,7 +40,7 @@ def main():
     def threads():
         return {int(path.name) for path in Path("/proc/self/task").iterdir()}
 
-    children = _processes.LocalProcesses(2, "millrace._processes:messages")
+    children = _processes.LocalProcesses(2, _processes.Follower)
     found = {"child": sorted(os.sched_getaffinity(children._children[1][0].pid))}
     children.stop()
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))

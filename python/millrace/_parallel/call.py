@@ -87,8 +87,8 @@ class Call:
             self._assumed_scale = scale.value if scale else 1.0
             (loss,) = self._seeded
             seeds = {loss: torch.full((), self._assumed_scale, dtype=loss.dtype, device=self._device)}
-            found, *gradients = pending.run(Phase.BOTH, graphs.split(seeds, self._parts, self._symbols))
-            self._unscaled = graphs.gradients(*gradients)
+            result = pending.run(Phase.BOTH, graphs.split(seeds, self._parts, self._symbols))
+            found, self._unscaled = result[0], graphs.gradients(*result[1:])
         else:
             found = pending.run(Phase.FORWARD, [])[0]
             self._saved = (program, pending)
@@ -200,8 +200,8 @@ class Call:
             (program, pending), phase = self._start(seeded, deferred), Phase.BOTH
         variant.seeded = seeded
         self._free_cores()
-        _, *gradients = pending.run(phase, program.graphs.split(seeds, self._parts, self._symbols))
-        return program.graphs.gradients(*gradients)
+        result = pending.run(phase, program.graphs.split(seeds, self._parts, self._symbols))
+        return program.graphs.gradients(*result[1:])
 
     def _checksums(self) -> dict[str, str]:
         return {name: str(tensor.sum().item()) for name, tensor in self._tensors.items()}

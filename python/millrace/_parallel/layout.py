@@ -13,6 +13,7 @@ from .._config import Config, Table, normalizes_parts
 from .._convert.calls.conversion import ONE_SAMPLE
 from .._convert.calls.graphs import CallGraphs
 from .._errors import Error, invalid
+from .._formats import PlanFile
 from . import world
 
 _MICROBATCH_KEYS = {"microbatches", "microbatch_size"}
@@ -26,7 +27,7 @@ _REPLANNED_GROWTH = 4  # of the batch
 class CallPlan:
     """``fields`` are those of a plan file. ``note`` says why it is not the layout that was asked for."""
 
-    fields: dict[str, Any]
+    fields: PlanFile
     samples: int
     note: str
 
@@ -124,7 +125,7 @@ class Layout:
                 "threads", max(1, self._cores // parallel.setdefault("workers", self._workers))
             )
         config = Config(parallel, None, self._train, 1).complete(manifest, samples, {})
-        table = config["parallel"]
+        table: Any = config["parallel"]
         table |= _FIXED | {"schedule": parallel.get("schedule", order or "gpipe")}
         if recompute and not manifest["whole_batch"]:  # where the planner keeps Trainer from recomputing
             table["recompute"] = recompute
@@ -154,7 +155,7 @@ class Layout:
             note = "a module on a GPU has one worker; for several GPUs, use torchrun or millrace.Trainer"
         if microbatches > 1 and (reason := graphs.manifest["whole_batch"]):
             microbatches, note = 1, f"the batch is not divided: {reason}"
-        fields = {
+        fields: PlanFile = {
             "workers": 1,
             "stages": [{"layers": [layer["name"] for layer in graphs.manifest["layers"]], "ranks": [0]}],
             "schedule": order,

@@ -32,7 +32,8 @@ class Segment:
 
     def __init__(self, path: str = "") -> None:
         self._descriptor = os.open(path, os.O_RDWR) if path else os.memfd_create("millrace")
-        self.path = f"/proc/{os.getpid()}/fd/{self._descriptor}"
+        self.path = path or f"/proc/{os.getpid()}/fd/{self._descriptor}"
+        _segments[self.path] = self
         self._memory: Any = b""
         weakref.finalize(self, os.close, self._descriptor)
 
@@ -48,6 +49,9 @@ class Segment:
         if offset + count * dtype.itemsize > len(self._memory):
             self._memory = mmap.mmap(self._descriptor, 0)
         return torch.frombuffer(self._memory, dtype=dtype, count=count, offset=offset).view(shape)
+
+
+_segments = weakref.WeakValueDictionary[str, Segment]()  # those that are open in this process, by path
 
 
 class SharedWeights:
@@ -105,37 +109,34 @@ def _use_copies() -> None:
 os.register_at_fork(before=_copy_before_fork, after_in_parent=_for_child.clear, after_in_child=_use_copies)
 
 
-def pack(message: Any, outbox: Segment, weights: dict[int, int]) -> bytes:
-    """Copies the tensors into ``outbox``, over those of the last message, unless they are shared weights."""
-    file, copies, size = io.BytesIO(), list[tuple[Any, Tensor]](), 0
+def pack(message: object, outbox: Segment, weights: SharedWeights | None, copies: bool) -> bytes:
+    """Pickles a message for a process that has opened both segments, with references in place of tensors.
+
+    Tensors other than shared weights are written into ``outbox``, over those of the last message. With
+    ``copies``, unpickling copies them out of it.
+    """
+    file, written, size = io.BytesIO(), list[tuple[int, Tensor]](), 0
 
     class Pickler(pickle.Pickler):
-        def persistent_id(self, part: Any) -> Any:
+        def reducer_override(self, part: object) -> Any:
             nonlocal size
             if not isinstance(part, Tensor):
-                return None
-            if _address(part) in weights and part.is_contiguous():
-                return True, (weights[_address(part)], part.dtype, tuple(part.shape))
-            copies.append(((size, part.dtype, tuple(part.shape)), part))
+                return NotImplemented
+            form = (part.dtype, tuple(part.shape))
+            if weights is not None and _address(part) in weights.offsets and part.is_contiguous():
+                return _tensor_in, (weights.segment.path, weights.offsets[_address(part)], *form, False)
+            written.append((size, part))
             size += _aligned(part.nbytes)
-            return False, copies[-1][0]
+            return _tensor_in, (outbox.path, written[-1][0], *form, copies)
 
     Pickler(file).dump(message)
     outbox.reserve(size)
-    while copies:
-        place, tensor = copies.pop()
-        outbox.tensor(*place).copy_(tensor.detach())
+    while written:
+        offset, tensor = written.pop()
+        outbox.tensor(offset, tensor.dtype, tuple(tensor.shape)).copy_(tensor.detach())
     return file.getvalue()
 
 
-def unpack(data: bytes, inbox: Segment, weights: Segment, copies: bool) -> Any:
-    """Without ``copies``, the tensors are valid until the next message."""
-
-    class Unpickler(pickle.Unpickler):
-        def persistent_load(self, identifier: Any) -> Tensor:
-            is_weight, place = identifier
-            if is_weight:
-                return weights.tensor(*place)
-            return inbox.tensor(*place).clone() if copies else inbox.tensor(*place)
-
-    return Unpickler(io.BytesIO(data)).load()
+def _tensor_in(path: str, offset: int, dtype: torch.dtype, shape: tuple[int, ...], copies: bool) -> Tensor:
+    tensor = _segments[path].tensor(offset, dtype, shape)
+    return tensor.clone() if copies else tensor

@@ -1,22 +1,61 @@
 """The ranks of a parallelized model: threads of this process, and of the processes that it started."""
 
+import functools
 import itertools
 import os
 import threading
+import time
 import weakref
+from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Concatenate, ParamSpec, TypeVar
 
 import torch
 from torch import Tensor
 
 from .. import _native
-from .._errors import Error
-from .followers import Followers
+from .._errors import Error, is_process_loss
+from .._processes import Follower, LocalProcesses
 from .layout import Layout
-from .shared_memory import SharedWeights
+from .shared_memory import Segment, SharedWeights, pack
 
+_START_S = 300  # importing PyTorch on a busy machine
 _numbers = itertools.count()
+
+_Graphs = tuple[str, list[int]]
+_Start = tuple[int, dict[str, Tensor], list[Tensor], list[int], int]  # a program's number; see _native.Call
+_Result = tuple[dict[int, list[Tensor]], dict[str, Tensor], dict[tuple[int, int], Tensor]]
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+
+
+class RunnerFollower(Follower):
+    """Runs another process's ranks. It keeps programs and calls by number, until ``forget``."""
+
+    def share_memory(self, weights: str, outboxes: list[str]) -> None:
+        """Opens the segments with the weights, with the commands of process 0, and for its own replies."""
+        self._segments = [Segment(path) for path in (weights, outboxes[0], outboxes[self.place[0]])]
+        self.pack = functools.partial(pack, outbox=self._segments[-1], weights=None, copies=False)
+
+    def join(self, config: str) -> None:
+        self._runner = _native.Runner(config, self.place)
+        self._programs: dict[int, _native.Program] = {}
+        self._calls: dict[int, _native.Call] = {}
+
+    def load(self, number: int, graphs: _Graphs, tensors: dict[str, Tensor], plan: str) -> None:
+        self._programs[number] = self._runner.load(graphs, tensors, plan)
+
+    def run(
+        self, number: int, start: _Start | None, phase: _native.Phase, gradients: list[list[Tensor | None]]
+    ) -> _Result:
+        if start is not None:
+            self._calls[number] = _native.Call(self._programs[start[0]], *start[1:])
+        return self._runner.run(self._calls[number], phase, gradients)
+
+    def forget(self, numbers: list[int]) -> None:
+        for number in numbers:
+            self._programs.pop(number, None)
+            self._calls.pop(number, None)
 
 
 class Workers:
@@ -29,62 +68,82 @@ class Workers:
         self.generation = 0
         self._layout, self._pid = layout, os.getpid()
         self._weights = SharedWeights(model) if layout.processes > 1 else None
-        self._followers = self._new_followers()  # they import PyTorch while the model converts
+        self._followers: LocalProcesses[RunnerFollower] | None = None
+        self._dropped: deque[int] = deque()  # numbers that the followers can forget
+        self._start_followers()  # they import PyTorch while the model converts
 
-    def _new_followers(self) -> Followers | None:
-        layout = self._layout
-        return None if self._weights is None else Followers(layout.processes, self._weights, layout.timeout_s)
+    def _start_followers(self) -> None:
+        if self._weights is not None and self._followers is None:
+            self._outboxes = [Segment() for _ in range(self._layout.processes)]
+            packed = functools.partial(pack, outbox=self._outboxes[0], weights=self._weights, copies=True)
+            self._followers = LocalProcesses(self._layout.processes, RunnerFollower, packed)
+
+    def _join(self) -> _native.Runner:
+        config, place = self._layout.runner_config, None
+        self._start_followers()
+        if self._followers is not None and self._weights is not None:
+            place, outboxes = self._followers.invite(), [each.path for each in self._outboxes]
+            self._followers.ask(RunnerFollower.share_memory, self._weights.segment.path, outboxes)
+            self._followers.replies(_START_S)
+            self._followers.send(RunnerFollower.join, config)
+        return _native.Runner(config, place)
 
     def why_unavailable(self) -> str:
         if os.getpid() != self._pid:
             return "it is called in a forked process, which has no workers"
         return "the model was released" if self.is_closed else ""
 
-    def load(self, graphs: Any, tensors: dict[str, Tensor], plan: str) -> "Loaded":
-        if self.runner is None:
-            config = self._layout.runner_config
-            self._followers = self._followers or self._new_followers()
-            try:
-                self.runner = (
-                    self._followers.join(config) if self._followers else _native.Runner(config, None)
-                )
-            except BaseException:
-                self._stop()
-                raise
+    def load(self, graphs: _Graphs, tensors: dict[str, Tensor], plan: str) -> "Loaded":
+        try:
+            self.runner = self.runner or self._join()
+        except BaseException:
+            self._stop()
+            raise
         loaded = Loaded(self, self.runner.load(graphs, tensors, plan))
-        self.everywhere(lambda runner: None, "load", loaded.number, graphs, tensors, plan)
+        self.everywhere(lambda runner: None, RunnerFollower.load, loaded.number, graphs, tensors, plan)
         return loaded
 
     def number_for(self, owner: object) -> int:
-        """Under which the other processes keep their part of ``owner`` while it lives."""
+        """Returns a number for the followers' part of ``owner``. They forget it once ``owner`` is freed."""
         number = next(_numbers)
         if self._followers is not None:
-            weakref.finalize(owner, self._followers.dropped.append, number)
+            weakref.finalize(owner, self._dropped.append, number)
         return number
 
-    def everywhere(self, local: Callable[[Any], Any], method: str, *arguments: Any) -> list[Any]:
-        """The results of ``local`` on this process's runner, and of the others' ``method``."""
+    def everywhere(
+        self,
+        local: Callable[[_native.Runner], _R],
+        command: Callable[Concatenate[RunnerFollower, _P], _R],
+        *args: _P.args,
+        **kwargs: _P.kwargs,
+    ) -> list[_R]:
+        """Runs ``local`` here and ``command`` in the followers, and returns the results by process."""
+        assert self.runner is not None
         try:
             if self._followers is not None:
-                self._followers.send(method, *arguments)
+                if dropped := [self._dropped.popleft() for _ in range(len(self._dropped))]:
+                    self._followers.send(RunnerFollower.forget, dropped)
+                self._followers.ask(command, *args, **kwargs)
+            sent_at = time.monotonic()
             try:
-                found = [local(self.runner)]
+                found: list[_R | Error] = [local(self.runner)]
             except Error as error:
-                if error.code in ("peer-lost", "timeout"):
+                if is_process_loss(error):
                     raise
                 found = [Error(error.message, code=error.code)]
-            found += self._followers.replies() if self._followers else []
+            if self._followers is not None:  # they get the timeout, plus this process's own time
+                found += self._followers.replies(self._layout.timeout_s + time.monotonic() - sent_at)
         except BaseException:  # Ctrl-C too: the processes would no longer agree on what comes next
             self._stop()
             raise
         for failure in (each for each in found if isinstance(each, Error)):
-            if failure.code in ("peer-lost", "timeout"):
+            if is_process_loss(failure):
                 self._stop()
             raise Error(failure.message, code=failure.code)
-        return found
+        return [each for each in found if not isinstance(each, Error)]
 
     def _stop(self) -> None:
-        followers, self._followers = self._followers, None
+        followers, self._followers, self._outboxes = self._followers, None, []
         self.generation += 1
         if followers is not None:
             followers.stop()
@@ -123,14 +182,14 @@ class Pending:
         self._workers = program.workers
         self._native = _native.Call(program.native, tensors, inputs, parts, seed)
         self._number = self._workers.number_for(self)
-        self._start: Any = (program.number, tensors, inputs, parts, seed)
+        self._start: _Start | None = (program.number, tensors, inputs, parts, seed)
 
-    def run(self, phase: _native.Phase, gradients: list[list[Tensor | None]]) -> tuple[Any, Any, Any]:
+    def run(self, phase: _native.Phase, gradients: list[list[Tensor | None]]) -> _Result:
         """As ``Runner.run``, of all processes. Only the weights' gradients outlast the next call."""
         start, self._start = self._start, None
         (outputs, of_weights, of_inputs), *others = self._workers.everywhere(
             lambda runner: runner.run(self._native, phase, gradients),
-            "run",
+            RunnerFollower.run,
             self._number,
             start,
             phase,

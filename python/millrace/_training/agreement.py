@@ -6,6 +6,7 @@ enter their own next one. Any other difference raises, before the workers' messa
 
 from collections.abc import Callable
 
+from .. import _native
 from .._errors import invalid
 from .engine import Engine
 
@@ -23,12 +24,12 @@ def agree_on_call(engine: Engine, method: str, leads: bool, serve: Callable[[str
         return
     is_served = method in _SERVED_CALLS and (leads or method != _EXPORT)  # process 0 needs the folder
     own = len(_CALLS) + _SERVED_CALLS.index(method) if is_served else _CALLS.index(method)
-    while (highest := int(engine.call("all_reduce_max", float(own)))) > 0:
+    while (highest := int(engine.call(_native.Trainer.all_reduce_max, float(own)))) > 0:
         if highest >= len(_CALLS):
             if _NAMES[highest] == method:
                 return
             serve(_NAMES[highest])
-        elif (lowest := -int(engine.call("all_reduce_max", -float(own)))) == highest:
+        elif (lowest := -int(engine.call(_native.Trainer.all_reduce_max, -float(own)))) == highest:
             return
         elif method != "close":  # which waits until the others close too
             other = _NAMES[lowest if own == highest else highest]

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from .. import _native
 from .._convert.module.batch import without_targets
 from .._devices import device_of, moved
 from .._errors import Error
@@ -56,7 +57,7 @@ class Evaluation:
     def run(self) -> dict[str, Any]:
         self.convert()
         with self._run.workers(), self._run.handling(eval=self.add_metrics):
-            event = parse_event(self._run.engine.call("evaluate", self.stream))
+            event = parse_event(self._run.engine.call(_native.Trainer.evaluate, self.stream))
             if self._values is None and self._run.leads:  # within on_eval there is no further event
                 self.add_metrics(event)
         accuracy = {"accuracy": event.accuracy} if event.predictions else {}

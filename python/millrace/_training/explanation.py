@@ -29,7 +29,7 @@ def explain_run(
 def _whole(name: str, plan: Plan | None, steps: int) -> Explanation:
     rows, layout = [("model", name)], (0, 0, 0)
     if plan is not None:
-        layout = (len(plan.stages), max(stage_replicas(plan.to_dict())), plan.microbatches)
+        layout = (len(plan.stages), max(stage_replicas(plan._file)), plan.microbatches)
         rows.append(
             ("plan", "stages {}, replicas {}, microbatches {}, schedule {}".format(*layout, plan.schedule))
         )

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
+from .. import _native
 from .._convert.module.state import substituted, uncompiled, uncompiled_name
 from .._convert.weights.weight_names import is_pretrained, uses_peft
 from .._convert.weights.weights import FileWeights, Weights
@@ -20,7 +21,7 @@ def current_state(run: "Run") -> dict[str, Any]:
     with run.workers():
         state = run.model.state_dict()
         keys = {uncompiled_name(key): key for key in state}
-        for name, tensor in run.engine.call("state_dict").items():
+        for name, tensor in run.engine.call(_native.Trainer.state_dict).items():
             state[keys[name]] = tensor.to(state[keys[name]].dtype)
     run.taken_steps = run.position.step
     return state
@@ -76,7 +77,7 @@ def _state_for_peft(run: "Run") -> dict[str, Any]:
         training = run.graphs.training
         entries = training.manifest["tensors"]
         trained = run.engine.call(
-            "read_state", [each["name"] for each in entries if each["kind"] != "constant"]
+            _native.Trainer.read_state, [each["name"] for each in entries if each["kind"] != "constant"]
         )
         for entry in entries:
             for key in state.keys() & entry["state_names"]:

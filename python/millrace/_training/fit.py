@@ -172,7 +172,9 @@ class Fit:
         if run.engine.launched:  # only process 0 follows the events
             with run.workers():
                 flags = (float(run.leads and each) for each in (evaluates, announces))
-                evaluates, announces = (bool(run.engine.call("all_reduce_max", each)) for each in flags)
+                evaluates, announces = (
+                    bool(run.engine.call(_native.Trainer.all_reduce_max, each)) for each in flags
+                )
         if not (evaluates or announces):
             return
         # An evaluation may draw from the training data's generators. A run that has reached on_epoch has
@@ -203,7 +205,9 @@ class Fit:
                 run.recovery.fitting(self._stream, self._after_recovery),
             ):
                 try:
-                    done = parse_event(run.engine.call("fit", self._stream, test, last_epoch, True))
+                    done = parse_event(
+                        run.engine.call(_native.Trainer.fit, self._stream, test, last_epoch, True)
+                    )
                 except Error:
                     self._has_failed = True
                     raise
@@ -266,7 +270,7 @@ class Fit:
         lags = kind == "step" and not self._pauses
         before = run.updates.optimizer.settings() if lags else None
         # Reading the weights would end an exchange rule's round at every step.
-        if run.live and (lags or (kind == "step" and run.plan._rule != "bsp")):
+        if run.live and (lags or (kind == "step" and run.plan._file["rule"] != "bsp")):
             run.warn_once(
                 "under this schedule or rule, the model is stale in step callbacks, and changes to its "
                 "weights there are overwritten; use on_epoch or on_eval"
@@ -318,7 +322,7 @@ class Fit:
         run.updates.schedulers.observe(event[options.monitor], event.epoch)
         if is_best and options.keep_best:
             folder = f"{run.listener.run_dir}/best"
-            run.engine.call("save_checkpoint", folder)
+            run.engine.call(_native.Trainer.save_checkpoint, folder)
             run.export(f"{folder}/model.safetensors", 0)
         if options.patience is not None and monitor.since_best >= options.patience:
             run.listener.console.say(

@@ -1,38 +1,38 @@
-"""The main loop of a trainer's other local processes, which repeat the native calls of process 0."""
+"""What a trainer's other local processes do. It does not import the converter, so that they start quickly."""
 
-import contextlib
-from multiprocessing.connection import Connection
+from typing import Any
 
 from torch import Tensor
 
 from .. import _native
-from .._errors import Error
 from .._events import Listener
-from .._mapped import resolve
-from .._processes import messages
+from .._mapped import InFile, resolve
+from .._processes import Follower
 
 
 class NoStream:
-    """In place of a stream: the other processes receive their rows from process 0."""
+    """Replaces a stream in a command, because the followers receive their rows from process 0."""
 
     def length(self) -> int:
         return 0
 
 
-def follow(connection: Connection) -> None:
-    """Its errors reach process 0 through the backend."""
-    trainer = None
-    tensors: dict[str, Tensor] = {}
-    for method, arguments in messages(connection):
-        with contextlib.suppress(Error):
-            if method == "start":
-                place, tensors = connection.recv(), resolve(arguments[2])
-                arguments = (*arguments[:2], tensors, *arguments[3:], place, Listener())
-                trainer = _native.Trainer(*arguments)
-            elif method == "set_float32_mode":
-                _native.set_float32_mode(*arguments)
-            elif method == "set_graphs" and trainer is not None:
-                trainer.set_graphs(arguments[0], tensors | resolve(arguments[1]))
-            else:
-                tensors = arguments[2] if method == "replace_model" else tensors
-                getattr(trainer, method)(*arguments)
+class TrainerFollower(Follower):
+    """Repeats the native calls of process 0. Its errors reach that process through the backend."""
+
+    def start(self, config: str, manifest: str, tensors: dict[str, Tensor | InFile], *rest: Any) -> None:
+        """The arguments are those of ``_native.Trainer``."""
+        self._tensors = resolve(tensors)
+        rest += (self.place, Listener())
+        self._trainer = _native.Trainer(config, manifest, self._tensors, *rest)
+
+    def set_float32_mode(self, mode: list[int]) -> None:
+        _native.set_float32_mode(mode)
+
+    def set_graphs(self, manifest: str, added: dict[str, Tensor | InFile]) -> None:
+        self._trainer.set_graphs(manifest, self._tensors | resolve(added))
+
+    def repeat(self, method: str, *arguments: Any) -> None:
+        """Calls a method of the native trainer."""
+        self._tensors = arguments[2] if method == "replace_model" else self._tensors
+        getattr(self._trainer, method)(*arguments)

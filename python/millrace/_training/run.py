@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from .. import _native
 from .._config import Config, check_replacement, describe_batch_norm
 from .._convert.module.batch import Loss, copy_batch
 from .._convert.module.state import substituted
@@ -21,6 +22,7 @@ from .._convert.weights.weights import Weights
 from .._devices import device_of, moved
 from .._errors import Error, invalid, warn
 from .._events import Event, Listener
+from .._formats import RunConfig
 from .._openmp import end_own_team
 from .._parallel.report import Explanation
 from .._plan import Plan
@@ -87,7 +89,7 @@ class Run:
         self.state = RunState(self.updates, self.link, self.listener.callbacks)
         self.recovery = Recovery(self)
         self.sources = Sources(self.model, self.weights, self.config.train)
-        self.settings: dict[str, Any] = {}  # the complete configuration
+        self.settings: RunConfig = {}  # the complete configuration
         self.batches: dict[int, Any] = {}  # not yet trained on, by step
         self.shards = 1  # of each training batch; the user has passed this process one of them
         self.closed = self.has_noted_single_reader = False
@@ -128,7 +130,7 @@ class Run:
     @property
     def plan(self) -> Plan:
         if self._plan is None:
-            document, step_s, slow_step_s, drawing = self.engine.call("plan")
+            document, step_s, slow_step_s, drawing = self.engine.call(_native.Trainer.plan)
             self._plan = Plan(document, step_s, drawing, self.listener.summary, slow_step_s)
         return self._plan
 
@@ -233,14 +235,14 @@ class Run:
         if self.attached is not None:
             return contextlib.nullcontext()
         own = dict(self.model.named_parameters()) | dict(self.model.named_buffers())
-        values = self.engine.call("read_state", list(own))
+        values = self.engine.call(_native.Trainer.read_state, list(own))
         return substituted(self.model, {name: value.to(own[name]) for name, value in values.items()})
 
     def export(self, path: str, max_shard_bytes: int) -> None:
         if self.attached is not None:
             self.attached.weights.export(path, max_shard_bytes, self.sources.paths)
         else:
-            self.engine.call("export_weights", path, max_shard_bytes, self.sources.paths)
+            self.engine.call(_native.Trainer.export_weights, path, max_shard_bytes, self.sources.paths)
 
     @contextlib.contextmanager
     def workers(self, trains: bool = False, follows: bool = True) -> Iterator[None]:
@@ -297,7 +299,9 @@ class Run:
             if self.engine.run_dir:
                 self.save_if_changed()
             self._handed_over_at = self.position.step
-            self.engine.call("all_reduce_max", 0.0)  # the run is aborted only when all have their weights
+            self.engine.call(
+                _native.Trainer.all_reduce_max, 0.0
+            )  # the run is aborted only when all have their weights
         elif method == "save_checkpoint":
             self.save()
         elif method == "state_dict":
@@ -309,15 +313,15 @@ class Run:
     def predict(self, inputs: Any) -> Any:
         with self.workers():
             inputs = copy_batch(inputs)
-            if self.select("predict", inputs):
-                outputs = self.engine.call("predict", self.tensors("predict", inputs))
+            if self.select("predict", inputs) and (tensors := self.tensors("predict", inputs)) is not None:
+                outputs = self.engine.call(_native.Trainer.predict, tensors)
                 return self.graphs.current("predict").unflatten(moved(outputs, device_of(self.model)))
             with self.current_model():
                 return self.eager.predict(inputs)
 
     def save(self) -> None:
         with self.workers():
-            self.engine.call("save_checkpoint")
+            self.engine.call(_native.Trainer.save_checkpoint)
         if not (self.engine.launched and self.engine.in_call):  # all must agree on whether closing saves
             self.saved_steps = self.position.step
 
@@ -327,7 +331,7 @@ class Run:
             is_edited |= self.attached is not None and self.attached.weights.take_edits()
             if self.position.step != self.saved_steps or (is_edited and not self.engine.launched):
                 with self.link.workers():
-                    self.engine.call("save_checkpoint")
+                    self.engine.call(_native.Trainer.save_checkpoint)
                 self.saved_steps = self.position.step
 
     def after_step(self, event: Event) -> None:
@@ -367,7 +371,7 @@ class Run:
     def follow_frozen(self) -> None:
         if self.attached is not None:
             if self.engine.in_call and self.attached.weights.take_edits():
-                self.engine.call("load_state", {})  # fit then saves this step again
+                self.engine.call(_native.Trainer.load_state, {})  # fit then saves this step again
         elif self.link.changed_constant or self.link.has_moved_frozen:
             self.link.has_moved_frozen = False
             self.graphs.forget_forward_graphs()
@@ -474,7 +478,7 @@ class Run:
         names = [
             each["name"] for each in self.graphs.training.manifest["tensors"] if each["kind"] != "constant"
         ]
-        values = self.engine.call("read_state", names) | self.link.modified_frozen()
+        values = self.engine.call(_native.Trainer.read_state, names) | self.link.modified_frozen()
         if not self.updates.in_python:
             optimizer.count_steps(self.position.step)
         self.link.detach()
@@ -520,7 +524,7 @@ class Run:
 
     def _activate(self) -> tuple[list[dict[str, Any]], dict[str, Tensor]] | None:
         """Gives the workers their weights, or those of ``resume``. Returns a Python optimizer's state."""
-        self.saved_steps = int(self.engine.call("steps_done"))
+        self.saved_steps = self.engine.call(_native.Trainer.steps_done)
         self._active = True
         self.link.advanced = self.saved_steps > 0 or "init_weights" in self.config.train
         text, tensors = self.engine.native.take_user_state()
@@ -595,7 +599,7 @@ class Run:
         if self.weights.in_files:
             raise Error(f"{said}, which cannot update a model on the meta device", code="unsupported")
         try:
-            self.engine.call("use_own_update", True)
+            self.engine.use_own_update()
         except Error as error:
             error.message = f"{said}: {error.message}"
             raise
@@ -612,9 +616,9 @@ class Run:
                     "an optimizer that evaluates the loss again needs global batches", code="unsupported"
                 )
             with self.link.workers():
-                return self.engine.call(
-                    "compute_gradients", self.tensors("train", self.batches[min(self.batches)])
-                )
+                tensors = self.tensors("train", self.batches[min(self.batches)])
+                assert tensors is not None
+                return self.engine.call(_native.Trainer.compute_gradients, tensors)
 
         with self.link.optimizer():
             self.listener.call_once("update", lambda: self.updates.step_in_python(gradients, loss, recompute))

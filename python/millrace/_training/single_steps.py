@@ -31,11 +31,11 @@ class SingleSteps:
                 own = Batches([batch], None, None, None, None, reading=reading)
                 stream = open_stream(run, own, "train", lambda batch: False)
                 stream.groups_for = lambda batch: run.groups(step)
-                loss = float(run.engine.call("step_on", stream))
+                loss = run.engine.call(_native.Trainer.step_on, stream)
             else:
                 run.batches = {step: copy_batch(batch)}
                 tensors = run.training_tensors(run.batches[step])
-                loss = float(run.engine.call("step", tensors, run.groups(step)))
+                loss = run.engine.call(_native.Trainer.step, tensors, run.groups(step))
             run.updates.after_step(step + 1)  # only process 0 has had the event
             if run.listener.has_callbacks("step"):
                 run.reject_changes_of_one_process()

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Collection, Mapping
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -17,7 +18,7 @@ def placeholder_batch() -> list[Tensor]:
     return [torch.zeros(1, dtype=torch.float32, device="cpu")]
 
 
-def placeholder_settings(model: torch.nn.Module, train: Table, samples: int, optimizer: Table) -> Json:
+def placeholder_settings(model: torch.nn.Module, train: Table, samples: int, optimizer: Table) -> Any:
     """The loop's part of the configuration. ``lr_schedule`` needs the optimizer's learning rate."""
     loop = {key: value for key, value in train.items() if not concerns_passes(key, value)}
     return {

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
+from ... import _native
 from ..._convert.module.batch import copy_batch
 from ..._errors import invalid
 from ..._optimizer import Settings
@@ -42,7 +43,10 @@ def compare_first_batches(run: "Run", batches: Batches) -> None:
     if batches.reading.processes > 1:
         digest = batches.first_digest
         own = math.inf if digest is None else float(digest + (batches.length() << 32))
-        highest, lowest = run.engine.call("all_reduce_max", own), -run.engine.call("all_reduce_max", -own)
+        highest, lowest = (
+            run.engine.call(_native.Trainer.all_reduce_max, own),
+            -run.engine.call(_native.Trainer.all_reduce_max, -own),
+        )
         batches.starts_alike |= lowest == highest < math.inf
 
 

@@ -91,7 +91,7 @@ class Recovery:
     def _save_for_launcher(self) -> None:
         run = self._run
         if any(run.config.train.get(key) for key in ("checkpoint_every_steps", "checkpoint_every_s")):
-            run.engine.call("keep_recovery_point", False)
+            run.engine.call(_native.Trainer.keep_recovery_point, False)
         else:
             run.warn_once(
                 "a restarted loop of step() calls returns to your last save_checkpoint(); set "

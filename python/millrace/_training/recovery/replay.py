@@ -12,14 +12,15 @@ import json
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
+from ... import _native
 from ..._convert import Conversion
 from ..._convert.module.state import patched
-from ..._errors import Error, warn
-from ..._events import Event, is_loss
+from ..._errors import Error, is_process_loss, warn
+from ..._events import Event
 from ..data.data import Stream
-from ..engine import Engine
+from ..engine import Engine, NativeMethod, P, R
 from .step_log import LoggedStep, StepLog
 
 _WITHOUT_MESSAGES = ("plan", "steps_done", "close")
@@ -40,7 +41,7 @@ class _Call:
     step: int  # at its start
     trains: bool
     is_done: bool = False
-    result: Any = None
+    result: object = None
 
 
 class ReplayingEngine(Engine):
@@ -58,20 +59,22 @@ class ReplayingEngine(Engine):
         return self._options is not None and self.processes > 1
 
     def begin_log(self, options: ReplayOptions) -> None:
-        self.call("keep_recovery_point", True)
+        self.call(_native.Trainer.keep_recovery_point, True)
         self._options = options
         self._tolerate_losses()
 
     def shorten_log(self) -> None:
         """Before a step: takes the recovery points that are due."""
         renews = self.log.is_full or bool(self.log.gap)
-        self.log.forget_before(self.call("keep_recovery_point", renews))
+        self.log.forget_before(self.call(_native.Trainer.keep_recovery_point, renews))
         if renews:
             self.log.gap = ""
 
     def end_log(self) -> None:
         if self.is_logging:
-            self.call("all_reduce_max", 0.0)  # finds a process that was lost since the last call
+            self.call(
+                _native.Trainer.all_reduce_max, 0.0
+            )  # finds a process that was lost since the last call
         self._options, self.log = None, StepLog()
 
     def set_graphs(self, conversion: Conversion, manifest: str) -> None:
@@ -82,19 +85,16 @@ class ReplayingEngine(Engine):
         self._complete(lambda: self._give_graphs(conversion, manifest))
         self._graphs[conversion.manifest["purpose"]] = (conversion, manifest)
 
-    def call(self, method: str, *arguments: Any) -> Any:
-        if not self.is_logging or method in _WITHOUT_MESSAGES:
-            return super().call(method, *arguments)
+    def call(self, method: NativeMethod[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+        if not self.is_logging or method.__name__ in _WITHOUT_MESSAGES:
+            return super().call(method, *args, **kwargs)
         if not self.in_call:
-            self._begin_call(trains=method == "step")
-        self._record(method, arguments)
+            self._begin_call(trains=method is _native.Trainer.step)
+        self._record(method.__name__, args)
         if self.in_call:
-            return super().call(method, *arguments)
-        stream = next((each for each in arguments if isinstance(each, Stream)), None)
-        result = self._complete(lambda: self._call_once(method, *arguments), stream)
-        if method == "use_own_update":
-            (self._has_own_update,) = arguments
-        return result
+            return super().call(method, *args, **kwargs)
+        stream = next((each for each in args if isinstance(each, Stream)), None)
+        return self._complete(lambda: self._call_once(method, *args, **kwargs), stream)
 
     def _begin_call(self, trains: bool) -> None:
         step = self.native.position()[0]
@@ -114,14 +114,14 @@ class ReplayingEngine(Engine):
         elif method in _GAPS:
             log.gap = _GAPS[method]
 
-    def _complete(self, work: Callable[[], Any], stream: Stream | None = None) -> Any:
+    def _complete(self, work: Callable[[], R], stream: Stream | None = None) -> R:
         call, listener = self._current, self._listener
         with listener.remembering_calls(), self._following_step():
             while not call.is_done:
                 try:
                     self._attempt(work)
                 except Error as error:
-                    if not is_loss(error):
+                    if not is_process_loss(error):
                         raise
                     self._survive(error)
                     if listener.skip_finished_calls():
@@ -129,21 +129,26 @@ class ReplayingEngine(Engine):
                         warn(f"a process was lost during a callback, which {outcome}")
                     if stream is not None and not call.is_done:
                         stream.rewind()
-        return call.result
+        return cast(R, call.result)
 
-    def _attempt(self, work: Callable[[], Any]) -> None:
+    def _attempt(self, work: Callable[[], object]) -> None:
         try:
             self._current.result = work()
         except BaseException as error:
-            if self.launched and self.running and error is not self.shared_error and not is_loss(error):
+            if (
+                self.launched
+                and self.running
+                and error is not self.shared_error
+                and not is_process_loss(error)
+            ):
                 try:  # only this process raises it, and the others wait
-                    self._call_once("all_reduce_max", 0.0)
+                    self._call_once(_native.Trainer.all_reduce_max, 0.0)
                 except Error as failure:
                     self.abort(failure.message)
             raise
         self._current.is_done = True
         if self.launched:
-            self._call_once("all_reduce_max", 0.0)
+            self._call_once(_native.Trainer.all_reduce_max, 0.0)
 
     def _following_step(self) -> contextlib.AbstractContextManager[None]:
         handlers, step = self._listener.handlers, self._current.step
@@ -151,7 +156,7 @@ class ReplayingEngine(Engine):
         def after_step(event: Event) -> None:
             self.log.steps[step].loss = event.loss
             if self._unreported and (edits := self.log.edits.get(step + 1)):  # of an earlier attempt
-                self._call_once("load_state", edits)
+                self._call_once(_native.Trainer.load_state, edits)
             handlers["step"](event)
             while self._unreported:
                 self._listener.call_back("recovery", self._unreported.pop(0))
@@ -183,7 +188,7 @@ class ReplayingEngine(Engine):
 
     def _may_continue(self, error: Error) -> bool:
         assert self._options is not None
-        if self.log.gap or self._listener.was_stopping or not is_loss(error):
+        if self.log.gap or self._listener.was_stopping or not is_process_loss(error):
             return False
         limit = self._options.max_restarts
         if not self.running and 0 < limit <= self.restarts:
@@ -210,17 +215,17 @@ class ReplayingEngine(Engine):
             self._restart(error.message)
             self._tolerate_losses()
             return
-        self._call_once("recover")
+        self._call_once(_native.Trainer.recover)
         for graphs in () if self.launched else self._graphs.values():  # a follower may have missed them
             self._give_graphs(*graphs)
 
     def _catch_up(self) -> None:
         call, restored = self._current, self.native.position()[0]
-        done_by_all = -self._call_once("all_reduce_max", 1.0 - call.number - call.is_done)
+        done_by_all = -self._call_once(_native.Trainer.all_reduce_max, 1.0 - call.number - call.is_done)
         call.is_done = done_by_all == call.number
         if call.trains and restored == call.step + 1 and not call.is_done:  # its callback has saved
             loss = self.log.steps[call.step].loss
-            call.result = self._call_once("all_reduce_max", -math.inf if loss is None else loss)
+            call.result = self._call_once(_native.Trainer.all_reduce_max, -math.inf if loss is None else loss)
             call.is_done = True
         end = call.step + (call.trains and call.is_done)
         steps = range(restored, end)
@@ -231,19 +236,19 @@ class ReplayingEngine(Engine):
                 code="unsupported",
             )
         self._replay(steps)
-        self._call_once("keep_recovery_point", True)
+        self._call_once(_native.Trainer.keep_recovery_point, True)
 
     def _replay(self, steps: range) -> None:
         assert self._model is not None
         first, difference = (self._model[1], json.dumps(self._model[1].manifest)), ""
         for step in steps:
             logged = self.log.steps[step]
-            self._call_once("load_state", self.log.edits.get(step, {}))
+            self._call_once(_native.Trainer.load_state, self.log.edits.get(step, {}))
             self._give_graphs(*(logged.graphs or first))
-            loss = self._call_once("step", logged.batch, logged.groups)
+            loss = self._call_once(_native.Trainer.step, logged.batch, logged.groups)
             if logged.loss is not None and abs(loss - logged.loss) > _LOSS_TOLERANCE * abs(logged.loss):
                 difference = difference or f"step {step + 1} now has the loss {loss:g}, not {logged.loss:g}"
-        self._call_once("load_state", self.log.edits.get(steps.stop, {}))
+        self._call_once(_native.Trainer.load_state, self.log.edits.get(steps.stop, {}))
         self._give_graphs(*self._graphs.get("train", first))
         if difference:
             warn(

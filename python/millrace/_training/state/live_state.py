@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 from torch.utils.dlpack import from_dlpack
 
+from ... import _native
 from ..engine import Engine
 from .former_memory import FormerMemory
 from .updates import Updates
@@ -63,7 +64,7 @@ class LiveState:
         self._share({name: offered[name] for name in names if name in offered and not _is_count(name)})
         found = {name: offered[name].clone() for name in names if name in offered and _is_count(name)}
         unread = [name for name in names if name not in offered and not self._is_known(name)]
-        found |= self._engine.call("read_state", unread) if unread else {}
+        found |= self._engine.call(_native.Trainer.read_state, unread) if unread else {}
         for name, value in found.items():
             if (tensor := self._tensor(name)) is None:
                 optimizer.set_state(name, value.clone())

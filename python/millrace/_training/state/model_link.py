@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 import torch
 from torch import Tensor
 
+from ... import _native
 from ..._convert import Conversion
 from ..._convert.module.state import named_tensors, uncompiled
 from ..._convert.weights.weight_names import uses_peft
@@ -81,7 +82,7 @@ class ModelLink:
                 if name in self._carried and self._carried[name].shape == master.shape:
                     master.copy_(self._carried[name])
             masters.follow_edits()
-            self._engine.call("load_state", masters.values)
+            self._engine.call(_native.Trainer.load_state, masters.values)
         self._sources, self.changed_constant = training.tensors, None
         if not training.weights.in_files:
             self._state = PrivateState(self._engine, self._updates.optimizer, self._model, self._weights)
@@ -161,7 +162,7 @@ class ModelLink:
             else:
                 self._copy_weights()
             if self._state is not None and (names := list(with_masters(self._trained))):
-                self._carried = self._engine.call("read_state", names)
+                self._carried = self._engine.call(_native.Trainer.read_state, names)
         return True
 
     def hand_over(self) -> bool:
@@ -203,7 +204,7 @@ class ModelLink:
     def _copy_weights(self) -> None:
         """Gives the model the workers' values of its trained tensors, except those on the meta device."""
         for name, value in (
-            self._engine.call("read_state", list(self._weights)) if self._weights else {}
+            self._engine.call(_native.Trainer.read_state, list(self._weights)) if self._weights else {}
         ).items():
             if value.shape == self._weights[name].shape:
                 self._weights[name].detach().copy_(value)
@@ -222,7 +223,7 @@ class ModelLink:
             }
         self._edited |= bool(changed)
         if self._engine.running and (changed or (self._engine.launched and not self._engine.in_call)):
-            self._engine.call("load_state", changed)
+            self._engine.call(_native.Trainer.load_state, changed)
 
     def _borrow_frozen_memory(self) -> None:
         """After ``p.data = x`` the workers still read the old memory, which the user may want back."""

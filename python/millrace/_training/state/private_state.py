@@ -117,7 +117,7 @@ class PrivateState:
         _native.return_freed_memory()
         shared = self._engine.native.aliases() if closing else {}
         names = [*self._weights, *self._optimizer.state_names()]
-        values = self._engine.call("read_state", [name for name in names if name not in shared])
+        values = self._engine.call(_native.Trainer.read_state, [name for name in names if name not in shared])
         for name, value in (values | {name: shared[name] for name in names if name in shared}).items():
             if name not in self._weights:
                 self._optimizer.set_state(name, value)
@@ -162,7 +162,7 @@ class PrivateState:
         given = self._optimizer.read_state()
         return {
             name: given.get(name, torch.zeros_like(value))
-            for name, value in self._engine.call("optimizer_state").items()
+            for name, value in self._engine.call(_native.Trainer.optimizer_state).items()
             if name.rpartition("/")[0] in parameters
         }
 
