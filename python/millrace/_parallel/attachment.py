@@ -18,30 +18,31 @@ from .. import _torch
 from .._convert.module import state, threads
 from . import compilation, distributed, python_call, world
 from .dispatch import Dispatcher
+from .invocation import Args, Kwargs
 from .layout import Layout
 from .recomputation import Choice, Choices, Role, is_in_function
 from .report import Report
 from .variant import Runtime
 from .workers import Workers
 
-_AS_IT_IS = object()
+_AS_IT_IS = object()  # stands for the result of a call that is left to PyTorch
 
 
-class _Thread(threading.local):
-    is_inside = False  # a call of the model
+class _ModelThread(threading.local):
+    is_inside = False  # whether this thread is in a call of the model
 
 
 class Attachment:
     """All that ``parallelize`` adds. It refers to modules weakly, so dropping the model ends the workers.
 
     Direct submodules are intercepted too, for loops that call those, as a ``training_step`` often does.
-    The others are once a call has to run in Python around them.
+    Deeper ones are intercepted once a call has to run in Python around them.
     """
 
     def __init__(self, model: Module, layout: Layout, verbose: bool) -> None:
         self.model = weakref.ref(model)
-        self.thread = _Thread()
-        self.compiler: Callable[[compilation.Compiled], compilation.Compiled] | None = None  # of the model
+        self.thread = _ModelThread()
+        self.compiler: Callable[[compilation.Compiled], compilation.Compiled] | None = None  # the script's
         self.replica = distributed.connect(model, layout)
         self.report = Report(type(model).__name__, layout.forbids_fallback, verbose and world.rank() == 0)
         self._workers = Workers(layout, model)
@@ -57,7 +58,7 @@ class Attachment:
 
     @property
     def dispatcher(self) -> Dispatcher:
-        """Of the model's own calls."""
+        """The dispatcher of the model itself, as opposed to those of its submodules."""
         return self.interceptors[0].dispatcher
 
     def reach_blocks(self) -> None:
@@ -69,7 +70,7 @@ class Attachment:
 
     def remove(self) -> None:
         self._workers.return_weights()
-        self.report.is_called = True  # the script knows
+        self.report.is_called = True  # a released model needs no warning that it was never called
         self._close()
 
 
@@ -112,8 +113,8 @@ class _Interceptor:
         if type(module).__getstate__ is not Module.__getstate__ and not hasattr(module, "__deepcopy__"):
             self._attributes["__getstate__"] = self._state_of_copy
 
-    def _state_of_copy(self) -> Any:
-        """A class's own ``__getstate__``, as an LSTM's, may keep the attribute that Module's drops."""
+    def _state_of_copy(self) -> object:
+        """Returns the state without the interceptor, which a class's own ``__getstate__`` may keep."""
         module = self._module()
         kind: Any = type(module)
         found = self._own_getstate() if self._own_getstate else kind.__getstate__(module)
@@ -121,8 +122,8 @@ class _Interceptor:
             return found
         return {key: each for key, each in found.items() if key not in (_torch.COMPILED_CALL, "__getstate__")}
 
-    def __reduce__(self) -> Any:
-        return type(None), ()  # for a module that copies its own attributes
+    def __reduce__(self) -> tuple[type[None], tuple[()]]:
+        return type(None), ()  # a module that copies its own attributes gets None for this one
 
     def remove(self) -> None:
         self.dispatcher.conversions.cache.clear()
@@ -134,18 +135,18 @@ class _Interceptor:
             if self._replaced is not None:
                 self._attributes[_torch.COMPILED_CALL] = self._replaced
 
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+    def __call__(self, /, *args: object, **kwargs: object) -> object:
+        module: Any = self._module()
         if torch.compiler.is_compiling():
-            module: Any = self._module()
             if self.attachment.replica is None and compilation.forbids_graph_breaks():
                 return getattr(module, _torch.CALL)(*args, **kwargs)
             return self._enter(module, args, kwargs)
         # A clone that copied the module's __dict__ holds this object too.
         caller = sys._getframe(1).f_locals.get("self")
-        return self._enter(caller if isinstance(caller, Module) else self._module(), args, kwargs)
+        return self._enter(caller if isinstance(caller, Module) else module, args, kwargs)
 
     @torch.compiler.disable(recursive=False)  # type: ignore[no-untyped-call, untyped-decorator]
-    def _enter(self, module: Any, args: Any, kwargs: Any) -> Any:
+    def _enter(self, module: Module, args: Args, kwargs: Kwargs) -> object:
         """Suspends the script's compiler, except for a module that runs as it is."""
         callback = _torch.set_eval_frame(None)
         try:
@@ -158,8 +159,8 @@ class _Interceptor:
             return self._replaced(*args, **kwargs)
         return getattr(module, _torch.CALL)(*args, **kwargs)
 
-    def _compiled(self, module: Any, callback: Any) -> compilation.Compiled | None:
-        """The call that the script would make without Millrace, if that is a compiled one."""
+    def _compiled(self, module: Module, callback: object) -> compilation.Compiled | None:
+        """Returns the compiled call that the script would make without Millrace, if there is one."""
         call = getattr(module, _torch.CALL)
         if self._replaced is not None:
             return self._replaced  # type: ignore[no-any-return]
@@ -168,7 +169,7 @@ class _Interceptor:
             return lambda *args, **kwargs: compiler(call)(*args, **kwargs)
         return functools.partial(compilation.resume, callback, call) if callback else None
 
-    def _call(self, module: Any, callback: Any, args: Any, kwargs: Any) -> Any:
+    def _call(self, module: Module, callback: object, args: Args, kwargs: Kwargs) -> object:
         thread = self.attachment.thread
         if state.this_thread.is_converting or vars(module) is not self._attributes:
             return _AS_IT_IS
@@ -191,7 +192,9 @@ class _Interceptor:
         finally:
             thread.is_inside = was_inside
 
-    def _call_entry(self, choice: Choice, module: Any, callback: Any, args: Any, kwargs: Any) -> Any:
+    def _call_entry(
+        self, choice: Choice, module: Module, callback: object, args: Args, kwargs: Kwargs
+    ) -> object:
         if choice.role is Role.BLOCK:
             with python_call.PythonCall(self.attachment.runtime, None, measures=False) as repeated:
                 return self._call_block(choice, repeated, module, args, kwargs)
@@ -211,12 +214,12 @@ class _Interceptor:
         return Role.BLOCK if takes_blocks else Role.PLAIN
 
     def _call_block(
-        self, choice: Choice, around: python_call.PythonCall, module: Any, args: Any, kwargs: Any
-    ) -> Any:
+        self, choice: Choice, around: python_call.PythonCall, module: Module, args: Args, kwargs: Kwargs
+    ) -> object:
         # PyTorch passes the arguments and results of a module with such hooks through an autograd.Function.
         flush = around.flush if any(_torch.backward_hooks(module)) else lambda: None
 
-        def forward(args: Any, kwargs: Any) -> Any:
+        def forward(args: Args, kwargs: Kwargs) -> object:
             output = self.dispatcher.call_block(choice, around, module, args, kwargs)
             flush()
             return output
@@ -227,13 +230,15 @@ class _Interceptor:
 
 @functools.lru_cache(maxsize=64)
 def _replaces_itself(code: types.CodeType | None) -> bool:
-    """Such a ``forward`` is not the model: Lightning sends its whole step through a DDP wrapper that way."""
+    """Whether this code assigns ``forward``, as Lightning's does to send a whole step through DDP."""
     steps = dis.get_instructions(code) if code else ()
     return any((step.opname, step.argval) == ("STORE_ATTR", "forward") for step in steps)
 
 
-def _call_with_hooks(module: Any, forward: Callable[[Any, Any], Any], args: Any, kwargs: Any) -> Any:
-    """Lets PyTorch run the module's own hooks, around ``forward`` in place of the module's."""
+def _call_with_hooks(
+    module: Module, forward: Callable[[Args, Kwargs], object], args: Args, kwargs: Kwargs
+) -> object:
+    """Calls ``forward`` in place of the module's, and lets PyTorch run the module's hooks around it."""
     if not any(_torch.module_hooks(module)) and not threads.has_global_hooks():
         return forward(args, kwargs)
     attributes = vars(module)
@@ -243,7 +248,7 @@ def _call_with_hooks(module: Any, forward: Callable[[Any, Any], Any], args: Any,
         else:
             restore.callback(attributes.pop, "forward")
 
-        def once(*args: Any, **kwargs: Any) -> Any:
+        def once(*args: object, **kwargs: object) -> object:
             restore.close()
             return forward(args, kwargs)
 

@@ -14,7 +14,7 @@ _KEPT_BYTES = 1 << 20  # enough for statistics; larger buffers are tables, queue
 
 
 class Broadcasts:
-    """DDP broadcasts the buffers before each call that follows a synchronized one. So does a training call.
+    """Broadcasts the buffers before each training call that follows a synchronized one, as DDP does.
 
     A call that evaluates must not communicate, because one process may make it alone. It takes its values
     from a broadcast at the end of the last backward pass.
@@ -35,7 +35,7 @@ class Broadcasts:
         self._send_checked([*self._parameters(model), *self._buffers(model)], source)
 
     def new_parameters(self, model: nn.Module) -> list[Tensor]:
-        """Those that the script has added or replaced, perhaps with other random values in each process."""
+        """Returns the parameters that the script has added or replaced, which may differ by process."""
         return [parameter for parameter in self._parameters(model) if parameter not in self._known]
 
     def send_new_parameters(self, model: nn.Module, source: int) -> None:
@@ -46,7 +46,7 @@ class Broadcasts:
 
     @contextlib.contextmanager
     def around_call(self, model: nn.Module, trains: bool, synchronizes: bool) -> Iterator[None]:
-        """A process may repeat a call that has failed, as for lack of memory, without the others."""
+        """Updates the buffers before a call. A process may repeat a failed call without the others."""
         is_collective = trains or self._is_in_step
         if is_collective and self._is_owed:
             self._pay(model, overwrites=self.is_due)
@@ -60,12 +60,12 @@ class Broadcasts:
             self._is_owed = self._is_in_step = synchronizes
 
     def after_joined_call(self, synchronizes: bool) -> None:
-        """Under ``join``, every call is collective, and the caller has sent the buffers that were due."""
+        """Records a call under ``join``, where all are collective and the caller sends the buffers."""
         self.is_due = self._is_owed = synchronizes
         self._kept, self._is_in_step = [], False
 
     def before_reduction(self, model: nn.Module) -> None:
-        """Makes up for a call that was no training call here, as it may have been one elsewhere."""
+        """Joins the broadcast that other processes made in a call that trained there, but not here."""
         if self._is_owed and not self._is_in_step:
             self._pay(model, overwrites=False)
 
@@ -78,7 +78,7 @@ class Broadcasts:
         self._is_owed, self._is_in_step = True, False
 
     def take_kept(self) -> None:
-        """Leaves out the buffers that the script has changed since, as by loading a checkpoint."""
+        """Applies the last broadcast, except to buffers that the script has changed since."""
         for buffer, before, received in self._kept:
             if (buffer.device, buffer.dtype) == (before.device, before.dtype) and torch.equal(buffer, before):
                 buffer.data.copy_(received)
@@ -100,7 +100,7 @@ class Broadcasts:
                 self._known[tensor] = True
 
     def _parameters(self, model: nn.Module) -> list[Tensor]:
-        """Without lazy ones, and without the tensors that ``functional_call`` puts in their place."""
+        """Returns the parameters, except lazy ones and the tensors that ``functional_call`` swaps in."""
         return [
             parameter
             for name, parameter in model.named_parameters()

@@ -3,9 +3,9 @@
 import contextlib
 import functools
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -24,16 +24,24 @@ from .placeholders import Detour, DetourNode, Placeholder, forbid_own_gradient
 from .recomputation import is_in_function
 from .variant import Runtime, Variant, is_fatal
 
-_MAX_REPEATS = 12  # of one block, so that a loop over time steps needs only short chains
+_MAX_REPEATS = 12  # calls of one block in a chain, so that a loop over time steps gives short chains
 
 
 @dataclass
-class _Block:
+class _WaitingBlock:
     variant: Variant
     tensors: dict[str, Tensor]
     symbols: dict[str, int]
     seed: int
     flops: int
+
+
+class _CallArguments(NamedTuple):
+    variant: Variant
+    inputs: list[Tensor]
+    tensors: dict[str, Tensor]
+    symbols: dict[str, int]
+    seed: int
 
 
 def _memory(tensor: Tensor) -> int:
@@ -50,7 +58,7 @@ def _autograd_mode() -> tuple[bool, bool]:
 
 
 class Chain:
-    """``trains`` says which calls of the report its work counts towards; None: it repeats earlier work."""
+    """The waiting blocks. Their work is reported with or without gradients, by ``trains``, or not at all."""
 
     def __init__(self, runtime: Runtime, trains: bool | None) -> None:
         self._runtime, self._trains = runtime, trains
@@ -58,7 +66,7 @@ class Chain:
 
     def _clear(self) -> None:
         self.is_waiting = False
-        self._wiring, self._blocks = Wiring(), list[_Block]()
+        self._wiring, self._blocks = Wiring(), list[_WaitingBlock]()
         self._inputs: list[Tensor] = []
         self._given: dict[tuple[int, BatchDim | None], tuple[int, Tensor]] = {}
         self._placeholders: dict[Output, weakref.ref[Placeholder]] = {}
@@ -76,7 +84,7 @@ class Chain:
         return _memory(tensor) in self._read
 
     def add(self, invocation: Invocation, starts: bool) -> list[Placeholder] | None:
-        """The block's outputs, or None if it cannot join. Only one that ``starts`` can be the first."""
+        """Adds a block and returns its outputs, or None if it cannot join. A first one needs ``starts``."""
         conversion, variant, tensors = invocation.conversion, invocation.variant, invocation.tensors()
         structure = conversion.structure
         if structure.violations or structure.rebound or variant.whole_batch or variant.runs_at_once:
@@ -111,12 +119,12 @@ class Chain:
         self._written.update(_memory(tensors[name]) for name in conversion.trace.updates)
         outputs = self._new_placeholders(invocation, leaves)
         self._blocks.append(
-            _Block(variant, tensors, invocation.symbols, invocation.draw_seed(), invocation.flops)
+            _WaitingBlock(variant, tensors, invocation.symbols, invocation.draw_seed(), invocation.flops)
         )
         return outputs
 
     def _continues(self, invocation: Invocation) -> bool:
-        """A chain is one node of autograd's graph, so independent blocks must not share one."""
+        """Whether the block may follow. A chain is one autograd node, so independent blocks must not."""
         repeats = sum(block.variant is invocation.variant for block in self._blocks)
         is_dependent = any(map(self._awaits, invocation.given))
         return is_dependent and self._mode == _autograd_mode() and repeats < _MAX_REPEATS
@@ -167,35 +175,37 @@ class Chain:
         first, detour = self._blocks[0], weakref.ref(self._detour[0])
         self._detour = (Detour(), None)
         if len(self._blocks) > 1:
-            variant, *given = self._joined(list(alive))
-            outputs = variant.computation.trace.outputs
+            given = self._joined(list(alive))
+            outputs = given.variant.computation.trace.outputs
         else:
-            variant, given = first.variant, [self._with_counter(), first.tensors, first.symbols, first.seed]
-            outputs = [variant.computation.trace.outputs[place.place] for place in alive]
+            given = _CallArguments(
+                first.variant, self._with_counter(), first.tensors, first.symbols, first.seed
+            )
+            outputs = [first.variant.computation.trace.outputs[place.place] for place in alive]
         updates = {}
 
         def finish(values: Values) -> Values:
-            for name, value in variant.computation.trace.updates.items():
+            for name, value in given.variant.computation.trace.updates.items():
                 updates[name] = values[value].detach()
             for value, placeholder in zip(outputs, alive.values(), strict=True):
                 order = memory_order(placeholder)
                 values[value] = placeholder.become(in_order(values[value], order))
             return values
 
-        self._run_call(variant, given, finish)
+        self._run_call(given, finish)
         if (escaped := detour()) is not None:
             repetition = Call(*self._joined(list(self._placeholders)))
             variants = [block.variant for block in self._blocks]
             escaped.differentiate = functools.partial(_repeat, repetition, list(self._placeholders), variants)
         for name, values in updates.items():
-            given[1][name].data.copy_(values)
+            given.tensors[name].data.copy_(values)
 
-    def _run_call(self, variant: Variant, given: list[Any], finish: Any) -> None:
+    def _run_call(self, given: _CallArguments, finish: Callable[[Values], Values]) -> None:
         report, paths = self._runtime.report, [block.variant.path for block in self._blocks]
         try:
             if reason := self._runtime.workers.why_unavailable():
                 raise Error(reason, code="unsupported")
-            call = Call(variant, *given)
+            call = Call(*given)
             call.run(finish)
         except Error as error:
             if is_fatal(error):
@@ -204,7 +214,7 @@ class Chain:
         if not reason:
             report.count_blocks(paths, self._trains, sum(block.flops for block in self._blocks), call.plan)
             return
-        finish(_in_python(variant, *given))  # a bad batch raises what PyTorch raises
+        finish(_in_python(given))  # a bad batch raises what PyTorch raises
         report.note_fallback(paths[0], reason)
         for block in self._blocks:
             block.variant.runs_at_once = True
@@ -212,8 +222,8 @@ class Chain:
     def _with_counter(self) -> list[Tensor]:
         return [torch.zeros(self._wiring.sizes["B"], dtype=torch.int64, device="cpu"), *self._inputs]
 
-    def _joined(self, outputs: Sequence[Output]) -> tuple[Any, ...]:
-        """The arguments of the whole chain's ``Call``."""
+    def _joined(self, outputs: Sequence[Output]) -> _CallArguments:
+        """Returns the arguments of one ``Call`` for the whole chain."""
         runtime, wiring, blocks = self._runtime, self._wiring, self._blocks
         variant = runtime.chains.find(
             wiring.key(outputs),
@@ -227,12 +237,11 @@ class Chain:
             for link, block in enumerate(blocks)
             for name, tensor in block.tensors.items()
         }
-        return variant, self._with_counter() + seeds, tensors, self._wiring.sizes, 0
+        return _CallArguments(variant, self._with_counter() + seeds, tensors, self._wiring.sizes, 0)
 
 
-def _in_python(
-    variant: Variant, inputs: list[Tensor], tensors: dict[str, Tensor], symbols: dict[str, int], seed: int
-) -> Values:
+def _in_python(arguments: _CallArguments) -> Values:
+    variant, inputs, tensors, symbols, seed = arguments
     trace = variant.computation.trace
     wanted = [*trace.outputs, *trace.updates.values()]
     tensors = tensors | {name: tensors[name].clone() for name in trace.updates}
@@ -247,7 +256,7 @@ def _in_python(
 def _repeat(
     call: Call, places: list[Output], blocks: list[Variant], seeds: dict[Output, Tensor]
 ) -> dict[str, Tensor]:
-    """Later calls of these blocks return real tensors, and so avoid the repetition."""
+    """Repeats a chain for the gradients of a detour. Later calls of these blocks return real tensors."""
     outputs = dict(zip(places, call.variant.computation.trace.outputs, strict=True))
     for place in seeds:
         blocks[place.link].ends_chain = True

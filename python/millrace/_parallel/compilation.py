@@ -10,23 +10,24 @@ from torch.nn import Module
 
 from .. import _torch
 from .._convert.module import state, threads
+from .invocation import Args, Kwargs
 
-Compiled = Callable[..., Any]
+Compiled = Callable[..., object]
 """A module's whole call, with its hooks, as the script has compiled it."""
 
 
 class Bypass:
     """Replaces the ``forward`` of ``torch.compile``'s wrapper, which would inline the module's call."""
 
-    def __init__(self, module: Module, compiled: Any) -> None:
+    def __init__(self, module: Module, compiled: Compiled) -> None:
         self._module, self.__wrapped__ = module, compiled
 
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+    def __call__(self, /, *args: object, **kwargs: object) -> object:
         return self._module(*args, **kwargs)
 
 
 @torch.compiler.disable(recursive=False)  # type: ignore[no-untyped-call, untyped-decorator]
-def resume(callback: Any, function: Compiled, /, *args: Any, **kwargs: Any) -> Any:
+def resume(callback: Any, function: Compiled, /, *args: object, **kwargs: object) -> object:
     """Calls ``function`` under the compiler that was active where the script called the module."""
     before = _torch.set_eval_frame(callback)
     try:
@@ -35,8 +36,8 @@ def resume(callback: Any, function: Compiled, /, *args: Any, **kwargs: Any) -> A
         _torch.set_eval_frame(before)
 
 
-def run_forward(module: Module, compiled: Compiled | None, args: Any, kwargs: Any) -> Any:
-    """The module's hooks are already running around this."""
+def run_forward(module: Module, compiled: Compiled | None, args: Args, kwargs: Kwargs) -> object:
+    """Runs ``forward``, compiled if possible, without the hooks, which the caller is already running."""
     if compiled is None or threads.has_global_hooks():
         return module.forward(*args, **kwargs)
     with contextlib.ExitStack() as stack:
@@ -51,5 +52,5 @@ def has_compiled_parts(module: Module) -> bool:
 
 @torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]
 def forbids_graph_breaks() -> bool:
-    """While the compiler traces: whether the script has asked for ``fullgraph``."""
+    """Whether the script has asked for ``fullgraph``. Call it only while the compiler traces."""
     return _torch.is_fullgraph()

@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch.nn import Module
@@ -19,7 +19,7 @@ from .._convert.rejection import is_installed_module, without_advice
 from .._devices import device_of
 from .._errors import Error
 from .distributed import is_in_backward
-from .invocation import Invocation, match
+from .invocation import Args, Invocation, Kwargs, match
 from .report import TOO_SLOW_TO_CONVERT, without_numbers
 from .variant import Runtime, Variant
 
@@ -27,9 +27,9 @@ _CALLS_PER_BUDGET = 1024  # after so many calls in Python, a conversion may take
 
 
 class _Form(NamedTuple):
-    mode: Any
+    mode: tuple[object, ...]  # the module's class and the gradient mode, then other settings
     arguments: arguments.Form
-    orders: list[list[int]]  # of the dimensions in memory, for a block
+    orders: list[list[int]]  # the memory order of each tensor's dimensions, if this is a block
 
 
 @dataclass
@@ -48,7 +48,7 @@ class Rejection:
 
 
 class InPython(Exception):
-    """With the reason. ``opens``: the module's submodules may run on the workers.
+    """Sends a call to Python, and gives the reason. With ``opens``, submodules may still use the workers.
 
     ``rejection`` is remembered once PyTorch has shown that the batch is not at fault.
     """
@@ -65,12 +65,19 @@ class Conversions:
         self.cache = ConversionCache[_Converted](lambda entry: entry.conversion.forget_module())
         self._first_shapes: deque[tuple[_Form, list[torch.Size]]] = deque(maxlen=MAX_CONVERSIONS)
         self._opens_sizes = True
-        self._over_budget: dict[Any, int] = {}  # the call of the next attempt, by class and gradient mode
+        self._over_budget: dict[
+            object, int
+        ] = {}  # the call at which to try again, by class and gradient mode
 
     def find(
-        self, module: Module, args: Any, kwargs: Any, around: Surroundings | None, prepare: Callable[[], None]
+        self,
+        module: Module,
+        args: Args,
+        kwargs: Kwargs,
+        around: Surroundings | None,
+        prepare: Callable[[], None],
     ) -> Invocation:
-        """Calls ``prepare`` before it converts. Raises ``InPython``."""
+        """Finds or makes a conversion for the call, or raises ``InPython``. ``prepare`` precedes making."""
         if not self.cache.calls and around is None:
             lazy.initialize_for_call(module, args, kwargs)
         self.cache.calls += 1
@@ -113,7 +120,7 @@ class Conversions:
         return found
 
     def _budget(self) -> float | None:
-        """A script that gives a layout, or forbids Python, has asked for the conversion."""
+        """Returns the scale of the conversion's budget, or None if the script has asked for the workers."""
         layout = self._runtime.layout
         is_optional = layout.is_open and not layout.forbids_fallback and not is_in_backward()
         return 1 + self.cache.calls / _CALLS_PER_BUDGET if is_optional else None
@@ -124,7 +131,7 @@ class Conversions:
         return layout.divides and not layout.forbids_fallback and has_blocks(module)
 
     def keep_sizes_fixed(self) -> bool:
-        """After the latest conversion's graphs have failed. Returns whether open sizes may be the cause."""
+        """Drops the latest conversion if open sizes may have made it fail, and returns whether it did."""
         latest = next(iter(self.cache), None)
         if latest is None or not latest.opens_sizes:
             return False
@@ -133,7 +140,7 @@ class Conversions:
         return True
 
     def _check_rejections(self, form: _Form) -> list[str]:
-        """Returns what has changed since those of this form.
+        """Raises ``InPython`` if an earlier rejection still holds, or else returns what has changed since.
 
         A module that has never converted, and has failed twice for one reason, fails for any arguments.
         """
@@ -185,11 +192,11 @@ def has_matrices(module: Module) -> bool:
 
 
 def has_blocks(module: Module) -> bool:
-    """Blocks on one GPU would gain nothing from a pipeline."""
+    """Whether submodules are worth running on the workers. On one GPU, a pipeline would gain nothing."""
     return any(map(has_matrices, module.children())) and device_of(module).type == "cpu"
 
 
-def _form_of(module: Module, args: Any, kwargs: Any, around: Surroundings | None) -> _Form:
+def _form_of(module: Module, args: Args, kwargs: Kwargs, around: Surroundings | None) -> _Form:
     settings = around and (objects.settings_in(around.context), around.checkpoints)
     mode = (type(module), torch.is_grad_enabled(), torch.get_default_dtype(), autocast.settings(), settings)
     try:

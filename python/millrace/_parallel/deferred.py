@@ -88,9 +88,9 @@ class Deferral:
         return {value: deferred(index, value) for index, value in enumerate(values)}
 
     def before_update(self) -> None:
-        """An update copies the trained weights for each call whose deferred outputs the script still holds.
+        """Computes the deferred outputs and stops deferring, if that takes less memory than the update would.
 
-        If that would take more memory than a call's activations, computes the outputs now and from now on.
+        An update copies the trained weights for each call whose deferred outputs the script still holds.
         """
         held = [repetition for repetition in self._pending if repetition.is_pending]
         if len(held) * self._trained_bytes > self._copy_budget:
@@ -101,7 +101,7 @@ class Deferral:
 
 
 class _Repetition:
-    """A call's forward pass with the weights of that time. Only its deferred outputs keep it alive."""
+    """Repeats a call's forward pass with the weights of that time. Only deferred outputs keep it alive."""
 
     def __init__(self, tensors: dict[str, Tensor], forward: Forward) -> None:
         self._tensors = tensors = tensors | {
@@ -141,7 +141,7 @@ def _plain_operators() -> Iterator[None]:
 
 
 def _of_values(name: str) -> Any:
-    """For the methods that read a tensor's memory without an operator."""
+    """Returns a method that runs on the computed values. Tensor's own would read memory directly."""
     return lambda self, *args, **kwargs: getattr(self.view_as(self), name)(*args, **kwargs)
 
 
@@ -174,7 +174,7 @@ class DeferredTensor(StandIn):
         return result
 
     def detach(self) -> Tensor:
-        """``Parameter(tensor)`` demands a result of the same class, and then sets its ``_is_param``."""
+        """Returns a plain tensor, except to ``Parameter``, which needs this class and sets ``_is_param``."""
         values = super().detach()
         if sys._getframe(1).f_code is not torch.nn.Parameter.__new__.__code__:
             return values

@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Callable
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -17,18 +16,18 @@ from .._devices import device_among, device_of
 from .._errors import Error
 from . import compilation, distributed, timing
 from .conversions import Conversions, InPython, has_blocks, has_matrices
-from .invocation import Invocation
+from .invocation import Args, Invocation, Kwargs
 from .placeholders import Placeholder
 from .python_call import PythonCall
 from .recomputation import Choice, cannot_repeat, is_in_function
 from .report import FASTER_IN_PYTHON, elements
 from .variant import Runtime, is_fatal
 
-_RETIMED_GROWTH = 4  # of the input
+_RETIMED_GROWTH = 4  # a call is timed again once its input has grown by this factor
 
 
 class Dispatcher:
-    """``reach_blocks`` makes sure that the calls of all submodules are intercepted."""
+    """Runs the calls of one module. ``reach_blocks`` makes sure that all submodules are intercepted."""
 
     def __init__(self, runtime: Runtime, path: str, reach_blocks: Callable[[], None]) -> None:
         self.runtime, self._path, self._reach_blocks = runtime, path, reach_blocks
@@ -37,12 +36,17 @@ class Dispatcher:
         self._lacks_blocks = False
 
     def call(
-        self, choice: Choice, module: Module, compiled: compilation.Compiled | None, args: Any, kwargs: Any
-    ) -> Any:
-        """A call by the script."""
+        self,
+        choice: Choice,
+        module: Module,
+        compiled: compilation.Compiled | None,
+        args: Args,
+        kwargs: Kwargs,
+    ) -> object:
+        """Runs a call that the script makes."""
         report, trains = self.runtime.report, torch.is_grad_enabled()
 
-        def natively() -> Any:
+        def natively() -> object:
             invocation = self._find(module, args, kwargs, None)
             output, call = invocation.run()
             report.count_native(self._path, invocation.given, trains, invocation.flops, call.plan)
@@ -75,8 +79,10 @@ class Dispatcher:
         report.fallback(self._path, str(fallback), time.perf_counter() - start, ran_blocks, is_uncompiled)
         return output
 
-    def call_block(self, choice: Choice, around: PythonCall, module: Module, args: Any, kwargs: Any) -> Any:
-        """A call by a module that runs in Python."""
+    def call_block(
+        self, choice: Choice, around: PythonCall, module: Module, args: Args, kwargs: Kwargs
+    ) -> object:
+        """Runs a call that a module makes from Python."""
         with around.suspended():
             output, fallback = self._choose(
                 choice, module, lambda: self._block(choice, around, module, args, kwargs)
@@ -95,8 +101,8 @@ class Dispatcher:
         return output
 
     def _choose(
-        self, choice: Choice, module: Module, natively: Callable[[], Any]
-    ) -> tuple[Any, InPython | None]:
+        self, choice: Choice, module: Module, natively: Callable[[], object]
+    ) -> tuple[object, InPython | None]:
         if self.runtime.mismatch and not choice.is_repeated:
             choice.fallback = InPython(self.runtime.mismatch)
         if choice.fallback is not None:
@@ -107,7 +113,7 @@ class Dispatcher:
         choice.fallback = fallback
         return output, fallback
 
-    def _attempt(self, module: Module, natively: Callable[[], Any]) -> tuple[Any, InPython | None]:
+    def _attempt(self, module: Module, natively: Callable[[], object]) -> tuple[object, InPython | None]:
         try:
             if reason := self.runtime.workers.why_unavailable() or _why_not_here():
                 raise InPython(reason)
@@ -121,14 +127,16 @@ class Dispatcher:
             if error.code == "unsupported" and self.conversions.keep_sizes_fixed():
                 return self._attempt(module, natively)
             reason, opens, rejection = error.message, error.code == "unsupported", None
-        return None, InPython(reason, opens and has_blocks(module), rejection)  # without the frames
+        return None, InPython(reason, opens and has_blocks(module), rejection)  # holds no traceback
 
     def _remember(self, fallback: InPython) -> None:
         if fallback.rejection is not None:
             self.conversions.rejections.appendleft(fallback.rejection)
             fallback.rejection = None
 
-    def _block(self, choice: Choice, around: PythonCall, module: Module, args: Any, kwargs: Any) -> Any:
+    def _block(
+        self, choice: Choice, around: PythonCall, module: Module, args: Args, kwargs: Kwargs
+    ) -> object:
         if is_in_function() or (distributed.is_in_backward() and not choice.is_repeated):
             raise InPython("an autograd.Function calls it; for checkpoints, set use_reentrant=False")
         follows = any(isinstance(tensor, Placeholder) for tensor in _tensors(args, kwargs))
@@ -143,8 +151,8 @@ class Dispatcher:
             return around.result(invocation, outputs)
         raise InPython("")
 
-    def _find(self, module: Module, args: Any, kwargs: Any, around: PythonCall | None) -> Invocation:
-        """A conversion that the layout can use, and that is not slower than Python if that is allowed."""
+    def _find(self, module: Module, args: Args, kwargs: Kwargs, around: PythonCall | None) -> Invocation:
+        """Returns a converted call. Raises ``InPython`` if the layout cannot use it, or Python is faster."""
         layout, trains = self.runtime.layout, torch.is_grad_enabled()
         given = _tensors(args, kwargs)
         if (device := device_among(given)).type != "cpu" and device != device_of(module):
@@ -187,14 +195,14 @@ class Dispatcher:
 
 
 def _with_values(tensor: Tensor) -> Tensor:
-    """Made-up values for the result of a block that is still waiting, so that its chain need not end here."""
+    """Replaces the result of a waiting block by random values, so that its chain need not end here."""
     if not isinstance(tensor, Placeholder):
         return tensor
     values = torch.rand(tensor.shape, generator=torch.Generator().manual_seed(0), device="cpu")
     return values.to(tensor.dtype).requires_grad_(tensor.requires_grad)
 
 
-def _tensors(args: Any, kwargs: Any) -> list[Tensor]:
+def _tensors(args: Args, kwargs: Kwargs) -> list[Tensor]:
     tensors: list[Tensor] = []
     for part in (*args, *kwargs.values()):
         if isinstance(part, Tensor):  # the usual case, and much faster
@@ -205,7 +213,7 @@ def _tensors(args: Any, kwargs: Any) -> list[Tensor]:
 
 
 def _why_not_here() -> str:
-    """The state of PyTorch in which a call has to pass through its dispatcher."""
+    """Returns why PyTorch's present state keeps a call from the workers, or an empty string."""
     if threads.has_global_hooks():
         return "a hook is registered for all modules"
     if _torch.count_dispatch_modes() or _torch.get_tracing_state() or torch.compiler.is_compiling():

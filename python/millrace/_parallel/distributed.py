@@ -13,9 +13,11 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.distributed import Work
 from torch.distributed.algorithms.join import Join, JoinHook
 from torch.nn import Module
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
 from torch.utils.weak import WeakIdKeyDictionary
 
 from .. import _torch
@@ -34,7 +36,7 @@ def is_in_backward() -> bool:
 
 
 def connect(model: Module, layout: Layout) -> "Replica | None":
-    """Collective under torchrun or with a default process group. Otherwise it returns None."""
+    """Connects the model to the other processes, collectively. None without torchrun or a process group."""
     if not world.size():
         world.warn_if_unconnected()
         return None
@@ -61,7 +63,7 @@ class Replica:
         self._unwrapping = Unwrapping(model)
         self._lock = threading.RLock()  # each GPU has its own autograd thread
         self._hooks: Any = WeakIdKeyDictionary()
-        self._is_wrapped = False  # by a library's own DDP, which then does all of this
+        self._is_wrapped = False  # a library has put its own DDP around the model, which then does all this
         # A synchronized call awaits its backward pass. Later calls do not cancel that, as in DDP.
         self._is_expected = False
         # The script does not go through the model's call, so every backward pass counts.
@@ -69,8 +71,8 @@ class Replica:
         # The last call was synchronized. Several backward passes may each reach a part of its parameters.
         self._follows_call = False
         self._has_local_repeat = False
-        self._has_told_joined = False  # that a reduction follows
-        self._active_count: Any = None  # under join, the all-reduce that counts processes with batches
+        self._has_told_joined = False  # the processes without batches know that a reduction follows
+        self._active_count: Work | None = None  # under join, the all-reduce that counts active processes
         self._divides_by_all = True
         self._hook_parameters(model)
         interface = {
@@ -130,7 +132,7 @@ class Replica:
         self._calls_parts |= is_in_function and not is_unwrapped
 
     def _broadcasting(
-        self, model: Any, module: Module, synchronizes: bool
+        self, model: Module, module: Module, synchronizes: bool
     ) -> contextlib.AbstractContextManager[None]:
         has_gradients, is_joining = torch.is_grad_enabled(), _torch.is_joining(model)
         if has_gradients and not is_joining and self._broadcasts.new_parameters(model):
@@ -143,11 +145,11 @@ class Replica:
 
     @contextlib.contextmanager
     def _no_sync(self) -> Iterator[None]:
-        """The gradients of calls inside stay local until the backward pass of a call outside."""
+        """Keeps the gradients of calls inside local, until the backward pass of a call outside."""
         with state.patched(self._model(), "require_backward_grad_sync", False):
             yield
 
-    def _state_of_copy(self) -> Any:
+    def _state_of_copy(self) -> dict[str, object]:
         model = self._model()
         kind: Any = type(model)
         attributes = {
@@ -192,7 +194,7 @@ class Replica:
                 "averages no gradients; add the losses and call backward once"
             )
 
-    def _start_reduction(self, model: Any) -> None:
+    def _start_reduction(self, model: Module) -> None:
         if self._is_expected:
             self._reduction.forget_reached()
         self._is_expected = self._has_local_repeat = False
@@ -201,10 +203,10 @@ class Replica:
         elif not self._has_told_joined:
             self._tell_joined(model, synchronizes=True)
         count, self._active_count, self._has_told_joined = self._active_count, None, False
-        self._reduction.start(model, count and (count, self._divides_by_all))
+        self._reduction.start(model, None if count is None else (count, self._divides_by_all))
         _after_outermost_backward(functools.partial(self._finish_reduction, model))
 
-    def _finish_reduction(self, model: Any) -> None:
+    def _finish_reduction(self, model: Module) -> None:
         with self._lock, torch.no_grad():
             self._reduction.finish()
             if not _torch.is_joining(model):
@@ -226,7 +228,7 @@ class Replica:
             divide_by_initial_world_size=divide_by_initial_world_size,
         )
 
-    def _join_hook(self, divide_by_initial_world_size: bool = True, **others: Any) -> JoinHook:
+    def _join_hook(self, divide_by_initial_world_size: bool = True, **others: object) -> JoinHook:
         model = self._model()
         self._divides_by_all = divide_by_initial_world_size
         # Join reads these next. The script may have moved the model or made the default group by now.
@@ -272,16 +274,16 @@ class _JoinHook(JoinHook):
 
 
 def _call_if_alive(method: "weakref.WeakMethod[Callable[[Tensor], None]]", parameter: Tensor) -> None:
-    """The reducer holds the parameters in C++, where the garbage collector would not find a cycle."""
+    """Calls a weak method. A strong one would close a cycle through C++, which is never collected."""
     if (function := method()) is not None:
         function(parameter)
 
 
 def _after_outermost_backward(callback: Callable[[], None]) -> None:
-    """Runs it when the backward pass ends, and not already after the nested one of a reentrant checkpoint."""
-    handles: list[Any] = []
+    """Runs ``callback`` when the backward pass ends, not after the nested one of a reentrant checkpoint."""
+    handles: list[RemovableHandle] = []
 
-    def in_outer_pass(gradients: Any) -> None:
+    def in_outer_pass(gradients: object) -> None:
         while handles:
             handles.pop().remove()
         _after_outermost_backward(callback)
@@ -296,7 +298,7 @@ def _after_outermost_backward(callback: Callable[[], None]) -> None:
     _torch.queue_callback(at_end)
 
 
-def _accept_ddp_keys(state_dict: dict[str, Any], prefix: str, *others: Any) -> None:
+def _accept_ddp_keys(state_dict: dict[str, object], prefix: str, *others: object) -> None:
     """Lets ``load_state_dict`` take a checkpoint of a DDP wrapper, whose keys start with ``module.``."""
     keys = [key for key in state_dict if key.startswith(prefix)]
     if all(key.startswith(f"{prefix}module.") for key in keys):

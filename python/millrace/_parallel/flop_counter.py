@@ -38,5 +38,5 @@ class FlopCounter(_torch.TorchDispatchMode):  # type: ignore[no-untyped-call]
         return result
 
 
-def _are_dense(*args: Any) -> bool:
+def _are_dense(*args: object) -> bool:
     return all(arg.layout == torch.strided and not arg.is_nested for arg in args if isinstance(arg, Tensor))

@@ -16,10 +16,13 @@ from .call import Call, Values
 from .deferred import DeferredTensor
 from .variant import Variant
 
+Args = tuple[object, ...]
+Kwargs = dict[str, object]
+
 
 @dataclass
 class Invocation:
-    """``given`` are the tensors of the arguments, and ``things`` the numbered parts of their ``objects``."""
+    """A conversion bound to arguments: their tensors, ``given``, and their objects' parts, ``things``."""
 
     conversion: CallConversion
     variant: Variant
@@ -41,8 +44,8 @@ class Invocation:
     def draw_seed(self) -> int:
         return int(torch.randint(1 << 62, (), device="cpu")) if self.conversion.trace.draws else 0
 
-    def run(self) -> tuple[Any, Call]:
-        """What the module returns. A failure leaves the module unchanged."""
+    def run(self) -> tuple[object, Call]:
+        """Runs the call on the workers, and returns its result. A failure leaves the module unchanged."""
         conversion, structure = self.conversion, self.conversion.structure
 
         def finish(values: Values) -> Values:
@@ -56,8 +59,8 @@ class Invocation:
         values = call.run(finish)
         return self.result([values[value] for value in conversion.trace.outputs]), call
 
-    def result(self, outputs: Sequence[Tensor]) -> Any:
-        """Also assigns what the module assigns, to its attributes and to those of its arguments."""
+    def result(self, outputs: Sequence[Tensor]) -> object:
+        """Builds the module's result, and repeats its assignments to its own and its arguments' fields."""
         conversion, structure = self.conversion, self.conversion.structure
         readers: dict[str, Any] = {
             "output": outputs.__getitem__,
@@ -77,8 +80,8 @@ class Invocation:
         return output
 
 
-def match(conversion: CallConversion, variant: Variant, args: Any, kwargs: Any) -> Invocation | str:
-    """Or the name of what keeps the conversion from holding."""
+def match(conversion: CallConversion, variant: Variant, args: Args, kwargs: Kwargs) -> Invocation | str:
+    """Binds a conversion to these arguments, or returns the name of what keeps it from holding."""
     tensors, objects = list[Tensor](), list[Any]()
     carried = tuple(holder.get(name) for holder, name in conversion.carried)
     if arguments.flatten((args, kwargs, carried), tensors, objects) != conversion.form:
@@ -91,7 +94,7 @@ def match(conversion: CallConversion, variant: Variant, args: Any, kwargs: Any) 
 
 
 def in_order(tensor: Tensor, order: list[int] | None) -> Tensor:
-    """With its dimensions in this order in memory. The caller's ``view`` may rely on that."""
+    """Returns the tensor with its dimensions in this memory order, which a later ``view`` may rely on."""
     if not order:
         return tensor
     if isinstance(tensor, DeferredTensor):

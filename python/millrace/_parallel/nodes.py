@@ -10,21 +10,32 @@ import sys
 import threading
 import traceback
 import weakref
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
 from .. import _torch
 from .._convert.ir.graph import Value
+from .variant import Variant
 
-if TYPE_CHECKING:
-    from .call import Call
+_Values = dict[Value, Tensor]
 
 
-def connect(call: "Call", values: dict[Value, Tensor]) -> dict[Value, Tensor]:
-    """The differentiable outputs, with their history."""
+class Differentiable(Protocol):
+    """What the nodes need of a call."""
+
+    variant: Variant
+    leaves: _Values
+
+    def backward(self, seeds: _Values, keeps_graph: bool) -> _Values: ...
+    def repeat_in_python(self, seeds: _Values, stops: Sequence[Value], reason: str) -> _Values: ...
+    def free(self, *unreachable: Value) -> None: ...
+
+
+def connect(call: Differentiable, values: _Values) -> _Values:
+    """Returns the differentiable outputs, connected to autograd's graph."""
     variant, leaves = call.variant, list(call.leaves.values())
     outputs = [values[value] for value in variant.differentiable]
     if len(outputs) == 1:
@@ -32,7 +43,7 @@ def connect(call: "Call", values: dict[Value, Tensor]) -> dict[Value, Tensor]:
     blanks = [torch.empty((), dtype=t.dtype, device=t.device).expand(t.shape) for t in outputs]
     ports = dict(zip(variant.differentiable, _CallNode.apply(call, blanks, *leaves), strict=True))
     connected: dict[Value, Tensor] = {}
-    observers: dict[Value, Callable[[list[Any]], bool]] = {}
+    observers: dict[Value, Callable[[list[object]], bool]] = {}
     for value in sorted(ports, key=lambda value: len(variant.upstream[value])):
         earlier = [connected[other] for other in variant.upstream[value]]
         arguments = (call, value, values[value], observers)
@@ -41,8 +52,8 @@ def connect(call: "Call", values: dict[Value, Tensor]) -> dict[Value, Tensor]:
     return connected
 
 
-def _observer(tensor: Tensor) -> Callable[[list[Any]], bool]:
-    """Tells whether the script has asked for the tensor's gradient. Its hooks outlive the tensor."""
+def _observer(tensor: Tensor) -> Callable[[list[object]], bool]:
+    """Returns a test of whether the script wants the tensor's gradient. Hooks outlive their tensor."""
     tensor.register_hook(id).remove()  # type: ignore[no-untyped-call]
     hooks, reference = _torch.tensor_hooks(tensor), weakref.ref(tensor)
     return lambda requested: (
@@ -52,7 +63,7 @@ def _observer(tensor: Tensor) -> Callable[[list[Any]], bool]:
 
 class _CallNode(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, call: "Call", outputs: list[Tensor], *leaves: Tensor) -> tuple[Tensor, ...]:
+    def forward(ctx: Any, call: Differentiable, outputs: list[Tensor], *leaves: Tensor) -> tuple[Tensor, ...]:
         ctx.call = call
         ctx.set_materialize_grads(False)
         return tuple(outputs)
@@ -72,12 +83,13 @@ class _CallNode(torch.autograd.Function):
         return None, None, *map(found.get, call.variant.leaves)
 
 
-def _skip_when_unreached(hooks: Any, accumulated: Tensor | None = None) -> None:
-    """Autograd visits all inputs of a node, and calls the hooks of the unused ones too.
+def _skip_when_unreached(hooks: _torch.Hooks | None, accumulated: Tensor | None = None) -> None:
+    """Wraps the hooks of an unused input of a node, which autograd calls too, so that they do nothing then.
 
-    Hooks on a gradient then get None. Those that follow accumulation into a leaf find its gradient unchanged.
+    Hooks on a gradient would get None, and those that follow accumulation would find the gradient unchanged.
     """
-    for key, hook in list((hooks or {}).items()):
+    hooks = hooks or {}
+    for key, hook in list(hooks.items()):
         if not isinstance(hook, _IfReached):
             hook = hooks[key] = _IfReached(hook, takes_gradient=accumulated is None)
         if accumulated is not None and accumulated.grad is not None:
@@ -85,12 +97,12 @@ def _skip_when_unreached(hooks: Any, accumulated: Tensor | None = None) -> None:
 
 
 class _IfReached:
-    def __init__(self, hook: Callable[[Any], Any], takes_gradient: bool) -> None:
+    def __init__(self, hook: Callable[[Tensor], object], takes_gradient: bool) -> None:
         self._hook, self._takes_gradient = hook, takes_gradient
         self.earlier: tuple[Callable[[], Tensor | None], int] | None = None  # a gradient and its version
 
-    def __call__(self, tensor: Any) -> Any:
-        gradient = tensor if self._takes_gradient else tensor.grad
+    def __call__(self, tensor: Tensor) -> object:
+        gradient: Tensor | None = tensor if self._takes_gradient else tensor.grad
         earlier, self.earlier = self.earlier, None
         if gradient is None or (
             earlier and earlier[1] == _torch.version(gradient) and earlier[0]() is gradient
@@ -99,8 +111,8 @@ class _IfReached:
         return self._hook(tensor)
 
 
-def requested_inputs(on_cpu: bool = True) -> list[Any]:
-    """The ``inputs`` of the running ``autograd.grad``, which the engine tells no node."""
+def requested_inputs(on_cpu: bool = True) -> list[object]:
+    """Finds the ``inputs`` of the running ``autograd.grad`` on the stack, as the engine tells no node."""
     # A GPU's backward pass does not run on the thread that started it.
     # No variable here may hold this frame: the cycle would keep the script's frames and their tensors alive.
     own = threading.get_ident()
@@ -142,7 +154,7 @@ class _OutputNode(torch.autograd.Function):
 
 
 class Substitute(torch.autograd.Function):
-    """The values that a call saw, with the history of the tensor that held them."""
+    """Gives the values that a call saw the history of the tensor that held them."""
 
     @staticmethod
     def forward(ctx: Any, tensor: Tensor, values: Tensor) -> Tensor:

@@ -14,10 +14,10 @@ from .nodes import requested_inputs
 
 
 class Placeholder(StandIn):
-    """``PythonCall`` runs the chain before a PyTorch function sees one.
+    """The result of a waiting block. ``PythonCall`` runs the chain before a PyTorch function sees one.
 
-    What takes a tensor unnoticed, as ``autograd.Function.apply`` does, keeps the replaced implementation.
-    That still gives the values, and its gradient goes to a ``Detour``.
+    Code that takes it unnoticed, as ``autograd.Function.apply`` does, keeps its old implementation. That one
+    still gives the values, and its gradient goes to a ``Detour``.
     """
 
     place: Output
@@ -32,12 +32,12 @@ class Placeholder(StandIn):
         tensor.place, tensor.flush = place, flush
         return tensor
 
-    def become(self, values: Any) -> Tensor:
-        """Exchanges the two objects' contents."""
+    def become(self, values: Tensor) -> Tensor:
+        """Turns this object into the tensor ``values``, by exchanging the contents of the two."""
         own = {name: vars(self).pop(name) for name in ("place", "flush")}
         vars(self).update(vars(values))
         _torch.swap_tensor_impl(self, values)
-        self.__class__, values.__class__ = values.__class__, Placeholder
+        self.__class__, values.__class__ = values.__class__, Placeholder  # type: ignore[assignment]
         values.__dict__ = {"actual": self.detach(), "place": own["place"]}
         return self
 
@@ -57,10 +57,10 @@ def _values(tensor: Placeholder) -> Tensor:
 
 
 def forbid_own_gradient(tensor: Tensor) -> None:
-    """A part of it takes the detour, and so does not pass the tensor."""
+    """Raises if the script later asks for the tensor's gradient, part of which takes the detour."""
     reference = weakref.ref(tensor)
 
-    def check(gradients: Any) -> None:
+    def check(gradients: object) -> None:
         own = reference()
         if own is not None and (own.retains_grad or id(own) in map(id, requested_inputs())):
             raise RuntimeError(
@@ -85,7 +85,7 @@ class Detour:
 
 
 class DetourNode(torch.autograd.Function):
-    """One per block. Its first output only orders it after the next block's node."""
+    """Passes one block's gradients to a ``Detour``. Its first output orders it after the next block's."""
 
     @staticmethod
     def forward(ctx: Any, arguments: Any, earlier: Tensor | None, *leaves: Tensor) -> Any:

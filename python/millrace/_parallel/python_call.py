@@ -3,7 +3,7 @@
 import contextlib
 import contextvars
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
@@ -23,11 +23,11 @@ _METADATA = {getattr(Tensor, name).__get__ for name in _PROPERTIES.split()}
 _METADATA |= {Tensor.size, Tensor.dim, Tensor.numel, Tensor.__len__, Tensor.is_floating_point}
 
 
-class _Thread(threading.local):
+class _CallThread(threading.local):
     call: "PythonCall | None" = None
 
 
-this_thread = _Thread()
+this_thread = _CallThread()
 
 
 class _FirstUse(overrides.TorchFunctionMode):
@@ -48,7 +48,7 @@ class _FirstUse(overrides.TorchFunctionMode):
         return func(*args, **kwargs)
 
     def set_active(self, active: bool) -> None:
-        """Keeps below the script's own modes, which it enters and leaves at any time."""
+        """Enters or leaves this mode, below the script's own, which may come and go at any time."""
         modes = [_torch.pop_function_mode() for _ in range(_torch.count_function_modes())]
         modes = [mode for mode in reversed(modes) if mode is not self]
         if active:
@@ -58,7 +58,7 @@ class _FirstUse(overrides.TorchFunctionMode):
 
 
 class PythonCall:
-    """No placeholder outlives it. ``trains`` is the ``Chain``'s; ``measures`` counts the FLOPs in Python."""
+    """Collects a call's blocks into chains, which all run before it ends. ``measures`` counts its FLOPs."""
 
     def __init__(self, runtime: Runtime, trains: bool | None, measures: bool) -> None:
         self.runtime, self.chain = runtime, Chain(runtime, trains)
@@ -87,7 +87,7 @@ class PythonCall:
 
     @contextlib.contextmanager
     def suspended(self) -> Iterator[None]:
-        """For Millrace's own work."""
+        """Turns off this call's modes, for Millrace's own work."""
         self._first_use.set_active(False)
         is_counting = self._counter is not None and _torch.get_current_dispatch_mode() is self._counter
         try:
@@ -99,8 +99,8 @@ class PythonCall:
     def flush(self) -> None:
         self.chain.run()
 
-    def run(self, invocation: Invocation) -> Any:
-        """What the block returns, with placeholders if it can wait."""
+    def run(self, invocation: Invocation) -> object:
+        """Runs a block, or adds it to the chain and returns its result with placeholders."""
         self.has_blocks = True
         if (outputs := self.chain.add(invocation, starts=False)) is None:
             self.flush()
@@ -111,7 +111,7 @@ class PythonCall:
         self.runtime.report.count_blocks([invocation.variant.path], self._trains, invocation.flops, call.plan)
         return output
 
-    def result(self, invocation: Invocation, outputs: Any) -> Any:
+    def result(self, invocation: Invocation, outputs: Sequence[Tensor]) -> object:
         if invocation.variant.ends_chain or not self.runtime.chains.are_formed:
             self.flush()
         return invocation.result(outputs)

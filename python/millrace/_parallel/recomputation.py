@@ -7,6 +7,7 @@ import enum
 import inspect
 import weakref
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -24,7 +25,7 @@ class Role(enum.Enum):
 
 @dataclass
 class Choice:
-    """Of one call. Without a ``fallback``, an entry or a block ran on the workers."""
+    """Where one call ran. An entry or a block without a ``fallback`` ran on the workers."""
 
     role: Role
     fallback: InPython | None = None
@@ -39,7 +40,7 @@ class Choices:
         self._repeated = weakref.WeakKeyDictionary[Any, Counter[Any]]()
 
     def next(self, role: Role) -> Choice:
-        """The earlier choice if this call repeats one; otherwise a new one, which the caller completes."""
+        """Returns the earlier choice if this call repeats one, or else a new one for the caller to fill."""
         choice, frames = Choice(role), []
         for variables in map(_closure, _pack_hooks()):
             frames += [variables["frame"]] if "frame" in variables else []
@@ -56,7 +57,7 @@ class Choices:
         return choice
 
     def forbid_repetition(self) -> None:
-        def fail(*args: Any) -> None:
+        def fail(*args: object) -> None:
             raise cannot_repeat("the model was released")
 
         for frame, made in self._made.items():
@@ -73,8 +74,8 @@ def is_in_function() -> bool:
     return not _torch.is_fwd_grad_enabled() and not torch.is_inference_mode_enabled()
 
 
-def _pack_hooks() -> list[Any]:
-    """The innermost first."""
+def _pack_hooks() -> list[Callable[..., object]]:
+    """Returns the active hooks that pack saved tensors, the innermost first."""
     with _torch.without_saved_tensors_hooks() as hooks:
         return hooks
 

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.distributed import Work
 
 from .. import _torch
 from .world import Group, dist
@@ -27,7 +28,7 @@ class _Use(enum.IntEnum):
     CURRENT_PASS = 2
 
 
-class _Entry(NamedTuple):
+class _Reduced(NamedTuple):
     position: int  # among all parameters of the model
     parameter: Tensor
     is_sparse: bool  # as the reducer expects its gradient
@@ -40,8 +41,8 @@ class Reduction:
         self.is_running = False
         self._group, self._ignored = group, ignored
         self._reducer: Any = None
-        self._comm_hook: tuple[object, Callable[..., Any]] | None = None
-        self._entries: list[_Entry] = []
+        self._comm_hook: tuple[object, Callable[..., object]] | None = None
+        self._entries: list[_Reduced] = []
         self._indices: dict[int, int] = {}  # of entries, by the parameter's id
         self._signature: list[object] = []
         self._uses: dict[int, _Use] = {}  # by the parameter's id
@@ -49,7 +50,7 @@ class Reduction:
         self._ready: set[int] = set()
         self._overlaps, self._has_late_gradient = True, False
 
-    def register_comm_hook(self, state: object, hook: Callable[..., Any]) -> None:
+    def register_comm_hook(self, state: object, hook: Callable[..., object]) -> None:
         _torch.check_comm_hook(hook)
         if self._comm_hook is not None:
             raise RuntimeError("register_comm_hook can only be called once")
@@ -57,8 +58,8 @@ class Reduction:
         if self._reducer is not None:
             _torch.register_comm_hook(self._reducer, state, hook)
 
-    def start(self, model: nn.Module, join: tuple[Any, bool] | None = None) -> None:
-        """Collective. ``join``: the count of active processes, and whether to divide by all instead."""
+    def start(self, model: nn.Module, join: tuple[Work, bool] | None = None) -> None:
+        """Starts a reduction, collectively. ``join`` counts active processes, and may divide by all."""
         entries = self._entries_of(model)
         signature: list[object] = [
             (id(p), p.dtype, p.device, p.shape, p.stride(), is_sparse) for _, p, is_sparse in entries
@@ -100,7 +101,7 @@ class Reduction:
         self._reached.clear()
 
     def contribute_zeros(self, model: nn.Module) -> None:
-        """A whole reduction, for a process that has run out of batches. Its own gradients stay."""
+        """Takes part in a reduction with zeros, for a process without batches. Its own gradients stay."""
 
         def reduce(_: Tensor) -> None:  # the reducer works only inside a backward pass
             self.start(model)
@@ -122,8 +123,8 @@ class Reduction:
         """Frees the reducer, also after a backward pass that has failed. The next ``start`` builds one."""
         self._reducer, self._signature, self.is_running = None, [], False
 
-    def _entries_of(self, model: nn.Module) -> list[_Entry]:
-        """Parameters stay once they are frozen, so that alternating between sets builds no new reducer."""
+    def _entries_of(self, model: nn.Module) -> list[_Reduced]:
+        """Lists the parameters to reduce. Newly frozen ones stay, so alternating builds no new reducer."""
         sparse: dict[Tensor, bool] = {}
         for path, module in model.named_modules():
             for name, parameter in module.named_parameters(recurse=False):
@@ -131,13 +132,13 @@ class Reduction:
                     is_table = isinstance(module, nn.Embedding | nn.EmbeddingBag)
                     sparse.setdefault(parameter, is_table and bool(module.sparse))
         return [
-            _Entry(position, parameter, is_sparse)
+            _Reduced(position, parameter, is_sparse)
             for position, (parameter, is_sparse) in enumerate(sparse.items())
             if parameter.is_leaf and (parameter.requires_grad or id(parameter) in self._indices)
         ]
 
-    def _build(self, entries: list[_Entry]) -> None:
-        """As in DDP, the first reduction has one bucket, and later ones follow the order of its gradients."""
+    def _build(self, entries: list[_Reduced]) -> None:
+        """Builds the reducer. As in DDP, it starts with one bucket, then follows the gradients' order."""
         self._reducer, self._entries = None, entries
         parameters, sparse = [entry.parameter for entry in entries], [entry.is_sparse for entry in entries]
         self._indices = {id(parameter): index for index, parameter in enumerate(parameters)}
@@ -172,7 +173,7 @@ class Reduction:
         _torch.autograd_hook(self._reducer, index)
 
     def _try_to_finish(self) -> bool:
-        """Returns False, and leaves the gradients local, if one grew after its bucket had taken it."""
+        """Ends the reduction. Returns False, and leaves gradients local, if one grew after it was sent."""
         parameters = [entry.parameter for entry in self._entries]
         local = [parameter.grad for parameter in parameters]
         for index, entry in reversed(list(enumerate(self._entries))):
@@ -204,8 +205,8 @@ def _is_sparse(gradient: Tensor | None) -> bool:
     return gradient is not None and gradient.is_sparse
 
 
-def _in_expected_layout(entry: _Entry) -> Tensor | None:
-    """The gradient, dense or sparse. A sparse one is a copy, because the reducer overwrites it at once."""
+def _in_expected_layout(entry: _Reduced) -> Tensor | None:
+    """Returns the gradient in the reducer's layout. A sparse one is a copy, as the reducer overwrites it."""
     parameter, gradient = entry.parameter, entry.parameter.grad
     if not entry.is_sparse:
         return None if gradient is None else gradient.to_dense()

@@ -52,7 +52,7 @@ class Explanation:
 
 @dataclass
 class _Work:
-    """The FLOPs of a call in Python are estimated from its input elements and those of converted calls.
+    """Adds up where calls ran. FLOPs in Python are estimated by input size, from those of converted calls.
 
     Around blocks they are counted in some calls, and estimated from the last count in the others.
     """
@@ -81,7 +81,7 @@ class _Work:
         return max(0, self.flops.total() + self.blocks.total() - self.repeated_flops) / (self.total() or 1)
 
     def main_plan(self) -> CallPlan | None:
-        """Of the layout that did the most work."""
+        """Returns the most used plan of the layout that did the most work."""
         layouts = Counter[tuple[int, int, int]]()
         for plan, flops in self.plans.items():
             layouts[_layout(plan)] += flops
@@ -91,7 +91,7 @@ class _Work:
 class Report:
     def __init__(self, name: str, forbids_fallback: bool, verbose: bool) -> None:
         self.forbids_fallback = forbids_fallback
-        self.warns = True  # of fallbacks
+        self.warns = True  # about calls that run in Python
         self.is_called = False
         self._name, self._verbose = name, verbose
         self._work = {True: _Work(), False: _Work()}  # with and without gradients
@@ -173,7 +173,7 @@ class Report:
             raise Error(message, code="unsupported", key="train.fallback")
 
     def note_fallback(self, path: str, reason: str) -> bool:
-        """Returns whether it is new."""
+        """Records why a call ran in Python, and returns whether that reason is new."""
         reason = reason.replace(module_name(""), "its forward") if path else reason
         if reason in self._fallbacks[path]:
             return False
@@ -190,7 +190,7 @@ class Report:
     def fallback(
         self, path: str, reason: str, seconds: float, has_blocks: bool = False, is_uncompiled: bool = False
     ) -> None:
-        """``is_uncompiled``: the script has compiled something that now runs eagerly."""
+        """Tells of a call in Python, once per reason. ``is_uncompiled``: compiled code now runs eagerly."""
         if not self.note_fallback(path, reason) or not self.warns or reason in self._said:
             return
         if reason in (FASTER_IN_PYTHON, TOO_SLOW_TO_CONVERT):
@@ -207,7 +207,7 @@ class Report:
         warn(f"millrace: {self._title(path)} runs in Python for such calls, {cost}: {reason}")
 
     def warn_if_unused(self) -> None:
-        """Call it when the model is dropped or the script ends."""
+        """Warns if the model was never called. Call it when the model is dropped or the script ends."""
         if self.warns and not self.is_called:
             warn(
                 f"millrace: parallelize had no effect, because this {self._name} was never called; "
@@ -265,7 +265,7 @@ def elements(inputs: Sequence[Tensor]) -> int:
 
 
 def without_numbers(reason: str) -> str:
-    """Reasons that differ only in a size or a block's index are the same."""
+    """Removes the numbers, so that reasons that differ only in a size or a block's index are equal."""
     return re.sub(r"\d+", "", reason)
 
 
@@ -274,7 +274,7 @@ def _layout(plan: CallPlan) -> tuple[int, int, int]:
 
 
 def _pattern(path: str) -> str:
-    """The same for all blocks of a list."""
+    """Replaces the indices in a path by ``*``, so that all blocks of a list have the same."""
     return re.sub(r"(?<=\.)\d+(?=\.|$)", "*", path)
 
 
@@ -283,7 +283,7 @@ def _span(names: Sequence[str]) -> str:
 
 
 def _layer_name(name: str, paths: Sequence[str]) -> str:
-    """The layers of a chain are named after their block's position in it."""
+    """Puts a block's path into the name of its layer, which holds only its position in the chain."""
     if len(paths) == 1:
         return paths[0] if name == "model" else f"{paths[0]}.{name}"
     return re.sub(r"^\d+", lambda found: "".join(paths[int(found[0]) :][:1]) or found[0], name)

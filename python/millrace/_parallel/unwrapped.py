@@ -6,7 +6,6 @@ import threading
 import types
 import weakref
 from collections.abc import Callable
-from typing import Any
 
 from torch.nn import Module
 
@@ -16,21 +15,21 @@ from .._errors import script_frame
 _Line = tuple[types.CodeType, int]
 
 
-class _Thread(threading.local):
-    is_inside = False  # a method that was called through the proxy
+class _ProxyThread(threading.local):
+    is_inside = False  # whether this thread is in a method that was called through the proxy
 
 
 class Unwrapping:
-    """The state behind ``proxy``. The model's attributes hold it, so it refers to the model weakly."""
+    """The state behind an ``Unwrapped``. The model's attributes hold it, so it holds the model weakly."""
 
     def __init__(self, model: Module) -> None:
         self._model: Callable[[], Module | None] = weakref.ref(model)
         self._class, self._attributes = type(model), vars(model)
-        self._thread = _Thread()
+        self._thread = _ProxyThread()
         self._lines: set[_Line] = set()  # where the script takes a submodule from the proxy
 
     def model(self) -> Module:
-        """If the script has kept only the proxy, this is a plain module with the model's attributes."""
+        """Returns the model, or a plain module with its attributes if the script kept only the proxy."""
         if (model := self._model()) is None:
             model = object.__new__(self._class)
             object.__setattr__(model, "__dict__", self._attributes)
@@ -39,12 +38,12 @@ class Unwrapping:
         return model
 
     def is_unwrapped_call(self, of_submodule: bool) -> bool:
-        """Submodules have no proxies, so ``model.module.encoder(x)`` is recognized by its source line."""
+        """Whether a call came through the proxy. ``model.module.encoder(x)`` is known by its source line."""
         return self._thread.is_inside or (
             of_submodule and bool(self._lines) and _script_line() in self._lines
         )
 
-    def attribute(self, name: str, proxy: "Unwrapped") -> Any:
+    def attribute(self, name: str, proxy: "Unwrapped") -> object:
         model = self.model()
         value = self._noted(getattr(model, name))
         if not isinstance(value, types.MethodType) or value.__self__ is not model:
@@ -52,14 +51,14 @@ class Unwrapping:
         function = value.__func__
 
         @functools.wraps(function)
-        def unwrapped(owner: Module, /, *args: Any, **kwargs: Any) -> Any:
+        def unwrapped(owner: Module, /, *args: object, **kwargs: object) -> object:
             with state.patched(self._thread, "is_inside", True):
                 result = function(owner, *args, **kwargs)
             return proxy if result is owner else self._noted(result)
 
         return types.MethodType(unwrapped, model)
 
-    def _noted(self, value: Any) -> Any:
+    def _noted(self, value: object) -> object:
         if isinstance(value, Module):
             self._lines.add(_script_line())
         return value
@@ -71,7 +70,7 @@ class Unwrapped:
     def __init__(self, unwrapping: Unwrapping) -> None:
         object.__setattr__(self, "_unwrapping", unwrapping)
 
-    def __getattribute__(self, name: str) -> Any:
+    def __getattribute__(self, name: str) -> object:
         unwrapping = object.__getattribute__(self, "_unwrapping")
         if name == "module":
             raise AttributeError(name)
@@ -79,7 +78,7 @@ class Unwrapped:
             return lambda protocol: (operator.getitem, ((unwrapping.model(),), 0))
         return unwrapping.attribute(name, self)
 
-    def _forward(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+    def _forward(self, name: str, /, *args: object, **kwargs: object) -> object:
         return getattr(self, name)(*args, **kwargs)
 
     def __bool__(self) -> bool:

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 import torch.distributed
 from torch import Tensor
+from torch.distributed import ProcessGroup
 
 from .. import _native, _torch
 from .._devices import device_among
@@ -22,7 +23,7 @@ _BROADCAST_BYTES = 25 << 20
 
 
 def _launcher() -> tuple[str, int, int]:
-    """Its name, this process's index and the number of processes. Inconsistent variables mean none."""
+    """Returns the launcher's name, this process's index and their number. Bad variables mean no launcher."""
     try:
         return _native.find_launcher()
     except Error:
@@ -42,7 +43,7 @@ def size() -> int:
 
 
 def warn_if_unconnected() -> None:
-    """Tasks of other launchers may be meant to train alone, as in a parameter search."""
+    """Warns if a launcher's processes each train alone. That may be intended, as in a parameter search."""
     name, _, processes = _launcher()
     if processes > 1 and not size():
         launcher = {"slurm": "srun", "": "a launcher"}.get(name, name)
@@ -67,14 +68,14 @@ class Group:
         self._store = dist.PrefixStore(agree_on_prefix(store, self.rank, self.size), store)
         self.core_ids = self._gather("cores", _native.usable_cores_id())
         self.gloo = self._connect("gloo")
-        self._for_gpus: Any = None
+        self._for_gpus: ProcessGroup | None = None
         self._default_substitute = None if dist.is_initialized() else self._connect("script")
 
-    def for_script(self) -> Any:
+    def for_script(self) -> ProcessGroup:
         """The process group for the script's own collectives, such as those of a communication hook."""
         return dist.group.WORLD if dist.is_initialized() else self._default_substitute or self.gloo
 
-    def for_tensors(self, tensors: Sequence[Tensor]) -> Any:
+    def for_tensors(self, tensors: Sequence[Tensor]) -> ProcessGroup:
         """The process group that suits their devices: NCCL if every process has its own GPU."""
         device = device_among(tensors)
         if device.type != "cuda":
@@ -82,7 +83,7 @@ class Group:
         # Two NCCL communicators that work at once can deadlock, as with SyncBatchNorm's in a backward pass.
         has_default = dist.is_initialized() and "cuda:nccl" in dist.get_backend_config()
         if has_default and all(tensor.is_cuda for tensor in tensors):
-            return dist.group.WORLD
+            return self.for_script()
         if self._for_gpus is None:
             gpus = self._gather("gpu", str(torch.cuda.get_device_properties(device).uuid))
             has_own_gpus = len(set(gpus)) == self.size and dist.is_nccl_available()
@@ -90,7 +91,7 @@ class Group:
         return self._for_gpus
 
     def maximum(self, values: Sequence[int]) -> list[int]:
-        """Of each value, over all processes."""
+        """Returns the maximum of each value over all processes."""
         tensor = torch.tensor(values, dtype=torch.int64, device="cpu")
         dist.all_reduce(tensor, dist.ReduceOp.MAX, self.gloo)
         return tensor.tolist()
@@ -103,7 +104,7 @@ class Group:
             raise invalid(f"the processes have models with different {what}")
 
     def broadcast(self, tensors: Sequence[Tensor], source: int) -> None:
-        """Autograd does not see the writes, so a pending backward pass stays possible."""
+        """Overwrites the tensors unseen by autograd, so that a pending backward pass stays possible."""
         if tensors:
             values = [tensor.data for tensor in tensors]
             _torch.broadcast_coalesced(self.for_tensors(tensors), values, _BROADCAST_BYTES, source)
@@ -114,10 +115,10 @@ class Group:
         self._store.wait(keys, _TIMEOUT)
         return [self._store.get(key).decode() for key in keys]
 
-    def _connect(self, name: str, gpu: torch.device | None = None) -> Any:
-        """A process group on Gloo. With ``gpu``, NCCL serves the tensors there."""
+    def _connect(self, name: str, gpu: torch.device | None = None) -> ProcessGroup:
+        """Makes a process group on Gloo. With ``gpu``, NCCL serves the tensors there."""
         store, kinds = dist.PrefixStore(name, self._store), dist.ProcessGroup.BackendType
-        group = dist.ProcessGroup(store, self.rank, self.size)
+        group: ProcessGroup = dist.ProcessGroup(store, self.rank, self.size)
         kind = kinds.GLOO
         backend = dist.ProcessGroupGloo(dist.PrefixStore("cpu", store), self.rank, self.size, _TIMEOUT)
         _torch.set_default_backend(group, kind)
