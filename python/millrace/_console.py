@@ -43,7 +43,7 @@ class Console:
             self._show_step()
 
     def evaluation(self, line: str, figure: str, metrics: str) -> None:
-        """``metrics``: the user's own, which may be empty."""
+        """Shows an evaluation. ``metrics`` are the user's own, and may be empty."""
         self._evaluation, self._metrics = f"  {figure}", metrics
         self.detail(f"{line}, {metrics}" if metrics else line)
 

@@ -28,7 +28,7 @@ def device_of(module: torch.nn.Module) -> torch.device:
 
 
 def moved(tree: Tree, device: torch.device | str) -> Tree:
-    """Tensors in mappings, lists and tuples. Whatever is there already is returned itself."""
+    """Moves the tensors in mappings, lists and tuples. A part that needs no move is returned itself."""
     return cast(Tree, _moved(tree, torch.device(device)))
 
 

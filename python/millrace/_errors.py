@@ -50,7 +50,7 @@ class Error(Exception):
 
 
 def native_error(fields: dict[str, Any], from_toml: bool = False) -> Error:
-    """``fields``: a JSON error. ``from_toml``: the run has a configuration file, whose keys stay."""
+    """Makes an ``Error`` of a JSON error. Without ``from_toml``, keys become ``Trainer``'s arguments."""
     reword = for_train if from_toml else for_trainer
     fields = {**fields, "message": reword(fields["message"])}
     error = Error(**fields)

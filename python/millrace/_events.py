@@ -9,11 +9,14 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from ._errors import Error, is_process_loss, warn
+from ._errors import Error, invalid, is_process_loss, warn
 from ._signals import on_stop_signal
 from ._wording import for_trainer
+
+if TYPE_CHECKING:
+    from torch import Tensor
 
 _METHODS = ("on_step", "on_eval", "on_epoch", "on_checkpoint", "on_recovery", "on_done", "on_note")
 _BETWEEN_STEPS = ("step", "eval", "epoch", "checkpoint", "recovery", "done")
@@ -49,15 +52,14 @@ class Listener:
     kept instead, and raised once the run has stopped and saved.
     """
 
-    def __init__(self, callbacks: Sequence[Any] = (), verbosity: int = 0) -> None:
+    def __init__(self, callbacks: Sequence[object] = (), verbosity: int = 0) -> None:
         from ._console import Console  # needs libtorch, which `import millrace` does not load
 
         for callback in callbacks:
             if not callable(callback) and not any(hasattr(callback, name) for name in _METHODS):
-                raise Error(
+                raise invalid(
                     f"a callback is a function, or has one of the methods {', '.join(_METHODS)}; "
-                    f"found a {type(callback).__name__}",
-                    code="invalid-argument",
+                    f"found a {type(callback).__name__}"
                 )
         self.callbacks = callbacks
         self.console = Console(verbosity)
@@ -69,25 +71,25 @@ class Listener:
         self._has_finished: dict[tuple[str, int], bool] = {}  # see call_once
         self._skipped: set[tuple[str, int]] = set()
         self.was_stopping = False  # when the last native call ended
-        self.metrics = ""  # the user's, of the current evaluation
+        self.metrics = ""  # the user's metrics of the current evaluation, as text
         self.summary = ""  # the plan in full
         self.brief = ""  # the plan in a few lines, until it has been printed
         self.run_dir: Path | None = None
         # By kind of event. They run before the callbacks, which miss an event for which one returns True.
         self.handlers: dict[str, Callable[[Event], bool | None]] = {}
-        self.around_callbacks: Callable[[str], AbstractContextManager[Any]] = contextlib.nullcontext
-        self.on_update: Callable[[dict[str, Any], float], None] = lambda gradients, loss: None
+        self.around_callbacks: Callable[[str], AbstractContextManager[object]] = contextlib.nullcontext
+        self.on_update: Callable[[dict[str, Tensor], float], None] = lambda gradients, loss: None
         self.on_external_step: Callable[[float], Any] = lambda lr_scale: None
-        self.external_state: Callable[[], dict[str, Any]] = dict
+        self.external_state: Callable[[], dict[str, Tensor]] = dict
         self.user_text: Callable[[], str] = str
-        self.user_tensors: Callable[[], dict[str, Any]] = dict
+        self.user_tensors: Callable[[], dict[str, Tensor]] = dict
 
     @property
     def verbose(self) -> bool:
         return self.console.verbosity > 0
 
     def show_plan(self) -> None:
-        """Once per plan."""
+        """Prints the plan, unless it has been printed."""
         if self.brief:
             self.console.say(f"\n{self.summary}" if self.console.verbosity > 1 else self.brief)
         self.brief = ""
@@ -95,13 +97,13 @@ class Listener:
     def has_callbacks(self, kind: str) -> bool:
         return bool(self._functions(kind))
 
-    def _functions(self, kind: str) -> list[Callable[[Event], Any]]:
+    def _functions(self, kind: str) -> list[Callable[[Event], object]]:
         found = (getattr(each, f"on_{kind}", each if kind == "step" else None) for each in self.callbacks)
         return [function for function in found if callable(function)]
 
     @contextlib.contextmanager
     def fitting(
-        self, around: Callable[[str], AbstractContextManager[Any]], after_event: Callable[[str], None]
+        self, around: Callable[[str], AbstractContextManager[object]], after_event: Callable[[str], None]
     ) -> Iterator[None]:
         before, self.around_callbacks, self._after_event = self.around_callbacks, around, after_event
         try:
@@ -132,7 +134,7 @@ class Listener:
                 for index, function in enumerate(functions):
                     self.call_once(kind, functools.partial(function, event), index)
 
-    def call_once(self, kind: str, function: Callable[[], Any], index: int = 0) -> None:
+    def call_once(self, kind: str, function: Callable[[], object], index: int = 0) -> None:
         """Runs user code, unless it has finished in an earlier attempt at the same native call."""
         if (kind, index) not in self._skipped or kind in ("recovery", "note"):
             self._has_finished[kind, index] = False
@@ -141,7 +143,7 @@ class Listener:
 
     @contextlib.contextmanager
     def remembering_calls(self) -> Iterator[None]:
-        """Around all attempts at a native call."""
+        """Wraps all attempts at one native call, between which ``call_once`` remembers."""
         self._has_finished = {}
         try:
             yield
@@ -149,11 +151,11 @@ class Listener:
             self._skipped = set()
 
     def skip_finished_calls(self) -> bool:
-        """Before another attempt. Returns whether user code was interrupted."""
+        """Makes the next attempt skip the user code that has finished. Returns whether any had not."""
         self._skipped = {key for key, has_finished in self._has_finished.items() if has_finished}
         return not all(self._has_finished.values())
 
-    def update(self, gradients: dict[str, Any], loss: float) -> dict[str, Any] | None:
+    def update(self, gradients: dict[str, "Tensor"], loss: float) -> dict[str, "Tensor"] | None:
         with self.keeping_errors():
             self.on_update(gradients, loss)
             return {}
@@ -194,11 +196,11 @@ class Listener:
 
     @property
     def is_stopping(self) -> bool:
-        """For another reason than a lost process."""
+        """Whether the run is stopping for another reason than a lost process."""
         return self._pending is not None and not is_process_loss(self._pending)
 
     def forget_loss(self) -> bool:
-        """After a recovery. Returns whether a call from a callback had met the loss."""
+        """Drops the kept error of a lost process, after a recovery. Returns whether there was one."""
         if found := is_process_loss(self._pending):
             self._pending = None
         return found
@@ -216,9 +218,10 @@ class Listener:
 
     @contextlib.contextmanager
     def native_call(self) -> Iterator[None]:
-        """Raises the kept exception at the end. A second signal interrupts user code at once.
+        """Wraps a native call, and raises the kept exception at its end.
 
-        A stop signal wins over the exceptions that it may cause, such as those of a loader's dead workers.
+        A second signal interrupts user code at once. A stop signal wins over the exceptions that it may
+        cause, such as those of a loader's dead workers.
         """
         ended = threading.Event()
         watchers: list[threading.Thread] = []
@@ -252,7 +255,7 @@ class Listener:
 
     @contextlib.contextmanager
     def nested_call(self) -> Iterator[None]:
-        """A call from a callback raises its own exceptions there. A signal stays pending for the run."""
+        """Wraps a callback's native call, which raises its exceptions there. A signal stays pending."""
         earlier, keeping, self._keeping = self._pending, self._keeping, False
         try:
             yield

@@ -32,7 +32,7 @@ def read(tensor: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def in_foreign_memory(tensors: Mapping[str, Tensor]) -> list[str]:
-    """Those in another library's array, as from ``torch.from_numpy``, which it can write to unnoticed."""
+    """Returns the names of tensors whose memory another library, such as NumPy, can write unnoticed."""
     borrowed = {name: each for name, each in tensors.items() if not each.untyped_storage().resizable()}
     anonymous = _outside_files(tuple(each.const_data_ptr() for each in borrowed.values()))
     return [name for name, is_anonymous in zip(borrowed, anonymous, strict=True) if is_anonymous]

@@ -5,14 +5,13 @@ import tempfile
 import warnings
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import numpy
 import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
-from ._errors import Error
+from ._errors import Error, invalid
 
 _REQUIRED = ("edge_index", "x", "y")
 _MASKS = ("train_mask", "val_mask", "test_mask")
@@ -20,7 +19,7 @@ _IGNORED = ("edge_weight", "edge_attr")
 
 
 def store_graph(graph: object, folder: Path) -> Path:
-    """The file is named by its contents, so runs and processes on one graph share it."""
+    """Writes the graph to a file named by its contents, which runs and processes on one graph share."""
     tensors = _checked_tensors(graph)
     digest = hashlib.sha256()
     for name, tensor in tensors.items():
@@ -40,7 +39,7 @@ def store_graph(graph: object, folder: Path) -> Path:
 
 
 def reject_graphs(batch: object) -> None:
-    """Conversion would cut a graph along dimension 0, as if its rows were independent samples."""
+    """Raises for a graph, which a conversion would cut as if its rows were independent samples."""
     if holds_graph(batch):
         raise Error(
             "the rows of a graph are not independent samples; to divide a graph among workers, use a builtin "
@@ -58,7 +57,7 @@ def holds_graph(part: object) -> bool:
     return any(map(holds_graph, items))
 
 
-def _member(graph: object, name: str) -> Any:
+def _member(graph: object, name: str) -> object:
     return graph.get(name) if isinstance(graph, Mapping) else getattr(graph, name, None)
 
 
@@ -88,20 +87,17 @@ def _check_names(graph: object) -> None:
     known = _REQUIRED + _MASKS
     for name in graph if isinstance(graph, Mapping) else ():
         if name not in known + _IGNORED:
-            raise _invalid(name, f"unknown array; a graph has {', '.join(known)}")
+            raise invalid(f"unknown array; a graph has {', '.join(known)}", name)
     for name in _REQUIRED:
         if _member(graph, name) is None:
-            raise _invalid(
-                name,
-                f"the {type(graph).__name__} has none; pass a PyTorch Geometric Data or a dict, with "
-                "edge_index, x and y",
-            )
+            advice = "pass a PyTorch Geometric Data or a dict, with edge_index, x and y"
+            raise invalid(f"the {type(graph).__name__} has none; {advice}", name)
     for name in _IGNORED:
         if _member(graph, name) is not None:
             warnings.warn(f"the graph's {name} is ignored: all edges count alike", stacklevel=2)
 
 
-def _dense(name: str, value: Any) -> Tensor:
+def _dense(name: str, value: object) -> Tensor:
     if hasattr(value, "as_tensor"):  # PyTorch Geometric's EdgeIndex
         value = value.as_tensor()
     try:
@@ -109,7 +105,7 @@ def _dense(name: str, value: Any) -> Tensor:
         tensor = value if isinstance(value, Tensor) else torch.from_numpy(numpy.array(value))
         return tensor.detach().cpu().to_dense()
     except (TypeError, ValueError, RuntimeError) as error:
-        raise _invalid(name, f"expected a tensor or an array of numbers ({error})") from None
+        raise invalid(f"expected a tensor or an array of numbers ({error})", name) from None
 
 
 def _is_integer(tensor: Tensor) -> bool:
@@ -119,8 +115,4 @@ def _is_integer(tensor: Tensor) -> bool:
 def _expect(name: str, tensor: Tensor, holds: bool, expected: str, remedy: str = "") -> None:
     if not holds:
         found = f"{str(tensor.dtype).removeprefix('torch.')} {list(tensor.shape)}"
-        raise _invalid(name, f"expected {expected}, found {found}" + (f"; {remedy}" if remedy else ""))
-
-
-def _invalid(name: str, message: str) -> Error:
-    return Error(message, code="invalid-argument", key=name)
+        raise invalid(f"expected {expected}, found {found}" + (f"; {remedy}" if remedy else ""), name)

@@ -7,7 +7,7 @@ threads would then sleep and wake for every operator.
 import ctypes
 import functools
 import os
-from typing import Any
+from collections.abc import Callable
 
 import torch
 
@@ -15,7 +15,7 @@ _SOFT_PAUSE = 1
 
 
 @functools.cache
-def _pause() -> Any:
+def _pause() -> Callable[[int], int] | None:
     try:
         return ctypes.CDLL("libgomp.so.1", os.RTLD_NOLOAD).omp_pause_resource_all
     except (OSError, AttributeError):  # another OpenMP, or an old one
@@ -23,6 +23,6 @@ def _pause() -> Any:
 
 
 def end_own_team() -> None:
-    """This thread's next parallel operator starts a new one, so it pays only before long passes."""
+    """Ends this thread's OpenMP team. Starting the next one takes time, so call it before long passes."""
     if torch.get_num_threads() > 1 and (pause := _pause()):
         pause(_SOFT_PAUSE)

@@ -35,28 +35,19 @@ _NUMBERS = {
 _PROTOCOL = ("param_groups", "state", "step", "state_dict")
 _FLAGS = ("nesterov", "centered")
 _PYTHON_OPTIONS = ("amsgrad", "maximize", "dampening", "differentiable")
-_MUON_CHOICES: dict[str, tuple[Any, ...]] = {
+_MUON_CHOICES: dict[str, tuple[object, ...]] = {
     "ns_steps": (5,),
     "ns_coefficients": ((3.4445, -4.7750, 2.0315),),
     "adjust_lr_fn": (None, "original", "match_rms_adamw"),
 }
+_MUON_FLAGS = ("orthogonalize", "match_rms_adamw")
 
-KEYS = (
-    *_NUMBERS.values(),
-    *_FLAGS,
-    "optimizer",
-    "beta1",
-    "beta2",
-    "accumulate",
-    "groups",
-    "orthogonalize",
-    "match_rms_adamw",
-)
+KEYS = (*_NUMBERS.values(), *_FLAGS, *_MUON_FLAGS, "optimizer", "beta1", "beta2", "accumulate", "groups")
 """The keys of [train] that the optimizer decides."""
 
 
 class OptimizerReader:
-    """The parameter groups of all optimizers are numbered in a row."""
+    """Reads and writes the optimizers' settings and state. Their groups are numbered consecutively."""
 
     def __init__(self, model: torch.nn.Module, optimizers: Optimizers) -> None:
         self._model = model
@@ -87,7 +78,7 @@ class OptimizerReader:
         return self._trained
 
     def find_parameters(self) -> list[dict[str, Tensor]]:
-        """Per group, those that require a gradient."""
+        """Returns each group's parameters that require a gradient, by name."""
         names = {id(parameter): name for name, parameter in self._model.named_parameters()}
         groups = [{id(p): p for p in group["params"] if p.requires_grad} for _, group in self.groups()]
         seen = set()
@@ -110,14 +101,14 @@ class OptimizerReader:
         now = self._find_structure()
         return next((f"the optimizer's {key}" for key in now if now[key] != self._structure[key]), None)
 
-    def _find_structure(self) -> dict[str, Any]:
+    def _find_structure(self) -> Mapping[str, object]:
         groups = [group for _, group in self.groups()]
         keys = (*_FLAGS, "decoupled_weight_decay", "adjust_lr_fn") if self.name else ()
         trained = [[id(p) for p in group["params"] if p.requires_grad] for group in groups]
         return {"trained parameters": trained} | {key: [group.get(key) for group in groups] for key in keys}
 
     def why_not_native(self) -> str | None:
-        """What Millrace's own optimizers would not do."""
+        """Names a feature in use that Millrace's own optimizers lack; None if they can make the update."""
         if reason := self._unknown_algorithm():
             return reason
         for each in self.optimizers:
@@ -140,8 +131,8 @@ class OptimizerReader:
                     return f"{key}={value!r}"
         return None if _common_name(self.groups()) else "this combination of algorithms"
 
-    def train_keys(self) -> dict[str, Any]:
-        """The keys of [train]."""
+    def train_keys(self) -> Mapping[str, object]:
+        """Returns the keys of [train] that describe these optimizers."""
         if self.name is None:  # the workers keep no state
             return {"optimizer": "sgd", "momentum": 0.0, "groups": [{"parameters": ["*"]}]}
         tables = []
@@ -164,7 +155,7 @@ class OptimizerReader:
         }
 
     def settings(self) -> list[Settings]:
-        """Of each group that holds a trained parameter."""
+        """Returns the settings of each group that holds a trained parameter."""
         groups = [group for index, (_, group) in enumerate(self.groups()) if index in self._used]
         if self.name is None:  # only for the log
             return [{"lr": max(0.0, float(groups[0].get("lr") or 0))}]
@@ -192,7 +183,7 @@ class OptimizerReader:
                 state[key] = state[key].to(parameter.device)
 
     def count_steps(self, steps: int) -> None:
-        """PyTorch's RMSprop needs a count, which the workers do not keep."""
+        """Sets the count of steps that PyTorch's RMSprop needs and the workers do not keep."""
         for name, parameter in self._trained.items():
             if self.name == "rmsprop":
                 self.owners[name].state[parameter]["step"] = torch.tensor(float(steps))
@@ -235,13 +226,13 @@ class OptimizerReader:
         return copies
 
 
-def as_list(given: Any) -> list[Any]:
+def as_list(given: object) -> list[Any]:
     if given is None:
         return []
     return list(given) if isinstance(given, Sequence) else [given]
 
 
-def _common_name(groups: Sequence[tuple[torch.optim.Optimizer, Mapping[str, Any]]]) -> str | None:
+def _common_name(groups: Sequence[tuple[torch.optim.Optimizer, Mapping[str, object]]]) -> str | None:
     """The optimizer of run.toml that does the work of all, if there is one."""
     names = set()
     for optimizer, group in groups:

@@ -29,7 +29,7 @@ _TOLERANCE = 1e-3
 _HEAD_WIDTH = 32
 
 
-class _Block(nn.Module):
+class _AttentionBlock(nn.Module):
     def __init__(self, width: int, dropout: float) -> None:
         super().__init__()
         self.project = nn.Sequential(nn.LayerNorm(width), nn.Linear(width, 3 * width))
@@ -53,7 +53,7 @@ def _transformer(
     device: torch.device, width: int = 64, blocks: int = 2, dropout: float = 0
 ) -> tuple[nn.Module, Batch]:
     words = 4 * width
-    layers = [_Block(width, dropout) for _ in range(blocks)]
+    layers = [_AttentionBlock(width, dropout) for _ in range(blocks)]
     model = nn.Sequential(nn.Embedding(words, width), *layers, nn.Linear(width, words))
     tokens, targets = torch.randint(words, (2, 8, width // 2)).to(device)
     return model.to(device), (tokens, targets)

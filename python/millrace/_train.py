@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from . import _installation
-from ._errors import Error, native_error
+from ._errors import Error, invalid, native_error
 from ._processes import cpus_for_children, set_cpus
 from ._signals import on_stop_signal
 
@@ -28,7 +28,7 @@ def _raise(error: BaseException) -> None:
 
 @on_stop_signal(_raise)
 def train(
-    config: str | os.PathLike[str] | Mapping[str, Any],
+    config: str | os.PathLike[str] | Mapping[str, object],
     *,
     graph: object = None,
     overrides: Mapping[str, object] | None = None,
@@ -121,17 +121,15 @@ def _check_config(config: object, graph: object, hosts: object) -> None:
             if graph is None
             else 'a graph needs a builtin model (gcn, graphsage, gat or gcnii): {"model": {"name": "gcn"}}'
         )
-        raise Error(
-            f"expected a TOML file or a dict of its tables, found a {type(config).__name__}; {remedy}",
-            code="invalid-argument",
-        )
+        found = type(config).__name__
+        raise invalid(f"expected a TOML file or a dict of its tables, found a {found}; {remedy}")
     if isinstance(config, Mapping) and hosts is not None:
-        raise Error("every host reads the configuration, so pass a TOML file", code="invalid-argument")
+        raise invalid("every host reads the configuration, so pass a TOML file")
 
 
 @contextlib.contextmanager
-def _config_file(config: str | os.PathLike[str] | Mapping[str, Any]) -> Iterator[str]:
-    """A dict becomes a temporary file, which errors do not mention."""
+def _config_file(config: str | os.PathLike[str] | Mapping[str, object]) -> Iterator[str]:
+    """Yields the configuration's path. A dict becomes a temporary file, which errors do not mention."""
     if not isinstance(config, Mapping):
         yield os.fspath(config)
         return
@@ -139,7 +137,7 @@ def _config_file(config: str | os.PathLike[str] | Mapping[str, Any]) -> Iterator
         text = json.dumps(dict(config), default=os.fspath, allow_nan=False)
     except (TypeError, ValueError) as error:
         message = f"the tables may hold only finite numbers, strings, paths, lists and dicts ({error})"
-        raise Error(message, code="invalid-argument") from None
+        raise invalid(message) from None
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, "run.json")
         file.write_text(text, encoding="utf-8")

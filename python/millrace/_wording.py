@@ -31,19 +31,19 @@ def argument_of(key: str) -> str:
 
 
 def for_train(message: str) -> str:
-    """For ``millrace.train``, which takes the keys of a TOML file, but no flags."""
+    """Rewords a message for ``millrace.train``, which takes the keys of a TOML file, but no flags."""
     message = _replace(r"-n \d+", lambda flag: f'overrides={{"parallel.workers": {flag[3:]}}}', message)
     return _replace(_FLAG, _argument_of_flag, message.replace("workers (-n)", "workers"))
 
 
 def for_trainer(message: str) -> str:
-    """For ``Trainer`` and ``parallelize``."""
+    """Rewords a message for ``Trainer`` and ``parallelize``."""
     message = _replace("--fresh", lambda flag: "an empty folder as MILLRACE_CACHE", message)
     return for_train(_replace(_KEY, _argument_of_mention, message))
 
 
 def _replace(pattern: str, replacement: Callable[[str], str], message: str) -> str:
-    """Leaves paths alone, and what is in backquotes: a command, or the user's own text."""
+    """Replaces matches outside paths and backquotes, which hold a command or the user's own text."""
     return re.sub(
         rf"`[^`]*`|(?<![^\s(])({pattern})(?![\w/-])",
         lambda found: replacement(found[1]) if found[1] else found[0],

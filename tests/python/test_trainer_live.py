@@ -218,6 +218,13 @@ def test_using_a_stale_model_warns(use, capsys):
     assert b"millrace" not in pickle.dumps(model)
 
 
+def test_a_stale_model_that_an_earlier_release_pickled_has_hooks_without_effect():
+    hook = pickle.loads(b"cmillrace._training.private_state\n_Hook\n)R.")
+    model = torch.nn.Identity()
+    model.register_forward_pre_hook(hook)
+    assert model(3) == 3
+
+
 def test_without_live_loaded_weights_count_and_other_writes_warn():
     model = mlp()
     with trainer_of(model) as trainer:

@@ -13,7 +13,8 @@
   only process 0 knows.
 - After a lost process, `recovery` takes ``fit`` back, and `replay` makes single steps again.
 - With the caller's own optimizer, each step is a segment that leaves its mean gradient in place.
-- Workers keep float32 masters of trained 16-bit weights, which model/convert/layer_reader rounds in each pass.
+- Workers keep float32 masters of trained 16-bit weights, which model/convert/layer_reader rounds in each
+  pass.
 - Evaluation and prediction are separate models with the same layers and flat buffers (`model_for`).
 - Under a launcher, `shards` lets every process read its part of a batch: the user's, or that of `indexed`.
   Otherwise each reads whole batches through `copies`.

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from .. import _native
-from .._convert.module.batch import without_targets
+from .._convert.module.batch import split_batch, without_targets
 from .._devices import device_of, moved
 from .._errors import Error
 from .._events import Event, parse_event
@@ -47,7 +47,7 @@ class Evaluation:
                     self._run.eager.prepare_evaluation(self._example)
 
     def add_metrics(self, event: Event) -> None:
-        """Reads the data a second time, with the same random numbers."""
+        """Adds the user's metrics. This reads the data a second time, with the same random numbers."""
         self._values = {}
         if self._metrics.names:
             self._batches.position.rewind(keep_workers=True)
@@ -63,18 +63,18 @@ class Evaluation:
         accuracy = {"accuracy": event.accuracy} if event.predictions else {}
         return {"loss": event.loss} | accuracy | (self._values or {})
 
-    def _on_pause(self, batch: Any) -> bool:
+    def _on_pause(self, batch: object) -> bool:
         if self._run.select("evaluate", batch):
             return True
         with self._run.current_model():
             self._run.eager.evaluate(batch, self.stream.own_sums)
         return False
 
-    def _predictions(self) -> Iterator[tuple[Any, Any, int]]:
+    def _predictions(self) -> Iterator[tuple[object, object, int]]:
         for batch in map(self._run.columns.adapt, self._batches.epoch(0, 0)):
             inputs = without_targets(batch, self._run.loss)
             if self._run.loss is not None:
-                target = batch[1]
+                target = split_batch(batch, has_target=True)[1]
             else:
                 target = batch.get("labels", batch) if isinstance(batch, Mapping) else batch
             output = self._run.predict(inputs if self._run.columns.suffice(inputs) else batch)

@@ -11,7 +11,7 @@ _NAMES = {"train": "training", "evaluate": "evaluation", "predict": "prediction"
 def explain_run(
     name: str, plan: Plan | None, steps: int, fallback: Fallback, attached: AttachedModel | None
 ) -> Explanation:
-    """``plan`` is that of the whole conversion. ``steps`` leaves out those before a resume."""
+    """Describes a run. ``plan`` is the whole conversion's, and ``steps`` counts from the last resume."""
     parts = _whole(name, plan, steps) if attached is None else attached.report.explanation()
     rows, share = [], parts.native_share
     if attached is not None and (earlier := steps - attached.steps) > 0:

@@ -4,7 +4,6 @@ import contextlib
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
 
 from .. import _native
 from .._errors import Error, invalid, warn
@@ -45,7 +44,7 @@ class FitOptions:
 
 
 class Fit:
-    """A change to the model during the call stops the workers, which go on after its conversion."""
+    """Runs the native ``fit``. If the model changes, it stops the workers, converts, and goes on."""
 
     def __init__(self, run: Run, train: Batches, test: Batches | None, options: FitOptions) -> None:
         self._run, self._train, self._options = run, train, options
@@ -68,8 +67,8 @@ class Fit:
         self._totals = {"steps": 0, "samples": 0, "train_s": 0.0}  # before the last conversion
         self._left_at = ""  # the position in the data, if the call has ended within an epoch
         self._length = train.length()
-        self._untrained: list[Any] = []  # batches that were read ahead
-        self._has_failed = False  # on the first of those
+        self._untrained: list[object] = []  # batches that were read ahead
+        self._has_failed = False  # whether the step on the first of them raised
 
     def run(self, previous: "Fit | None") -> Event:
         run = self._run
@@ -241,13 +240,13 @@ class Fit:
     def _goes_on(self, done: Event) -> bool:
         return self._only_evaluates or (self._converts_again and not self._stopped and not done.interrupted)
 
-    def _on_pause(self, batch: Any) -> bool:
+    def _on_pause(self, batch: object) -> bool:
         if not self._run.select("train", batch):
             self._converts_again = True
             self._run.engine.native.request_stop()
         return True
 
-    def _groups_for(self, batch: Any) -> list[Settings]:
+    def _groups_for(self, batch: object) -> list[Settings]:
         step, self._next_step = self._next_step, self._next_step + 1
         self._run.batches[step] = batch
         if not self._run.leads:  # no event tells it which steps are done
@@ -256,7 +255,7 @@ class Fit:
         return self._run.groups(step) if self._pauses else self._run.updates.read_ahead(step)
 
     def _steps_to_keep(self) -> int:
-        """More than are ever read ahead, for an iterator, which cannot yield them again."""
+        """How many of an iterator's batches to keep: more than are read ahead, since it cannot repeat."""
         if not isinstance(self._train.data, Iterator):
             return 0
         workers = (
@@ -344,7 +343,7 @@ class Fit:
         return self._add_totals(done)
 
     def _add_totals(self, done: Event) -> bool:
-        """Returns whether the callbacks must not see this event."""
+        """Adds what came before the last conversion. Returns True to hide the event from the callbacks."""
         self._run.recovery.correct_totals(done)
         done.update({key: done[key] + earlier for key, earlier in self._totals.items()})
         return self._goes_on(done)

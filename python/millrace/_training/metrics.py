@@ -19,10 +19,10 @@ _RESERVED = {"event", "loss", "step", "epoch", "samples", "predictions", "correc
 class Metrics:
     """Functions of all outputs and targets, or objects with ``reset``, ``update`` and ``compute``."""
 
-    def __init__(self, metrics: Mapping[str, Any] | None) -> None:
+    def __init__(self, metrics: Mapping[str, object] | None) -> None:
         if metrics is not None and not hasattr(metrics, "items"):
             raise invalid('metrics must be a dict such as {"f1": function}')
-        self._all = dict((metrics or {}).items())
+        self._all: dict[str, Any] = dict((metrics or {}).items())
         self._streaming = {name: each for name, each in self._all.items() if hasattr(each, "compute")}
         for name, metric in self._all.items():
             if name in _RESERVED or not isinstance(name, str):
@@ -34,8 +34,8 @@ class Metrics:
     def names(self) -> list[str]:
         return list(self._all)
 
-    def compute(self, batches: Iterable[tuple[Any, Any, int]]) -> dict[str, Any]:
-        """``batches`` yields outputs, targets and their number of samples."""
+    def compute(self, batches: Iterable[tuple[object, object, int]]) -> dict[str, object]:
+        """Computes each metric. ``batches`` yields outputs, targets and their number of samples."""
         kept, counts = [], []
         for metric in self._streaming.values():
             metric.reset()
@@ -59,9 +59,9 @@ class Monitor:
     key: str = "loss"
     mode: str = "min"
     best: dict[str, Any] | None = None
-    keeps: bool = False  # the best checkpoint
-    since_best: int = 0  # evaluations
-    step: int = 0  # of the last one
+    keeps: bool = False  # whether the best checkpoint is kept
+    since_best: int = 0  # evaluations since the best one
+    step: int = 0  # of the last evaluation
     is_active: bool = False  # a call of fit with test data has not ended
 
     def follow(self, key: str, mode: str, keeps: bool) -> None:
@@ -82,12 +82,12 @@ class Monitor:
         return is_best
 
 
-def _joined_trees(trees: Sequence[Any], counts: list[int]) -> Any:
-    """Lists with an item per sample, as a detector returns them, are concatenated."""
+def _joined_trees(trees: Sequence[object], counts: list[int]) -> Any:
+    """Joins batches of one structure. Lists with an item per sample, as from a detector, are chained."""
 
-    def join(*parts: Any) -> Any:
+    def join(*parts: Any) -> object:
         if type(parts[0]) is not list:
-            return _joined(parts)
+            return _joined(parts) if isinstance(parts[0], Tensor) else parts[0]
         are_columns = all(getattr(item, "shape", ())[:1] == (len(part),) for part in parts for item in part)
         if list(map(len, parts)) == counts and not are_columns:
             return [item for part in parts for item in part]
@@ -96,11 +96,9 @@ def _joined_trees(trees: Sequence[Any], counts: list[int]) -> Any:
     return _torch.tree_map(join, *trees, is_leaf=lambda part: type(part) is list)
 
 
-def _joined(parts: Sequence[Any]) -> Any:
+def _joined(parts: Sequence[Tensor]) -> Tensor:
     """Concatenates batches, and pads them to the longest."""
     first = parts[0]
-    if not isinstance(first, Tensor):
-        return first
     if first.dim() == 0:
         return torch.stack(list(parts))
     sizes = [max(part.shape[dim] for part in parts) for dim in range(1, first.dim())]
@@ -111,5 +109,5 @@ def _joined(parts: Sequence[Any]) -> Any:
     return whole
 
 
-def _plain(value: Any) -> Any:
+def _plain(value: object) -> object:
     return value.tolist() if hasattr(value, "tolist") else value

@@ -44,7 +44,7 @@ from .state.model_link import ModelLink
 from .state.pinned_weights import PinnedWeights
 from .state.run_state import RunState
 from .state.sources import Sources
-from .state.updates import Updates
+from .state.updates import SavedOptimizer, Updates
 
 _STALE = "the model gets its trained weights when the trainer closes; live=True keeps it current"
 _DISCARDED = (
@@ -522,7 +522,7 @@ class Run:
             self.warn_once(note)
         self.link.attach(graphs.training)
 
-    def _activate(self) -> tuple[list[dict[str, Any]], dict[str, Tensor]] | None:
+    def _activate(self) -> tuple[list[SavedOptimizer], dict[str, Tensor]] | None:
         """Gives the workers their weights, or those of ``resume``. Returns a Python optimizer's state."""
         self.saved_steps = self.engine.call(_native.Trainer.steps_done)
         self._active = True

@@ -5,8 +5,8 @@ import collections
 import io
 import pickle
 import sys
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, Protocol, TypeGuard
 
 import torch
 from torch import Tensor
@@ -17,7 +17,12 @@ _TAG = "millrace:type"
 _SCALARS = (type(None), bool, int, float, complex, str, torch.dtype, torch.device, torch.Size, bytes)
 
 
-def encode(packed: Any) -> str:
+class Stateful(Protocol):
+    state_dict: Callable[[], object]
+    load_state_dict: Callable[[object], object]
+
+
+def encode(packed: object) -> str:
     buffer = io.BytesIO()
     torch.save(packed, buffer)
     return base64.b64encode(buffer.getvalue()).decode()
@@ -41,7 +46,7 @@ class Packer:
         self._tensors = tensors
         self.omitted: set[str] = set()
 
-    def pack(self, value: Any) -> Any:
+    def pack(self, value: object) -> object:
         numpy = sys.modules.get("numpy")
         if type(value) in _SCALARS:
             return value
@@ -58,7 +63,7 @@ class Packer:
         if isinstance(value, Mapping) and all(map(_is_key, value)):
             items = {key: self.pack(item) for key, item in value.items()}
             return collections.Counter(items) if isinstance(value, collections.Counter) else items
-        if type(value) in (list, tuple) or (type(value) is set and all(map(_is_key, value))):
+        if type(value) is list or type(value) is tuple or (type(value) is set and all(map(_is_key, value))):
             return type(value)(map(self.pack, value))
         if has_state(value) and not isinstance(value, torch.optim.Optimizer):
             return {_TAG: "stateful", "state": self.pack(value.state_dict())}
@@ -66,7 +71,7 @@ class Packer:
         return {_TAG: "omitted"}
 
 
-def pack(value: Any) -> Any:
+def pack(value: object) -> object:
     return Packer().pack(value)
 
 
@@ -96,10 +101,10 @@ def unpack(packed: Any, current: Any = None, tensors: Mapping[str, Tensor] | Non
     return {key: unpack(item, entries.get(key), tensors) for key, item in packed.items()}
 
 
-def equal(one: Any, other: Any) -> bool:
+def equal(one: object, other: object) -> bool:
     """Compares packed values."""
     if isinstance(one, Tensor) or isinstance(other, Tensor):
-        return type(one) is type(other) and torch.equal(one, other)
+        return type(one) is type(other) and torch.equal(one, other)  # type: ignore[arg-type]
     if isinstance(one, dict) and isinstance(other, dict):
         return one.keys() == other.keys() and all(equal(item, other[key]) for key, item in one.items())
     if isinstance(one, list | tuple) and isinstance(other, list | tuple):
@@ -107,11 +112,11 @@ def equal(one: Any, other: Any) -> bool:
     return bool(one == other or (one != one and other != other))
 
 
-def has_state(value: Any) -> bool:
+def has_state(value: object) -> TypeGuard[Stateful]:
     if isinstance(value, torch.nn.Module | type):
         return False
     return hasattr(value, "state_dict") and hasattr(value, "load_state_dict")
 
 
-def _is_key(value: Any) -> bool:
+def _is_key(value: object) -> bool:
     return all(map(_is_key, value)) if type(value) is tuple else type(value) in _SCALARS

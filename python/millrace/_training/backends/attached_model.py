@@ -19,7 +19,7 @@ from ..._parallel.attachment import Attachment
 from ..._parallel.layout import Layout
 from ..serialization import equal
 from ..state.checkpoint import Checkpoint
-from ..state.updates import Updates
+from ..state.updates import SavedOptimizer, Updates
 from .attached_weights import AttachedWeights
 from .eager_model import EagerModel, independent_copy, reporting_failures
 
@@ -58,7 +58,7 @@ class AttachedModel:
         self.attachment.remove()
 
     def resume(
-        self, checkpoint: Checkpoint, optimizers: list[dict[str, Any]] | None, tensors: Mapping[str, Tensor]
+        self, checkpoint: Checkpoint, optimizers: list[SavedOptimizer] | None, tensors: Mapping[str, Tensor]
     ) -> None:
         """``optimizers`` is None if the checkpoint has the state of the workers' optimizer instead."""
         optimizer = self._updates.optimizer

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from inspect import Parameter, signature
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn, TypeGuard, TypeVar
 
 import torch
 from torch import Tensor
@@ -18,20 +18,20 @@ _T = TypeVar("_T")
 
 @dataclass
 class NumberLists:
-    rows: Sequence[Any]
+    rows: Sequence[object]
 
 
 class _Unread(str):
     """Takes the place of a text column, and fails the conversion of a model that reads it."""
 
-    def _read(self, *arguments: Any) -> NoReturn:
+    def _read(self, *arguments: object) -> NoReturn:
         raise TypeError("a converted model cannot read text; tokenize the column first, and remove it")
 
     __iter__ = __getitem__ = __len__ = __contains__ = _read
 
 
-def collate(samples: Sequence[Any], nested: bool = False) -> Any:
-    """``default_collate``, except for the columns that ``Columns`` handles."""
+def collate(samples: Sequence[Any], nested: bool = False) -> object:
+    """Collates like ``default_collate``, but leaves text and lists of numbers to ``Columns``."""
     first = samples[0]
     if nested and _is_text(samples):
         return list(samples)
@@ -39,13 +39,13 @@ def collate(samples: Sequence[Any], nested: bool = False) -> Any:
         return NumberLists(samples)
     if isinstance(first, Mapping):
         return {key: collate([sample[key] for sample in samples], True) for key in first}
-    if type(first) in (list, tuple) and all(len(sample) == len(first) for sample in samples):
+    if _is_plain_sequence(first) and all(len(sample) == len(first) for sample in samples):
         return [collate(column, True) for column in zip(*samples, strict=True)]
     return default_collate(list(samples))
 
 
 class Columns:
-    """Makes tensors of number lists and hides text, unless the model converts only without that."""
+    """Turns lists of numbers into tensors and hides text, unless the model needs them as they are."""
 
     def __init__(self, model: torch.nn.Module, hides_text: bool = True) -> None:
         self._hides_text = hides_text
@@ -58,7 +58,7 @@ class Columns:
         self._adapts = True
         self._has_adapted = False
 
-    def convert(self, batch: Any, convert: Callable[[Any], _T]) -> _T:
+    def convert(self, batch: object, convert: Callable[[object], _T]) -> _T:
         """Calls ``convert`` on the first batch, and decides how later ones are adapted."""
         adapted = self.adapt(batch)
         try:
@@ -74,24 +74,24 @@ class Columns:
                 self._adapts = True
                 raise error from error.__cause__
 
-    def adapt(self, batch: Any) -> Any:
+    def adapt(self, batch: object) -> object:
         if isinstance(batch, Mapping):
             batch = self._accepted(batch)
-        elif type(batch) in (list, tuple) and batch and isinstance(batch[0], Mapping):
+        elif _is_plain_sequence(batch) and batch and isinstance(batch[0], Mapping):
             batch = type(batch)([self._accepted(batch[0]), *batch[1:]])
         return self._adapt(batch, "a column")
 
-    def suffice(self, inputs: Any) -> bool:
+    def suffice(self, inputs: object) -> bool:
         """Whether the model requires no further keyword argument."""
         return not isinstance(inputs, Mapping) or self._required <= inputs.keys()
 
-    def _accepted(self, inputs: Mapping[str, Any]) -> Mapping[str, Any]:
+    def _accepted(self, inputs: Mapping[str, object]) -> Mapping[str, object]:
         if self._keywords is None or not self._adapts:
             return inputs
         kept = {key: value for key, value in inputs.items() if key in self._keywords or not _is_text(value)}
         return inputs if len(kept) == len(inputs) else kept
 
-    def _adapt(self, part: Any, name: str) -> Any:
+    def _adapt(self, part: object, name: str) -> object:
         if isinstance(part, NumberLists):
             self._has_adapted = True
             return self._tensor(part.rows, name) if self._adapts else default_collate(list(part.rows))
@@ -101,11 +101,11 @@ class Columns:
         if isinstance(part, Mapping):
             items = {key: self._adapt(item, f"the column '{key}'") for key, item in part.items()}
             return items if self._hides_text else mapping_like(part, items)
-        if type(part) in (list, tuple):
+        if _is_plain_sequence(part):
             return type(part)(self._adapt(item, name) for item in part)
         return part
 
-    def _tensor(self, rows: Sequence[Any], name: str) -> Tensor:
+    def _tensor(self, rows: Sequence[object], name: str) -> Tensor:
         try:
             tensor = torch.tensor(rows)
         except (ValueError, TypeError, RuntimeError) as error:
@@ -116,20 +116,24 @@ class Columns:
         return torch.tensor(rows, dtype=self._dtype) if tensor.is_floating_point() else tensor
 
 
-def _is_text(column: Any) -> bool:
-    """Strings, which may be nested or missing."""
-    if type(column) not in (list, tuple) or not column:
+def _is_plain_sequence(value: object) -> TypeGuard[list[object] | tuple[object, ...]]:
+    return type(value) in (list, tuple)
+
+
+def _is_text(column: object) -> bool:
+    """Whether it is a list of strings, which may be nested or missing."""
+    if not _is_plain_sequence(column) or not column:
         return False
     return all(item is None or isinstance(item, str) or _is_text(item) for item in column)
 
 
-def _holds_numbers(items: Any) -> bool:
-    if type(items) in (list, tuple):
+def _holds_numbers(items: object) -> bool:
+    if _is_plain_sequence(items):
         return all(map(_holds_numbers, items))
     return isinstance(items, int | float)
 
 
-def _transposed_columns(batch: Any) -> Iterator[str]:
+def _transposed_columns(batch: object) -> Iterator[str]:
     inputs = batch[0] if isinstance(batch, list | tuple) and batch else batch
     for key, value in inputs.items() if isinstance(inputs, Mapping) else ():
         if isinstance(value, list):

@@ -6,21 +6,20 @@ random numbers. The native trainer compares the copies, and uses none that diffe
 
 import itertools
 from collections.abc import Iterator
-from typing import Any
 
 from ..._convert.module.batch import copy_batch
 from .data import Batches
-from .data_sources import Generators
+from .data_sources import DataGenerators
 
 
 def can_copy(batches: Batches) -> bool:
-    """A second reader of a stream might take samples away from the first."""
+    """Whether every process can read the data. A second reader of a stream might take away samples."""
     return batches.reading.mode == "global" and batches.is_indexed
 
 
-def read_copies(batches: Batches, epoch: int, skipped: int, position: str) -> Iterator[Any]:
-    """``position`` is process 0's. This process's own random generators do not advance."""
-    generators = Generators(batches.data, batches.collate)
+def read_copies(batches: Batches, epoch: int, skipped: int, position: str) -> Iterator[object]:
+    """Yields the batches that follow process 0's ``position``, without advancing any generator here."""
+    generators = DataGenerators(batches.data, batches.collate)
     with generators.restoring():
         batches.position.restore(position)
         rest = batches.epoch(epoch, skipped)

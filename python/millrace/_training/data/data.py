@@ -18,8 +18,9 @@ from ..._optimizer import Settings
 from .columns import collate
 from .position import Position, Read, batch_digest, only_count
 
-Collate = Callable[[list[Any]], Any]
+Collate = Callable[..., object]  # gets a list of samples
 DEFAULT_BATCH = 128
+_WORKER_OPTIONS = ("num_workers", "timeout", "worker_init_fn", "multiprocessing_context", "prefetch_factor")
 
 
 @dataclass
@@ -35,7 +36,7 @@ class LossSums:
 
 @dataclass(frozen=True)
 class Reading:
-    """Which of the processes that were given the data this is. ``mode`` is ``Trainer``'s ``batches``."""
+    """This process's place among those that were given the data. ``mode`` is ``Trainer``'s ``batches``."""
 
     mode: str = "global"
     process: int = 0
@@ -59,7 +60,7 @@ class Batches:
 
     def __init__(
         self,
-        data: Any,
+        data: object,
         batch_size: int | None,
         collate_fn: Collate | None,
         default_size: int | None,
@@ -86,16 +87,17 @@ class Batches:
                 raise invalid("a DataLoader has its own drop_last; set it there")
         elif batch_size is None and (collate_fn or not isinstance(data, list | tuple | Iterator)):
             batch_size = default_size or DEFAULT_BATCH
-        self.data, self._seed, self.reading = data, seed, reading
+        self.data: Any = data
+        self._seed, self.reading = seed, reading
         self.shards = reading.processes if _is_divided_by_sampler(data, reading) else reading.shards
         self.first_digest: int | None = None  # of the batch that `peek` has read
         self.starts_alike = False  # whether that batch is known to be the same in all processes
         self.size = None if isinstance(data, DataLoader) else batch_size
         self.collate = collate_fn or collate
         self._drop_last = drop_last
-        self._peeked: Iterator[Any] | None = None
+        self._peeked: Iterator[object] | None = None
         self.seeks = self.size is not None and _is_indexed(data)
-        self._first: list[Any] = []  # of an iterator, which cannot yield it again
+        self._first: list[object] = []  # the batch that `peek` took from an iterator, if any
         self.position = Position(data, collate_fn, self._read, self.seeks)
 
     @property
@@ -132,7 +134,7 @@ class Batches:
         if isinstance(self.data, Iterator):
             self.data = list(self.data)
 
-    def peek(self) -> Any:
+    def peek(self) -> object:
         """The first batch of epoch 0, which that epoch still yields."""
         batches = self.epoch(0, 0)
         for first in batches:
@@ -146,7 +148,7 @@ class Batches:
         raise invalid("the data has no batch")
 
     def forget_peek(self, was_read_before: bool) -> None:
-        """Returns the random numbers that ``peek`` drew. Some streams can be read only once."""
+        """Undoes ``peek`` and its random draws, except for a stream that can be read only once."""
         source = getattr(self.data, "dataset", self.data)
         holds_iterator = any(isinstance(each, Iterator) for each in getattr(source, "__dict__", {}).values())
         if _is_indexed(source) or (isinstance(self.data, DataLoader) and not holds_iterator):
@@ -156,7 +158,7 @@ class Batches:
     def drop_peek(self) -> None:
         self._peeked = None
 
-    def epoch(self, epoch: int, steps: int, seek: Read | None = None) -> Iterator[Any]:
+    def epoch(self, epoch: int, steps: int, seek: Read | None = None) -> Iterator[object]:
         peeked, self._peeked = self._peeked, None
         if peeked is not None and not self.position.is_restoring:
             if epoch == steps == 0 and seek is None:
@@ -165,7 +167,7 @@ class Batches:
         return self.position.batches(epoch, steps, seek)
 
     def indices(self, epoch: int) -> list[list[int]]:
-        """Of each batch of a map-style data set."""
+        """Returns the indices of each batch's samples, for a map-style data set."""
         order, size = list(range(len(self.data))), self.size
         assert size is not None
         if self._seed is not None:
@@ -173,15 +175,15 @@ class Batches:
             order = torch.randperm(len(order), generator=generator).tolist()
         return [order[batch * size : (batch + 1) * size] for batch in range(self.length())]
 
-    def _read(self, epoch: int, first: int) -> Iterator[Any]:
+    def _read(self, epoch: int, first: int) -> Iterator[object]:
         if self.seeks:
             indices = self.indices(epoch)[first:]
             return iter(DataLoader(self.data, batch_sampler=indices, collate_fn=self.collate))
         peeked, self._first = self._first, []
         return itertools.chain(peeked, self._in_order())
 
-    def _in_order(self) -> Iterator[Any]:
-        items: Iterator[Any] = iter(self.data)
+    def _in_order(self) -> Iterator[object]:
+        items: Iterator[object] = iter(self.data)
         size = self.size
         if size is None:
             return items
@@ -190,9 +192,9 @@ class Batches:
 
 
 def test_batching(
-    train: Any, test: Any, size: int | None, collate_fn: Collate | None
+    train: object, test: object, size: int | None, collate_fn: Collate | None
 ) -> tuple[int | None, Collate | None]:
-    """A test set is batched like the training data, unless it holds batches already."""
+    """Returns a test set's batch size and collation: the training data's, unless it holds batches."""
     if isinstance(test, DataLoader):
         return None, None
     if isinstance(train, DataLoader) and train.batch_size and not isinstance(test, list | tuple | Iterator):
@@ -200,20 +202,13 @@ def test_batching(
     return size, collate_fn
 
 
-def loader_like(loader: DataLoader[Any], **batching: Any) -> DataLoader[Any]:
-    """With the same data set, collation and workers."""
-    kept = (
-        "collate_fn",
-        "num_workers",
-        "timeout",
-        "worker_init_fn",
-        "multiprocessing_context",
-        "prefetch_factor",
-    )
-    return DataLoader(loader.dataset, **{name: getattr(loader, name) for name in kept}, **batching)
+def loader_like(loader: DataLoader[object], **batching: Any) -> DataLoader[object]:
+    """Returns a loader with the same data set, collation and workers, but other batches."""
+    workers = {name: getattr(loader, name) for name in _WORKER_OPTIONS}
+    return DataLoader(loader.dataset, collate_fn=loader.collate_fn, **workers, **batching)
 
 
-def undistributed(data: Any) -> Any:
+def undistributed(data: object) -> object:
     """A loader without its ``DistributedSampler``, which repeats samples to fill its shards."""
     if (
         type(data) is not DataLoader
@@ -224,7 +219,7 @@ def undistributed(data: Any) -> Any:
     return loader_like(data, batch_size=data.batch_size, drop_last=data.drop_last, generator=data.generator)
 
 
-def _distributed_sampler(data: Any) -> DistributedSampler[Any] | None:
+def _distributed_sampler(data: object) -> DistributedSampler[object] | None:
     if isinstance(data, DataLoader):
         for sampler in (data.sampler, getattr(data.batch_sampler, "sampler", None)):
             if isinstance(sampler, DistributedSampler) and sampler.num_replicas > 1:
@@ -232,8 +227,8 @@ def _distributed_sampler(data: Any) -> DistributedSampler[Any] | None:
     return None
 
 
-def _is_divided_by_sampler(data: Any, reading: Reading) -> bool:
-    """Whether a loader's sampler gives each process its own part. Such as timm's have no common base."""
+def _is_divided_by_sampler(data: object, reading: Reading) -> bool:
+    """Whether a sampler gives each process its own part. Not all derive from ``DistributedSampler``."""
     if not isinstance(data, DataLoader) or reading.mode == "process-0":
         return False
     place = (reading.processes, reading.process)
@@ -243,12 +238,12 @@ def _is_divided_by_sampler(data: Any, reading: Reading) -> bool:
     )
 
 
-def _is_indexed(data: Any) -> bool:
+def _is_indexed(data: object) -> bool:
     return not isinstance(data, IterableDataset) and hasattr(data, "__getitem__") and isinstance(data, Sized)
 
 
 def _check_loader(
-    loader: DataLoader[Any], batch_size: int | None, collate_fn: Collate | None, reading: Reading
+    loader: DataLoader[object], batch_size: int | None, collate_fn: Collate | None, reading: Reading
 ) -> None:
     if collate_fn is not None or batch_size not in (None, loader.batch_size):
         raise invalid("a DataLoader has its own batch_size and collate_fn; leave out these arguments")
@@ -278,23 +273,23 @@ class Stream:
     def __init__(
         self,
         batches: Batches,
-        prepare: Callable[[Any], list[Tensor] | None],
-        on_pause: Callable[[Any], bool],
+        prepare: Callable[[object], list[Tensor] | None],
+        on_pause: Callable[[object], bool],
         listener: Listener,
     ) -> None:
         batches.position.on_note = listener.console.note
         self._batches, self._prepare, self._on_pause, self._listener = batches, prepare, on_pause, listener
         self.own_sums = LossSums()  # of the batches that `on_pause` has evaluated
         self.data_id = ""
-        self.restores = True  # False: ignores the next state
+        self.restores = True  # if False, the next call of `restore` does nothing
         self._has_restored_early = False
         # In process 0, of local batches: the other processes' states, and those that they have yet to get.
         self._other_positions = [""] * (batches.shards - 1)
         self._restored_others: list[str] = []
-        self.limit: int | None = None  # of the batches still to read
-        self.groups_for: Callable[[Any], list[Settings]] = lambda batch: []
-        self._iterator: Iterator[Any] = iter(())
-        self.waiting: list[Any] = []  # batches that come before those of the iterator
+        self.limit: int | None = None  # how many more batches may be read
+        self.groups_for: Callable[[object], list[Settings]] = lambda batch: []
+        self._iterator: Iterator[object] = iter(())
+        self.waiting: list[object] = []  # batches that come before those of the iterator
         self._epoch: int | None = None
         self._is_paused = self._continues = self._expects_batch = False
 
@@ -302,16 +297,16 @@ class Stream:
     def has_begun(self) -> bool:
         return self._epoch is not None
 
-    def prepend(self, batches: list[Any]) -> None:
+    def prepend(self, batches: list[object]) -> None:
         self.waiting = batches + self.waiting
 
-    def continue_with(self, untrained: list[Any]) -> None:
-        """The next ``begin`` of the same epoch goes on where training stopped."""
+    def continue_with(self, untrained: list[object]) -> None:
+        """Makes the next ``begin`` of the same epoch go on where training stopped."""
         self.prepend(untrained)
         self._continues = True
 
     def rewind(self) -> None:
-        """For repeating an evaluation after a recovery, with the same random numbers."""
+        """Returns to the start and its random numbers, to repeat an evaluation after a recovery."""
         if self._batches.is_local or isinstance(self._batches.data, Iterator):
             raise Error(
                 "the trainer has recovered from a lost process, but cannot read a generator or that "
@@ -340,7 +335,7 @@ class Stream:
         return ""
 
     def restore(self, state: str) -> None:
-        """``state`` has a line per shard."""
+        """Returns to a saved position. ``state`` has a line per shard."""
         if self._has_restored_early or not self.restores:
             self.restores, self._has_restored_early = True, False
             return
@@ -361,7 +356,7 @@ class Stream:
             self._other_positions = self._restored_others = states[1:]
 
     def restore_early(self, state: str) -> None:
-        """Restores the start of an epoch now, and not when it begins, so that draws in between count."""
+        """Restores an epoch's start now instead of in ``begin``, so that random draws in between count."""
         self.restore(state)
         self._batches.drop_peek()
         self._batches.position.return_to_restored_start()

@@ -6,7 +6,7 @@ import random
 import sys
 import types
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from ... import _torch
-from ..serialization import Packer, equal, has_state, pack, unpack
+from ..serialization import Packer, Stateful, equal, has_state, pack, unpack
 
 _MAX_OBJECTS = 4096
 _MAX_ITEMS = 64  # a longer list or dict holds samples
@@ -23,10 +23,10 @@ _METHODS = ("__iter__", "__getitem__", "__getitems__", "__call__")
 _LEAVES = (Tensor, str, bytes, int, float, type, types.ModuleType, type(None))
 
 
-class Generators:
+class DataGenerators:
     """The global random generators, and those that the data's objects and functions refer to."""
 
-    def __init__(self, *roots: Any) -> None:
+    def __init__(self, *roots: object) -> None:
         self._found: dict[str, Any] = {"torch": torch.default_generator, "python": random}
         kinds: tuple[type, ...] = (torch.Generator, random.Random)
         if numpy := sys.modules.get("numpy"):
@@ -36,10 +36,10 @@ class Generators:
             if isinstance(value, kinds) and not isinstance(value, random.SystemRandom):
                 self._found[path] = value
 
-    def path_of(self, generator: Any) -> str:
+    def path_of(self, generator: object) -> str:
         return next((path for path, each in self._found.items() if each is generator), "")
 
-    def get(self) -> dict[str, Any]:
+    def get(self) -> dict[str, object]:
         states = {}
         for path, each in self._found.items():
             if hasattr(each, "get_state"):
@@ -48,7 +48,7 @@ class Generators:
                 states[path] = each.getstate() if hasattr(each, "getstate") else each.bit_generator.state
         return states
 
-    def set(self, states: Mapping[str, Any]) -> None:
+    def set(self, states: Mapping[str, object]) -> None:
         for path in self._found.keys() & states.keys():
             each = self._found[path]
             if hasattr(each, "set_state"):
@@ -73,15 +73,15 @@ class Samplers:
     That is their ``state_dict``, or else the counters and permutations among their attributes.
     """
 
-    def __init__(self, data: Any) -> None:
+    def __init__(self, data: object) -> None:
         self._parts = [part for part in parts_of(data) if _iterates(part) and not _starts_afresh(part)]
         self._first = list(map(_counters, self._parts))
 
-    def get(self) -> list[dict[str, Any]]:
+    def get(self) -> list[dict[str, object]]:
         return list(map(_carried_state, self._parts))
 
-    def without_settings(self, states: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Leaves out attributes that iterating has not changed, so that a resumed script may."""
+    def without_settings(self, states: list[dict[str, object]]) -> list[dict[str, object]]:
+        """Leaves out the attributes that iterating has not changed, so a resumed script may set them."""
         return [
             {
                 name: value
@@ -91,7 +91,7 @@ class Samplers:
             for state, first, now in zip(states, self._first, self.get(), strict=True)
         ]
 
-    def set(self, states: list[dict[str, Any]]) -> None:
+    def set(self, states: list[dict[str, object]]) -> None:
         for part, state in zip(self._parts, states, strict=False):
             for name, value in state.items():
                 if name == "state_dict":
@@ -100,20 +100,20 @@ class Samplers:
                     setattr(part, name, unpack(value))
 
 
-def parts_of(data: Any) -> list[Any]:
+def parts_of(data: object) -> list[object]:
     """The data, and a loader's data set and samplers."""
     parts = [data, *(getattr(data, name, None) for name in ("dataset", "sampler", "batch_sampler"))]
     parts.append(getattr(parts[-1], "sampler", None))
     return list({id(part): part for part in parts if part is not None}.values())
 
 
-def announce_epoch(data: Any, epoch: int) -> None:
+def announce_epoch(data: object, epoch: int) -> None:
     for part in parts_of(data):
         if hasattr(part, "set_epoch"):
             part.set_epoch(epoch)
 
 
-def resumable_stream(data: Any) -> Any:
+def resumable_stream(data: object) -> Stateful | None:
     """The object whose ``state_dict`` holds the position within an epoch, or None."""
     if any(type(value).__name__ == "BufferShuffledExamplesIterable" for _, value in _reachable([data])):
         return None  # Hugging Face's state omits the samples in this buffer
@@ -123,15 +123,15 @@ def resumable_stream(data: Any) -> Any:
     return next((each for each in candidates if _iterates(each) and has_state(each)), None)
 
 
-def _iterates(part: Any) -> bool:
+def _iterates(part: object) -> bool:
     return isinstance(part, IterableDataset) or not hasattr(part, "__getitem__")
 
 
-def _starts_afresh(part: Any) -> bool:
+def _starts_afresh(part: object) -> bool:
     return isinstance(part, DataLoader) or type(part).__module__.startswith("datasets.")
 
 
-def _carried_state(part: Any) -> dict[str, Any]:
+def _carried_state(part: object) -> dict[str, object]:
     if has_state(part):
         with contextlib.suppress(AttributeError):  # it may have no state before it is first read
             state = (packer := Packer()).pack(part)
@@ -140,7 +140,7 @@ def _carried_state(part: Any) -> dict[str, Any]:
     return _counters(part)
 
 
-def _counters(part: Any) -> dict[str, Any]:
+def _counters(part: object) -> dict[str, object]:
     attributes = getattr(part, "__dict__", {}).items()
     return {name: pack(value) for name, value in attributes if type(value) is int or _holds_indices(value)}
 
@@ -152,16 +152,16 @@ def _holds_indices(value: Any) -> bool:
     return is_vector and str(getattr(value, "dtype", "")).endswith("int64")
 
 
-def _moved(value: Any, other: Any) -> bool:
+def _moved(value: object, other: object) -> bool:
     if isinstance(value, list) and isinstance(other, list):
         return len(value) == len(other) and value != other
     return not equal(value, other)
 
 
-def _reachable(roots: Any) -> Iterator[tuple[str, Any]]:
-    """Objects and their paths, the nearest first."""
+def _reachable(roots: Iterable[object]) -> Iterator[tuple[str, object]]:
+    """Yields the objects that the roots refer to, with their paths, the nearest first."""
     queue = deque((str(index), root) for index, root in enumerate(roots))
-    seen: dict[int, Any] = {}
+    seen: dict[int, object] = {}
     while queue and len(seen) < _MAX_OBJECTS:
         path, value = queue.popleft()
         if id(value) not in seen and not isinstance(value, _LEAVES):
@@ -170,7 +170,7 @@ def _reachable(roots: Any) -> Iterator[tuple[str, Any]]:
             queue.extend((f"{path}.{name}", item) for name, item in _references(value))
 
 
-def _references(value: Any) -> Iterator[tuple[Any, Any]]:
+def _references(value: object) -> Iterator[tuple[object, object]]:
     if isinstance(value, list | tuple | dict):
         if len(value) <= _MAX_ITEMS:
             yield from value.items() if isinstance(value, dict) else enumerate(value)

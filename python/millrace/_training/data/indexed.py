@@ -7,19 +7,21 @@ import sys
 import zlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import TypeVar
 
 import torch
-from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler, default_collate
 
 from ... import _torch
 from ..serialization import equal, pack
-from .collators import stacks_samples
+from .columns import collate
 from .data import Batches, loader_like
-from .data_sources import Generators, announce_epoch
+from .data_sources import DataGenerators, announce_epoch
 from .position import batch_digest
 
+_T = TypeVar("_T")
 _COMPARED_SAMPLES = 8
+_STACKING = ("default_data_collator", "torch_default_data_collator", "DefaultDataCollator")  # of Transformers
 
 
 @dataclass(frozen=True)
@@ -27,14 +29,14 @@ class Order:
     """What process 0 decides for the rest of an epoch."""
 
     epoch: int
-    first: int  # batch
+    first: int  # the number of the first batch to read
     processes: int
     seed: int  # of random augmentation
     shuffle: str  # the state of a loader's generator, in hexadecimal
 
 
 class IndexedReader:
-    """With ``divides``, a process reads a part of every batch; otherwise whole batches in turn."""
+    """Reads a part of every batch if ``divides``. Otherwise the processes read whole batches in turn."""
 
     def __init__(self, batches: Batches, divides: bool) -> None:
         self._batches, self._divides = batches, divides
@@ -42,17 +44,17 @@ class IndexedReader:
 
     def _has_independent_parts(self) -> bool:
         is_plain = self._batches.seeks if self._loader is None else _has_plain_order(self._loader)
-        return is_plain and (not self._divides or stacks_samples(self._template().collate_fn))
+        return is_plain and (not self._divides or _stacks_samples(self._template().collate_fn))
 
     def digest(self, epoch: int) -> str:
-        """Of the batching and a few samples. Empty if the data cannot be read in parts."""
+        """Summarizes the batching and a few samples. Returns "" if the data cannot be read in parts."""
         if not self._has_independent_parts():
             return ""
         announce_epoch(self._batches.data, epoch)
         loader = self._template()
         count = len(loader.dataset)  # type: ignore[arg-type]
         indices = [[count * place // _COMPARED_SAMPLES] for place in range(_COMPARED_SAMPLES)]
-        generators = Generators(loader)
+        generators = DataGenerators(loader)
         before = generators.get()
         try:
             samples = batch_digest(list(self._load(indices, 0, 0)))
@@ -68,20 +70,20 @@ class IndexedReader:
         return "" if has_state else f"{batching} {samples}"
 
     def decide(self, epoch: int, first: int, processes: int) -> Order:
-        """In process 0. It draws what starting the loader would, so that the shuffling stays the same."""
+        """Chooses the order, in process 0. It draws what starting the loader would, so it shuffles alike."""
         loader = self._template()
         generator = loader.generator or torch.default_generator
         if loader.persistent_workers and getattr(loader, _torch.LOADER_ITERATOR) is not None:
             generator = generator.clone_state()
         elif loader.persistent_workers:  # started workers tell it and `Position` that the seed is drawn
-            with Generators(loader).restoring():
+            with DataGenerators(loader).restoring():
                 iter(loader)
         seed = int(torch.empty((), dtype=torch.int64).random_(generator=generator))
         shuffler = self._shuffler()
         shuffle = "" if shuffler is None else bytes(shuffler.get_state().tolist()).hex()
         return Order(epoch, first, processes, seed, shuffle)
 
-    def read(self, order: Order, process: int) -> Iterator[Any]:
+    def read(self, order: Order, process: int) -> Iterator[object]:
         own = self._global_indices(order, process)
         if not self._divides:
             own = itertools.islice(own, process, None, order.processes)
@@ -89,7 +91,7 @@ class IndexedReader:
             own = filter(None, (_part(indices, process, order.processes) for indices in own))
         return self._load(own, order.first, _mixed(order.seed, order.epoch, process))
 
-    def _template(self) -> DataLoader[Any]:
+    def _template(self) -> DataLoader[object]:
         if self._loader is not None:
             return self._loader
         return DataLoader(self._batches.data, self._batches.size, collate_fn=self._batches.collate)
@@ -110,8 +112,8 @@ class IndexedReader:
             first = list(itertools.islice(indices, 1))  # draws the whole permutation
         return itertools.chain(first, indices)
 
-    def _load(self, indices: Iterable[list[int]], first: int, seed: int) -> Iterator[Any]:
-        """From batch ``first`` on. Its random draws do not depend on where reading starts."""
+    def _load(self, indices: Iterable[list[int]], first: int, seed: int) -> Iterator[object]:
+        """Loads the batches from number ``first`` on, with the same random draws wherever it starts."""
         template, generator = self._template(), torch.Generator().manual_seed(seed)
         if template.num_workers > 0:  # they seed themselves, once
             return _skipping(loader_like(template, batch_sampler=indices, generator=generator), first)
@@ -119,14 +121,25 @@ class IndexedReader:
         return _seeding_each(iter(loader), first, seed)
 
 
-def _skipping(items: Iterable[Any], count: int) -> Iterator[Any]:
-    """Skips at once: a sampler draws at its end, which must not follow the restoring of its generator."""
+def _stacks_samples(function: object) -> bool:
+    """Whether this collate function is known to make each row from its own sample alone.
+
+    Any other may mix samples, draw random numbers or keep a state. So may a subclass of these.
+    """
+    definition = function if hasattr(function, "__name__") else type(function)
+    if getattr(definition, "__module__", "") == "transformers.data.data_collator":
+        return definition.__name__ in _STACKING
+    return function is collate or function is default_collate
+
+
+def _skipping(items: Iterable[_T], count: int) -> Iterator[_T]:
+    """Skips items now, not lazily: a sampler draws at its end, before its generator may be restored."""
     rest = iter(items)
     next(itertools.islice(rest, count, count), None)
     return rest
 
 
-def _has_plain_order(loader: DataLoader[Any]) -> bool:
+def _has_plain_order(loader: DataLoader[object]) -> bool:
     """Whether it takes every sample once, in order or shuffled."""
     sampler = loader.sampler
     if (
@@ -141,7 +154,7 @@ def _has_plain_order(loader: DataLoader[Any]) -> bool:
 
 
 def _part(rows: list[int], process: int, processes: int) -> list[int]:
-    """Larger parts come first, as among microbatches."""
+    """Returns a process's rows of a batch. Larger parts come first, as among microbatches."""
     size, larger = divmod(len(rows), processes)
     first = process * size + min(process, larger)
     return rows[first : first + size + (process < larger)]
@@ -151,10 +164,10 @@ def _mixed(*numbers: int) -> int:
     return zlib.crc32(repr(numbers).encode())
 
 
-def _seeding_each(batches: Iterator[Any], first: int, seed: int) -> Iterator[Any]:
-    """Processes that were seeded alike must not augment alike."""
+def _seeding_each(batches: Iterator[object], first: int, seed: int) -> Iterator[object]:
+    """Seeds the global generators for each batch, so that processes with one seed augment differently."""
     for number in itertools.count(first):
-        with Generators().restoring():
+        with DataGenerators().restoring():
             own = _mixed(seed, number)
             torch.default_generator.manual_seed(own)
             random.seed(own)

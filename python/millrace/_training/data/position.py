@@ -4,7 +4,7 @@ import itertools
 import zlib
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, TypedDict
 
 import torch
 from torch import Tensor
@@ -14,14 +14,20 @@ from ..._errors import warn
 from ..._wording import counted
 from ..serialization import Packer, decode, encode, equal, pack, unpack
 from .columns import NumberLists
-from .data_sources import Generators, Samplers, announce_epoch, resumable_stream
+from .data_sources import DataGenerators, Samplers, announce_epoch, resumable_stream
 
-Read = Callable[[int, int], Iterator[Any]]
+Read = Callable[[int, int], Iterator[object]]
 Digest = int | Callable[[], int]  # deferred for a batch on a GPU, because reading it makes the host wait
 
 _MAX_PREFETCH = 1024  # batches that the trainer may have read beyond the last trained one
 _DIGEST_ELEMENTS = 64
 _END = object()
+
+
+class _Start(TypedDict):
+    generators: object  # packed
+    samplers: list[dict[str, object]]
+    has_workers: bool
 
 
 class Position:
@@ -30,16 +36,17 @@ class Position:
     ``read(epoch, first)`` starts an epoch's batches. Only with ``seeks`` may ``first`` be above 0.
     """
 
-    def __init__(self, data: Any, collate: Any, read: Read, seeks: bool) -> None:
-        self._data, self._read, self._seeks = data, read, seeks
-        self._generators = Generators(data, collate)
+    def __init__(self, data: object, collate: object, read: Read, seeks: bool) -> None:
+        self._data: Any = data
+        self._read, self._seeks = read, seeks
+        self._generators = DataGenerators(data, collate)
         self._samplers = Samplers(data)
         self._stream = resumable_stream(data)
         self._epoch: int | None = None
-        self._start: dict[str, Any] = {}
+        self._start: _Start = {"generators": {}, "samplers": [], "has_workers": True}
         self._after_first: dict[str, Any] | None = None  # the generators, after one batch
         self._offset = 0  # steps of this epoch that were made on other data
-        self._count = 0  # this and the next are of the last batch read
+        self._count = 0  # the steps of this epoch, up to the last batch read
         self._digest: Digest | None = None
         self._recent: deque[tuple[int, dict[str, Any]]] = deque(maxlen=_MAX_PREFETCH)
         self._restored: dict[str, Any] | None = None
@@ -49,8 +56,8 @@ class Position:
     def is_restoring(self) -> bool:
         return self._restored is not None
 
-    def batches(self, epoch: int, steps: int, seek: Read | None = None) -> Iterator[Any]:
-        """The rest of an epoch in which ``steps`` have been made. ``seek`` replaces ``read``."""
+    def batches(self, epoch: int, steps: int, seek: Read | None = None) -> Iterator[object]:
+        """Returns the batches of an epoch that follow its first ``steps``. ``seek`` replaces ``read``."""
         seek = seek or (self._read if self._seeks else None)
         saved, self._restored = self._restored or {}, None
         if "start" in saved:
@@ -79,7 +86,7 @@ class Position:
 
     def rewind(self, keep_workers: bool = False) -> None:
         """Undoes the reading of the current epoch."""
-        self._return_to(self._start | ({"has_workers": True} if keep_workers else {}))
+        self._return_to({**self._start, "has_workers": keep_workers or self._start["has_workers"]})
 
     def state(self, epoch: int, steps: int) -> str:
         if self._restored is not None:
@@ -89,8 +96,8 @@ class Position:
         if epoch != self._epoch:
             return encode(state)
         mark = dict(self._recent).get(steps) or (self._mark() if steps == self._count else {})
-        if callable(mark.get("digest")):
-            mark["digest"] = mark["digest"]()
+        if callable(digest := mark.get("digest")):
+            mark["digest"] = digest()
         generators = pack(mark.get("generators", {}))
         draws = self._after_first is not None and not equal(pack(self._after_first), generators)
         return encode(
@@ -108,11 +115,11 @@ class Position:
             self._restored = None
 
     def start_after(self, steps: int) -> None:
-        """The epoch has had this many steps on other data, so none of this data is skipped."""
+        """Notes that the epoch has had this many steps on other data, so that no batch is skipped."""
         self._restored = {"offset": steps}
 
-    def _upgraded(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Earlier checkpoints list PyTorch's generator, then those of the loader and its samplers."""
+    def _upgraded(self, state: Mapping[str, Any]) -> dict[str, object]:
+        """Reads an earlier release's state: PyTorch's generator, then the loader's and its samplers'."""
         parts = [self._data, getattr(self._data, "sampler", None)]
         parts.append(getattr(getattr(self._data, "batch_sampler", None), "sampler", None))
         own = [torch.default_generator, *(getattr(part, "generator", None) for part in parts)]
@@ -123,14 +130,14 @@ class Position:
             "stream": decode(state["stream"], "position in the data") if state.get("stream") else None,
         }
 
-    def _snapshot(self) -> dict[str, Any]:
+    def _snapshot(self) -> _Start:
         return {
             "generators": pack(self._generators.get()),
             "samplers": self._samplers.get(),
             "has_workers": getattr(self._data, _torch.LOADER_ITERATOR, None) is not None,
         }
 
-    def _return_to(self, start: Mapping[str, Any]) -> None:
+    def _return_to(self, start: _Start) -> None:
         # A loader draws a seed when it starts persistent workers, and none in later epochs.
         if getattr(self._data, "persistent_workers", False):
             if not start["has_workers"]:
@@ -140,13 +147,13 @@ class Position:
         self._samplers.set(start["samplers"])
         self._generators.set(unpack(start["generators"]))
 
-    def _read_restored(self, epoch: int) -> Iterator[Any]:
-        """A stream that has loaded its state from an epoch's end may first finish that epoch."""
+    def _read_restored(self, epoch: int) -> Iterator[object]:
+        """Reads again if no batch comes: a stream restored at an epoch's end may first finish that one."""
         batches = self._read(epoch, 0)
         first = next(batches, _END)
         yield from self._read(epoch, 0) if first is _END else itertools.chain([first], batches)
 
-    def _skip(self, batches: Iterator[Any], count: int, digest: int | None) -> None:
+    def _skip(self, batches: Iterator[object], count: int, digest: int | None) -> None:
         if count == 0:
             return
         self.on_note(
@@ -159,7 +166,7 @@ class Position:
                 "repeat or miss samples; seed the data's order and augmentation, or give it a state_dict"
             )
 
-    def _follow(self, batches: Iterator[Any], seeks: bool) -> Iterator[Any]:
+    def _follow(self, batches: Iterator[object], seeks: bool) -> Iterator[object]:
         for read in itertools.count():
             if read > 0:
                 self._recent.append((self._count, self._mark()))
@@ -170,7 +177,7 @@ class Position:
             self._count, self._digest = self._count + 1, None if seeks else _start_digest(batch)
             yield batch
 
-    def _mark(self) -> dict[str, Any]:
+    def _mark(self) -> dict[str, object]:
         packer = Packer()
         stream = packer.pack(self._stream.state_dict()) if self._stream is not None else None
         return {
@@ -181,17 +188,17 @@ class Position:
 
 
 def only_count(state: str) -> str:
-    """The state for another shard of the data, which skips as many batches."""
+    """Reduces a state to its count of batches, which is all that another shard can use."""
     return state and encode({"offset": decode(state, "position in the data").get("offset", 0)})
 
 
-def batch_digest(part: Any) -> int:
-    """Of a sample of a batch's numbers."""
+def batch_digest(part: object) -> int:
+    """Returns a checksum of some of a batch's numbers."""
     return _finished(_start_digest(part))
 
 
-def _start_digest(part: Any) -> Digest:
-    values: Any = None
+def _start_digest(part: object) -> Digest:
+    values: object = None
     if isinstance(part, Mapping | list | tuple):
         is_unordered = isinstance(part, Mapping)
         items = list(map(_start_digest, part.values() if isinstance(part, Mapping) else part))
@@ -216,5 +223,5 @@ def _finished(digest: Digest) -> int:
     return digest() if callable(digest) else digest
 
 
-def _checksum(values: Any) -> int:
+def _checksum(values: object) -> int:
     return zlib.crc32(repr(values).encode())

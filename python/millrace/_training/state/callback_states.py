@@ -1,7 +1,7 @@
 """Saves and restores the callbacks that have ``state_dict`` and ``load_state_dict``."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TypedDict
 
 from torch import Tensor
 
@@ -9,13 +9,14 @@ from ... import _native
 from ..._errors import warn
 from ..serialization import Packer, has_state, pack, unpack
 
-# A checkpoint's text follows later callbacks of its step, but its tensor file does not.
+# Small states go into the checkpoint's text, which unlike its tensors is rewritten after later callbacks.
 _MAX_BYTES_IN_TEXT = 1 << 16
+SavedCallback = TypedDict("SavedCallback", {"class": str, "state": object, "digests": dict[str, str]})
 
 
-def save_callbacks(callbacks: Sequence[Any], tensors: dict[str, Tensor]) -> list[dict[str, Any]]:
-    """Adds large states to ``tensors``."""
-    entries = []
+def save_callbacks(callbacks: Sequence[object], tensors: dict[str, Tensor]) -> list[SavedCallback]:
+    """Returns the callbacks' states. The tensors of large ones are added to ``tensors`` instead."""
+    entries: list[SavedCallback] = []
     for index, callback in enumerate(filter(has_state, callbacks)):
         own: dict[str, Tensor] = {}
         name, packer = type(callback).__name__, Packer(own)
@@ -30,9 +31,9 @@ def save_callbacks(callbacks: Sequence[Any], tensors: dict[str, Tensor]) -> list
 
 
 def load_callbacks(
-    callbacks: Sequence[Any], entries: Sequence[Mapping[str, Any]], tensors: Mapping[str, Tensor]
+    callbacks: Sequence[object], entries: Sequence[SavedCallback], tensors: Mapping[str, Tensor]
 ) -> None:
-    """Matches them by class, in order."""
+    """Restores each saved state into the next callback of the same class."""
     unmatched = list(filter(has_state, callbacks))
     for index, entry in enumerate(entries):
         names = [type(each).__name__ for each in unmatched]

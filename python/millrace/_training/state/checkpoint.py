@@ -1,4 +1,4 @@
-"""Reads the checkpoint to resume before the workers exist, which needs a batch."""
+"""Reads the checkpoint to resume, without the workers, which cannot start before the first batch."""
 
 import ctypes
 import json
@@ -48,7 +48,7 @@ class Checkpoint:
         self._has_slice_tables = "parts" in manifest
         text = manifest.get("identity", {}).get("values", {}).get("run.user_text")
         self._state = dict(decode(text, "state of the optimizer")) if text else {}
-        self.flags: dict[str, bool] = dict(self._state.get("flags", {}))  # that changed during the run
+        self.flags: dict[str, bool] = dict(self._state.get("flags", {}))  # see RunState.flags
         self.fallback = str(self._state.get("fallback", ""))  # why Python called the model
 
     def read(self, with_optimizer: bool) -> dict[str, Tensor]:
@@ -56,7 +56,7 @@ class Checkpoint:
         return {name: stored.whole() for name, stored in self._map(with_optimizer).items()}
 
     def load_weights(self, model: torch.nn.Module) -> None:
-        """Warns instead if they do not fit."""
+        """Copies the weights into the model. If they are damaged or do not fit, it only warns."""
         own: dict[str, Any] = dict(model.named_parameters()) | dict(model.named_buffers())
         try:
             values = self._map(with_optimizer=False)
@@ -106,7 +106,7 @@ class Checkpoint:
 
 
 def find_checkpoint(run_dir: str, resume: str) -> Checkpoint | None:
-    """The workers report one that is missing or damaged."""
+    """Returns the checkpoint to resume; None if it is missing or damaged, which the workers report."""
     try:
         path = resume and _native.find_checkpoint(run_dir if resume == "auto" and run_dir else resume)
         return Checkpoint(Path(path)) if path else None

@@ -31,12 +31,11 @@ def is_dense(tensor: Tensor) -> bool:
 
 
 def has_other_views(tensor: Tensor) -> bool:
-    storage = tensor.untyped_storage()  # which counts too
-    return _torch.storage_use_count(storage) > 2
+    return _torch.storage_use_count(tensor.untyped_storage()) > 2  # the tensor and this storage object
 
 
 def move_to_file(parameters: Iterable[Tensor]) -> None:
-    """Leaves those whose memory something else refers to, and all if the file cannot be written."""
+    """Moves large parameters that have no other views into the file, if it can be written."""
     moved = [
         each
         for each in parameters
@@ -64,7 +63,7 @@ def move_to_file(parameters: Iterable[Tensor]) -> None:
 
 
 def page_out(tensor: Tensor) -> None:
-    """For a mapped tensor, also one that ``from_pretrained`` has mapped. Never changes a value."""
+    """Lets the system drop a mapped tensor's pages, also one from ``from_pretrained``. Values stay."""
     storage = tensor.untyped_storage()
     if tensor.is_cpu and tensor.nbytes >= _LEAST_TENSOR_BYTES and not storage.resizable():
         skipped = tensor.data_ptr() % mmap.PAGESIZE

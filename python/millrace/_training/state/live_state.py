@@ -27,7 +27,7 @@ class LiveState:
         self._engine, self._updates, self._weights, self._former = engine, updates, weights, former
         self._for_user: dict[str, Tensor] = {}  # the shared weights, on those storages
         self._aliases: dict[str, Tensor] = {}
-        self._copies: dict[str, Tensor] = {}  # the workers' values of the others
+        self._copies: dict[str, Tensor] = {}  # the workers' values of the tensors without an alias
         # After `p.data = x`, the user may still hold the alias. It gets these values back at each pull.
         self._set_aside: dict[str, Tensor] = {}
 
@@ -36,7 +36,7 @@ class LiveState:
         return {name: alias for name, alias in self._aliases.items() if name in self._weights}
 
     def pull(self, advanced: bool) -> None:
-        """``advanced``: the workers may have changed their state."""
+        """Hands the state to the user. It is read only if the workers have ``advanced``."""
         for name, values in self._set_aside.items():
             if (tensor := self._tensor(name)) is not None:
                 tensor.data.copy_(self._aliases[name])
@@ -47,7 +47,7 @@ class LiveState:
         self._rebind(self._for_user)
 
     def end(self) -> None:
-        """After the last ``pull``."""
+        """Stops sharing with the workers. Call it after the last ``pull``."""
         self._rebind(self._aliases)
         for name, tensor in self._for_user.items():
             self._former.add(name, tensor)
@@ -110,7 +110,7 @@ class LiveState:
         self._for_user = {name: each for name, each in self._for_user.items() if name in aliases}
 
     def _is_known(self, name: str) -> bool:
-        """Whether this process has computed it."""
+        """Whether this process's optimizer has computed the tensor, so that it need not be read."""
         is_own = self._updates.in_python and not self._engine.launched and name in self._copies
         return is_own and self._weights[name].grad is not None
 
@@ -119,7 +119,7 @@ class LiveState:
 
 
 def _is_count(name: str) -> bool:
-    """PyTorch counts updates in another dtype."""
+    """Whether it is the count of updates, which cannot be shared because PyTorch's dtype differs."""
     return name.endswith("/updates")
 
 

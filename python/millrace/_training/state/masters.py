@@ -11,7 +11,7 @@ from ..._convert.ir.half import master_dtype
 
 
 def with_masters(trained: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Those of the trained parameters that need one."""
+    """Returns the trained parameters that need a master."""
     dtype = master_dtype(trained.values())
     return {name: weight for name, weight in trained.items() if weight.dtype != dtype}
 
@@ -29,7 +29,7 @@ def convert_state(optimizers: Sequence[Optimizer], weight: Tensor) -> None:
 
 
 class Masters:
-    """The model holds ``values`` rounded, unless the user has written into it since."""
+    """The masters, in ``values``. The model holds them rounded, unless the user has written into it."""
 
     def __init__(self, trained: Mapping[str, Tensor]) -> None:
         self._weights, dtype = with_masters(trained), master_dtype(trained.values())
@@ -40,7 +40,7 @@ class Masters:
             weight.copy_(master)
 
     def follow_edits(self) -> None:
-        """Only the elements that the user has changed lose their further digits."""
+        """Copies the elements that the user has changed into the masters. The others keep their digits."""
         for weight, master in self._pairs():
             rounded = master.to(weight.dtype)
             if not torch.equal(rounded, weight):

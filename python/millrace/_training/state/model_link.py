@@ -30,14 +30,14 @@ class ModelLink:
         self._state: LiveState | PrivateState | None = None  # None for a model on the meta device
         self._weights: dict[str, Tensor] = {}
         self._trained: dict[str, Tensor] = {}
-        self._had_masters: dict[str, Tensor] = {}  # in any conversion
+        self._had_masters: dict[str, Tensor] = {}  # the weights that had one in any conversion
         self._masters = Masters({})  # when live; otherwise only the workers have them
         self._carried: dict[str, Tensor] = {}  # masters, from `write_back` to the next conversion's workers
         self._sources: dict[str, Tensor] = {}
         self._frozen = Writes({})
         self._saved: Writes | None = None  # shared weights, from a checkpoint until the next step
         self._edited = False  # since that checkpoint
-        self.has_moved_frozen = False  # so that earlier conversions hold other memory
+        self.has_moved_frozen = False  # a frozen tensor has moved, so older conversions are stale
         self._former = FormerMemory()
         self._set_aside: list[tuple[Tensor, Tensor]] = []
         self._addresses: list[int] = []  # of the frozen tensors, at the last push
@@ -45,9 +45,9 @@ class ModelLink:
         self._with_user = True
         # Adapters are small, and peft merges them without any call that a hook would see.
         self.writes_after_calls = uses_peft(uncompiled(model))
-        self._lacks_weights = False  # of the workers' last steps
+        self._lacks_weights = False  # the model does not have the results of the last steps
         self.advanced = False  # the workers have changed the state since the user had it
-        self.changed_constant: str | None = None  # whose old value a graph may hold
+        self.changed_constant: str | None = None  # a frozen tensor whose old value a graph may hold
 
     @property
     def is_live(self) -> bool:
@@ -66,7 +66,7 @@ class ModelLink:
         move_to_file(each for each in self._model.parameters() if each.requires_grad)
 
     def attach(self, training: Conversion) -> None:
-        """The model has the values that the workers start from."""
+        """Links the model to a conversion whose workers start from the model's present values."""
         tensors = {name: tensor for name, tensor in named_tensors(self._model).items() if not tensor.is_meta}
         kinds = {
             each["name"]: each["kind"] for each in training.manifest["tensors"] if each["name"] in tensors
@@ -88,7 +88,7 @@ class ModelLink:
             self._state = PrivateState(self._engine, self._updates.optimizer, self._model, self._weights)
 
     def modified_frozen(self) -> dict[str, Tensor]:
-        """The workers' checkpoints omit frozen tensors, but a restarted script does not have these."""
+        """Returns the frozen tensors that this run has changed. The workers' checkpoints omit them."""
         return {name: tensor for name, tensor in self._frozen.tensors.items() if name in self._modified}
 
     def restore_frozen(self, values: Mapping[str, Tensor]) -> None:
@@ -107,7 +107,7 @@ class ModelLink:
         return self._saved is not None and (self._edited or bool(self._saved.take(self._saved.tensors)))
 
     def make_live(self) -> None:
-        """While the workers have the state."""
+        """Switches to ``LiveState``. Call it while the workers have the state."""
         if isinstance(self._state, PrivateState):
             self._state.has_conflict()  # warns
             self._state.withdraw()
@@ -173,7 +173,7 @@ class ModelLink:
         return has_written
 
     def close(self) -> None:
-        """The optimizer can then step on the model's own weights."""
+        """Detaches the model, and lets the optimizer step on the model's own weights again."""
         self.detach()
         self._former = FormerMemory()
         for weight in self._had_masters.values():
@@ -203,9 +203,8 @@ class ModelLink:
 
     def _copy_weights(self) -> None:
         """Gives the model the workers' values of its trained tensors, except those on the meta device."""
-        for name, value in (
-            self._engine.call(_native.Trainer.read_state, list(self._weights)) if self._weights else {}
-        ).items():
+        values = self._engine.call(_native.Trainer.read_state, list(self._weights)) if self._weights else {}
+        for name, value in values.items():
             if value.shape == self._weights[name].shape:
                 self._weights[name].detach().copy_(value)
         self._lacks_weights = False
@@ -226,7 +225,7 @@ class ModelLink:
             self._engine.call(_native.Trainer.load_state, changed)
 
     def _borrow_frozen_memory(self) -> None:
-        """After ``p.data = x`` the workers still read the old memory, which the user may want back."""
+        """After ``p.data = x``, copies x into the memory that the workers read, and keeps its old values."""
         for name, tensor in self._frozen.tensors.items() if self._state is not None else ():
             source = self._sources[name]
             if tensor.is_cpu and source.data_ptr() != tensor.data_ptr() and source.shape == tensor.shape:
@@ -241,7 +240,7 @@ class ModelLink:
             source.copy_(values)
 
     def _changed_frozen(self) -> dict[str, Tensor]:
-        """Workers in this process read the CPU's frozen tensors in place, so they see every write."""
+        """Returns the frozen tensors that the user has written. Local workers read the CPU's in place."""
         tensors = self._frozen.tensors
         reads_all = self.is_live and self._engine.processes > 1
         changed = {}

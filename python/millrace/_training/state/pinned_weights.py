@@ -16,7 +16,7 @@ class PinnedWeights:
         self._moved: list[tuple[Tensor, int]] = []  # each with its new address
 
     def move(self, model: torch.nn.Module) -> None:
-        """Leaves those whose memory something else refers to, and the rest once pinning fails."""
+        """Moves large parameters that have no other views into pinned memory, until pinning fails."""
         with contextlib.suppress(RuntimeError), torch.inference_mode(False):
             for each in model.parameters():
                 if type(each) is torch.nn.Parameter and _is_on_gpu(each) and owns_large_storage(each):
@@ -25,7 +25,7 @@ class PinnedWeights:
                     self._moved.append((each, each.data_ptr()))
 
     def restore(self) -> None:
-        """Those for which the GPU has no room stay until the next call."""
+        """Moves them back. Those for which the GPU has no room stay until the next call."""
         with contextlib.suppress(torch.OutOfMemoryError), torch.inference_mode(False):
             while self._moved:
                 each, address = self._moved[-1]

@@ -2,7 +2,6 @@
 
 import functools
 from collections.abc import Callable, Mapping
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -14,22 +13,22 @@ from ..engine import Engine
 from .writes import Writes
 
 
-class _Hook:
-    """A copy of the model gets one that does nothing."""
+class _OwnHook:
+    """A hook that becomes one without effect when the model is copied or pickled."""
 
     def __init__(
         self, function: Callable[..., None] | None = None, on_copy: Callable[[], None] | None = None
     ) -> None:
         self._function, self._on_copy = function, on_copy
 
-    def __call__(self, *arguments: Any) -> None:
+    def __call__(self, *arguments: object) -> None:
         if self._function is not None:
             self._function(*arguments)
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         if self._on_copy is not None:
             self._on_copy()
-        return _Hook, ()
+        return _OwnHook, ()
 
 
 class PrivateState:
@@ -56,18 +55,18 @@ class PrivateState:
         self._is_optimizer_stale = False
         self._was_stale = False
         self._warned: set[str] = set()
-        self._hooks: list[tuple[Any, _Hook]] = []
+        self._hooks: list[tuple[_torch.Hooks, _OwnHook]] = []
         for module in model.modules():
             if own := self._own_tensors(module):
                 call, save = (functools.partial(self._use, verb, own) for verb in ("called", "saved"))
                 self._hooks += [
-                    (_torch.forward_pre_hooks(module), _Hook(call)),
-                    (_torch.save_hooks(module), _Hook(save, on_copy=save)),
-                    (_torch.load_hooks(module), _Hook(functools.partial(self._load, own))),
+                    (_torch.forward_pre_hooks(module), _OwnHook(call)),
+                    (_torch.save_hooks(module), _OwnHook(save, on_copy=save)),
+                    (_torch.load_hooks(module), _OwnHook(functools.partial(self._load, own))),
                 ]
         for each in optimizer.optimizers:
             hooks = getattr(each, _torch.OPTIMIZER_SAVE_HOOKS, {})  # a wrapper may have none
-            self._hooks.append((hooks, _Hook(self._save_optimizer)))
+            self._hooks.append((hooks, _OwnHook(self._save_optimizer)))
 
     def pull(self, advanced: bool) -> None:
         if advanced:
@@ -100,7 +99,7 @@ class PrivateState:
                 del optimizer.state[parameter]
 
     def accept_weights(self) -> None:
-        """The model has received the workers' weights."""
+        """Notes that the model has received the workers' weights."""
         self._writes.accept(self._weights)
         self._stale, self._overwritten = set(), set()
 
@@ -110,7 +109,7 @@ class PrivateState:
         return bool(self._overwritten)
 
     def write_back(self, closing: bool) -> None:
-        """On ``closing``, the optimizer takes over the workers' memory where it can, instead of a copy."""
+        """Makes model and optimizer current. On ``closing``, the optimizer takes the workers' memory."""
         self._find_changes(thorough=True)
         if closing:
             self._warn_of_removed_weights()
@@ -135,7 +134,7 @@ class PrivateState:
                 "made from it lacks the training; close the trainer first, or pass live=True"
             )
 
-    def _optimizer_entries(self) -> dict[str, Any]:
+    def _optimizer_entries(self) -> dict[str, object]:
         """Returns each parameter's entry in its optimizer's state, and adds empty ones.
 
         Clearing the state, or loading another, then shows as a replaced entry.
@@ -170,7 +169,9 @@ class PrivateState:
         tensors = {**_torch.parameters(module), **_torch.buffers(module)}
         return {key: self._names[id(tensor)] for key, tensor in tensors.items() if id(tensor) in self._names}
 
-    def _load(self, own: Mapping[str, str], state: Mapping[str, Any], prefix: str, *unused: Any) -> None:
+    def _load(
+        self, own: Mapping[str, str], state: Mapping[str, object], prefix: str, *unused: object
+    ) -> None:
         for key, name in own.items():
             value, weight = state.get(prefix + key), self._weights[name]
             # The model's own state dict holds no new values.
@@ -179,7 +180,7 @@ class PrivateState:
                 self._stale.discard(name)
                 self._overwritten.discard(name)
 
-    def _use(self, verb: str, own: Mapping[str, str], *unused: Any) -> None:
+    def _use(self, verb: str, own: Mapping[str, str], *unused: object) -> None:
         if not self._stale.isdisjoint(own.values()):
             self._warn_once(
                 verb,
@@ -187,7 +188,7 @@ class PrivateState:
                 "Pass live=True, or use trainer.predict and trainer.state_dict",
             )
 
-    def _save_optimizer(self, *unused: Any) -> None:
+    def _save_optimizer(self, *unused: object) -> None:
         self._warn_once(
             "optimizer",
             "the optimizer's state is stale until the trainer closes; pass live=True, or use save_checkpoint",

@@ -2,7 +2,6 @@
 
 import dataclasses
 from collections.abc import Sequence
-from typing import Any
 
 from torch import Tensor
 
@@ -12,13 +11,13 @@ from ..serialization import Packer, decode, encode, equal, pack, unpack
 from .callback_states import load_callbacks, save_callbacks
 from .checkpoint import Progress
 from .model_link import ModelLink
-from .updates import Updates
+from .updates import SavedOptimizer, SavedSettings, Updates
 
 
 class RunState:
-    """A restarted script repeats its calls of ``fit``. Those that the checkpoint covers train nothing."""
+    """Saves and restores that state. A restarted script's calls of ``fit`` skip what it has done."""
 
-    def __init__(self, updates: Updates, link: ModelLink, callbacks: Sequence[Any]) -> None:
+    def __init__(self, updates: Updates, link: ModelLink, callbacks: Sequence[object]) -> None:
         self._updates, self._link, self._callbacks = updates, link, callbacks
         self.monitor = Monitor()
         self._fitted = 0  # the epoch at which the last call ended
@@ -26,12 +25,12 @@ class RunState:
         self.announced: int | None = None  # the last epoch that has reached on_epoch, if that matters
         self.flags: dict[str, bool] = {}  # modes and requires_grad that have changed during the run
         self.fallback = ""  # why Python calls the model
-        self._last_stop: dict[tuple[int, int], int] = {}  # by stop(); it is final once another call follows
+        self._last_stop: dict[tuple[int, int], int] = {}  # by stop(); joins `_stopped` at the next call
         self._unfinished: tuple[int, int] | None = None  # the epochs and last epoch of a call that raised
         self._stopped: dict[tuple[int, int], int] = {}  # by call and last epoch: where it ended early
-        self._after_fit: dict[str, Any] | None = None  # the settings, unless training has gone on since
-        self._resumed: dict[str, Any] | None = None  # until a call reaches the checkpoint
-        self._saved_settings: dict[str, Any] | None = None
+        self._after_fit: SavedSettings | None = None  # the settings, unless training has gone on since
+        self._resumed: SavedSettings | None = None  # the checkpoint's settings, until a call reaches it
+        self._saved_settings: SavedSettings | None = None
 
     def text(self) -> str:
         self._saved_settings = self._updates.settings()
@@ -51,7 +50,7 @@ class RunState:
         self._large_state(tensors)
         return tensors
 
-    def _large_state(self, tensors: dict[str, Tensor]) -> dict[str, Any]:
+    def _large_state(self, tensors: dict[str, Tensor]) -> dict[str, object]:
         frozen = Packer(tensors).pack(self._link.modified_frozen())
         optimizers = self._updates.python_state(tensors)
         callbacks = save_callbacks(self._callbacks, tensors)
@@ -62,7 +61,7 @@ class RunState:
 
     def load(
         self, text: str, tensors: dict[str, Tensor], at: Progress
-    ) -> tuple[list[str], list[dict[str, Any]] | None]:
+    ) -> tuple[list[str], list[SavedOptimizer] | None]:
         """Returns the settings that differ from the checkpoint's, and the state of Python's optimizers."""
         self._updates.settings()  # records the initial ones
         if not text:
@@ -107,7 +106,7 @@ class RunState:
         self._after_fit = self._resumed = None
 
     def note_stop(self, epoch: int) -> None:
-        """Early stopping has ended this call, so repeating the call must not continue it."""
+        """Notes that early stopping has ended this call, so that a repeated call does not continue it."""
         assert self._unfinished is not None
         self._stopped[self._calls, self._unfinished[1]] = epoch
         self.monitor.since_best = 0

@@ -2,10 +2,11 @@
 
 import inspect
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypedDict
 
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
 from ... import _torch
@@ -16,23 +17,31 @@ from ..serialization import has_state, pack, unpack
 _INTERVALS = ("step", "epoch", "manual")
 
 
+class SavedSchedulers(TypedDict):
+    classes: list[str]
+    states: list[object]
+    counts: dict[str, int]
+
+
 @dataclass
-class _Call:
-    scheduler: Any
-    interval: str  # or "evaluation"
-    advance: Callable[[int, float | None], Any]  # gets the count of its intervals, and the metric
+class _Trigger:
+    scheduler: object
+    interval: str  # "step", "epoch" or "evaluation"
+    advance: Callable[[int, float | None], object]  # gets the count of its intervals, and the metric
 
 
 class Schedulers:
-    def __init__(self, schedulers: Any, intervals: str | Sequence[str], optimizers: Sequence[Any]) -> None:
-        self.all = as_list(schedulers)
+    def __init__(
+        self, schedulers: object, intervals: str | Sequence[str], optimizers: Sequence[Optimizer]
+    ) -> None:
+        self.all: list[Any] = as_list(schedulers)
         listed = [intervals] * len(self.all) if isinstance(intervals, str) else as_list(intervals)
         if len(listed) != len(self.all) or any(each not in _INTERVALS for each in listed):
             raise invalid(
                 f"lr_interval must be one of {', '.join(_INTERVALS)}, or a list with one per scheduler; "
                 f"found {intervals!r}"
             )
-        self._calls: list[_Call] = []
+        self._calls: list[_Trigger] = []
         for scheduler, interval in zip(self.all, listed, strict=True):
             groups = getattr(getattr(scheduler, "optimizer", optimizers[0]), "param_groups", None)
             if not hasattr(scheduler, "step") or all(groups is not each.param_groups for each in optimizers):
@@ -41,7 +50,7 @@ class Schedulers:
         self._counts = {"step": 0, "epoch": 0}
 
     def names(self, *intervals: str) -> list[str]:
-        """The classes of those that advance at these intervals."""
+        """Returns the class names of the schedulers that advance at these intervals."""
         return [type(call.scheduler).__name__ for call in self._calls if call.interval in intervals]
 
     def check_mode(self, mode: str | None) -> None:
@@ -66,14 +75,14 @@ class Schedulers:
             for number in range(1, count + 1):  # in turns, because two may act on one optimizer
                 _run([call for call, done in zip(calls, reached, strict=True) if done < number], number)
 
-    def state(self) -> dict[str, Any]:
+    def state(self) -> SavedSchedulers:
         return {
             "classes": [type(each).__name__ for each in self.all],
             "states": [pack(each if has_state(each) else getattr(each, "__dict__", {})) for each in self.all],
             "counts": dict(self._counts),
         }
 
-    def load(self, state: Mapping[str, Any]) -> None:
+    def load(self, state: SavedSchedulers) -> None:
         self._counts = dict(state["counts"])
         for scheduler, saved in zip(self.all, state["states"], strict=True):
             if has_state(scheduler):
@@ -82,7 +91,7 @@ class Schedulers:
                 vars(scheduler).update(unpack(saved, vars(scheduler)))
 
     def apply_new_functions(self) -> list[str]:
-        """A LambdaLR's state omits its functions, which the script may have changed. Returns what differs."""
+        """Applies each LambdaLR's functions, which no checkpoint holds. Returns the rates that change."""
         changes = []
         for each in (each for each in self.all if type(each) is LambdaLR):
             for index, group in enumerate(each.optimizer.param_groups[: len(each.base_lrs)]):
@@ -93,24 +102,24 @@ class Schedulers:
         return changes
 
 
-def _steps_made(scheduler: Any) -> int:
-    """A ChainedScheduler leaves the counting to its parts."""
+def _steps_made(scheduler: object) -> int:
+    """Returns how often it has advanced. A ChainedScheduler leaves the counting to its parts."""
     if hasattr(scheduler, "last_epoch"):
         return int(scheduler.last_epoch)
     return max(map(_steps_made, getattr(scheduler, _torch.SCHEDULERS, ())), default=0)
 
 
-def _calls_of(scheduler: Any, interval: str) -> list[_Call]:
-    """The argument that ``step`` requires says when to call it."""
+def _calls_of(scheduler: Any, interval: str) -> list[_Trigger]:
+    """Decides when and how to advance a scheduler, from the argument that its ``step`` requires."""
     parameters = inspect.signature(scheduler.step).parameters.values()
     required = [p.name for p in parameters if p.default is p.empty and p.kind <= p.POSITIONAL_OR_KEYWORD]
     argument = required[0] if len(required) == 1 else ""
     if not required:
-        return [_Call(scheduler, interval, lambda count, metric: scheduler.step())]
+        return [_Trigger(scheduler, interval, lambda count, metric: scheduler.step())]
     if any(word in argument for word in ("metric", "loss")):
-        return [_Call(scheduler, "evaluation", lambda count, metric: scheduler.step(metric))]
+        return [_Trigger(scheduler, "evaluation", lambda count, metric: scheduler.step(metric))]
     if any(word in argument for word in ("step", "iter", "update")):
-        return [_Call(scheduler, "step", lambda count, metric: scheduler.step(count))]
+        return [_Trigger(scheduler, "step", lambda count, metric: scheduler.step(count))]
     if "epoch" not in argument:
         raise invalid(
             f"lr_scheduler: {type(scheduler).__name__}.step needs {' and '.join(required)}; pass "
@@ -118,16 +127,16 @@ def _calls_of(scheduler: Any, interval: str) -> list[_Call]:
         )
     # The rest is timm's convention.
     if "Plateau" in type(scheduler).__name__:
-        return [_Call(scheduler, "evaluation", scheduler.step)]
+        return [_Trigger(scheduler, "evaluation", scheduler.step)]
     calls = []
     if hasattr(scheduler, "step_update"):
-        calls.append(_Call(scheduler, "step", lambda count, metric: scheduler.step_update(count)))
+        calls.append(_Trigger(scheduler, "step", lambda count, metric: scheduler.step_update(count)))
     if getattr(scheduler, "t_in_epochs", True):
-        calls.append(_Call(scheduler, "epoch", lambda count, metric: scheduler.step(count)))
+        calls.append(_Trigger(scheduler, "epoch", lambda count, metric: scheduler.step(count)))
     return calls
 
 
-def _run(calls: Sequence[_Call], count: int, metric: float | None = None) -> None:
+def _run(calls: Sequence[_Trigger], count: int, metric: float | None = None) -> None:
     for call in calls:
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")

@@ -1,9 +1,9 @@
-"""Who makes a step's update, Millrace or the optimizer's own ``step``, and with which settings."""
+"""Supplies each step's optimizer settings, and makes the update where Millrace's optimizers cannot."""
 
 import contextlib
 import inspect
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import TypedDict
 
 import torch
 from torch import Tensor
@@ -13,9 +13,17 @@ from ..._errors import invalid, warn
 from ..._optimizer import OptimizerReader, Settings
 from ..._wording import counted
 from ..serialization import Packer, equal, pack, unpack
-from .schedulers import Schedulers
+from .schedulers import SavedSchedulers, Schedulers
 
 Recompute = Callable[[], tuple[float, dict[str, Tensor]]]
+SavedOptimizer = TypedDict("SavedOptimizer", {"class": str, "state": object, "counters": dict[str, int]})
+
+
+class SavedSettings(TypedDict, total=False):
+    groups: list[dict[str, object]]
+    schedulers: SavedSchedulers
+    initial: "SavedSettings"  # the two keys above, as the script set them
+    read_ahead: dict[int, list[Settings]]
 
 
 class Updates:
@@ -23,14 +31,14 @@ class Updates:
         self._model, self.optimizer, self.schedulers = model, optimizer, schedulers
         self.in_python = False
         self._read_ahead: dict[int, list[Settings]] = {}  # by step
-        self._initial: dict[str, Any] = {}  # the settings that the script starts with
+        self._initial: SavedSettings = {}  # the settings that the script starts with
 
     def groups(self, step: int) -> list[Settings]:
         """The settings of each group in the step after ``step`` updates."""
         return self._read_ahead.get(step) or self.optimizer.settings()
 
     def read_ahead(self, step: int) -> list[Settings]:
-        """``groups``; the schedulers then advance. A prefetched step that did not run keeps its settings."""
+        """Returns ``groups`` and advances the schedulers. A step that is read again keeps its settings."""
         groups = self.groups(step)
         if self.schedulers.names("step"):
             self._read_ahead[step] = groups
@@ -61,7 +69,7 @@ class Updates:
 
     @contextlib.contextmanager
     def scaled_rates(self, scale: float) -> Iterator[float]:
-        """Yields the first group's learning rate."""
+        """Scales the learning rates inside, and yields the first group's."""
         groups = [group for _, group in self.optimizer.groups() if group.get("lr") is not None]
         with contextlib.ExitStack() as stack:
             for group in groups if scale != 1 else ():
@@ -70,7 +78,7 @@ class Updates:
             yield float(groups[0]["lr"]) if groups else 0.0
 
     def step_optimizers(self, loss: float, recompute: Callable[[], float]) -> None:
-        """The parameters have their gradients. ``recompute`` sets them again, and returns the loss."""
+        """Steps on the parameters' gradients. ``recompute`` sets them again, and returns the loss."""
         # LBFGS first asks for what the step has computed. Another pass would update batch norm twice.
         known = [loss] * isinstance(self.optimizer.optimizers[0], torch.optim.LBFGS)
 
@@ -91,17 +99,17 @@ class Updates:
                 gradient = gradients[name].to(parameter.device)
                 parameter.grad = gradient.to_sparse(1) if id(parameter) in sparse else gradient.clone()
 
-    def settings(self) -> dict[str, Any]:
+    def settings(self) -> SavedSettings:
         """The parameter groups and the schedulers, for a checkpoint."""
         groups = [
             {key: pack(value) for key, value in group.items() if key not in ("params", "param_names")}
             for _, group in self.optimizer.groups()
         ]
-        now = {"groups": groups, "schedulers": self.schedulers.state()}
+        now: SavedSettings = {"groups": groups, "schedulers": self.schedulers.state()}
         self._initial = self._initial or now
         return now | {"initial": self._initial, "read_ahead": dict(self._read_ahead)}
 
-    def load_settings(self, saved: Mapping[str, Any], step: int, epoch: int) -> list[str]:
+    def load_settings(self, saved: SavedSettings, step: int, epoch: int) -> list[str]:
         """Restores them, except those that this script starts with other values. Returns what differs."""
         then, now = saved["initial"], self._initial
         if len(saved["groups"]) != len(now["groups"]):
@@ -124,12 +132,12 @@ class Updates:
             group.update({key: value for key, value in values.items() if (index, key) not in changed})
         return list(dict.fromkeys([*changed.values(), *self.schedulers.apply_new_functions()]))
 
-    def python_state(self, tensors: dict[str, Tensor]) -> list[dict[str, Any]] | None:
+    def python_state(self, tensors: dict[str, Tensor]) -> list[SavedOptimizer] | None:
         """The state of optimizers that step in Python. Its tensors are added to ``tensors``."""
         if not self.in_python:
             return None
         packer = Packer(tensors)
-        states = [
+        states: list[SavedOptimizer] = [
             {
                 "class": type(each).__name__,
                 "state": packer.pack(each.state_dict() | {"param_groups": None}),
@@ -144,14 +152,14 @@ class Updates:
             )
         return states
 
-    def check_classes(self, states: list[dict[str, Any]] | None) -> None:
-        """The workers compare only Millrace's own optimizers with a checkpoint's."""
+    def check_classes(self, states: list[SavedOptimizer] | None) -> None:
+        """Raises if the checkpoint has other optimizers. The workers compare only Millrace's own."""
         own = ", ".join(type(each).__name__ for each in self.optimizer.optimizers)
         saved = ", ".join(state["class"] for state in states) if states else "SGD"
         if saved != own and (states or self.optimizer.name is None):
             raise invalid(f"the checkpoint was made with the optimizer {saved}, and this run has {own}")
 
-    def load_python_state(self, states: list[dict[str, Any]], tensors: Mapping[str, Tensor]) -> None:
+    def load_python_state(self, states: list[SavedOptimizer], tensors: Mapping[str, Tensor]) -> None:
         for optimizer, state in zip(self.optimizer.optimizers, states, strict=True):
             current, groups = optimizer.state_dict(), optimizer.param_groups
             loaded = unpack(state["state"], current, tensors)
@@ -167,6 +175,6 @@ class Updates:
 
 
 def _needs_closure(optimizer: torch.optim.Optimizer) -> bool:
-    """LBFGS requires one. Sharpness-aware optimizers declare it optional, and have a ``first_step``."""
+    """True for LBFGS, and for sharpness-aware optimizers, which declare the closure optional."""
     closure = inspect.signature(type(optimizer).step).parameters.get("closure")
     return closure is not None and (closure.default is closure.empty or hasattr(optimizer, "first_step"))

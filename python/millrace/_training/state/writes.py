@@ -13,7 +13,7 @@ _BLOCK = 8 << 20
 
 class Writes:
     def __init__(self, tensors: Mapping[str, Tensor], idle: bool = False) -> None:
-        """``idle`` tensors do not stay resident after they have been read."""
+        """With ``idle``, the pages of mapped tensors are dropped again after each read."""
         self.tensors, self._idle = tensors, idle
         self._seen: dict[str, tuple[tuple[int, int], int]] = {}
         self.accept(tensors)
@@ -24,11 +24,11 @@ class Writes:
         }
 
     def touched(self) -> set[str]:
-        """Those with a write that PyTorch has counted, even of the same values."""
+        """Returns the names of those with a write that PyTorch has counted, even of the same values."""
         return {name for name, (old, _) in self._seen.items() if old[0] != _version(self.tensors[name])[0]}
 
     def take(self, read: Collection[str] = ()) -> list[str]:
-        """Those changed since the last time. A write through ``.data`` is found only among ``read``."""
+        """Returns the names of those changed since the last call. Only ``read`` shows ``.data`` writes."""
         before = {
             name: checksum
             for name, (version, checksum) in self._seen.items()
