@@ -11,7 +11,7 @@ import contextlib
 import types
 from collections.abc import Callable, Iterator
 from operator import attrgetter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
@@ -131,6 +131,17 @@ remove_autograd_hooks = _dist.Reducer._remove_autograd_hooks
 set_forward_pass_work_handle = _dist.Reducer._set_forward_pass_work_handle
 require_manual_finalization = _dist.Reducer._set_manual_finalization_required
 finalize_backward = _dist.Reducer._finalize_backward_manual
+
+
+class DispatchMode(TorchDispatchMode):
+    """A dispatch mode that also sees higher-order operators, instead of rejecting them."""
+
+    supports_higher_order_operators = True
+
+    if TYPE_CHECKING:  # PyTorch's have no annotations
+
+        def __init__(self) -> None: ...
+        def __init_subclass__(cls) -> None: ...
 
 
 class Join(join.Join):

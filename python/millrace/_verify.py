@@ -279,7 +279,7 @@ class Verifier:
             for layer in layers:
                 values, saved = native.forward(layer, microbatch, values, scratch, seed, step)
                 passes.append(saved)
-            back = [torch.ones_like(values[0])]
+            back: list[Tensor | None] = [torch.ones_like(values[0])]
             for layer in reversed(layers):
                 back, terms = native.backward(layer, passes.pop(), back)
                 for name, term in terms.items():

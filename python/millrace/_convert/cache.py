@@ -1,4 +1,4 @@
-"""Checked manifests, stored under a hash of the trace that they were made from."""
+"""Stores checked manifests on disk, under a hash of the trace that they were made from."""
 
 import contextlib
 import hashlib
@@ -6,21 +6,24 @@ import itertools
 import json
 import os
 import tempfile
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from .capture.trace import Trace, Traceable
-from .ir.graph import Json, to_json
+from .capture.tracer import Traceable
+from .ir.graph import to_json
+from .ir.trace import Trace
+from .passes import pipeline
 
 
-def digest(content: Any) -> str:
+def digest(content: object) -> str:
     return hashlib.sha256(json.dumps(content, default=str).encode()).hexdigest()
 
 
-def key(task: Traceable, trace: Trace, context: Any) -> str:
-    """The trace holds the model's behaviour: operators, constants, and the branches that it took."""
+def key(task: Traceable, trace: Trace, context: object) -> str:
+    """Hashes a trace, which holds the model's behaviour: operators, constants, and the branches taken."""
     return digest(
         [
             torch.__version__,
@@ -32,7 +35,7 @@ def key(task: Traceable, trace: Trace, context: Any) -> str:
             [list(trace.updates), sorted(trace.weights), list(trace.guards.items())],
             [(value.dtype, value.shape) for value in trace.inputs],
             [(name, tensor.dtype, tensor.shape) for name, tensor in trace.tensors.items()],
-            context,
+            [pipeline.named_in(pipeline.DISABLE), context],
         ]
     )
 
@@ -46,15 +49,16 @@ def _file(name: str) -> Path:
     return folder() / "conversions" / f"{name}.json"
 
 
-def load(name: str) -> Json | None:
+def load(name: str) -> Any:
+    """Returns the JSON value that was stored under this name, or None. Passes to dump must run again."""
     with contextlib.suppress(OSError, RuntimeError, ValueError, LookupError, TypeError):
         entry = json.loads(_file(name).read_text())
-        if entry["digest"] == digest([name, entry["manifest"]]):
-            return dict(entry["manifest"])
+        if entry["digest"] == digest([name, entry["manifest"]]) and not pipeline.named_in(pipeline.DUMP):
+            return entry["manifest"]
     return None
 
 
-def store(name: str, manifest: Json) -> None:
+def store(name: str, manifest: Mapping[str, object]) -> None:
     with contextlib.suppress(OSError, RuntimeError):
         file = _file(name)
         file.parent.mkdir(parents=True, exist_ok=True)

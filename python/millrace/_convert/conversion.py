@@ -1,4 +1,4 @@
-"""The steps of a conversion, from a module to a checked manifest."""
+"""Converts a model with its loss into a checked manifest, for ``Trainer`` and ``convert``."""
 
 import contextlib
 import functools
@@ -14,19 +14,20 @@ from .. import _native, _torch
 from .._errors import invalid, warn
 from . import cache
 from .capture import dimensions, effects
-from .capture.guards import Guards
 from .capture.task import Task
-from .capture.trace import Trace, TraceError
+from .capture.tracer import TraceError
 from .check import eager
-from .check.check import Checker, Mismatch
+from .check.check import Checker, Mismatch, divided_if_correct
 from .check.half_check import HalfChecker
 from .check.repeats import Repeats
 from .ir import half, sizes
-from .ir.graph import Json
+from .ir.model_format import LayerEntry, Manifest, changing_tensors, parameter_layers
+from .ir.trace import Trace
 from .module import autocast, host, lazy, state
 from .module.batch import Loss, Signature
-from .passes import cuts, manifest, rows, shares
-from .rejection import module_name, without_advice
+from .module.guards import Guards
+from .passes import manifest, pipeline, shares
+from .rejection import reporting_bad_batch, without_advice
 from .weights.weights import Weights
 
 
@@ -38,44 +39,38 @@ class Conversion:
     module on a GPU are copies on the host.
     """
 
-    manifest: Json = field(repr=False)
+    manifest: Manifest = field(repr=False)
     tensors: dict[str, Tensor] = field(repr=False)
-    native: Any
+    native: _native.Model
     weights: Weights
     guards: Guards = field(repr=False)
     _signature: Signature
-    _structure: Any
-    _batch_dims: list[int]
     _trace: Trace = field(repr=False)
     _from_device: bool = False
 
     def __post_init__(self) -> None:
-        trained = _parameters(self) if self.manifest["purpose"] == "train" else ()
-        self._repeats = Repeats(
-            self._trace, [v for name, v in self._trace.sources.items() if name in trained]
-        )
+        trained = parameter_layers(self.manifest) if self.manifest["purpose"] == "train" else {}
+        sources = self._trace.sources
+        self._repeats = Repeats(self._trace, [value for name, value in sources.items() if name in trained])
 
     def count_call(self, tensors: Sequence[Tensor], on_cpu: bool) -> dict[str, int] | None:
-        """The sizes for ``repeat_check``, if that is due."""
-        shapes = [value.shape for value in self._trace.inputs]
-        return self._repeats.count_call(
-            dimensions.example_sizes(tensors, shapes), on_cpu and not self._from_device
-        )
+        """Counts a call. If a ``repeat_check`` is due, returns the sizes for it."""
+        return self._repeats.count_call(self._trace.sizes_of(tensors), on_cpu and not self._from_device)
 
-    def flatten(self, batch: Any) -> list[Tensor]:
-        """The batch's tensors, in the order of the manifest's inputs."""
+    def flatten(self, batch: object) -> list[Tensor]:
+        """Returns the batch's tensors, in the order of the manifest's inputs."""
         return self._signature.flatten(batch)
 
     def unflatten(self, tensors: Sequence[Tensor]) -> Any:
-        """The last layer's outputs in the structure that the model returns."""
-        tree, parts = self._structure
+        """Puts the last layer's outputs into the structure that the model returns."""
+        tree, parts = self._trace.structure
         remaining = iter(tensors)
         return _torch.tree_unflatten([next(remaining) if part is ... else part for part in parts], tree)
 
 
 def convert_training(
     model: torch.nn.Module,
-    batch: Any,
+    batch: object,
     loss: Loss | None,
     trained: Collection[str] | None = None,
     weights: Weights | None = None,
@@ -83,7 +78,7 @@ def convert_training(
     like: Conversion | None = None,
     can_fall_back: bool = False,
 ) -> Conversion:
-    """``trained`` names the parameters that the optimizer holds; by default, all that require a gradient.
+    """Converts a training step of the ``trained`` parameters; by default, all that require a gradient.
 
     ``earlier_shapes`` are those of an earlier conversion's inputs. Sizes that have changed since stay open.
     With ``like``, the model is cut into the same layers. A side effect of the model raises if the caller
@@ -103,7 +98,7 @@ def convert_training(
 
 def convert_evaluation(
     model: torch.nn.Module,
-    batch: Any,
+    batch: object,
     loss: Loss | None,
     training: Conversion,
     earlier_shapes: Sequence[Sequence[int]] = (),
@@ -114,7 +109,7 @@ def convert_evaluation(
 
 def convert_prediction(
     model: torch.nn.Module,
-    inputs: Any,
+    inputs: object,
     training: Conversion,
     earlier_shapes: Sequence[Sequence[int]] = (),
     can_fall_back: bool = False,
@@ -125,7 +120,7 @@ def convert_prediction(
 def _convert_like(
     training: Conversion,
     model: torch.nn.Module,
-    batch: Any,
+    batch: object,
     loss: Loss | None,
     purpose: str,
     earlier_shapes: Sequence[Sequence[int]],
@@ -133,9 +128,7 @@ def _convert_like(
 ) -> Conversion:
     with _task(model, batch, loss, purpose, training.weights, training) as task:
         # Python may not read what training changes.
-        task.trained = {
-            entry["name"] for entry in training.manifest["tensors"] if entry["kind"] != "constant"
-        }
+        task.trained = set(changing_tensors(training.manifest))
         conversion = _convert(task, training, earlier_shapes, can_fall_back)
     conversion.guards.freeze()
     return conversion
@@ -143,7 +136,7 @@ def _convert_like(
 
 def repeat_check(
     model: torch.nn.Module,
-    batch: Any,
+    batch: object,
     loss: Loss | None,
     conversion: Conversion,
     training: Conversion,
@@ -155,8 +148,8 @@ def repeat_check(
     be running. The module and the generators stay as they are.
     """
     purpose, weights = conversion.manifest["purpose"], training.weights
-    own = {key: value for key, value in conversion.manifest.items() if key != "quantized"}
-    changing = {each["name"] for each in training.manifest["tensors"] if each["kind"] != "constant"}
+    own, changing = conversion.manifest.copy(), changing_tensors(training.manifest)
+    own.pop("quantized", None)
     with (
         _task(model, batch, None if purpose == "predict" else loss, purpose, weights, training) as task,
         state.substituted(model, {} if weights.in_files else {n: training.tensors[n] for n in changing}),
@@ -164,27 +157,27 @@ def repeat_check(
         torch.inference_mode(False),
         autocast.disabled(),
     ):
-        task.trained = _parameters(training)
+        task.trained = set(parameter_layers(training.manifest))
         held = state.named_tensors(model)
         trace = replace(
             conversion._trace, tensors={n: held.get(n, t) for n, t in conversion._trace.tensors.items()}
         )
-        tensors = {name: weights.source(name, tensor) for name, tensor in trace.tensors.items()}
-        example = dimensions.example_sizes(task.example, [value.shape for value in trace.inputs])
-        _checker(task, trace, example, own, tensors).repeat(wanted)
+        _checker(task, trace, own).repeat(wanted)
 
 
-def _checker(
-    task: Task, trace: Trace, example: dict[str, int], result: Json, tensors: dict[str, Tensor]
-) -> Checker:
+def _native_tensors(task: Task, trace: Trace) -> dict[str, Tensor]:
+    return {name: task.weights.source(name, tensor) for name, tensor in trace.tensors.items()}
+
+
+def _checker(task: Task, trace: Trace, result: Manifest) -> Checker:
     if half.compute_dtype(trace):
-        return HalfChecker(task, trace, example, result)
-    return Checker(task, trace, example, result, _native.Model(json.dumps(result), tensors))
+        return HalfChecker(task, trace, result)
+    return Checker(task, trace, result, _native.Model(json.dumps(result), _native_tensors(task, trace)))
 
 
 def eager_step(
     model: torch.nn.Module,
-    batch: Any,
+    batch: object,
     loss: Loss | None,
     conversion: Conversion,
     *,
@@ -193,7 +186,7 @@ def eager_step(
     part_sizes: Sequence[int],
     jitter: int = 0,
 ) -> tuple[float, dict[str, Tensor]]:
-    """PyTorch's loss and gradients for the whole batch, with Millrace's random numbers.
+    """Returns pyTorch's loss and gradients for the whole batch, with Millrace's random numbers.
 
     Batch normalization in training mode normalizes each part separately. The module must hold its
     weights, and stays unchanged. ``jitter`` is the sign of an ``eager.Jitter``.
@@ -205,24 +198,20 @@ def eager_step(
         purpose="train",
         signature=conversion._signature,
         example=inputs,
-        trained=_parameters(conversion),
+        trained=set(parameter_layers(conversion.manifest)),
     )
     with (
         host.on_host(model) if conversion._from_device else contextlib.nullcontext(),
         effects.undone(task.roots),
     ):
-        result = eager.run(task, inputs, conversion._batch_dims, part_sizes, seed, step, jitter)
+        result = eager.run(task, inputs, conversion._trace.batch_dims, part_sizes, seed, step, jitter)
     return float(result.outputs[0]), result.gradients
-
-
-def _parameters(training: Conversion) -> set[str]:
-    return {name for layer in training.manifest["layers"] for name in layer["parameters"]}
 
 
 @contextlib.contextmanager
 def _task(
     model: torch.nn.Module,
-    batch: Any,
+    batch: object,
     loss: Loss | None,
     purpose: str,
     weights: Weights,
@@ -233,7 +222,7 @@ def _task(
     with weights.attached(model), contextlib.ExitStack() as stack:
         signature = Signature(state.uncompiled(model), batch, has_target=loss is not None)
         example = signature.flatten(batch)
-        with _reporting_bad_batch():
+        with reporting_bad_batch():
             lazy.initialize(model, signature.call, (model, example), {})
         state.reject_unsupported_state(model, purpose == "train")
         from_device, example = host.uses_device(model, example), host.to_host(example)
@@ -253,7 +242,7 @@ def _task(
 def _convert(
     task: Task, training: Conversion | None, earlier_shapes: Sequence[Sequence[int]], can_fall_back: bool
 ) -> Conversion:
-    """Falls back to fixed lengths for a model that cannot be traced with symbolic ones."""
+    """Converts with symbolic lengths, or with fixed ones if the model cannot be traced otherwise."""
     task = replace(task, earlier_shapes=earlier_shapes, tolerates_effects=not can_fall_back)
     with torch.inference_mode(False), autocast.disabled():
         try:
@@ -263,32 +252,21 @@ def _convert(
         try:
             return _attempt(task, training, dynamic=False)
         except TraceError as error:
-            with _reporting_bad_batch(), effects.undone(task.roots):
+            with reporting_bad_batch(), effects.undone(task.roots):
                 eager.run(task, task.example, [], [len(task.example[0])])
             raise error.rejection from error.__cause__
         except Mismatch as error:
             raise error.rejection from error.__cause__
 
 
-@contextlib.contextmanager
-def _reporting_bad_batch() -> Iterator[None]:
-    """Inside, PyTorch itself runs the example."""
-    try:
-        yield
-    except Exception as error:
-        raise invalid(f"the model fails on the batch with {type(error).__name__}: {error}") from error
-
-
 def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversion:
     with state.borrowed(task.model, task.training), state.quiet():
         trace = dimensions.trace_dynamic(task, dynamic)
-    example = dimensions.example_sizes(task.example, [value.shape for value in trace.inputs])
-    tensors = {name: task.weights.source(name, tensor) for name, tensor in trace.tensors.items()}
     like = training and [training.manifest["layers"], training.manifest["tensors"]]
     key = cache.key(task, trace, [task.purpose, manifest.state_names(task.model, trace.tensors), like])
     result = None if trace.effects else cache.load(key)
     if result is None:
-        build = functools.partial(_build, task, trace, example, tensors, training)
+        build = functools.partial(_build, task, trace, training.manifest["layers"] if training else [])
         with _after_effects(task, trace) if trace.effects else contextlib.nullcontext():
             # Each comparison reuses the pages of the one before, unless the model may not fit into memory.
             result = build() if task.weights.in_files else _native.call_with_pool(build)
@@ -296,28 +274,19 @@ def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversi
     for effect in dict.fromkeys(each.message.removeprefix("cannot convert ") for each in trace.effects):
         warn(f"millrace: the converted model leaves out a side effect of {effect}")
     result = task.weights.with_formats(result)
-    result["example"] = example
-    batch_dims = [node.named["batch_dim"] for node in trace.draws]
+    result["example"] = trace.sizes_of(task.example)
+    tensors = _native_tensors(task, trace)
     native = _native.Model(json.dumps(result), tensors)
     return Conversion(
-        result,
-        tensors,
-        native,
-        task.weights,
-        trace.watched,
-        task.signature,
-        trace.structure,
-        batch_dims,
-        trace,
-        task.from_device,
+        result, tensors, native, task.weights, trace.watched, task.signature, trace, task.from_device
     )
 
 
 @contextlib.contextmanager
 def _after_effects(task: Task, trace: Trace) -> Iterator[None]:
-    """Inside, the side effects have happened once, so a check sees whether they change a later result."""
+    """Lets the side effects happen once, so that a check sees whether they change a later result."""
     with effects.undone(task.roots):
-        with _reporting_bad_batch():
+        with reporting_bad_batch():
             eager.run(task, task.example, [], [len(task.example[0])])
         try:
             yield
@@ -326,40 +295,28 @@ def _after_effects(task: Task, trace: Trace) -> Iterator[None]:
             raise Mismatch(error.path, f"{error} ({effect})") from error
 
 
-def _build(
-    task: Task, trace: Trace, example: dict[str, int], tensors: dict[str, Tensor], training: Conversion | None
-) -> Json:
-    def checked(program: shares.Program) -> Json:
-        like = training.manifest["layers"] if training else []
-        layers = cuts.cut_like(trace, program, like) if like else cuts.cut(trace, program)
+def _build(task: Task, trace: Trace, like: Sequence[LayerEntry]) -> Manifest:
+    def checked(program: shares.MicrobatchProgram) -> Manifest:
         # A buffer that training changes belongs to one layer, as a weight does, also in evaluation.
-        layers = rows.skip_dead_rows(replace(trace, weights={*trace.weights, *task.trained}), program, layers)
+        layers = pipeline.layers_of(replace(trace, weights={*trace.weights, *task.trained}), program, like)
         if task.training:
             entries = manifest.training_layers(task, trace, program, layers)
         else:
             entries = manifest.forward_layers(program, layers, like)
-        result = manifest.assemble(task, trace, program, entries, trace.tensors)
-        checker = _checker(task, trace, example, result, tensors)
+        result = manifest.assemble(task, trace, program, entries)
+        checker = _checker(task, trace, result)
         checker.check(program, layers)
         result["guards"] = manifest.guards(trace.guards, _needless_guards(trace, checker))
-        return dict(json.loads(json.dumps(result)))
+        as_stored: Manifest = json.loads(json.dumps(result))
+        return as_stored
 
-    if task.purpose != "train":
-        return checked(
-            shares.for_evaluation(trace) if task.purpose == "evaluate" else shares.undivided(trace)
-        )
-    program = shares.for_training(trace)
-    try:
-        return checked(program)
-    except Mismatch as error:
-        if program.whole_batch:
-            raise
-        reason = f"{module_name(error.path)} depends on other samples: when the batch is divided, {error}"
-        return checked(shares.undivided(trace, reason))
+    if task.training:
+        return divided_if_correct(functools.partial(shares.for_training, trace), checked)
+    return checked((shares.for_evaluation if task.purpose == "evaluate" else shares.for_prediction)(trace))
 
 
 def _needless_guards(trace: Trace, checker: Checker) -> set[sizes.Expr]:
-    """Branches that single out a size of 1, where both sides compute the same."""
+    """Finds the branches that single out a size of 1, although both sides compute the same."""
     needless = set()
     for symbol in trace.hints:
         special = trace.guards.keys() & {("ne", symbol, 1), ("lt", 1, symbol), ("le", 2, symbol)}

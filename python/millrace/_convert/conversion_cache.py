@@ -1,4 +1,4 @@
-"""The recent conversions of a model, and the decision whether another one is worth its time."""
+"""Keeps a model's recent conversions, and decides whether another one is worth its time."""
 
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -40,7 +40,7 @@ class ConversionCache(Generic[Entry]):
         return len(self._entries)
 
     def use(self, entry: Entry) -> None:
-        """Adds it, or moves it to the front."""
+        """Adds the entry, or moves it to the front."""
         self._entries = [entry, *(other for other in self._entries if other is not entry)]
         while len(self._entries) > MAX_CONVERSIONS:
             self.drop(self._entries[-1])
@@ -57,7 +57,7 @@ class ConversionCache(Generic[Entry]):
         return self.calls < self._pauses.get(cause, (0, 0))[0]
 
     def count_conversion(self, cause: str) -> None:
-        """Pauses double while the cause persists, so that conversions take a shrinking share of the time."""
+        """Counts a conversion, and pauses if they are frequent. Pauses double while the cause persists."""
         end, length = self._pauses.get(cause, (0, 0))
         history = self._record(cause, 1)
         is_frequent = len(history) == history.maxlen and self.calls - history[0] < _FEW_CALLS * len(history)
@@ -66,13 +66,13 @@ class ConversionCache(Generic[Entry]):
             self._pauses[cause] = (self.calls + length, length)
 
     def count_fixed_size(self, operators: int) -> None:
-        """The latest conversion, with so many operators, could not leave a changing size open."""
+        """Notes that the latest conversion, of so many operators, had to fix a size that changes."""
         self._record(OTHER_SIZE, _WEIGHT_OF_FIXED_SIZE - 1)
         if operators > _MANY_OPERATORS:
             self._pauses[OTHER_SIZE] = (self.calls + _LONG_PAUSE, _LONG_PAUSE)
 
     def pauses(self) -> dict[str, int]:
-        """The calls that are left of each."""
+        """Returns the number of calls that are left of each pause, by its cause."""
         return {cause: end - self.calls for cause, (end, _) in self._pauses.items() if end > self.calls}
 
     def pause(self, cause: str, calls: int) -> None:

@@ -6,7 +6,6 @@ import tempfile
 import warnings
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import torch
 
@@ -14,7 +13,7 @@ from .._errors import Error, invalid
 from .capture import extensions
 from .conversion import Conversion, convert_evaluation, convert_prediction, convert_training
 from .ir import half
-from .ir.graph import Json
+from .ir.model_format import TensorEntry
 from .module.batch import Loss, without_targets
 from .weights import weight_file
 from .weights.weights import open_weights
@@ -25,7 +24,7 @@ _WEIGHTS = "weights.safetensors"
 
 def convert(
     model: torch.nn.Module,
-    example_batch: Any,
+    example_batch: object,
     path: str | os.PathLike[str],
     loss: Loss | None = None,
     *,
@@ -84,8 +83,8 @@ def _is_manifest(file: Path) -> bool:
         return False
 
 
-def _with_file_dtype(conversion: Conversion, entry: Json) -> tuple[torch.Tensor, torch.dtype]:
-    """A constant keeps its file's dtype where workers read it without converting it to the model's."""
+def _with_file_dtype(conversion: Conversion, entry: TensorEntry) -> tuple[torch.Tensor, torch.dtype]:
+    """Pairs a tensor with the dtype to store. A constant that workers read as it is keeps its own."""
     tensor, dtype = conversion.tensors[entry["name"]], getattr(torch, entry["dtype"])
     is_compact = entry["kind"] == "constant" and dtype == torch.float32 and tensor.dtype in half.DTYPES
     is_quantized = any(entry["name"] in names for names in conversion.manifest.get("quantized", {}).values())

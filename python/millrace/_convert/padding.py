@@ -1,9 +1,9 @@
 """Checks that a model ignores padding, which balanced microbatches cut off."""
 
+import copy
 import json
 import math
 from collections.abc import Iterable
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -14,7 +14,7 @@ from .check.check import add_microbatch
 from .check.eager import Result
 from .conversion import Conversion
 from .ir import half
-from .ir.graph import Json
+from .ir.model_format import Manifest, can_divide, graphs_of, has_batch_norm, parameter_layers
 
 # Relative to the loss, or to the norm of a layer's gradients. Rounding in float32 stays well below it.
 _TOLERANCE = 1e-3
@@ -30,9 +30,8 @@ class PaddingCheck:
 
     def __init__(self, training: Conversion) -> None:
         self._training = training
-        manifest = training.manifest
         # The native trainer rejects models that couple samples.
-        self._settled = manifest["whole_batch"] or any(layer["mixes_samples"] for layer in manifest["layers"])
+        self._settled = not can_divide(training.manifest) or has_batch_norm(training.manifest)
 
     def check(self, inputs: list[Tensor]) -> None:
         if self._settled:
@@ -43,7 +42,7 @@ class PaddingCheck:
         manifest, tensors = _without_randomness(self._training.manifest), dict(self._training.tensors)
         if half.manifest_dtype(manifest):
             manifest = half.float32_manifest(manifest)
-            for name in (name for layer in manifest["layers"] for name in layer["parameters"]):
+            for name in parameter_layers(manifest):
                 if not (self._training.weights.in_files and tensors[name].dim() > 1):  # else it is mapped
                     tensors[name] = half.widened(tensors[name])
         native = _native.Model(json.dumps(manifest), tensors)
@@ -68,7 +67,7 @@ class PaddingCheck:
             )
 
     def _padded_samples(self, inputs: list[Tensor]) -> list[tuple[int, int]]:
-        """The length and index of each sample that may be cut, shortest first."""
+        """Returns the length and index of each sample that may be cut, shortest first."""
         lengths = self._training.native.unpadded_lengths(inputs)
         if not lengths:
             return []
@@ -76,13 +75,13 @@ class PaddingCheck:
         full = inputs[names.index("attention_mask")].shape[1]
         return sorted((length, sample) for sample, length in enumerate(lengths) if length < full)
 
-    def _run(self, native: Any, microbatch: Any) -> Result:
+    def _run(self, native: _native.Model, microbatch: _native.Microbatch) -> Result:
         result = Result([])
         add_microbatch(native, self._training.manifest, self._training.weights, microbatch, result)
         return result
 
-    def _difference(self, native: Any, trimmed: Any, expected: Result) -> str:
-        """The first result that differs, in words; empty if none does."""
+    def _difference(self, native: _native.Model, trimmed: _native.Microbatch, expected: Result) -> str:
+        """Describes the first result that differs, or returns "" if none does."""
         try:
             found = self._run(native, trimmed)
         except Error as error:
@@ -103,15 +102,13 @@ def _norm(tensors: Iterable[Tensor]) -> float:
     return math.hypot(*(float(torch.linalg.vector_norm(tensor)) for tensor in tensors))
 
 
-def _without_randomness(manifest: Json) -> Json:
-    """A copy in which every draw is a constant. Real draws depend on the shape, and so on the padding."""
-
-    def constant(node: Json) -> Json:
-        if node.get("op", "").startswith("millrace::attention"):
+def _without_randomness(manifest: Manifest) -> Manifest:
+    """Returns a copy with a constant for each draw. Draws depend on the shape, and so on the padding."""
+    result = copy.deepcopy(manifest)
+    for node in (node for layer in result["layers"] for graph in graphs_of(layer) for node in graph["nodes"]):
+        if node["op"].startswith("millrace::attention"):
             node["args"][_ATTENTION_DROPOUT] = 0.0
-        if node.get("op") != "millrace::uniform":
-            return node
-        args = [node["args"][0], _CONSTANT_DRAW, {"dtype": "float32"}, None, None, None]
-        return node | {"op": "aten::full", "args": args}
-
-    return dict(json.loads(json.dumps(manifest), object_hook=constant))
+        if node["op"] == "millrace::uniform":
+            node["op"] = "aten::full"
+            node["args"][1:] = [_CONSTANT_DRAW, {"dtype": "float32"}, None, None, None]
+    return result

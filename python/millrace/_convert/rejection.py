@@ -1,4 +1,4 @@
-"""The errors of a conversion."""
+"""Builds the errors that say why a model does not convert."""
 
 import contextlib
 import linecache
@@ -10,7 +10,7 @@ from types import FrameType
 
 import torch
 
-from .._errors import Error
+from .._errors import Error, invalid
 
 _LIBRARIES = (f"{Path(torch.__file__).parent}/", f"{Path(__file__).parents[1]}/", "<")
 
@@ -45,12 +45,21 @@ def rejecting_failures() -> Iterator[None]:
         raise Error(reason.replace("; ", ", "), code="unsupported") from error
 
 
+@contextlib.contextmanager
+def reporting_bad_batch(kind: type[Exception] = Exception) -> Iterator[None]:
+    """Blames a failure inside on the batch. Use it where PyTorch itself runs the model."""
+    try:
+        yield
+    except kind as error:
+        raise invalid(f"the model fails on the batch with {type(error).__name__}: {error}") from error
+
+
 def without_advice(reason: str) -> str:
     return reason.rpartition("; ")[0] or reason
 
 
 def source_line(frames: Iterable[tuple[FrameType, int]] | None = None) -> str:
-    """The innermost line of the model's own code, by default in the current call stack."""
+    """Describes the innermost line of the model's own code, by default in the current call stack."""
     for frame, number in traceback.walk_stack(None) if frames is None else frames:
         file = frame.f_code.co_filename
         if file.startswith(_LIBRARIES[1]) and file.endswith(("batch.py", "conversion.py")):

@@ -13,7 +13,6 @@ from torch import Tensor
 from .. import _torch
 from .._convert.calls.arguments import BatchDim, memory_order
 from .._convert.calls.chains import Output, Source, Wiring, tensor_name
-from .._convert.calls.graphs import shape_at
 from .._convert.check import reference
 from .._convert.ir.graph import Value
 from .._convert.module import autocast
@@ -133,7 +132,7 @@ class Chain:
         outputs: dict[Value, Placeholder] = {}
         for index, value in enumerate(invocation.conversion.trace.outputs):
             order = invocation.conversion.structure.orders.get(value) or range(len(value.shape))
-            shape, place = shape_at(value, invocation.symbols), Output(len(self._blocks), index)
+            shape, place = value.shape_at(invocation.symbols), Output(len(self._blocks), index)
             like = torch.empty_permuted(shape, list(order), dtype=value.dtype, device="meta")
             outputs[value] = Placeholder(like, place, self.run)
             self._placeholders[place] = weakref.ref(outputs[value])

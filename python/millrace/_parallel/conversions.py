@@ -12,9 +12,9 @@ from .._convert.calls import arguments, objects
 from .._convert.calls.conversion import CallConversion, Rejected, convert_call, reject_module
 from .._convert.calls.tracing import Surroundings
 from .._convert.capture import budget
-from .._convert.capture.guards import Guards
 from .._convert.conversion_cache import MAX_CONVERSIONS, OTHER_ARGUMENTS, OTHER_SIZE, ConversionCache
 from .._convert.module import autocast, lazy
+from .._convert.module.guards import Guards
 from .._convert.rejection import is_installed_module, without_advice
 from .._devices import device_of
 from .._errors import Error

@@ -16,7 +16,7 @@ from torch import Tensor
 from .. import _native, _torch
 from .._convert.calls.arguments import StandIn
 from .._convert.calls.computation import Computation
-from .._convert.calls.graphs import bytes_at, shape_at
+from .._convert.calls.graphs import bytes_at
 from .._convert.check.repeats import activation_bytes
 from .._convert.ir import sizes
 from .._convert.ir.graph import Value
@@ -82,7 +82,7 @@ class Deferral:
                 return repetition.outputs()[index]
 
             return DeferredTensor(
-                torch.empty(shape_at(value, symbols), dtype=value.dtype, device="meta"), compute
+                torch.empty(value.shape_at(symbols), dtype=value.dtype, device="meta"), compute
             )
 
         return {value: deferred(index, value) for index, value in enumerate(values)}

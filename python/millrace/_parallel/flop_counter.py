@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 
 from .. import _torch
+from .._convert.ir import sizes
 from .._convert.ir.graph import Node, Value, bind, flops, leaves
 
 
@@ -34,7 +35,8 @@ class FlopCounter(_torch.TorchDispatchMode):  # type: ignore[no-untyped-call]
         if name == "mkldnn_rnn_layer":
             self.flops += 2 * args[0].shape[:2].numel() * (args[1].numel() + args[2].numel())
         elif name and func.namespace == "aten" and isinstance(first, Tensor) and _are_dense(first, *args):
-            self.flops += flops(Node(func, bind(func, args, kwargs), [Value(first.dtype, first.shape)]))
+            node = Node(func, bind(func, args, kwargs), [Value(first.dtype, first.shape)])
+            self.flops += sizes.evaluate(flops(node), {})
         return result
 
 

@@ -5,7 +5,8 @@ from collections.abc import Collection, Sequence
 import torch
 
 from ..ir import traits
-from ..ir.graph import Json, Node, Value, dependents
+from ..ir.graph import Node, Value, dependents
+from ..ir.model_format import GraphEntry, NodeEntry
 from ..ir.traits import Trait
 
 
@@ -29,15 +30,15 @@ def _jumps(node: Node) -> bool:
     return traits.has(node.op, Trait.STEP) and not tests_for_nan
 
 
-def with_exact_convolutions(graph: Json, source: Sequence[Node]) -> Json:
-    """If ``source`` has a marked node, the graph calls ``_convolution``, which runs libtorch's kernel."""
+def with_exact_convolutions(graph: GraphEntry, source: Sequence[Node]) -> GraphEntry:
+    """If ``source`` has a marked node, makes the graph call ``_convolution``, which is libtorch's kernel."""
     if not any(node.is_exact for node in source):
         return graph
     flags = [False, False, True, True]  # benchmark, deterministic, cudnn_enabled and allow_tf32
-    nodes = [
-        node | {"op": "aten::_convolution", "args": [*node["args"], *flags]}
+    nodes: list[NodeEntry] = [
+        {**node, "op": "aten::_convolution", "args": [*node["args"], *flags]}
         if node["op"] == "aten::convolution"
         else node
         for node in graph["nodes"]
     ]
-    return graph | {"nodes": nodes}
+    return {**graph, "nodes": nodes}

@@ -6,10 +6,10 @@ The numerical check cannot replace this: equal samples or zero weights hide a wr
 import sys
 from collections import defaultdict
 
-from ..capture.trace import Trace
 from ..ir import sizes, traits
 from ..ir.graph import Node, Size, Value
 from ..ir.sizes import Expr
+from ..ir.trace import Trace
 from ..ir.traits import Trait
 from ..rejection import module_name
 
@@ -37,7 +37,7 @@ class SampleOrder:
         self.concatenated: dict[Value, Node] = {}
 
     def add(self, node: Node) -> None:
-        """Raises ``Indivisible`` where an operator mixes two orders."""
+        """Follows a node. Raises ``Indivisible`` if it mixes two orders."""
         origin = next(filter(None, map(self.concatenated.get, node.inputs)), None)
         for value in node.results:
             if not sizes.has_batch(value.shape):
@@ -69,12 +69,12 @@ class SampleOrder:
             raise Indivisible(self.concatenated[value], "rearranges the samples of the batch")
 
     def repeats(self, value: Value) -> Expr:
-        """How often the samples start again, in row-major order."""
+        """Returns how often the samples start again in the value, in row-major order."""
         repeats = ("floordiv", per_sample(value), self.strides.get(value, 1))
         return sizes.product([*value.shape[: sample_dim(value)], repeats])
 
     def number(self, expr: Expr) -> int:
-        """The size at the traced lengths, and at a number of samples that divides no other size."""
+        """Evaluates a size at the traced lengths, and at a number of samples that divides no other size."""
         return int(sizes.evaluate(expr, self._symbols))
 
     def _stride(self, node: Node, value: Value) -> Expr | None:

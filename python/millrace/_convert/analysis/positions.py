@@ -4,15 +4,15 @@ Such a value may only serve as each sample's index of its own rows, and no other
 The numerical check cannot replace this rule: on three samples, ``arange(B) % 4`` looks like ``arange(B)``.
 """
 
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ..ir import sizes, traits
-from ..ir.graph import Node, Size, Value, leaves
+from ..ir.graph import Argument, Node, Size, Value, leaves
 from ..ir.traits import Trait
 from .order import Indivisible, SampleOrder, per_sample, sample_dim
 
 
-class _Index(NamedTuple):
+class _AffineIndex(NamedTuple):
     """Integers of the form ``step * sample + offset``. ``largest`` offset: None if it depends on data."""
 
     step: int
@@ -20,14 +20,14 @@ class _Index(NamedTuple):
 
 
 class Positions:
-    """Takes a trace's nodes in their order."""
+    """Follows sample positions through a trace's nodes, which it takes in their order."""
 
     def __init__(self, order: SampleOrder) -> None:
         self._order = order
-        self._indices: dict[Value, _Index] = {}
+        self._indices: dict[Value, _AffineIndex] = {}
 
     def add(self, node: Node) -> list[Value]:
-        """Returns the node's indices of samples, which are the samples' own. Raises ``Indivisible``."""
+        """Follows a node, and returns its indices of each sample's own rows. Raises ``Indivisible``."""
         own = self._own_indices(node)
         origins = self._order.positions
         others = list(node.inputs)
@@ -69,20 +69,22 @@ class Positions:
                 own.append(index)
         return own
 
-    def _integer(self, argument: Any) -> int | None:
-        """The value of a non-negative number or size that is the same in all parts."""
+    def _integer(self, argument: Argument) -> int | None:
+        """Returns the value of a non-negative number or size that is the same in all parts."""
         if isinstance(argument, Size) and not sizes.has_batch([argument.expr]):
             argument = self._order.number(argument.expr)
         return argument if isinstance(argument, int) and argument >= 0 else None
 
-    def _form(self, node: Node) -> _Index | None:
+    def _form(self, node: Node) -> _AffineIndex | None:
         result = node.results[0]
         if result.dtype.is_floating_point or result.dtype.itemsize < 4:
             return None
         if node.name == "arange":
             start, step = self._integer(node.named.get("start", 0)), self._integer(node.named.get("step", 1))
             count = self._order.number(per_sample(result))
-            return _Index(count * step, start + (count - 1) * step) if step and start is not None else None
+            return (
+                _AffineIndex(count * step, start + (count - 1) * step) if step and start is not None else None
+            )
         derived = [value for value in node.inputs if value in self._order.positions]
         form = self._indices.get(derived[0])
         if form is None or any(self._indices.get(value) != form for value in derived):
@@ -94,12 +96,12 @@ class Positions:
         other = node.args[int(node.args[0] is derived[0])]
         number, (step, largest) = self._integer(other), form
         if node.name == "mul" and number:
-            return _Index(step * number, largest and largest * number)
+            return _AffineIndex(step * number, largest and largest * number)
         if node.name == "add" and node.named["alpha"] == 1:
             if number is not None:
-                return _Index(step, None if largest is None else largest + number)
-            return _Index(step, None) if isinstance(other, Value) and step > 1 else None
+                return _AffineIndex(step, None if largest is None else largest + number)
+            return _AffineIndex(step, None) if isinstance(other, Value) and step > 1 else None
         divides = node.name in ("div", "floor_divide") and node.args[0] is derived[0]
         if divides and number and step % number == 0 and largest is not None:
-            return _Index(step // number, largest // number)
+            return _AffineIndex(step // number, largest // number)
         return None

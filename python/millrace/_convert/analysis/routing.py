@@ -7,12 +7,11 @@ by itself, until the rows are summed or put back. ``traits`` says which operator
 
 from collections import Counter
 from dataclasses import dataclass, replace
-from typing import Any
 
 import torch
 
 from ..ir import sizes, traits
-from ..ir.graph import Node, SizeOf, Value, leaves
+from ..ir.graph import Argument, Node, SizeOf, Value, leaves
 from ..ir.sizes import Expr
 from ..ir.traits import Trait
 from .order import Indivisible, SampleOrder, per_sample, sample_dim
@@ -27,7 +26,7 @@ class _Routed:
         return self.route.results[0].shape[0]
 
 
-class _Rows(_Routed):
+class _Data(_Routed):
     """Data, with one or several consecutive entries for each row of the route."""
 
 
@@ -56,7 +55,7 @@ class _Offsets(_Routed):
 
 
 class Routing:
-    """Takes a trace's nodes in their order."""
+    """Follows sorted or selected rows through a trace's nodes, which it takes in their order."""
 
     def __init__(self, nodes: list[Node], order: SampleOrder) -> None:
         self.values: dict[Value, _Routed] = {}
@@ -65,7 +64,7 @@ class Routing:
         self._sort_of = {_original(keys): n for n in sorts for keys in (n.args[0], n.results[0])}
 
     def add(self, node: Node) -> bool:
-        """Whether the node belongs to a route. Raises ``Indivisible``."""
+        """Returns whether the node belongs to a route. Raises ``Indivisible``."""
         if _is_fill(node):
             return sizes.depends_on_data(node.results[0].shape)
         if node.name == "histc" and (counts := self._counts(node)):
@@ -90,7 +89,7 @@ class Routing:
     def _start(self, node: Node) -> None:
         self._order.require_order(node.args[0])
         if node.name == "sort":
-            self.values[node.results[0]] = _Rows(node)
+            self.values[node.results[0]] = _Data(node)
         is_flat = len(node.args[0].shape) == 1
         self.values[node.results[-1]] = self._source_index(node) if is_flat else _Coordinates(node)
 
@@ -99,11 +98,11 @@ class Routing:
         stride = self._order.strides.get(source, per_sample(source))
         return _Index(route, source.shape[sample_dim(source)], stride)
 
-    def _kind(self, argument: Any) -> _Routed | None:
+    def _kind(self, argument: Argument) -> _Routed | None:
         return self.values.get(argument) if isinstance(argument, Value) else None
 
     def _follow_index(self, node: Node, route: Node) -> bool:
-        """The columns of ``nonzero``, copies of an index, and its division by the rows per token."""
+        """Follows the columns of ``nonzero``, copies of an index, and its division by the rows per token."""
         kind, result = self._kind(node.args[0]), node.results[0]
         is_column = node.name in ("select", "unbind") and node.args[1] in (1, -1)
         if is_column and route.name == "nonzero" and node.args[0] is route.results[0]:
@@ -111,7 +110,7 @@ class Routing:
             first = node.args[2] if node.name == "select" else 0
             for dim, value in enumerate(node.results, first):
                 holds_samples = dim % len(mask.shape) == sample_dim(mask)
-                self.values[value] = self._source_index(route) if holds_samples else _Rows(route)
+                self.values[value] = self._source_index(route) if holds_samples else _Data(route)
             return True
         if not isinstance(kind, _Index) or result.dtype not in (torch.int32, torch.int64):
             return False
@@ -124,11 +123,11 @@ class Routing:
         if size is None or stride is None:
             return False
         is_remainder = node.name == "remainder"
-        self.values[result] = _Rows(route) if is_remainder else replace(kind, size=size, stride=stride)
+        self.values[result] = _Data(route) if is_remainder else replace(kind, size=size, stride=stride)
         return True
 
     def _invert(self, node: Node, route: Node) -> bool:
-        """``argsort(order)``, or ``inverse[order] = arange(n)``."""
+        """Matches ``argsort(order)`` and ``inverse[order] = arange(n)``."""
         if route.name != "sort" or len(node.results[0].shape) != 1:
             return False
         order = route.results[1]
@@ -146,7 +145,7 @@ class Routing:
         return True
 
     def _move(self, node: Node, route: Node) -> bool:
-        """Indexing that takes rows from their samples or puts them back."""
+        """Matches indexing that takes rows from their samples or puts them back."""
         gathers = traits.has(node.op, Trait.GATHER) and traits.has(node.op, Trait.MOVE)
         if not (gathers or traits.has(node.op, Trait.SCATTER)) or not sizes.has_batch(node.args[0].shape):
             return False
@@ -159,7 +158,7 @@ class Routing:
             return False
         if isinstance(kind, _Inverse) and gathers:
             self._order.strides[result] = self._source_index(route).stride
-            return not indices and self._kind(base) == _Rows(route) and base.shape[dim] == kind.length
+            return not indices and self._kind(base) == _Data(route) and base.shape[dim] == kind.length
         if not isinstance(kind, _Index) or base in self.values or base.shape[dim] != kind.size:
             return False
         others = [value for value in node.inputs[1:] if value is not index]
@@ -174,7 +173,7 @@ class Routing:
                 self.values[result] = _Index(route, length, sizes.substitute(length, {"B": 1}))
                 return True
             self._order.require_order(base)
-            self.values[result] = _Rows(route)
+            self.values[result] = _Data(route)
             return True
         self._order.require_order(base)
         self._order.strides[result] = kind.stride
@@ -183,7 +182,7 @@ class Routing:
         return not is_ambiguous
 
     def _counts(self, histogram: Node) -> _Counts | None:
-        """A key below the first bin would shift the groups of all other rows."""
+        """Matches a histogram of sorted keys. None may lie below the first bin, or all groups would shift."""
         keys, _, low, high = histogram.args
         route = self._sort_of.get(_original(keys))
         if route is None or route.named["descending"] or not _is_non_negative(route.args[0]):
@@ -201,7 +200,7 @@ class Routing:
             self.values[result] = _Offsets(route)
         elif (
             node.name == "_grouped_mm"
-            and isinstance(kind, _Rows)
+            and isinstance(kind, _Data)
             and node.args[0].shape[:-1] == (kind.length,)
             and len(node.args[1].shape) == 3
             and [self._kind(value) for value in node.inputs[1:]] == [None, _Offsets(route)]
@@ -213,9 +212,9 @@ class Routing:
         return True
 
     def _are_rows(self, values: list[Value], route: Node) -> bool:
-        """Whether each is data in the route's order, or the same for all rows."""
+        """Returns whether each is data in the route's order, or the same for all rows."""
         return all(
-            self.values[value] == _Rows(route)
+            self.values[value] == _Data(route)
             if value in self.values
             else not sizes.has_batch(value.shape) or _is_fill(value.node)
             for value in values
@@ -230,8 +229,8 @@ class Routing:
         if not sizes.has_batch(node.results[0].shape):
             return True  # the rules for reductions over the batch apply
         for value in node.results:
-            self.values[value] = _Rows(route) if sizes.has_batch(value.shape) else _Routed(route)
-        return _keeps_rows(node, _Rows(route).length)
+            self.values[value] = _Data(route) if sizes.has_batch(value.shape) else _Routed(route)
+        return _keeps_rows(node, _Data(route).length)
 
 
 def _starts_route(node: Node) -> bool:
@@ -250,7 +249,7 @@ def _is_fill(node: Node | None) -> bool:
 
 
 def _keeps_rows(node: Node, length: Expr) -> bool:
-    """Whether each row of the results comes from that row of the arguments alone."""
+    """Returns whether each row of the results comes from that row of the arguments alone."""
     rows = [v for v in leaves(node.args) if isinstance(v, Value) and sizes.has_batch(v.shape)]
     if not rows or not sizes.has_batch(node.results[0].shape):
         return False
@@ -274,7 +273,7 @@ def _overwrites(scatter: Node) -> bool:
 
 
 def _quotient(size: Expr, divisor: Expr) -> Expr | None:
-    """Of two products, if it is a positive integer at all sizes."""
+    """Divides two products, if the result is a positive integer at all sizes."""
     (number, factors), (other, others) = _factors(size), _factors(divisor)
     if other <= 0 or number % other or others - factors:
         return None
@@ -282,13 +281,12 @@ def _quotient(size: Expr, divisor: Expr) -> Expr | None:
 
 
 def _factors(size: Expr) -> tuple[int, Counter[Expr]]:
-    size = sizes.product([size])
-    parts = size[1:] if isinstance(size, tuple) and size[0] == "mul" else (size,)
+    parts = sizes.factors_of(sizes.product([size]))
     return (parts[0], Counter(parts[1:])) if isinstance(parts[0], int) else (1, Counter(parts))
 
 
 def _is_exact_copy(node: Node) -> bool:
-    """For small integers."""
+    """Returns whether the node copies small integers exactly."""
     is_wide = node.results[0].dtype in (torch.int32, torch.int64, torch.float32, torch.float64)
     return node.name in ("_to_copy", "clone", "detach") and is_wide
 
@@ -298,7 +296,7 @@ def _original(value: Value) -> Value:
 
 
 def _range_length(value: Value) -> Expr | None:
-    """``n``, if the value is ``arange(n)`` over the batch, possibly with repetitions."""
+    """Returns ``n`` if the value is ``arange(n)`` over the batch, possibly with repetitions."""
     node = value.node
     if node is None or value.dtype not in (torch.int32, torch.int64):
         return None
@@ -315,7 +313,7 @@ def _is_range(value: Value) -> bool:
 
 
 def _is_non_negative(value: Value) -> bool:
-    """Whether it holds indices that an operator has chosen."""
+    """Returns whether it holds indices that an operator has chosen."""
     node = value.node
     if node is None or value.dtype not in (torch.int32, torch.int64):
         return False

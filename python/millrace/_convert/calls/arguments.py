@@ -1,4 +1,4 @@
-"""The arguments of a call as tensors, and a comparable description of everything else."""
+"""Splits the arguments of a call into tensors and a comparable description of everything else."""
 
 import dataclasses
 import enum
@@ -6,14 +6,14 @@ import numbers
 import sys
 from collections import UserDict
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
 import torch
 from torch import Tensor
 
 from ..rejection import unsupported
 
-Form = tuple[Any, ...]
+Form = tuple[object, ...]
 """A type, followed by a constant, by a tensor's properties, or by keys and the forms of their values."""
 
 CONSTANTS = (
@@ -27,6 +27,9 @@ CONSTANTS = (
     torch.device,
     torch.Size,
 )
+
+
+_T = TypeVar("_T")
 
 
 class StandIn(Tensor):
@@ -54,7 +57,7 @@ class BatchDim(NamedTuple):
 
 
 def graph_inputs(tensors: Sequence[Tensor], batch_dims: Sequence[BatchDim | None]) -> list[Tensor]:
-    """Views with the samples in dimension 0, after a tensor that only tells their number."""
+    """Returns views with the samples in dimension 0, after a tensor that only tells their number."""
     pairs = list(zip(tensors, batch_dims, strict=True))
     samples = next((tensor.shape[at.dim] // at.rows for tensor, at in pairs if at), 1)
     counter = torch.zeros(samples, dtype=torch.int64, device="cpu")
@@ -64,7 +67,7 @@ def graph_inputs(tensors: Sequence[Tensor], batch_dims: Sequence[BatchDim | None
 class _Texts:
     """Stands for a text per sample, such as file names, which a batch may hold if the model ignores them."""
 
-    def _reject(self, *args: Any) -> Any:
+    def _reject(self, *args: object) -> NoReturn:
         raise unsupported("", "it uses a list of texts in its batch", "pass them as numbers in a tensor")
 
     __getitem__ = __len__ = __contains__ = __reduce_ex__ = _reject
@@ -73,12 +76,16 @@ class _Texts:
 _TEXTS = _Texts()
 
 
-def _is_texts(part: Any) -> bool:
-    return type(part) in (list, tuple) and all(isinstance(item, str) for item in part)
+def _is_texts(part: object) -> bool:
+    return (
+        isinstance(part, list | tuple)
+        and type(part) in (list, tuple)
+        and all(isinstance(item, str) for item in part)
+    )
 
 
-def is_object(part: Any) -> bool:
-    """Whether all of its state is in its ``__dict__``."""
+def is_object(part: object) -> bool:
+    """Returns whether all of its state is in its ``__dict__``."""
     if callable(part) or isinstance(part, Tensor) or not hasattr(part, "__dict__"):
         return False
     return all(
@@ -89,14 +96,14 @@ def is_object(part: Any) -> bool:
     )
 
 
-def _number(part: Any, known: list[Any]) -> int:
+def _number(part: _T, known: list[_T]) -> int:
     index = next((index for index, other in enumerate(known) if other is part), len(known))
     known[index : index + 1] = [part]
     return index
 
 
-def flatten(part: Any, tensors: list[Tensor], objects: list[Any] | None = None) -> Form:
-    """Appends to ``tensors`` and ``objects``. Raises for what the model could use or change unnoticed."""
+def flatten(part: Any, tensors: list[Tensor], objects: list[object] | None = None) -> Form:
+    """Describes ``part``, and appends its tensors and objects. Raises for what no guard would follow."""
     kind = type(part)
     if isinstance(part, Tensor):
         if not is_plain(part) or part.numel() == 0:
@@ -126,7 +133,7 @@ def flatten(part: Any, tensors: list[Tensor], objects: list[Any] | None = None) 
     raise unsupported("", f"an argument is a {kind.__name__}", "pass tensors, in tuples, lists or dicts")
 
 
-def unflatten(form: Form, tensors: Sequence[Tensor], objects: Sequence[Any]) -> Any:
+def unflatten(form: tuple[Any, ...], tensors: Sequence[Tensor], objects: Sequence[object]) -> Any:
     if form[0] is object:
         return objects[form[1]]
     if form[0] is Tensor:
@@ -150,16 +157,16 @@ def is_plain(tensor: Tensor) -> bool:
     return is_dense and (type(tensor) in (Tensor, torch.nn.Parameter) or isinstance(tensor, StandIn))
 
 
-def memory_order(tensor: Tensor, size: Callable[[Any], int] = int) -> list[int]:
-    """Of its dimensions; empty if that is the usual one, or if the tensor is expanded."""
+def memory_order(tensor: Tensor, size: Callable[[int], int] = int) -> list[int]:
+    """Returns the order of the dimensions in memory; [] for the usual one, or an expanded tensor."""
     strides = list(map(size, tensor.stride()))
     order = sorted(range(tensor.dim()), key=lambda dim: -strides[dim])
     longer = [dim for dim in order if size(tensor.shape[dim]) > 1]
     return [] if longer == sorted(longer) or 0 in strides else order
 
 
-def identities(part: Any, of_tensor: Callable[[Tensor], Any]) -> Any:
-    """The identities of everything in ``part``, to notice that the model has changed it."""
+def identities(part: object, of_tensor: Callable[[Tensor], object]) -> object:
+    """Collects the identities of everything in ``part``, to notice that the model has changed it."""
     if isinstance(part, Tensor):
         return of_tensor(part)
     if isinstance(part, dict | UserDict):

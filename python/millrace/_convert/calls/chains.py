@@ -1,21 +1,19 @@
 """Joins the traces of consecutive blocks into one, without tracing them again."""
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 
 from .. import cache
-from ..capture.guards import Guards
 from ..ir import sizes
-from ..ir.graph import Call, Node, Size, Value, aten, bind, map_leaves, needed, size_argument
-from ..ir.sizes import Expr
+from ..ir.graph import Argument, ModuleCall, Node, Operator, Value, aten, bind, needed
+from ..ir.sizes import Expr, Shape
+from ..module.guards import Guards
 from ..passes import manifest
 from .arguments import BatchDim
 from .computation import Computation
-
-Shape = tuple[Expr, ...]
 
 
 class Output(NamedTuple):
@@ -28,7 +26,7 @@ Source = int | Output
 
 
 class Link(NamedTuple):
-    """``symbols`` gives the block's sizes in those of the chain."""
+    """A block of a chain. ``symbols`` expresses the block's sizes in those of the chain."""
 
     computation: Computation
     sources: list[Source]
@@ -63,7 +61,7 @@ class Wiring:
         batch_dims: Sequence[BatchDim | None],
         own_sizes: dict[str, int],
     ) -> bool:
-        """Does nothing and returns False unless the block sees the chain's samples and sizes."""
+        """Appends a block and returns True, if the block sees the chain's samples and sizes."""
         symbols: dict[str, Expr] = {"B": "B"}
         entries = list(zip(computation.trace.inputs[1:], sources, batch_dims, strict=True))
         if self.sizes.get("B", own_sizes["B"]) != own_sizes["B"]:
@@ -76,7 +74,7 @@ class Wiring:
         for symbol, size in own_sizes.items():
             if symbol not in symbols:
                 symbols[symbol] = f"T{len(grown)}" if len(grown) > 1 else "T"
-                grown[symbols[symbol]] = size
+                grown[str(symbols[symbol])] = size
         inputs = {at: _in_chain(value.shape, symbols) for value, at, _ in entries if isinstance(at, int)}
         if any(isinstance(size, tuple) for shape in inputs.values() for size in shape):
             return False
@@ -91,13 +89,13 @@ class Wiring:
         shape = _in_chain(link.computation.trace.outputs[source.place].shape, link.symbols)
         return tuple(shape[dim] for dim in _samples_first(len(shape), at))
 
-    def key(self, outputs: Sequence[Output]) -> Any:
-        """Equal for chains of alike blocks, whichever of them LayerDrop has left out."""
+    def key(self, outputs: Sequence[Output]) -> Hashable:
+        """Returns a key that is equal for chains of alike blocks, whichever LayerDrop has left out."""
         links = ((link.computation.key, link.computation.checkpoints, *link.sources) for link in self.links)
         return tuple(links), tuple(outputs)
 
     def join(self, outputs: Sequence[Output]) -> Computation:
-        """Its inputs end with ``[seed, 0, 0, 0]`` for each link that draws, and its own seed must be 0."""
+        """Joins the blocks, to run with seed 0. The last inputs are ``[seed, 0, 0, 0]`` per drawing link."""
         return _Joiner(self).result(outputs)
 
 
@@ -134,12 +132,12 @@ class _Joiner:
         for number, link in enumerate(wiring.links):
             self._add(number, link)
 
-    def _emit(self, scope: Call, op: Any, like: Value, shape: Shape, *args: Any) -> Value:
+    def _emit(self, scope: ModuleCall, op: Operator, like: Value, shape: Shape, *args: Argument) -> Value:
         result = Value(like.dtype, shape)
         self._trace.nodes.append(Node(op, bind(op, args, {}), [result], (scope,)))
         return result
 
-    def _given(self, number: int, link: Link, scope: Call) -> dict[Value, Value]:
+    def _given(self, number: int, link: Link, scope: ModuleCall) -> dict[Value, Value]:
         own, chain = link.computation.trace, self._trace
         values = {own.inputs[0]: chain.inputs[0]}
         for value, source, at in zip(own.inputs[1:], link.sources, link.batch_dims, strict=True):
@@ -161,20 +159,15 @@ class _Joiner:
 
     def _add(self, number: int, link: Link) -> None:
         own, chain, symbols = link.computation.trace, self._trace, link.symbols
-        scope = Call(str(number), link.computation.header["name"], number)
+        scope = ModuleCall(str(number), link.computation.header["name"], number)
         first_function = max((node.function for node in chain.nodes), default=0) + 1
         values = self._given(number, link, scope)
 
-        def argument(leaf: Any) -> Any:
-            return size_argument(sizes.substitute(leaf.expr, symbols)) if isinstance(leaf, Size) else leaf
-
         for original in own.nodes:
             node = original.copy(values)
-            node.args = map_leaves(node.args, argument)
+            node.substitute(symbols)
             node.scope = (scope, *(call._replace(path=f"{number}.{call.path}") for call in node.scope))
             node.function += first_function
-            for value in node.results:
-                value.shape = _in_chain(value.shape, symbols)
             chain.nodes.append(node)
             chain.draws += [node] if original in own.draws else []
         self._values |= {Output(number, place): values[value] for place, value in enumerate(own.outputs)}

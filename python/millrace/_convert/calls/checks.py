@@ -9,13 +9,13 @@ import torch
 from torch import Tensor
 
 from ... import _native, _torch
-from ..._errors import Error, invalid
-from ..capture import dimensions
-from ..capture.trace import Trace
 from ..check import check, eager, reference
-from ..check.check import Compared, Mismatch
+from ..check.check import Mismatch
+from ..check.eager import Result
 from ..ir import half
 from ..ir.graph import Value
+from ..ir.model_format import can_divide, parameter_layers
+from ..ir.trace import Trace
 from ..module import state
 from ..passes import shares
 from .graphs import CallGraphs
@@ -25,7 +25,7 @@ Values = dict[Value, Tensor]
 
 
 class _Reference:
-    """The trace's ``outputs``, and the gradients for random ones of the ``seeded``."""
+    """Computes a trace's ``outputs``, and the gradients for random gradients of the ``seeded`` ones."""
 
     def __init__(
         self,
@@ -50,21 +50,16 @@ class _Reference:
         self.tensors = {name: tensors[name].detach().contiguous() for name in trace.sources}
         self.leaves = [*trace.differentiated, *(v for name, v in trace.sources.items() if name in trained)]
         mixes = any(map(shares.mixes_samples, trace.nodes))
-        shapes = [value.shape for value in trace.inputs]
-        trials = [at] if at else list(check.trials(trace, dimensions.example_sizes(example, shapes), mixes))
-        for self.symbols in trials:
-            self.inputs = [check.resized(*pair, self.symbols) for pair in zip(example, shapes, strict=True)]
-            self.parts = [*check.unequal_parts(self.symbols["B"], mixes, divides), 0][:2]
-            try:
-                self.expected = self._run(0)
-            except Exception as error:
-                if self.symbols is trials[-1]:
-                    raise invalid(
-                        f"the model fails on the batch with {type(error).__name__}: {error}"
-                    ) from error
-                continue
-            if not any(self.expected[value].isnan().any() for value in outputs):
-                break
+
+        def run(symbols: dict[str, int]) -> Result:
+            self.symbols, self.inputs = symbols, check.resized(example, trace, symbols)
+            self.parts = [*check.unequal_parts(symbols["B"], mixes, divides), 0][:2]
+            return self._run(0)
+
+        trials = [at] if at else list(check.trials(trace, trace.sizes_of(example), mixes))
+        _, self.expected = check.first_usable(
+            trials, run, lambda r: not any(t.isnan().any() for t in r.outputs)
+        )
 
     def seeds(self, outputs: Values) -> Values:
         generator = torch.Generator().manual_seed(0)
@@ -73,47 +68,37 @@ class _Reference:
             for v in self._seeded
         }
 
-    def with_gradients(self, outputs: Values, given: Values) -> Values:
+    def result(self, values: Values) -> Result:
+        """Collects the outputs and gradients. ``values`` maps each leaf to its gradient."""
+        gradients = {v.name.removeprefix("tensor."): values[v] for v in self.leaves if v in values}
+        return Result([values[value].detach() for value in self._outputs], gradients)
+
+    def with_gradients(self, outputs: Values, given: Values) -> Result:
         seeds = {value: seed for value, seed in self.seeds(outputs).items() if outputs[value].requires_grad}
-        found = {value: output.detach() for value, output in outputs.items()}
         if seeds and self.leaves:
             roots, leaves = [outputs[value] for value in seeds], [given[value] for value in self.leaves]
-            gradients = torch.autograd.grad(roots, leaves, list(seeds.values()), allow_unused=True)
-            found |= {
-                v: gradient
-                for v, gradient in zip(self.leaves, gradients, strict=True)
-                if gradient is not None
+            found = torch.autograd.grad(roots, leaves, list(seeds.values()), allow_unused=True)
+            outputs = outputs | {
+                v: each for v, each in zip(self.leaves, found, strict=True) if each is not None
             }
-        return found
+        return self.result(outputs)
 
-    def _run(self, jitter: int) -> Values:
+    def _run(self, jitter: int) -> Result:
         given = reference.given_values(self._trace, self.inputs, self.tensors, 0)
         given |= {value: given[value].detach().requires_grad_() for value in self.leaves}
         precision = half.InFloat32() if self._in_float32 else _float32_sums(self._trace)
-        with torch.enable_grad(), precision, eager.Jitter(jitter) if jitter else contextlib.nullcontext():
+        with torch.enable_grad(), precision, eager.jittered(jitter):
             found = reference.evaluate(self._trace, self._outputs, given, self.symbols, self.parts)
             found = list(map(half.widened, found)) if self._in_float32 else found
             return self.with_gradients(dict(zip(self._outputs, found, strict=True)), given)
 
-    def compare(self, actual: Values, group_of: Callable[[str], str]) -> None:
-        """The gradients of one group are measured on one scale."""
-
-        def listed(values: Values) -> list[Compared]:
-            entries = [Compared("", "an output", str(i), values[v]) for i, v in enumerate(self._outputs)]
-            for value in self.leaves:
-                name = value.name.removeprefix("tensor.")
-                if (value in values) != (value in self.expected):
-                    raise Mismatch("", f"only one side has a gradient for '{name}'")
-                if value in values:
-                    entries.append(Compared("", f"the gradient of '{name}'", group_of(name), values[value]))
-            return entries
-
+    def compare(self, actual: Result, group_of: Callable[[str], str]) -> None:
+        """Raises ``Mismatch``. The gradients of one group are measured on one scale."""
         dtypes = {value.dtype for value in (*self._outputs, *self.leaves)}
         dtype = torch.float32 if torch.float32 in dtypes else torch.float64
-        tolerance = check.tolerance(self._trace, dtype, self._in_float32)
-        tensors = [entry.tensor for entry in listed(actual)]
-        check.compare(
-            tensors, listed(self.expected), lambda sign: listed(self._run(sign)), self._factor * tolerance
+        allowed = self._factor * check.tolerance(self._trace, dtype, self._in_float32)
+        check.compare_results(
+            actual, self.expected, self._run, allowed, "an output", lambda n: ("", group_of(n))
         )
 
 
@@ -122,7 +107,7 @@ def _float32_sums(trace: Trace) -> contextlib.AbstractContextManager[object]:
 
 
 def check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None = None) -> None:
-    """Raises ``Mismatch``. The module and its hooks notice nothing."""
+    """Compares a trace with the module, whose state and hooks notice nothing. Raises ``Mismatch``."""
     model, structure = task.model, trace.structure
     seeded = [value for value, flag in zip(trace.outputs, structure.differentiable, strict=True) if flag]
     updates = trace.updates
@@ -137,13 +122,13 @@ def check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None = None) 
         state.copy_buffers(model)
         try:
             arguments, _ = task.place(inputs)
-            with eager.Draws([node.named["batch_dim"] for node in trace.draws], given[trace.key]):
+            with eager.MillraceDraws(trace.batch_dims, given[trace.key]):
                 actual = run_eagerly(model, arguments, task.objects, trace)
             actual = {value: model.get_buffer(name) for name, value in updates.items()} | actual
-            actual = expected.with_gradients(actual, given)
+            result = expected.with_gradients(actual, given)
         except Exception as error:
             raise Mismatch("", f"on a few samples it raises {type(error).__name__}: {error}") from error
-    expected.compare(actual, lambda name: "gradients")
+    expected.compare(result, lambda name: "gradients")
 
 
 @contextlib.contextmanager
@@ -171,12 +156,9 @@ def check_graphs(
     seeded: Collection[Value],
     at: dict[str, int] | None = None,
 ) -> None:
-    """Runs two unequal microbatches as a real call does. Raises ``Mismatch``."""
-    divides = not graphs.manifest["whole_batch"]
-    example, tensors = (
-        list(map(_varied, example)),
-        {name: _varied(tensor) for name, tensor in tensors.items()},
-    )
+    """Compares the graphs, run on two unequal microbatches, with the trace. Raises ``Mismatch``."""
+    divides = can_divide(graphs.manifest)
+    example, tensors = list(map(_varied, example)), {name: _varied(each) for name, each in tensors.items()}
     if in_float32 := half.compute_dtype(graphs.trace) is not None:
         graphs = replace(graphs, manifest=half.float32_manifest(graphs.manifest))
         dtypes = {entry["name"]: getattr(torch, entry["dtype"]) for entry in graphs.manifest["tensors"]}
@@ -186,7 +168,7 @@ def check_graphs(
         graphs.trace, example, tensors, trained, graphs.outputs, seeded, divides, in_float32, at
     )
     parts, symbols = expected.parts, expected.symbols
-    try:
+    with check.running_graphs():
         runner = _native.Runner(json.dumps({"parallel": {"workers": 1}}), None)
         program = runner.load(graphs.native, expected.tensors, None)
         call = _native.Call(program, expected.tensors, expected.inputs, parts, 0)
@@ -194,7 +176,5 @@ def check_graphs(
         if seeded:
             seeds = graphs.split(expected.seeds(actual), parts, symbols)
             actual |= graphs.gradients(*runner.run(call, _native.Phase.BACKWARD, seeds)[1:])
-    except (Error, RuntimeError) as error:
-        raise Mismatch("", f"its graphs fail ({error})") from error
-    layers = {name: layer["name"] for layer in graphs.manifest["layers"] for name in layer["parameters"]}
-    expected.compare(actual, lambda name: f"layer {layers.get(name, name)}")
+    layers = parameter_layers(graphs.manifest)
+    expected.compare(expected.result(actual), lambda name: f"layer {layers.get(name, name)}")

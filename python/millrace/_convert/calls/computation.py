@@ -1,36 +1,39 @@
 """A trace as a pure function of its inputs and tensors, from which checked graphs are built."""
 
 import contextlib
+import functools
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
 
 from ... import _torch
 from .. import cache
-from ..capture import dimensions
-from ..capture.trace import Trace, TraceError
-from ..check.check import Mismatch
+from ..capture.tracer import TraceError
+from ..check.check import Mismatch, divided_if_correct
 from ..ir import sizes
 from ..ir.custom_gradient import nonlinear_gradient
-from ..ir.graph import Json, Value, flops
+from ..ir.graph import Value, flops
+from ..ir.model_format import Header
+from ..ir.trace import Trace
 from ..module import autocast, state
+from ..passes import pipeline, shares
 from . import checks
 from .graphs import CallGraphs, build
 
 
 @dataclass(eq=False)
 class Computation:
-    """Blocks that differ only in their weights have the same ``key``."""
+    """A trace that needs no module. Blocks that differ only in their weights have the same ``key``."""
 
     trace: Trace
     key: str
-    header: Json
+    header: Header
     trained: list[str]
     differentiable: list[bool]  # per output
     checkpoints: bool
-    whole_batch: str  # the reason not to divide the batch
+    whole_batch: str  # empty unless the batch is known to be indivisible
 
     def __post_init__(self) -> None:
         self.is_linear = nonlinear_gradient(self.trace.nodes) is None
@@ -43,42 +46,31 @@ class Computation:
         example: Sequence[Tensor],
         tensors: Mapping[str, Tensor],
     ) -> CallGraphs:
-        """Needs only the trace, so it also works after the module has changed."""
+        """Builds checked graphs for some outputs. This also works after the module has changed."""
         trace = self.trace
         numbers = {
             value: index for index, value in enumerate(v for node in trace.nodes for v in node.results)
         }
         key = cache.digest([self.key, [(numbers[value], value in seeded) for value in outputs]])
+
+        def checked(program: shares.MicrobatchProgram) -> CallGraphs:
+            layers = pipeline.layers_of(replace(trace, tensors=dict(tensors)), program)
+            built = build(trace, self.header, self.trained, outputs, seeded, program, layers)
+            checks.check_graphs(built, example, tensors, self.trained, seeded)
+            return built
+
         if stored := cache.load(key):
             result = CallGraphs(trace, outputs, **stored)
         else:
-            with converting(), state.quiet():
-                result = self._checked_graphs(outputs, seeded, example, tensors, self.whole_batch)
-            cache.store(key, {"manifest": result.manifest, "joins": result.joins})
-        result.manifest["example"] = dimensions.example_sizes(
-            example, [value.shape for value in trace.inputs]
-        )
-        return result
-
-    def _checked_graphs(
-        self,
-        outputs: list[Value],
-        seeded: Collection[Value],
-        example: Sequence[Tensor],
-        tensors: Mapping[str, Tensor],
-        whole_batch: str,
-    ) -> CallGraphs:
-        try:
-            result = build(self.trace, self.header, self.trained, outputs, seeded, whole_batch, tensors)
-            checks.check_graphs(result, example, tensors, self.trained, seeded)
-            return result
-        except TraceError as error:
-            raise error.rejection from error.__cause__
-        except Mismatch as error:
-            if result.manifest["whole_batch"]:
+            divide = functools.partial(shares.for_outputs, trace, outputs)
+            try:
+                with converting(), state.quiet():
+                    result = divided_if_correct(divide, checked, self.whole_batch)
+            except (TraceError, Mismatch) as error:
                 raise error.rejection from error.__cause__
-            reason = f"the model depends on other samples: when the batch is divided, {error}"
-        return self._checked_graphs(outputs, seeded, example, tensors, reason)
+            cache.store(key, {"manifest": result.manifest, "joins": result.joins})
+        result.manifest["example"] = trace.sizes_of(example)
+        return result
 
 
 @contextlib.contextmanager

@@ -1,8 +1,8 @@
-"""The steps of a call's conversion: finding the samples, tracing, and building checked graphs."""
+"""Converts one call: finds the dimension of the samples, traces, and checks the trace."""
 
 import contextlib
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -13,20 +13,20 @@ from ... import _native, _torch
 from ..._errors import Error
 from .. import cache
 from ..capture import dimensions, effects
-from ..capture.guards import Guards, effective_hooks
-from ..capture.trace import Trace, TraceError
-from ..capture.watcher import package_of
+from ..capture.packages import package_of
+from ..capture.tracer import TraceError
 from ..check.check import Mismatch
 from ..check.repeats import Repeats
 from ..ir import sizes
 from ..ir.graph import torch_name
+from ..ir.trace import Trace
 from ..module import host, state
-from ..passes import manifest
+from ..module.guards import Guards, effective_hooks
+from ..passes import manifest, shares
 from ..rejection import rejecting_failures, unsupported
 from . import arguments, checks
 from .arguments import BatchDim, graph_inputs
 from .computation import Computation, converting
-from .graphs import divide
 from .tracing import Attribute, CallTask, Structure, Surroundings
 
 ONE_SAMPLE = "it has one sample"
@@ -47,7 +47,7 @@ class Rejected(Exception):
 class CallConversion:
     """A checked trace, and the places in the module that it reads and writes. It keeps no module alive."""
 
-    def __init__(self, task: CallTask, trace: Trace, whole_batch: str) -> None:
+    def __init__(self, task: CallTask, trace: Trace, why_undivided: str) -> None:
         model = task.model
         self.trace, self.form, self.batch_dims = trace, task.form, task.batch_dims
         self.structure: Structure = trace.structure
@@ -75,13 +75,13 @@ class CallConversion:
             cache.store(key, {})
         trained = [name for name in trace.sources if name in task.trained]
         checkpoints = self.structure.checkpoints or bool(task.around and task.around.checkpoints)
-        self.computation = Computation(trace, key, header, trained, flags, checkpoints, whole_batch)
+        self.computation = Computation(trace, key, header, trained, flags, checkpoints, why_undivided)
         self.repeats = Repeats(trace, [trace.sources[name] for name in trained])
         self._task = replace(task, model=torch.nn.Module(), example=[], tensors=[], objects=[], around=None)
         self._task.watched, trace.tensors = Guards(), {}
 
     def repeat_check(
-        self, model: torch.nn.Module, tensors: list[Tensor], objects: list[Any], at: dict[str, int]
+        self, model: torch.nn.Module, tensors: list[Tensor], objects: list[object], at: dict[str, int]
     ) -> None:
         """Compares the trace with the module on a later call's arguments. Raises ``Mismatch``."""
         with converting(), _on_host(model, tensors), effects.undone({"model": model}), state.quiet():
@@ -91,7 +91,7 @@ class CallConversion:
             checks.check_trace(task, trace, at)
 
     def finish(self, original: Callable[[Tensor], Tensor]) -> None:
-        """Once the module holds its own tensors again. ``original`` undoes a host copy."""
+        """Fixes the guards once the module holds its own tensors again. ``original`` undoes a host copy."""
         self._places |= {name: ({name: original(each)}, name) for name, each in self._constants.items()}
         self._constants = {}
         self._decided = {name: self.tensor(name).clone() for name in self.structure.decided}
@@ -110,18 +110,18 @@ class CallConversion:
             holder[key].data.copy_(value)
 
     def forget_module(self) -> None:
-        """An attribute may hold an output, whose graph leads here. Python cannot collect such a cycle."""
+        """Drops all references to the module, whose outputs' graphs may lead here in a cycle."""
         self.carried, self.assigned, self._places, self.trace.watched = [], [], {}, Guards()
 
     def change(self) -> str | None:
-        """The first thing that the trace has read and that is different now."""
+        """Names the first thing that the trace has read and that is different now, if any."""
         values = (
             f"model.{name}" for name, old in self._decided.items() if not torch.equal(old, self.tensor(name))
         )
         return next(itertools.chain(self.trace.watched.changes(), values), None)
 
     def is_open_for(self, shapes: Sequence[torch.Size]) -> bool:
-        """Whether the sizes in which these differ from the example's are symbols."""
+        """Returns whether the sizes in which these differ from the example's are symbols."""
         for value, shape, at in zip(self.trace.inputs[1:], shapes, self.batch_dims, strict=False):
             pairs = zip(value.shape, (at.shape_in_graph(shape) or ()) if at else shape, strict=False)
             if any(isinstance(own, int) and own != size for own, size in pairs):
@@ -129,7 +129,7 @@ class CallConversion:
         return True
 
     def symbols(self, tensors: Sequence[Tensor]) -> dict[str, int] | None:
-        """The sizes of a call of this form, if the trace holds for them."""
+        """Returns the sizes of a call of this form, if the trace holds for them."""
         found: dict[str, int] = {}
         for value, tensor, dim in zip(self.trace.inputs[1:], tensors, self.batch_dims, strict=True):
             shape = list(tensor.shape) if dim is None else dim.shape_in_graph(tensor.shape)
@@ -166,13 +166,13 @@ def reject_module(model: torch.nn.Module) -> None:
 
 def convert_call(
     model: torch.nn.Module,
-    args: Any,
-    kwargs: Any,
+    args: tuple[object, ...],
+    kwargs: Mapping[str, object],
     around: Surroundings | None,
     earlier: Sequence[torch.Size],
     must_divide: bool,
 ) -> CallConversion:
-    """In the present modes of the module and of autograd. Raises ``Rejected``.
+    """Converts a call in the present modes of the module and of autograd. Raises ``Rejected``.
 
     ``earlier`` are the shapes of an earlier conversion's tensors. Sizes that differ from them stay open.
     ``must_divide`` rejects a trace whose samples depend on each other.
@@ -189,7 +189,9 @@ def convert_call(
     return conversion
 
 
-def _on_host(model: torch.nn.Module, inputs: list[Any]) -> contextlib.AbstractContextManager[host.HostCopies]:
+def _on_host(
+    model: torch.nn.Module, inputs: Sequence[object]
+) -> contextlib.AbstractContextManager[host.HostCopies]:
     return (
         host.on_host(model) if host.uses_device(model, inputs) else contextlib.nullcontext(host.HostCopies())
     )
@@ -206,7 +208,7 @@ def _tensor_attributes(model: torch.nn.Module) -> Iterator[Attribute]:
 
 
 def _guesses(tensors: Sequence[Tensor]) -> Iterator[list[BatchDim | None]]:
-    """Batch dimensions, the likely ones first: dimension 0 of the first input, or 1 if it is time-major."""
+    """Yields batch dimensions, the likely first: dimension 0 of the first input, or 1 if time-major."""
     first = next((tensor.shape for tensor in tensors if tensor.numel() > 1), None)
     if first is None or first[0] == 1:
         return
@@ -228,34 +230,31 @@ def _without_chunks(task: CallTask, trace: Trace, dynamic: bool) -> Trace:
     """Lets microbatches take the place of a custom function's loop over chunks of independent samples."""
 
     def bounds(found: Trace, side: int) -> set[sizes.Expr]:
-        """The guards with a chunk size on that side of the comparison, and the samples on the other."""
-        compared = (
-            guard for guard in found.guards if guard[0] in ("lt", "le") and "B" in sizes.symbols(guard)
-        )
-        return {guard for guard in compared if guard[side] in found.structure.chunk_sizes}
+        """Finds the guards with a chunk size on that side of the comparison, and the samples on the other."""
+        compared = (g for g in found.guards if sizes.operation(g) in ("lt", "le") and sizes.has_batch([g]))
+        return {guard for guard in compared if sizes.operands(guard)[side] in found.structure.chunk_sizes}
 
     single = trace
-    if bounds(trace, 1):
+    if bounds(trace, 0):
         pairs = zip(task.example, task.batched, strict=True)
         fewer = replace(
             task, example=[tensor[:2] if has_samples else tensor for tensor, has_samples in pairs]
         )
         single = dimensions.trace_dynamic(fewer, dynamic)
-    limits = bounds(single, 2)
-    if not limits or divide(single, single.outputs)[0].whole_batch:
+    limits = bounds(single, 1)
+    if not limits or shares.for_outputs(single, single.outputs).why_undivided:
         return trace
     single.guards = {guard: line for guard, line in single.guards.items() if guard not in limits}
-    example = dimensions.example_sizes(task.example, [value.shape for value in single.inputs])
-    return single if sizes.holds(single.guards, example) else trace
+    return single if sizes.holds(single.guards, single.sizes_of(task.example)) else trace
 
 
 class _Search:
-    """Prefers a trace whose batch can be divided, then one with open sizes, then any."""
+    """Searches for a trace: best one whose batch can be divided, then one with open sizes, then any."""
 
     def __init__(
         self,
         model: torch.nn.Module,
-        given: Any,
+        given: tuple[tuple[object, ...], Mapping[str, object]],
         around: Surroundings | None,
         earlier: Sequence[torch.Size],
         must_divide: bool,
@@ -268,7 +267,7 @@ class _Search:
         self._failures: list[Error] = []
 
     def run(self, carried: list[Attribute]) -> CallConversion:
-        model, tensors, objects = self._model, list[Tensor](), list[Any]()
+        model, tensors, objects = self._model, list[Tensor](), list[object]()
         values = tuple(vars(model.get_submodule(path))[name] for path, name in carried)
         form = arguments.flatten((*self._given, values), tensors, objects)
         has_earlier = [t.dim() for t in self._earlier] == [t.dim() for t in tensors]
@@ -299,9 +298,8 @@ class _Search:
             for trace in self._traces(task):
                 if trace.structure.carried != carried:
                     return self.run(trace.structure.carried)
-                reason = divide(trace, trace.outputs, "" if has_samples else self._no_samples(tensors))[
-                    0
-                ].whole_batch
+                reason = "" if has_samples else self._no_samples(tensors)
+                reason = shares.for_outputs(trace, trace.outputs, reason).why_undivided
                 if reason and (undivided or (self._must_divide and has_samples)):
                     dependence = dependence or reason
                     break

@@ -5,18 +5,19 @@ import json
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 import torch
 from torch import Tensor
 
-from ..analysis.order import Indivisible
-from ..capture.trace import Trace
 from ..ir import half, sizes
-from ..ir.graph import Json, Value, dependents, map_leaves, to_json
+from ..ir.graph import Value, dependents, map_leaves, to_json
+from ..ir.model_format import GraphEntry, Header, JsonArgument, Manifest, has_batch_norm, value_name
+from ..ir.sizes import JsonExpr
+from ..ir.trace import Trace
 from ..passes import cuts, manifest, shares
 from ..passes.backward import Differentiator
-from ..passes.rows import skip_dead_rows
+
+Join = str | list[JsonExpr]
 
 
 @dataclass
@@ -29,8 +30,8 @@ class CallGraphs:
 
     trace: Trace
     outputs: list[Value]
-    manifest: Json
-    joins: list[Any]
+    manifest: Manifest
+    joins: list[Join]
 
     @property
     def native(self) -> tuple[str, list[int]]:
@@ -38,7 +39,7 @@ class CallGraphs:
 
     @property
     def mixes_samples(self) -> bool:
-        return any(layer["mixes_samples"] for layer in self.manifest["layers"])
+        return has_batch_norm(self.manifest)
 
     @functools.cached_property
     def skips_rows(self) -> bool:
@@ -60,7 +61,7 @@ class CallGraphs:
                     whole.add_(piece, alpha=parts[microbatch] / symbols["B"] if kind == "mean" else 1)
                 whole = whole.to(pieces[0].dtype)
             else:
-                whole = pieces[0].new_empty(shape_at(value, symbols))
+                whole = pieces[0].new_empty(value.shape_at(symbols))
                 rows = sizes.evaluate(kind[0], symbols)
                 if whole.numel():
                     torch.cat([piece.reshape(rows, -1) for piece in pieces], 1, out=whole.view(rows, -1))
@@ -82,9 +83,7 @@ class CallGraphs:
                     own[index] = gradient * (part / symbols["B"])
                 elif part:
                     rows = gradient.reshape(sizes.evaluate(kind[0], symbols), symbols["B"], -1)
-                    own[index] = rows[:, first : first + part].reshape(
-                        shape_at(value, {**symbols, "B": part})
-                    )
+                    own[index] = rows[:, first : first + part].reshape(value.shape_at({**symbols, "B": part}))
                 first += part
         return result
 
@@ -99,54 +98,44 @@ class CallGraphs:
         return found
 
 
-def shape_at(value: Value, symbols: Mapping[str, int]) -> list[int]:
-    return [sizes.evaluate(size, symbols) for size in value.shape]
-
-
 def bytes_at(value: Value, symbols: Mapping[str, int]) -> int:
-    return math.prod(shape_at(value, symbols)) * value.dtype.itemsize
+    return math.prod(value.shape_at(symbols)) * value.dtype.itemsize
 
 
 def build(
     trace: Trace,
-    header: Json,
+    header: Header,
     trained: Collection[str],
     outputs: list[Value],
     seeded: Collection[Value],
-    whole_batch: str,
-    tensors: Mapping[str, Tensor],
+    program: shares.MicrobatchProgram,
+    layers: Sequence[cuts.Layer],
 ) -> CallGraphs:
-    """``seeded`` are the outputs that get a gradient. ``whole_batch`` is a reason not to divide."""
-    program, joins = divide(trace, outputs, whole_batch)
-    layers = skip_dead_rows(replace(trace, tensors=dict(tensors)), program, cuts.cut(trace, program))
+    """Writes the layers that compute ``outputs``. Those that are ``seeded`` get a gradient."""
     if seeded:
         flows = [value in seeded for value in outputs]
         entries = manifest.differentiate(trace, program, layers, trained, flows, _PassThrough(trace.hints))
     else:
-        entries = manifest.forward_layers(program, layers, [{"parameters": [], "buffers": []}] * len(layers))
+        entries = manifest.forward_layers(program, layers, [])
         for layer, entry in zip(layers, entries, strict=True):
             entry["input_gradient"] = to_json([], [None] * len(layer.previous + trace.differentiated), {})
             entry["weight_gradient"] = to_json([], [], {})
-    return CallGraphs(trace, outputs, header | manifest.graphs(program, entries, trace.sources, {}), joins)
+    result = manifest.complete(header, program, entries, trace.sources, {})
+    return CallGraphs(trace, outputs, result, _joins(trace, outputs, program))
 
 
-def divide(trace: Trace, outputs: list[Value], whole_batch: str = "") -> tuple[shares.Program, list[Any]]:
-    """What a microbatch computes, and the ``joins`` of its outputs."""
-    if whole_batch:
-        return shares.Program(trace.nodes, outputs, whole_batch=whole_batch), ["first"] * len(outputs)
-    try:
-        program, partial = shares.for_outputs(trace, outputs)
-    except Indivisible as reason:
-        return divide(trace, outputs, str(reason))
+def _joins(trace: Trace, outputs: list[Value], program: shares.MicrobatchProgram) -> list[Join]:
+    if program.why_undivided:
+        return ["first"] * len(outputs)
     normalized = [value for node in filter(shares.mixes_samples, trace.nodes) for value in node.results]
     per_part = dependents(trace.nodes, normalized)
 
-    def join(value: Value, is_partial: bool) -> Any:
+    def join(value: Value, is_partial: bool) -> Join:
         if sizes.has_batch(value.shape):
             return [program.repeats[value]]
         return "sum" if is_partial else "mean" if value in per_part else "first"
 
-    return program, list(map(join, outputs, partial))
+    return list(map(join, outputs, program.partial))
 
 
 class _PassThrough(Differentiator):
@@ -154,11 +143,10 @@ class _PassThrough(Differentiator):
 
     def graphs(
         self, layer: cuts.Layer, names: Mapping[Value, str], varying: Collection[Value], flows: Sequence[bool]
-    ) -> tuple[list[Json], list[Value]]:
+    ) -> tuple[list[GraphEntry], list[Value]]:
         read = {value for node in layer.nodes for value in node.inputs}
-        idle = {v for v, flow in zip(layer.outputs, flows, strict=True) if not flow} & {
-            *layer.previous
-        } - read
+        unread = set(layer.previous) - read
+        idle = {value for value, flow in zip(layer.outputs, flows, strict=True) if not flow} & unread
         kept = [index for index, value in enumerate(layer.outputs) if value not in idle]
         inner = replace(
             layer,
@@ -168,12 +156,11 @@ class _PassThrough(Differentiator):
         graphs, weights = super().graphs(inner, names, varying, [flows[index] for index in kept])
         renamed = {f"gradient.{own}": f"gradient.{index}" for own, index in enumerate(kept)}
 
-        def rename(leaf: Any) -> Any:
-            is_gradient = isinstance(leaf, dict) and leaf.get("value") in renamed
-            return {"value": renamed[leaf["value"]]} if is_gradient else leaf
+        def rename(leaf: JsonArgument) -> JsonArgument:
+            return {"value": renamed[value_name(leaf)]} if value_name(leaf) in renamed else leaf
 
         for graph in graphs[1:]:
-            graph["outputs"] = [renamed.get(name, name) for name in graph["outputs"]]
+            graph["outputs"] = [name and renamed.get(name, name) for name in graph["outputs"]]
             for node in graph["nodes"]:
                 node["args"] = map_leaves(node["args"], rename)
         forward, backward = (iter(graph["outputs"]) for graph in graphs[:2])

@@ -10,23 +10,18 @@ from typing import Any
 
 from torch import Tensor
 
-from ..capture.guards import CONTAINERS, MISSING, is_array, items_of
+from ..module.guards import CONTAINERS, MISSING, is_array, items_of, refill
 from ..rejection import unsupported
 from .arguments import CONSTANTS, is_object
 
 _ADVICE = "pass tensors, and return the results"
 
 
-def _holder(thing: Any) -> Any:
+def _holder(thing: object) -> Any:
     return thing if isinstance(thing, CONTAINERS) else vars(thing)
 
 
-def _fill(container: Any, contents: Any) -> None:
-    container.clear()
-    (container.update if isinstance(container, dict | set) else container.extend)(contents)
-
-
-def _copy(container: Any) -> Any:
+def _copy(container: Iterable[object]) -> Iterable[object]:
     return dict(container) if isinstance(container, dict) else list(container)
 
 
@@ -37,7 +32,7 @@ def _is_number(tensor: Tensor) -> bool:
 class Reachable:
     """The contents of the objects and containers that ``roots`` lead to, and the ids of their tensors."""
 
-    def __init__(self, roots: Iterable[Any]) -> None:
+    def __init__(self, roots: Iterable[object]) -> None:
         self.tensors: set[int] = set()
         self._contents: dict[int, tuple[Any, Any]] = {}
         pending = list(roots)
@@ -49,28 +44,30 @@ class Reachable:
                 self._contents[id(thing)] = (thing, _copy(_holder(thing)))
                 pending += items_of(_holder(thing))
 
-    def objects(self) -> list[Any]:
+    def objects(self) -> list[object]:
         return [thing for thing, _ in self._contents.values() if is_object(thing)]
 
-    def is_mutable_part(self, thing: Any) -> bool:
+    def is_mutable_part(self, thing: object) -> bool:
         return id(thing) in self._contents and not isinstance(thing, tuple | frozenset)
 
     def restore(self) -> dict[int, Any]:
-        """Returns the contents that it has replaced, by the id of their owner."""
+        """Restores the contents, and returns those that it has replaced, by the id of their owner."""
         replaced = {}
         for key, (thing, before) in self._contents.items():
             old, new = items_of(before), items_of(_holder(thing))
             if len(old) != len(new) or any(map(operator.is_not, old, new)):
                 replaced[key] = _copy(_holder(thing))
-                _fill(_holder(thing), before)
+                refill(_holder(thing), before)
         return replaced
 
 
-def _survey(roots: Sequence[Any], is_used: Callable[[int, Any], bool]) -> tuple[list[Any], dict[int, Any]]:
+def _survey(
+    roots: Sequence[object], is_used: Callable[[int, object], bool]
+) -> tuple[list[object], dict[int, dict[str, object]]]:
     """Numbers the objects and containers that the used objects hold, and describes the used ones."""
     things, numbers = list(roots), {id(root): number for number, root in enumerate(roots)}
 
-    def describe(value: Any) -> Any:
+    def describe(value: object) -> object:
         if isinstance(value, Tensor):
             return (value.dtype, value.item()) if _is_number(value) else Tensor
         if isinstance(value, (*CONSTANTS, type)):
@@ -90,7 +87,7 @@ def _survey(roots: Sequence[Any], is_used: Callable[[int, Any], bool]) -> tuple[
     return things, descriptions
 
 
-def _is_described(value: Any) -> bool:
+def _is_described(value: object) -> bool:
     if isinstance(value, CONTAINERS):
         return all(map(_is_described, items_of(value)))
     if isinstance(value, Tensor):
@@ -105,31 +102,31 @@ class ObjectUse:
     A place is an object's number and an attribute, or a container's number and None.
     """
 
-    descriptions: dict[int, Any]
+    descriptions: dict[int, dict[str, object]]
     places: list[tuple[int, str | None]]
 
-    def match(self, roots: Sequence[Any]) -> list[Any] | None:
-        """The numbered objects and containers, if they are as the trace found them."""
+    def match(self, roots: Sequence[object]) -> list[object] | None:
+        """Returns the numbered objects and containers, if they are as the trace found them."""
         things, descriptions = _survey(roots, lambda number, _: number in self.descriptions)
         return things if descriptions == self.descriptions else None
 
-    def written(self, things: Sequence[Any], changes: dict[int, Any]) -> list[Any]:
-        """The new value of each place. ``changes`` are what ``Reachable.restore`` returned."""
+    def written(self, things: Sequence[object], changes: dict[int, Any]) -> list[object]:
+        """Returns the new value of each place. ``changes`` are what ``Reachable.restore`` returned."""
         contents = [(changes[id(things[number])], name) for number, name in self.places]
         return [content if name is None else content[name] for content, name in contents]
 
-    def write(self, things: Sequence[Any], values: Sequence[Any]) -> None:
+    def write(self, things: Sequence[object], values: Sequence[Any]) -> None:
         for (number, name), value in zip(self.places, values, strict=True):
             if name is None:
-                _fill(things[number], value)
+                refill(things[number], value)
             else:
                 vars(things[number])[name] = value
 
 
 def find_use(
-    roots: Sequence[Any], reads: dict[int, list[str]], changes: dict[int, Any]
-) -> tuple[ObjectUse, list[Any]]:
-    """``reads`` has the attributes that a trace read, by the object's id. Also returns what is numbered."""
+    roots: Sequence[object], reads: dict[int, list[str]], changes: dict[int, Any]
+) -> tuple[ObjectUse, list[object]]:
+    """Describes how a trace used its objects, and numbers them. ``reads`` has attributes by object id."""
     things, descriptions = _survey(
         roots, lambda number, thing: number < len(roots) or bool(reads[id(thing)]) or id(thing) in changes
     )
@@ -148,8 +145,8 @@ def find_use(
     return ObjectUse(descriptions, places), things
 
 
-def settings_in(value: Any, depth: int = 6) -> Any:
-    """The constants in a context variable's value. Results that it collects are left out."""
+def settings_in(value: Any, depth: int = 6) -> object:
+    """Collects the constants in a context variable's value, without the results that it gathers."""
     if isinstance(value, CONSTANTS):
         return type(value), value
     if is_array(value):

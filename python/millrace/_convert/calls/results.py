@@ -12,19 +12,19 @@ from typing import Any
 
 import torch
 
+from ..capture.fake_results import SYMBOLIC
 from ..rejection import unsupported
 
-SYMBOLIC = (torch.SymInt, torch.SymFloat, torch.SymBool)
 _BY_REFERENCE = (torch.Tensor, *SYMBOLIC, type, torch.nn.Module, weakref.ref)
 
 
 class _Pickler(pickle.Pickler):
-    def __init__(self, file: io.BytesIO, existed: Callable[[Any], bool]) -> None:
+    def __init__(self, file: io.BytesIO, existed: Callable[[object], bool]) -> None:
         super().__init__(file)
-        self.leaves: list[Any] = []
+        self.leaves: list[object] = []
         self._existed = existed
 
-    def persistent_id(self, part: Any) -> int | None:
+    def persistent_id(self, part: object) -> int | None:
         is_function = isinstance(part, types.FunctionType) and part.__closure__ is None
         if isinstance(part, _BY_REFERENCE) or is_function or self._existed(part):
             self.leaves.append(part)
@@ -32,8 +32,8 @@ class _Pickler(pickle.Pickler):
         return None
 
 
-def take_apart(result: Any, existed: Callable[[Any], bool]) -> tuple[bytes, list[Any]]:
-    """The leaves are tensors, symbolic sizes, and the objects that ``existed`` before the call."""
+def take_apart(result: object, existed: Callable[[object], bool]) -> tuple[bytes, list[object]]:
+    """Pickles a result without its tensors, symbolic sizes and objects that ``existed``, and lists those."""
     pickler = _Pickler(file := io.BytesIO(), existed)
     try:
         pickler.dump(result)
@@ -44,13 +44,13 @@ def take_apart(result: Any, existed: Callable[[Any], bool]) -> tuple[bytes, list
 
 
 class _Unpickler(pickle.Unpickler):
-    leaves: Sequence[Any]
+    leaves: Sequence[object]
 
-    def persistent_load(self, index: int) -> Any:
+    def persistent_load(self, index: int) -> object:
         return self.leaves[index]
 
 
-def put_together(template: bytes, leaves: Sequence[Any]) -> Any:
+def put_together(template: bytes, leaves: Sequence[object]) -> Any:
     unpickler = _Unpickler(io.BytesIO(template))
     unpickler.leaves = leaves
     return unpickler.load()

@@ -1,4 +1,4 @@
-"""One call of a module's ``forward`` on fake tensors.
+"""Traces one call of a module's ``forward`` on fake tensors.
 
 Tensors that the module keeps in plain attributes, such as a recurrent state, are further inputs. What it
 assigns to attributes is a further result.
@@ -15,14 +15,17 @@ from torch import Tensor
 from torch.nn import TransformerEncoder
 
 from ..capture import capture
-from ..capture.guards import CONTAINERS, Guards
+from ..capture.changes import Setting
+from ..capture.fake_results import SYMBOLIC
 from ..capture.recorder import Recorder
-from ..capture.trace import Trace, Traceable, Tracer
-from ..capture.watcher import Setting, Watcher
+from ..capture.tracer import Traceable, Tracer
+from ..capture.watcher import Watcher
 from ..ir import sizes
 from ..ir.graph import Value, aten
-from ..ir.sizes import Expr
+from ..ir.sizes import Expr, Shape
+from ..ir.trace import Trace
 from ..module import autocast, threads
+from ..module.guards import CONTAINERS, Guards
 from ..rejection import unsupported
 from . import arguments, objects, results
 
@@ -30,26 +33,29 @@ _ARGUMENT = "an argument"
 
 Attribute = tuple[str, str]
 """A submodule's path, and a name."""
+Given = tuple[tuple[object, ...], dict[str, object], tuple[object, ...]]
+"""The positional and keyword arguments of a call, and the values of its carried attributes."""
 
 
 class Leaf(NamedTuple):
-    """Of a result. ``kind`` is ``output``, ``input``, ``argument`` or ``number`` with an index, ``tensor``
-    with a name, or ``object`` with the object."""
+    """A part of a result. ``kind`` is ``output``, ``input``, ``argument`` or ``number`` with an index,
+    ``tensor`` with a name, or ``object`` with the object.
+    """
 
     kind: str
     key: Any
 
 
 class Surroundings(NamedTuple):
-    """Of a block: the values that its callers gave context variables, and whether they checkpoint it."""
+    """The values that a block's callers gave context variables, and whether they checkpoint it."""
 
-    context: list[Any]
+    context: Sequence[object]
     checkpoints: bool
 
 
 @dataclass
 class Structure:
-    """``template`` holds the returned object, and the new values of ``assigned`` and of ``use.places``."""
+    """What a call does beside computing. ``template`` holds its result and the values that it assigns."""
 
     template: bytes
     leaves: list[Leaf]
@@ -69,7 +75,7 @@ class Structure:
 
 @dataclass(kw_only=True)
 class CallTask(Traceable):
-    """``form`` describes the arguments and the ``carried`` attributes, and ``tensors`` are their tensors.
+    """One call to trace. ``form`` and ``tensors`` hold the arguments and the ``carried`` attributes.
 
     Each has its samples in the dimension that ``batch_dims`` gives, or has none.
     """
@@ -79,7 +85,7 @@ class CallTask(Traceable):
     form: arguments.Form
     carried: list[Attribute]
     tensors: list[Tensor]
-    objects: list[Any]
+    objects: list[object]
     around: Surroundings | None
     batch_dims: Sequence[arguments.BatchDim | None]
     orders: list[list[int]]  # of the tensors' dimensions in memory; for a block only
@@ -114,7 +120,7 @@ class CallTask(Traceable):
     def main_input(self) -> Tensor:
         return self.example[1 if self.tensors else 0]
 
-    def place(self, inputs: Sequence[Tensor]) -> tuple[Any, list[Tensor]]:
+    def place(self, inputs: Sequence[Tensor]) -> tuple[Given, list[Tensor]]:
         """Sets the carried attributes. Returns them with the arguments, and the tensors of both."""
         pairs = zip(inputs[1:], self.batch_dims, strict=True)
         tensors = [dim.from_graph(tensor) if dim else tensor for tensor, dim in pairs]
@@ -129,12 +135,12 @@ class CallTask(Traceable):
     def tensors_of_model(self) -> dict[str, Tensor]:
         return dict((*self.model.named_parameters(), *self.model.named_buffers()))
 
-    def trace(self, shapes: Sequence[tuple[Expr, ...]], hints: Mapping[str, int]) -> Trace:
+    def trace(self, shapes: Sequence[Shape], hints: Mapping[str, int]) -> Trace:
         self.watched = Guards(versions=False)
         return capture.capture(self, shapes, hints, self.watched, self._record)
 
     def _record(self, tracer: Tracer) -> Trace:
-        call = _Call(self, tracer)
+        call = _TracedCall(self, tracer)
         outputs, structure = call.run()
         updates = {name: call.computed(value) for name, value in tracer.updates().items()}
         for name, buffer in self.model.named_buffers():
@@ -154,15 +160,15 @@ class CallTask(Traceable):
         return trace
 
 
-def _forward(model: torch.nn.Module, given: Any, casts: autocast.Settings) -> Any:
+def _forward(model: torch.nn.Module, given: Given, casts: autocast.Settings) -> object:
     with autocast.applied(casts):
         return model.forward(*given[0], **given[1])
 
 
 def run_eagerly(
-    model: torch.nn.Module, given: Any, roots: Sequence[Any], trace: Trace
+    model: torch.nn.Module, given: Given, roots: Sequence[object], trace: Trace
 ) -> dict[Value, Tensor]:
-    """The trace's outputs as the ``isolated`` module computes them. ``roots`` are its object arguments."""
+    """Computes the trace's outputs with the ``isolated`` module. ``roots`` are its object arguments."""
     structure: Structure = trace.structure
     reachable, things = objects.Reachable(roots), structure.use.match(roots) or []
     try:
@@ -205,7 +211,7 @@ def _has_aliases(outputs: Iterable[Value]) -> bool:
     return len({base for base in bases if base.node}) < len(bases)
 
 
-class _Call:
+class _TracedCall:
     """Binds the arguments of one trace, and describes its results."""
 
     def __init__(self, task: CallTask, tracer: Tracer) -> None:
@@ -219,7 +225,7 @@ class _Call:
         return value if value.node else self.recorder.emit(aten.clone.default, value, value)
 
     def _own_constants(self) -> None:
-        """The objects around a block are new in every call, so the trace keeps copies of their numbers."""
+        """Copies the tensors that the trace read in a block's object arguments, which each call renews."""
         tracer = self._tracer
         if any(id(tensor) in self._objects.tensors for tensor in tracer.written_constants()):
             capture.report_changes(tracer, [_ARGUMENT])
@@ -238,13 +244,9 @@ class _Call:
         with recorder:
             given, tensors = task.place(fakes)
 
-        labels = [
-            _ARGUMENT,
-            _ARGUMENT,
-            *(f"model.{p}.{name}".replace("..", ".") for p, name in task.carried),
-        ]
+        labels = [_ARGUMENT] * 2 + [f"model.{p}.{name}".replace("..", ".") for p, name in task.carried]
 
-        def describe() -> list[Any]:
+        def describe() -> list[object]:
             return [
                 arguments.identities(part, lambda t: (recorder.value(t), t.requires_grad))
                 for part in (*given[:2], *given[2])
@@ -261,7 +263,7 @@ class _Call:
         finally:
             changes = self._objects.restore()
             changed = ["a context variable's value" for _ in self._context.restore()]
-            changed += of_objects.undo_variables()
+            changed += of_objects.changes.undo_variables()
             reads = {id(each): watched.discard_all(vars(each)) for each in self._objects.objects()}
             modules = dict(model.named_modules())
             carried = [(p, name) for p, name in task.carried if watched.discard(vars(modules[p]), name)]
@@ -279,7 +281,7 @@ class _Call:
         )
         copied = objects.Reachable(given[:2] if task.around else ())
 
-        def existed(part: Any) -> bool:
+        def existed(part: object) -> bool:
             if id(part) not in known and copied.is_mutable_part(part):
                 raise unsupported("", "it returns or keeps a list or dict of its arguments", "copy that")
             return id(part) in known or (done.label_of(part) is not None and not isinstance(part, CONTAINERS))
@@ -310,13 +312,13 @@ class _Call:
             task.casts,
         )
 
-    def _example_size(self, size: Any) -> int:
+    def _example_size(self, size: int) -> int:
         return int(sizes.evaluate(self.recorder.symbols.expr(size), self._tracer.hints))
 
     def _leaves(
-        self, parts: list[Any], tensors: list[Tensor], known: dict[int, Leaf]
+        self, parts: list[object], tensors: list[Tensor], known: dict[int, Leaf]
     ) -> tuple[dict[Value, bool], list[Leaf]]:
-        """Also returns the outputs, and whether each needs a gradient."""
+        """Returns the outputs, with whether each needs a gradient, and a ``Leaf`` for each part."""
         model = self.task.model
         known = known | {
             id(t): Leaf("tensor", name) for name, t in (*model.named_parameters(), *model.named_buffers())
@@ -334,7 +336,7 @@ class _Call:
                 if order := arguments.memory_order(part, self._example_size):
                     self._orders[value] = order
                 known[id(part)] = Leaf("output", list(outputs).index(value))
-            elif isinstance(part, results.SYMBOLIC):
+            elif isinstance(part, SYMBOLIC):
                 known[id(part)] = Leaf("number", len(self.numbers))
                 self.numbers.append(self.recorder.symbols.expr(part))
         return outputs, [known.get(id(part), Leaf("object", part)) for part in parts]

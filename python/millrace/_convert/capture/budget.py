@@ -13,7 +13,7 @@ from torch.overrides import TorchFunctionMode
 
 from ..ir import sizes
 from ..ir.graph import flops
-from .trace import Tracer
+from .tracer import Tracer
 
 FREE_OPERATORS = 500
 _FLOPS_PER_OPERATOR = 1e6
@@ -21,12 +21,12 @@ _scale = contextvars.ContextVar[float | None]("millrace.budget", default=None)
 
 
 class OverBudget(BaseException):
-    """Passes through the model's own ``except Exception``."""
+    """Ends a trace, even through the model's own ``except Exception``."""
 
 
 @contextlib.contextmanager
 def limited(scale: float | None) -> Iterator[None]:
-    """Inside, a trace may have ``scale`` times the usual number of operators; with None, any number."""
+    """Allows a trace ``scale`` times the usual number of operators, or with None any number."""
     token = _scale.set(scale)
     try:
         yield
@@ -34,7 +34,7 @@ def limited(scale: float | None) -> Iterator[None]:
         _scale.reset(token)
 
 
-def enforced(tracer: Tracer) -> contextlib.AbstractContextManager[Any]:
+def enforced(tracer: Tracer) -> contextlib.AbstractContextManager[object]:
     scale = _scale.get()
     return contextlib.nullcontext() if scale is None else _Counter(tracer, scale)
 

@@ -1,4 +1,4 @@
-"""The names that a Python function mentions, read from its bytecode."""
+"""Reads from a Python function's bytecode which names it mentions."""
 
 import dis
 import functools
@@ -10,7 +10,7 @@ _ATTRIBUTES = ("LOAD_ATTR", "LOAD_METHOD", "STORE_ATTR", "IMPORT_FROM")
 
 
 class Names(NamedTuple):
-    """Each in the order of its first use, also in nested functions."""
+    """The names in a function and in those nested in it, in the order of their first use."""
 
     variables: list[str]  # global ones that it reads
     stored: list[str]  # global ones that it assigns

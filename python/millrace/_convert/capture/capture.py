@@ -8,41 +8,42 @@ import contextlib
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from torch.nn import Module
 
-from ..ir.sizes import Expr
+from ..ir.sizes import Shape
+from ..ir.trace import Trace
 from ..module import state
+from ..module.guards import Guards
 from ..rejection import unsupported
 from . import budget
-from .guards import Guards
+from .changes import Setting
 from .leftovers import Leftovers, clear_frames
-from .trace import Trace, Traceable, Tracer
-from .watcher import Setting, Watcher
+from .tracer import Traceable, Tracer
+from .watcher import Watcher
 
 _RETURN_IT = "return the new value, or assign it to an attribute"
 
 
 @dataclass
-class Pass:
-    """``assigned`` are the attributes of the task's modules to which the pass has assigned."""
+class ForwardPass:
+    """The outcome of ``run``. ``assigned`` lists the attributes of the task's modules that it has set."""
 
-    output: Any
+    output: object
     assigned: list[tuple[Module, str]]
     settings: list[Setting]
     checkpoints: bool
-    label_of: Callable[[Any], str | None]
+    label_of: Callable[[object], str | None]
 
 
 def capture(
     task: Traceable,
-    shapes: Sequence[tuple[Expr, ...]],
+    shapes: Sequence[Shape],
     hints: Mapping[str, int],
     watched: Guards,
     record: Callable[[Tracer], Trace],
 ) -> Trace:
-    """``record`` calls ``run`` with the tracer, and returns its result. The model must be ``isolated``."""
+    """Traces an ``isolated`` model. ``record`` must call ``run`` with the tracer, and build the trace."""
     tracers, handled = Tracer(task, shapes, hints, watched).passes, sys.exc_info()[1]
     try:
         with tracers[0].restoring():
@@ -59,8 +60,8 @@ def capture(
 
 
 def run(
-    tracer: Tracer, forward: Callable[[], Any], is_block: bool = False, of_arguments: Watcher | None = None
-) -> Pass:
+    tracer: Tracer, forward: Callable[[], object], is_block: bool = False, of_arguments: Watcher | None = None
+) -> ForwardPass:
     """Runs the model's code once. ``of_arguments`` watches objects whose changes the caller undoes."""
     task, effects = tracer.task, tracer.effects
     watcher = Watcher(tracer.watched, task.roots, effects.check_reachable, is_block, of_arguments)
@@ -74,11 +75,13 @@ def run(
         ):
             output = forward()
     finally:
-        changed, settings = watcher.undo_changes()
+        changed, settings = watcher.changes.undo()
     effects.raise_first()
     changed += filter(None, map(watcher.label_of, tracer.written_constants()))
     report_changes(tracer, changed)
-    return Pass(output, list(watcher.assigned.values()), settings, checkpoints.is_set(), watcher.label_of)
+    return ForwardPass(
+        output, list(watcher.assigned.values()), settings, checkpoints.is_set(), watcher.label_of
+    )
 
 
 def report_changes(tracer: Tracer, labels: Sequence[str]) -> None:

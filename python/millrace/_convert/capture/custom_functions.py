@@ -10,7 +10,7 @@ import functools
 import inspect
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeGuard
 
 import torch
 from torch import Tensor
@@ -26,12 +26,13 @@ from .recorder import Recorder
 @dataclass
 class _Application:
     marker: Node
-    arguments: Sequence[Any]
-    results: Sequence[Any]
+    op: CustomGradient
+    arguments: Sequence[object]
+    results: Sequence[object]
     context: Any
 
 
-def _is_float(part: Any) -> bool:
+def _is_float(part: object) -> TypeGuard[Tensor]:
     return isinstance(part, Tensor) and (part.dtype.is_floating_point or part.dtype.is_complex)
 
 
@@ -40,30 +41,25 @@ class CustomFunctions:
         self._recorder = recorder
         self._applications: list[_Application] = []
 
-    def has_traced(self, context: Any) -> bool:
+    def has_traced(self, context: object) -> bool:
         return any(application.context is context for application in self._applications)
 
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
-        """Patches each class, because a script may have taken its ``apply`` long ago."""
+        """Records custom functions. Patches each class, as a script may have taken its ``apply`` long ago."""
         with contextlib.ExitStack() as stack:
             for kind in dict.fromkeys(_subclasses(torch.autograd.Function)):
                 for name, wrap in (("forward", self._forward), ("setup_context", self._setup_context)):
                     if name in vars(kind) and _is_traced(kind):
                         stack.callback(setattr, kind, name, vars(kind)[name])
-                        setattr(
-                            kind,
-                            name,
-                            staticmethod(
-                                wrap(kind.__name__.removeprefix("GeneratedBackwardFor_"), getattr(kind, name))
-                            ),
-                        )
+                        label = kind.__name__.removeprefix("GeneratedBackwardFor_")
+                        setattr(kind, name, staticmethod(wrap(label, getattr(kind, name))))
             yield
             for application in self._applications:
                 self._trace_backward(application)
 
     @contextlib.contextmanager
-    def _inside(self, method: Any, keeps_detach: bool = False) -> Iterator[None]:
+    def _inside(self, method: Callable[..., object], keeps_detach: bool = False) -> Iterator[None]:
         scope = getattr(inspect.unwrap(method), "__globals__", {})
         with contextlib.ExitStack() as stack:
             stack.enter_context(state.patched(self._recorder, "keeps_detach", keeps_detach))
@@ -73,42 +69,41 @@ class CustomFunctions:
                 stack.callback(scope.pop, "range")
             yield
 
-    def _forward(self, name: str, original: Any) -> Callable[..., Any]:
+    def _forward(self, name: str, original: Callable[..., object]) -> Callable[..., object]:
         @functools.wraps(original)
-        def forward(*args: Any, **kwargs: Any) -> Any:
+        def forward(*args: object, **kwargs: object) -> object:
             recorder = self._recorder
             if not recorder.keeps_detach or torch.is_grad_enabled():  # no gradient, or not through apply
                 with self._inside(original, keeps_detach=recorder.keeps_detach):
                     return original(*args, **kwargs)
             context = args[0] if args and isinstance(args[0], FunctionCtx) else None
             arguments = args if context is None else args[1:]
-            before = {id(part): recorder.value(part) for part in arguments if _is_float(part)}
+            before = {id(part): recorder.value(part) for part in filter(_is_float, arguments)}
             with self._inside(original):
                 returned = original(*args, **kwargs)
                 results = [
                     aten.alias(part)
-                    if id(part) in before and recorder.value(part) is before[id(part)]
+                    if _is_float(part) and id(part) in before and recorder.value(part) is before[id(part)]
                     else part
                     for part in (returned if isinstance(returned, tuple) else [returned])
                 ]
             if tensors := list(filter(_is_float, results)):
                 raw = [recorder.value(tensor) for tensor in tensors]
                 inputs = [before[id(part)] for part in arguments if _is_float(part)]
-                marked: list[Any] = [Value(value.dtype, value.shape) for value in raw]
-                marker = Node(
-                    CustomGradient(name), [raw, inputs, [], []], marked, recorder.scope, recorder.function
-                )
+                marked = [Value(value.dtype, value.shape) for value in raw]
+                op = CustomGradient(name)
+                marker = Node(op, [raw, inputs, [], []], [*marked], recorder.scope, recorder.function)
                 recorder.nodes.append(marker)
                 for tensor, value in zip(tensors, marked, strict=True):
                     recorder.assign(tensor, value, in_place=id(tensor) in before)
-                self._applications.append(_Application(marker, arguments, results, context))
+                self._applications.append(_Application(marker, op, arguments, results, context))
             return tuple(results) if isinstance(returned, tuple) else results[0]
 
         return forward
 
-    def _setup_context(self, name: str, original: Any) -> Callable[..., Any]:
+    def _setup_context(self, name: str, original: Callable[..., object]) -> Callable[..., object]:
         @functools.wraps(original)
-        def setup_context(context: Any, inputs: Any, output: Any) -> Any:
+        def setup_context(context: object, inputs: object, output: object) -> object:
             if self._applications and self._applications[-1].context is None:
                 self._applications[-1].context = context
             return original(context, inputs, output)
@@ -117,7 +112,7 @@ class CustomFunctions:
 
     def _trace_backward(self, application: _Application) -> None:
         recorder, marker, context = self._recorder, application.marker, application.context
-        op = marker.op
+        op = application.op
         pairs = list(zip(filter(_is_float, application.results), marker.results, strict=True))
         if not any(tensor.requires_grad for tensor, _ in pairs):
             return
@@ -150,18 +145,18 @@ class CustomFunctions:
         if writes or len(recorder.draws) > draws:
             reason = f"the backward pass of {op.function} draws random numbers or writes into a stored tensor"
             raise recorder.reject(reason, "do that in its forward pass")
-        self._extract(marker, first)
+        self._extract(marker, op, first)
 
-    def _extract(self, marker: Node, first: int) -> None:
+    def _extract(self, marker: Node, op: CustomGradient, first: int) -> None:
         """Moves the nodes of the backward pass, which start at ``first``, into the marker."""
-        op, nodes = marker.op, self._recorder.nodes
+        nodes = self._recorder.nodes
         own, copies = set(nodes[first:]), dict[Value, Value]()
         for node in needed(nodes[nodes.index(marker) + 1 :], op.gradients):
             if node.name == "detach" and node not in own:  # how autograd saves a result
                 copies[node.results[0]] = copies.get(node.args[0], node.args[0])
             else:
                 op.nodes.append(node.copy(copies))
-        op.gradients = [copies.get(gradient, gradient) for gradient in op.gradients]
+        op.gradients = [gradient and copies.get(gradient, gradient) for gradient in op.gradients]
         known = {*marker.results, *marker.args[1], *op.seeds, *(v for node in op.nodes for v in node.results)}
         arguments = list(leaves([[[node.args, node.inputs] for node in op.nodes], op.gradients]))
         saved = list(
@@ -173,20 +168,20 @@ class CustomFunctions:
 
 
 def _is_traced(kind: type) -> bool:
-    """``torch.library.register_autograd`` makes a class for each operator."""
+    """Returns whether to trace this function class. ``register_autograd`` generates one for each operator."""
     if kind.__name__.startswith("GeneratedBackwardFor_"):
         return not kind.__name__.startswith("GeneratedBackwardFor_millrace_rnn")
     return not kind.__module__.startswith(("torch.", "millrace."))
 
 
-def _subclasses(kind: Any) -> Iterator[type]:
+def _subclasses(kind: type[object]) -> Iterator[type]:
     for subclass in kind.__subclasses__():
         yield subclass
         yield from _subclasses(subclass)
 
 
 def _chunk_starts(*bounds: Any) -> Sequence[int]:
-    """``range``, which for a loop over chunks fixes only their number, and not the size that it covers."""
+    """Replaces ``range``, so that a loop over chunks fixes only their number and not the total size."""
     if [type(bound) for bound in bounds] != [int, torch.SymInt, int] or bounds[2] <= 1:
         return builtins.range(*bounds)
     start, stop, step = bounds

@@ -3,13 +3,12 @@
 No size expression of a manifest can hold one, so a graph reads it from the shape of a tensor.
 """
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Sequence
 
 import torch
 
 from ..ir import sizes
-from ..ir.graph import Node, SizeOf, Value, aten, leaves, size_argument
+from ..ir.graph import Argument, Node, SizeOf, Value, aten, leaves, size_argument
 from ..ir.sizes import Expr
 
 _COMPARED_DEPTH = 8
@@ -32,16 +31,16 @@ class DataSizes:
                     self._known.setdefault(size, SizeOf(value, dim, dim + 1))
 
     def selection(self, mask: Value) -> Value | None:
-        """The earlier ``nonzero`` of an equal mask: ``x[y > 0]`` and ``y[y > 0]`` have one length."""
+        """Finds an earlier ``nonzero`` of an equal mask, so ``x[y > 0]`` and ``y[y > 0]`` get one length."""
         found = (node for node in self._selections if _is_equal(node.args[0], mask, _COMPARED_DEPTH))
         return next((node.results[0] for node in found), None)
 
-    def argument(self, size: Expr) -> Any:
-        """Computes sums, products and maxima as the shapes of tensors without elements."""
+    def argument(self, size: Expr) -> Argument:
+        """Turns a size into an argument. Computes with sizes from data through shapes of empty tensors."""
         if not sizes.depends_on_data([size]):
             return size_argument(size)
         if size not in self._known:
-            operation, *operands = size
+            operation, operands = sizes.operation(size), sizes.operands(size)
             if operation not in ("add", "max", "mul") or not all(map(_is_natural, operands)):
                 raise NotImplementedError("a size that depends on the data can only be added and multiplied")
             if operation == "mul":
@@ -56,7 +55,7 @@ class DataSizes:
             self._known[size] = SizeOf(holder, 1, len(holder.shape))
         return self._known[size]
 
-    def _empty(self, shape: list[Expr]) -> Value:
+    def _empty(self, shape: Sequence[Expr]) -> Value:
         like = Value(torch.bool, (0, *shape))
         return self._emit(aten.empty.memory_format, like, [0, *map(self.argument, shape)], dtype=torch.bool)
 
@@ -67,7 +66,7 @@ def _is_natural(size: Expr) -> bool:
     return isinstance(size, str) or (isinstance(size, int) and size >= 0)
 
 
-def _is_equal(left: Any, right: Any, depth: int) -> bool:
+def _is_equal(left: Argument, right: Argument, depth: int) -> bool:
     if left is right or not (isinstance(left, Value) and isinstance(right, Value)):
         return type(left) is type(right) and bool(left == right)
     one, other = left.node, right.node

@@ -39,14 +39,15 @@ def inspect_backward(recorder: Recorder, nodes: Sequence[Node], outputs: Iterabl
 
 
 def _saved_values(node: Node, varying: Collection[Value], symbols: Symbols) -> set[Value]:
-    """The inputs and results that the node's backward pass reads; all of them if that is unknown."""
+    """Finds the inputs and results that the node's backward pass reads; all of them if that is unknown."""
     values = {*node.inputs, *node.results}
     if any(sizes.depends_on_data(value.shape) for value in values):
         return values
     recorder = Recorder(symbols)
     fakes = {value: recorder.given(Value(value.dtype, value.shape)) for value in node.inputs}
-    floats = [value for value in fakes if value.dtype.is_floating_point or value.dtype.is_complex]
-    leaves = [fakes[value].requires_grad_() for value in floats if value in varying]
+    leaves = [
+        fakes[value].requires_grad_() for value in fakes if value.is_differentiable and value in varying
+    ]
     with contextlib.suppress(Exception), recorder, torch.enable_grad():  # building the layer reports it
         replay([node], fakes, symbols.size)
         count = len(recorder.nodes)

@@ -3,33 +3,24 @@
 import contextlib
 import itertools
 from collections.abc import Mapping, Sequence
-from typing import Any
-
-from torch import Tensor
 
 from ... import _torch
 from ..._errors import Error, invalid
 from ..._wording import counted
 from ..ir import sizes
-from ..ir.graph import Size, map_leaves, size_argument
-from ..ir.sizes import Expr
+from ..ir.sizes import Expr, Shape
+from ..ir.trace import Trace, symbol_values
 from ..rejection import unsupported
-from . import float32_regions
 from .task import Task
-from .trace import Trace, Traceable, TraceError
+from .tracer import Traceable, TraceError
 
-Shapes = list[tuple[Expr, ...]]
+Shapes = list[Shape]
 
 _PER_TOKEN = {"input_ids", "attention_mask", "token_type_ids", "position_ids"}
 
 
-def example_sizes(example: Sequence[Tensor], shapes: Shapes) -> dict[str, int]:
-    pairs = (zip(shape, tensor.shape, strict=True) for shape, tensor in zip(shapes, example, strict=True))
-    return {symbol: size for symbol, size in itertools.chain(*pairs) if isinstance(symbol, str)}
-
-
 def _has_images(task: Traceable) -> bool:
-    """In a call, a mask or position bias also has four dimensions. It shares a length with a sequence."""
+    """Whether an input is an image. A call's mask also has four dimensions, but a sequence's length."""
     lengths = set()
     if not isinstance(task, Task) and task.main_input.dim() < 4:
         lengths = {t.shape[1] for t in task.example if t.dim() == 2 + t.is_floating_point()} - {1}
@@ -39,7 +30,7 @@ def _has_images(task: Traceable) -> bool:
 
 
 def _changed_dims(task: Traceable) -> list[set[int]]:
-    """Per input, those that differ from the earlier conversion's. Height and width count together."""
+    """Finds each input's dimensions that differ from the earlier conversion's. Height and width pair up."""
     if list(map(len, task.earlier_shapes)) != [tensor.dim() for tensor in task.example]:
         return []
     result = []
@@ -51,7 +42,7 @@ def _changed_dims(task: Traceable) -> list[set[int]]:
 
 
 def _candidates(task: Traceable, dynamic: bool, changed: Sequence[set[int]] = ()) -> Shapes:
-    """Sequences get symbols. Images, and the features of floating-point inputs, do so once ``changed``."""
+    """Gives symbols to sequence lengths, and to the sizes of images and features that have ``changed``."""
     first = task.example[0]
     if first.dim() == 0 or len(first) == 0:
         raise invalid(f"dimension 0 of '{task.names[0]}' must hold at least one sample")
@@ -64,7 +55,7 @@ def _candidates(task: Traceable, dynamic: bool, changed: Sequence[set[int]] = ()
         if tensor.dim() > 1
         for size in tensor.shape[1:2]
     }
-    names: dict[Any, str] = {}
+    names: dict[tuple[str, int, Expr], str] = {}
     shapes = []
     for index, (name, tensor) in enumerate(zip(task.names, task.example, strict=True)):
         shape: list[Expr] = list(tensor.shape)
@@ -85,13 +76,13 @@ def _candidates(task: Traceable, dynamic: bool, changed: Sequence[set[int]] = ()
 
 
 def _attempt(task: Traceable, shapes: Shapes, hints: Mapping[str, int]) -> tuple[Trace, dict[str, Expr]]:
-    """The trace, and the symbols that its guards equate with a number or with an earlier symbol."""
-    result = float32_regions.traced(task, shapes, hints)
+    """Traces, and finds the symbols that the guards equate with a number or with an earlier symbol."""
+    result = task.trace(shapes, hints)
 
     def varies(group: list[str]) -> bool:
         hint = hints[group[0]]
         others = [*range(max(2, hint - 8), hint), *range(hint + 1, hint + 9), 2 * hint, hint // 2 or 2]
-        equations = [guard for guard in result.guards if isinstance(guard, tuple) and guard[0] == "eq"]
+        equations = [guard for guard in result.guards if sizes.operation(guard) == "eq"]
         trials = ({**hints, **dict.fromkeys(group, other)} for other in others if other != hint)
         return any(sizes.holds(equations, trial) for trial in trials)
 
@@ -111,16 +102,16 @@ def _attempt(task: Traceable, shapes: Shapes, hints: Mapping[str, int]) -> tuple
 
 
 def _equated(result: Trace, symbol: str) -> list[str]:
-    """The other symbols that a chain of guards sets equal to this one."""
-    pairs = [{*guard[1:]} for guard in result.guards if isinstance(guard, tuple) and guard[0] == "eq"]
-    group = {symbol}
+    """Returns the other symbols that a chain of guards sets equal to this one."""
+    pairs = [{*sizes.operands(guard)} for guard in result.guards if sizes.operation(guard) == "eq"]
+    group: set[Expr] = {symbol}
     for _ in result.hints:
         group = group.union(*(pair for pair in pairs if pair & group and pair <= result.hints.keys()))
-    return sorted(group - {symbol})
+    return sorted(map(str, group - {symbol}))
 
 
 def _vary_together(result: Trace, symbol: str, other: str) -> bool:
-    """Whether the guards let two sizes change in step, as with labels one shorter than the input."""
+    """Returns whether the guards let two sizes change in step, as with labels one shorter than the input."""
     hints = result.hints
     trials = [{symbol: hints[symbol] + step, other: hints[other] + step} for step in (-1, 1)] + [
         {symbol: 2 * hints[symbol], other: 2 * hints[other]}
@@ -129,7 +120,7 @@ def _vary_together(result: Trace, symbol: str, other: str) -> bool:
 
 
 def _distinct(hints: Mapping[str, int], symbols: list[str]) -> dict[str, int]:
-    """Nearby odd hints for ``symbols``, equal to no other and unlikely to equal a size of the model."""
+    """Gives ``symbols`` nearby odd hints, which equal no other hint and are unlikely in the model."""
     result = dict(hints)
     for symbol in symbols:
         options = itertools.chain(range(hints[symbol] - 1, 4, -1), itertools.count(hints[symbol] + 1))
@@ -138,12 +129,12 @@ def _distinct(hints: Mapping[str, int], symbols: list[str]) -> dict[str, int]:
 
 
 def _identifies_run(task: Traceable) -> bool:
-    """Checkpoints hold a hash of Trainer's first conversion, so the sizes that it fixes must stay fixed."""
+    """Whether this is Trainer's first conversion. Checkpoints hash it, so its fixed sizes must stay."""
     return isinstance(task, Task) and not task.earlier_shapes
 
 
 def _trace_open(task: Traceable, shapes: Shapes) -> tuple[Trace, dict[str, Expr]]:
-    example = example_sizes(task.example, shapes)
+    example = symbol_values(task.example, shapes)
     hints = example | {"B": max(example["B"], 2)}
     result, found = _attempt(task, shapes, hints)
     # A size may have been fixed only because it happened to equal another one, or to fill its last chunk.
@@ -157,7 +148,7 @@ def _trace_open(task: Traceable, shapes: Shapes) -> tuple[Trace, dict[str, Expr]
 
 
 def trace_dynamic(task: Traceable, dynamic: bool) -> Trace:
-    """A trace in the symbols ``B``, ``T``, ``T2``, ...; without ``dynamic``, in ``B`` alone."""
+    """Traces with the symbols ``B``, ``T``, ``T2``, ...; without ``dynamic``, with ``B`` alone."""
     shapes, widened = _candidates(task, dynamic), _candidates(task, dynamic, _changed_dims(task))
     if widened != shapes:
         with contextlib.suppress(TraceError, Error):
@@ -166,7 +157,7 @@ def trace_dynamic(task: Traceable, dynamic: bool) -> Trace:
 
 
 def _trace_most_open(task: Traceable, shapes: Shapes) -> tuple[Trace, dict[str, Expr]]:
-    """Some composite operators take symbolic sizes, or keep them symbolic, only in their Python form."""
+    """Traces, and retries with the Python forms of composite operators if those fix fewer sizes."""
     try:
         result, found = _trace_open(task, shapes)
     except TraceError as error:
@@ -186,7 +177,7 @@ def _trace_shapes(task: Traceable, shapes: Shapes) -> Trace:
     result, found = _trace_most_open(task, shapes)
     if "B" in found:
         lines = [line for guard, line in result.guards.items() if line and "B" in sizes.symbols(guard)]
-        reason = f"it works only for batches of {counted(found['B'], 'sample')}"
+        reason = f"it works only for batches of {counted(sizes.evaluate(found['B'], {}), 'sample')}"
         advice = "take the batch size from x.shape[0], and do not convert it to a number or loop over it"
         raise TraceError(unsupported("", reason, advice, result.fixed.get("B") or "".join(lines[:1])))
     if "B" in found.values():
@@ -200,14 +191,9 @@ def _trace_shapes(task: Traceable, shapes: Shapes) -> Trace:
 
 
 def _rename(result: Trace, names: Mapping[str, Expr]) -> None:
-    def argument(leaf: Any) -> Any:
-        return size_argument(sizes.substitute(leaf.expr, names)) if isinstance(leaf, Size) else leaf
-
-    values = list(result.inputs)
     for node in dict.fromkeys([*result.nodes, *result.draws]):
-        node.args = map_leaves(node.args, argument)
-        values += node.results
-    for value in values:
+        node.substitute(names)
+    for value in result.inputs:
         value.shape = tuple(sizes.substitute(size, names) for size in value.shape)
     result.numbers = [sizes.substitute(number, names) for number in result.numbers]
     for node in result.draws:

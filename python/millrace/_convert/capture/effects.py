@@ -1,4 +1,4 @@
-"""Side effects of a forward pass: what it does beside computing, and a converted call would not repeat."""
+"""Finds and undoes the side effects of a forward pass, which a converted call would not repeat."""
 
 import builtins
 import contextlib
@@ -7,7 +7,7 @@ import io
 import itertools
 import logging
 import random
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -17,8 +17,8 @@ from torch.nn import Module
 from ... import _torch
 from ..._errors import Error
 from ..module import state, threads
+from ..module.guards import Guards
 from ..rejection import is_installed, unsupported
-from .guards import Guards
 from .recorder import Recorder
 from .watcher import Watcher
 
@@ -39,7 +39,7 @@ class Effects:
         self.raise_first()
 
     def raise_first(self) -> None:
-        """Call it after the pass too, because the model may have caught the exception."""
+        """Raises the first effect, if any. Call it after the pass too, as the model may have caught it."""
         if self.found and not self._tolerated:
             raise self.found[0]
 
@@ -51,7 +51,7 @@ class Effects:
         """Finds output, seeding, and changes to what the model has registered."""
         seedings = []
 
-        def seed(original: Any, *args: Any, **kwargs: Any) -> Any:
+        def seed(original: Callable[..., object], *args: object, **kwargs: object) -> object:
             reason = "it sets PyTorch's generator and draws from it"
             seedings.append(self._recorder.reject(reason, "keep those numbers in a buffer"))
             self._add_here("it sets PyTorch's generator")
@@ -72,7 +72,7 @@ class Effects:
                 unsupported("", "it adds or removes a parameter, buffer or submodule", "do that beforehand")
             )
 
-    def check_function(self, func: Any, args: Any, kwargs: Any) -> None:
+    def check_function(self, func: object, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
         tensor: Any = Tensor
         if func in (Tensor.retain_grad, tensor.grad.__get__, tensor.grad.__set__):
             self._add_here("it uses a tensor's grad")
@@ -84,8 +84,8 @@ class Effects:
         if kwargs.get("generator") is not None:
             self._add_here("it draws from a generator of its own", "use PyTorch's global one")
 
-    def check_reachable(self, label: str, value: Any) -> None:
-        """Call it before the model can use ``value``, because that could not be undone."""
+    def check_reachable(self, label: str, value: object) -> None:
+        """Reports a file, iterator or generator. Call it before the model uses one, which is irreversible."""
         is_generator = isinstance(value, random.Random) or type(value).__name__ in _GENERATORS
         if isinstance(value, io.IOBase):
             self.add(unsupported("", f"{label} is an open file", "use it outside the model"))
@@ -96,29 +96,32 @@ class Effects:
 
 @contextlib.contextmanager
 def undone(roots: Mapping[str, Any]) -> Iterator[None]:
-    """For a trial run of the modules and functions in ``roots``, of which the script must see nothing.
+    """Hides a trial run of the modules and functions in ``roots`` from the script.
 
     Their output is dropped, and the variables, objects and small tensors that they change are restored.
     The attributes of the root ``model`` are left to the caller.
     """
     copies: list[tuple[Tensor, int, Tensor]] = []
 
-    def keep(label: str, value: Any) -> None:
-        is_plain = type(value) is Tensor and value.layout == torch.strided and not value.is_inference()
-        if is_plain and value.is_cpu and value.numel() <= _SMALL:
+    def keep(label: str, value: object) -> None:
+        if type(value) is not Tensor or value.layout != torch.strided or value.is_inference():
+            return
+        if value.is_cpu and value.numel() <= _SMALL:
             with _torch.DisableTorchFunction(), _torch.DisableTorchDispatch():
                 copies.append((value, _torch.version(value), value.detach().clone()))
 
     watcher = Watcher(Guards(), roots, keep)
     others = [
-        state.Snapshot(root) for name, root in roots.items() if name != "model" and isinstance(root, Module)
+        state.ModuleSnapshot(root)
+        for name, root in roots.items()
+        if name != "model" and isinstance(root, Module)
     ]
-    generators = state.Generators(roots["model"])
+    generators = state.GeneratorStates(roots["model"])
     try:
         with _redirecting_output(lambda reason: None), watcher:
             yield
     finally:
-        watcher.undo_changes()
+        watcher.changes.undo()
         generators.rewind()
         for snapshot in others:
             snapshot.restore()
@@ -132,7 +135,9 @@ def _redirecting_output(note: Callable[[str], None]) -> Iterator[None]:
     """Calls ``note`` in place of printing or logging. A library's log passes: it warns once, as a rule."""
 
     def handle(
-        logger: logging.Logger, record: logging.LogRecord, original: Any = logging.Logger.handle
+        logger: logging.Logger,
+        record: logging.LogRecord,
+        original: Callable[..., None] = logging.Logger.handle,
     ) -> None:
         if is_installed(record.pathname):
             original(logger, record)
@@ -146,6 +151,6 @@ def _redirecting_output(note: Callable[[str], None]) -> Iterator[None]:
         yield
 
 
-def _registered(model: Module) -> list[Any]:
+def _registered(model: Module) -> list[int | str]:
     buffers = [name for name, _ in model.named_buffers(remove_duplicate=False)]
     return [*map(id, model.modules()), *map(id, model.parameters()), *buffers]

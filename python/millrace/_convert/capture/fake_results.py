@@ -1,18 +1,18 @@
-"""The fake results of operators, computed once for arguments of the same shapes and strides.
+"""Computes the fake results of operators, once for arguments of the same shapes and strides.
 
 PyTorch's own cache builds every result's strides and storage size again, in symbolic arithmetic.
 """
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from ... import _torch
-from ..ir.graph import aten, invoke, is_extension, leaves
+from ..ir.graph import Operator, aten, invoke, is_extension, leaves
 
-_SYMBOLIC = (torch.SymInt, torch.SymFloat, torch.SymBool)
+SYMBOLIC = (torch.SymInt, torch.SymFloat, torch.SymBool)
 _CPU = torch.device("cpu")
 # Pointwise operators that accept every floating-point dtype, and keep it.
 _ARITHMETIC = {
@@ -25,32 +25,33 @@ _ARITHMETIC = {
 }
 
 
-def _sizes(sizes: Sequence[Any]) -> tuple[Any, ...]:
+def _sizes(sizes: Sequence[object]) -> tuple[object, ...]:
     return tuple([size.node.expr if isinstance(size, torch.SymInt) else size for size in sizes])
 
 
-def _key(argument: Any) -> tuple[Any, ...]:
+def _key(argument: object) -> tuple[object, ...]:
     if isinstance(argument, Tensor):
         return argument.dtype, _sizes([*argument.shape, *argument.stride(), argument.storage_offset()])
     if isinstance(argument, list):
         return tuple(map(_key, argument))
-    return type(argument), argument.node.expr if isinstance(argument, _SYMBOLIC) else argument
+    return type(argument), argument.node.expr if isinstance(argument, SYMBOLIC) else argument
 
 
 class FakeResults:
-    """Equal results share a storage, so only the recorder knows which tensors are views."""
+    """A cache of fake results. Equal ones share a storage, so only the recorder knows which are views."""
 
     def __init__(self, mode: _torch.FakeTensorMode) -> None:
         self._mode = mode
         mode.cache_enabled = False
-        self._known: dict[Hashable, Any] = {}  # with meta tensors in place of fake ones
+        self._known: dict[Hashable, object] = {}  # with meta tensors in place of fake ones
+        self._metas: dict[Hashable, Tensor] = {}
 
-    def empty(self, shape: Sequence[Any], dtype: torch.dtype, strides: Sequence[int] | None = None) -> Tensor:
+    def empty(self, shape: Sequence[int], dtype: torch.dtype, strides: Sequence[int] | None = None) -> Tensor:
         fake: Tensor = self._fakes(self._meta(shape, dtype, strides))
         return fake
 
     def call(self, op: Any, args: list[Any]) -> Any:
-        """An operator's guards are those of its first call."""
+        """Returns the operator's fake result. Only the first of equal calls adds guards."""
         env: Any = self._mode.shape_env
         tensors = [leaf for leaf in leaves(args) if isinstance(leaf, Tensor)]
         varies = is_extension(op) or _torch.schema(op).is_mutable or torch.Tag.dynamic_output_shape in op.tags
@@ -72,11 +73,11 @@ class FakeResults:
                 self._known[key] = _map_results(result, Tensor.detach)
         return result
 
-    def _compute(self, op: Any, args: list[Any]) -> Any:
+    def _compute(self, op: Operator, args: Sequence[object]) -> object:
         with self._mode, _torch.enable_python_dispatcher():
             return invoke(op, args)
 
-    def _is_plain(self, fake: Any) -> bool:
+    def _is_plain(self, fake: object) -> bool:
         return (
             isinstance(fake, _torch.FakeTensor)
             and (fake.fake_mode, fake.fake_device, fake.layout) == (self._mode, _CPU, torch.strided)
@@ -87,19 +88,19 @@ class FakeResults:
         with _torch.BelowADInplaceOrView():  # each gets its own version counter
             return _map_results(metas, lambda meta: _torch.FakeTensor(self._mode, meta, _CPU))
 
-    def _meta(self, shape: Sequence[Any], dtype: torch.dtype, strides: Sequence[int] | None = None) -> Any:
+    def _meta(self, shape: Sequence[int], dtype: torch.dtype, strides: Sequence[int] | None = None) -> Tensor:
         key = (dtype, _sizes(shape), strides, torch.is_inference_mode_enabled())
-        if key not in self._known:
+        if key not in self._metas:
             with _torch.in_kernel_invocation_manager(self._mode):
-                self._known[key] = (
+                self._metas[key] = (
                     torch.empty(shape, dtype=dtype, device="meta")
                     if strides is None
                     else torch.empty_strided(shape, strides, dtype=dtype, device="meta")
                 )
-        return self._known[key]
+        return self._metas[key]
 
     def _by_rule(self, op: Any, args: list[Any], tensors: list[Tensor]) -> Any:
-        """For common operators that PyTorch would decompose, where no size needs a guard; else None."""
+        """Infers the result of a common operator that PyTorch would decompose; None if that needs a guard."""
         normalizes = op is aten._native_batch_norm_legit_functional.default and args[5]
         differentiates = op is aten.native_batch_norm_backward.default and all(args[-1])
         if not tensors or not (normalizes or differentiates or _torch.opname(op) in _ARITHMETIC):
@@ -120,12 +121,12 @@ class FakeResults:
         return None
 
 
-def _broadcasts(shape: Sequence[Any], whole: Sequence[Any]) -> bool:
+def _broadcasts(shape: Sequence[object], whole: Sequence[object]) -> bool:
     pairs = zip(reversed(shape), reversed(whole), strict=False)
     return len(shape) <= len(whole) and all(size in (1, other) for size, other in pairs)
 
 
-def _map_results(result: Any, function: Any) -> Any:
+def _map_results(result: object, function: Callable[..., Tensor]) -> object:
     if isinstance(result, list | tuple):
         parts = [_map_results(part, function) for part in result]
         return parts if isinstance(result, list) else tuple(parts)

@@ -1,25 +1,23 @@
 """Finds the regions in which a model turns autocast off, so that ``train.precision`` leaves them in float32.
 
-``Trainer`` and ``convert`` trace in full precision, and C++ adds the casts later (model/transforms/autocast). It
-skips the nodes whose ``allows_autocast`` is false.
+``Trainer`` and ``convert`` trace in full precision, and C++ adds the casts later (model/transforms/autocast).
+It skips the nodes whose ``allows_autocast`` is false.
 """
 
 import contextlib
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator, Sequence
 
 import torch
+from torch import Tensor
 
 from ... import _torch
 from ..ir.custom_gradient import CustomGradient
-from ..ir.graph import Json, Node, Value, dependents, replay, to_json
+from ..ir.graph import Node, Value, dependents, replay, to_json
+from ..ir.model_format import NodeEntry
 from ..ir.sizes import Expr
+from ..ir.trace import Trace
 from ..module import autocast, threads
-
-if TYPE_CHECKING:
-    from .trace import Trace, Traceable
 
 
 class _Marker:
@@ -36,7 +34,7 @@ class _Marker:
 
 
 class Regions:
-    """Of one trace. With ``pretends``, the model is told that autocast is on outside them."""
+    """Marks one trace's regions. With ``pretends``, tells the model that autocast is on outside them."""
 
     def __init__(self, pretends: bool) -> None:
         self._pretends = pretends
@@ -44,19 +42,25 @@ class Regions:
 
     @contextlib.contextmanager
     def recording(self, nodes: list[Node]) -> Iterator[None]:
-        """The model runs inside, and a recorder appends to ``nodes``."""
+        """Marks the nodes that a recorder appends to ``nodes`` while the model is in such a region."""
         marker, outer = _Marker(nodes), list[bool]()
 
-        def enter(region: Any, original: Any = torch.autocast.__enter__) -> Any:
+        def enter(
+            region: torch.autocast, original: Callable[..., object] = torch.autocast.__enter__
+        ) -> object:
             outer.append(marker.is_on)
             marker.switch(not _torch.is_region_enabled(region))
             return original(region)
 
-        def leave(region: Any, *exception: Any, original: Any = torch.autocast.__exit__) -> Any:
+        def leave(
+            region: object, *exception: object, original: Callable[..., object] = torch.autocast.__exit__
+        ) -> object:
             marker.switch(outer.pop())
             return original(region, *exception)
 
-        def is_enabled(*args: Any, original: Any = torch.is_autocast_enabled, **kwargs: Any) -> bool:
+        def is_enabled(
+            *args: str, original: Callable[..., bool] = torch.is_autocast_enabled, **kwargs: str
+        ) -> bool:
             caller = sys._getframe(2).f_code.co_name
             if (answer := bool(original(*args, **kwargs))) or marker.is_on or caller == "__enter__":
                 return answer
@@ -74,26 +78,23 @@ class Regions:
             yield
 
 
-def traced(task: "Traceable", shapes: Sequence[tuple[Expr, ...]], hints: Mapping[str, int]) -> "Trace":
-    """The task's trace, with the nodes marked that mixed precision could otherwise round.
+def traced(trace_with: Callable[[Regions], Trace]) -> Trace:
+    """Traces, and marks the nodes that mixed precision must not round.
 
     Some models enter a region only if autocast is on. A second trace tells them so, and its marks count if
     it has the same nodes.
     """
-    if task.is_called_by_python:  # such a trace holds autocast's own casts
-        return task.trace(shapes, hints)
-    regions = Regions(pretends=False)
-    trace = replace(task, regions=regions).trace(shapes, hints)
+    trace = trace_with(regions := Regions(pretends=False))
     if regions.was_asked:
         with contextlib.suppress(Exception):
-            other = replace(task, regions=Regions(pretends=True)).trace(shapes, hints)
+            other = trace_with(Regions(pretends=True))
             if _operators(other) == _operators(trace):
                 for node, marked in zip(trace.nodes, other.nodes, strict=True):
                     node.allows_autocast &= marked.allows_autocast
     if all(node.allows_autocast for node in trace.nodes):
         return trace
-    weights = [value for name, value in trace.sources.items() if name in trace.weights]
-    signals = dependents(trace.nodes, [*weights, *(v for v in trace.inputs if v.dtype.is_floating_point)])
+    floats = [value for value in trace.inputs if value.dtype.is_floating_point]
+    signals = dependents(trace.nodes, [*trace.weight_values, *floats])
     for node in trace.nodes:
         if isinstance(node.op, CustomGradient):  # its backward pass follows its forward pass
             node.allows_autocast &= all(value.node.allows_autocast for value in node.args[0] if value.node)
@@ -102,14 +103,14 @@ def traced(task: "Traceable", shapes: Sequence[tuple[Expr, ...]], hints: Mapping
     return trace
 
 
-def _operators(trace: "Trace") -> list[Json]:
-    return [node | {"autocast": None} for node in to_json(trace.nodes, [], {})["nodes"]]
+def _operators(trace: Trace) -> list[NodeEntry]:
+    return [{**node, "autocast": True} for node in to_json(trace.nodes, [], {})["nodes"]]
 
 
 def replay_marked(
-    nodes: Sequence[Node], values: dict[Value, Any], size: Callable[[Expr], Any], recorded: list[Node]
+    nodes: Sequence[Node], values: dict[Value, Tensor], size: Callable[[Expr], object], recorded: list[Node]
 ) -> None:
-    """``replay`` under a recorder. What it appends for a marked node, also in a backward pass, is marked."""
+    """Replays under a recorder, and marks what it records for a marked node, also in the backward pass."""
     marker = _Marker(recorded)
     for node in nodes:
         marker.switch(not node.allows_autocast)

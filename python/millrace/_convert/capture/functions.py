@@ -1,8 +1,8 @@
-"""The PyTorch functions that a trace rejects, or replaces because they would fix a size or read a value."""
+"""Intercepts PyTorch's functions, to reject some and to replace those that fix a size or read a value."""
 
 import math
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -20,17 +20,26 @@ from .recorder import Recorder
 
 
 class Functions(TorchFunctionMode):
-    """Also tells the model's own code from PyTorch's, which runs inside this mode's calls."""
+    """Intercepts the model's calls of PyTorch, and so tells the model's own code from PyTorch's."""
 
-    def __init__(self, recorder: Recorder, observe: Callable[[Any, Any, Any], None]) -> None:
+    def __init__(self, recorder: Recorder, observe: Callable[..., None]) -> None:
         """``observe`` first sees each function with its arguments."""
         super().__init__()
         self._recorder = recorder
         self._observe = observe
+        self.failures: list[Exception] = []  # of PyTorch and of the converter; the model may catch them
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        try:
+            return self._call(func, args, kwargs or {})
+        except Exception as error:
+            if not isinstance(error, AttributeError):  # as from hasattr
+                self.failures.append(error)
+            raise
+
+    def _call(self, func: Callable[..., object], args: Sequence[Any], kwargs: Mapping[str, Any]) -> object:
         recorder, symbols = self._recorder, self._recorder.symbols
-        self._observe(func, args, kwargs or {})
+        self._observe(func, args, kwargs)
         if func in (Tensor.numpy, Tensor.__array__):
             raise recorder.reject("it passes a tensor to NumPy", "compute with PyTorch's operators")
         if func in (Tensor.backward, torch.autograd.grad, torch.autograd.backward):
@@ -48,11 +57,11 @@ class Functions(TorchFunctionMode):
             if func == Tensor.data.__get__:  # type: ignore[attr-defined]
                 return recorder.data_of(args[0])
             if func in _CHECKING:
-                return _CHECKING[func](recorder, *args, **(kwargs or {}))
+                return _CHECKING[func](recorder, *args, **kwargs)
             if func is torch.cdist:  # its guards only choose an algorithm
                 with symbols.suppress_guards():
-                    return func(*args, **(kwargs or {}))
-            return _REPLACEMENTS.get(func, func)(*args, **(kwargs or {}))
+                    return func(*args, **kwargs)
+            return _REPLACEMENTS.get(func, func)(*args, **kwargs)
 
 
 def _single(size: Any) -> Any:
@@ -71,7 +80,7 @@ def _max_pool1d(
     return functional.max_pool2d(x.unsqueeze(-2), *window, **options).squeeze(-2)
 
 
-def _tensor(data: Any, *args: Any, **options: Any) -> Tensor:
+def _tensor(data: object, *args: Any, **options: Any) -> Tensor:
     if not isinstance(data, torch.SymInt):
         return torch.tensor(data, *args, **options)
     return torch.scalar_tensor(data, dtype=options.get("dtype") or torch.int64)
@@ -86,7 +95,7 @@ def _gaussian_nll_loss(recorder: Recorder, *args: Any, **options: Any) -> Tensor
         return functional.gaussian_nll_loss(*args, **options)
 
 
-def _assert(recorder: Recorder, condition: Any, message: Any) -> None:
+def _assert(recorder: Recorder, condition: object, message: object) -> None:
     if isinstance(condition, Tensor):
         recorder.checks.require(recorder.value(condition), f"an assertion fails: {message}")
         return
@@ -104,7 +113,7 @@ def _one_hot(recorder: Recorder, input: Tensor, num_classes: int = -1) -> Tensor
 
 
 def _has_chosen(indices: Value, count: int) -> bool:
-    """Whether an operator has chosen them among ``count`` entries, as a router does."""
+    """Returns whether an operator has chosen them among ``count`` entries, as a router does."""
     node = indices.node
     if node is not None and traits.has(node.op, Trait.COPY):
         return _has_chosen(node.args[0], count)
@@ -141,9 +150,12 @@ def _quantile(function: Callable[..., Tensor]) -> Callable[..., Tensor]:
     return checking
 
 
-_REPLACEMENTS: dict[Any, Callable[..., Any]] = {functional.max_pool1d: _max_pool1d, torch.tensor: _tensor}
+_REPLACEMENTS: dict[object, Callable[..., object]] = {
+    functional.max_pool1d: _max_pool1d,
+    torch.tensor: _tensor,
+}
 # These check values in a way that a trace does not show.
-_CHECKING: dict[Any, Callable[..., Any]] = {
+_CHECKING: dict[object, Callable[..., object]] = {
     functional.gaussian_nll_loss: _gaussian_nll_loss,
     functional.one_hot: _one_hot,
     _torch.assert_: _assert,
@@ -152,11 +164,11 @@ _CHECKING: dict[Any, Callable[..., Any]] = {
 }
 
 
-def symbolic_text(kind: Any) -> Callable[[Any], str]:
-    """The ``repr`` of a symbolic number: its digits, which fixes it, unless the text is only a message."""
+def symbolic_text(kind: type[object]) -> Callable[[torch.SymInt], str]:
+    """Makes a ``repr`` that gives a symbolic number's digits, and so fixes it, except in a message."""
     original = kind.__repr__
 
-    def text(number: Any) -> str:
+    def text(number: torch.SymInt) -> str:
         node, frame = number.node, sys._getframe(1)
         in_model = getattr(getattr(node, "shape_env", None), "in_model_code", False)
         if in_model and statements.is_model_code(frame) and not statements.builds_message(frame):
@@ -167,7 +179,7 @@ def symbolic_text(kind: Any) -> Callable[[Any], str]:
 
 
 def symbolic_len(sized: Any, original: Any = len) -> Any:
-    """The builtin would turn the batch size into a plain number."""
+    """Replaces ``len``, which would turn the batch size into a plain number."""
     return sized.shape[0] if type(sized) is _torch.FakeTensor and sized.dim() else original(sized)
 
 

@@ -1,11 +1,9 @@
-"""Variables that live in no dict, read and written like the entries of one."""
+"""Lets variables that live in no dict be read and written like the entries of one."""
 
 import array
-import contextvars
 import ctypes
-import gc
 import types
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 
@@ -15,14 +13,14 @@ class Attributes:
     def __init__(self, owner: Any, methods: bool = True) -> None:
         self._owner, self._methods = owner, methods
 
-    def get(self, name: str, default: Any = None) -> Any:
+    def get(self, name: str, default: object = None) -> object:
         if isinstance(self._owner, type):
             value = vars(self._owner).get(name, default)
             return value if self._methods or not hasattr(value, "__get__") else default
         is_slot = isinstance(getattr(type(self._owner), name, None), types.MemberDescriptorType)
         return getattr(self._owner, name, default) if is_slot else default
 
-    def __setitem__(self, name: str, value: Any) -> None:
+    def __setitem__(self, name: str, value: object) -> None:
         setattr(self._owner, name, value)
 
     def __delitem__(self, name: str) -> None:
@@ -33,26 +31,14 @@ class Attributes:
         yield from vars(self._owner) if is_class else type(self._owner).__slots__
 
 
-class Parts:
-    """The attributes of a builtin object, such as a function's code, which a notebook replaces in place."""
-
-    def __init__(self, owner: Any) -> None:
-        self._owner = owner
-
-    def get(self, name: str, default: Any = None) -> Any:
-        return getattr(self._owner, name)
+Namespace = dict[str, object] | Attributes
 
 
-class Viewed:
-    """The dict behind a read-only mapping, or behind the result of ``keys``, ``values`` or ``items``."""
+class Computed:
+    """A value that a function reads, such as a function's code, which a notebook replaces in place."""
 
-    KINDS: tuple[type, ...] = (types.MappingProxyType, type({}.keys()), type({}.values()), type({}.items()))
-
-    def __init__(self, view: Any) -> None:
-        self._view = view
-
-    def get(self, name: str, default: Any = None) -> Any:
-        return gc.get_referents(self._view)[0]
+    def __init__(self, get: Callable[..., object]) -> None:
+        self.get = get
 
 
 class Memory:
@@ -70,7 +56,7 @@ class Memory:
     def __init__(self, owner: Any) -> None:
         self._owner = owner
 
-    def get(self, name: str = "", default: Any = None) -> bytes:
+    def get(self, name: str = "", default: object = None) -> bytes:
         return bytes(memoryview(self._owner))
 
     def restore(self, content: bytes) -> None:
@@ -88,19 +74,11 @@ class Cell:
     def __init__(self, cell: types.CellType) -> None:
         self._cell = cell
 
-    def get(self, name: str, default: Any = None) -> Any:
+    def get(self, name: str, default: object = None) -> object:
         try:
             return self._cell.cell_contents
         except ValueError:  # not assigned yet, or deleted
             return default
 
-    def __setitem__(self, name: str, value: Any) -> None:
+    def __setitem__(self, name: str, value: object) -> None:
         self._cell.cell_contents = value
-
-
-class Context:
-    def __init__(self, variable: contextvars.ContextVar[Any]) -> None:
-        self._variable = variable
-
-    def get(self, name: str, default: Any = None) -> Any:
-        return self._variable.get(default)

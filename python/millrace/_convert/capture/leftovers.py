@@ -8,7 +8,6 @@ import types
 import weakref
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -17,11 +16,11 @@ from ... import _torch
 from ..._errors import Error
 from ..ir import sizes
 from ..ir.graph import Node, Value, dependents, needed, replay
-from .trace import Tracer
+from .tracer import Tracer
 
 
 @dataclass
-class _Pass:
+class _ConstantGraph:
     """What is needed to compute the values that are the same in every call."""
 
     nodes: list[Node]
@@ -34,7 +33,7 @@ class _Pass:
         return dependents(self.nodes, given - self.constants.keys())
 
     def compute(self, value: Value) -> Tensor | None:
-        """None if it depends on the batch, a trained weight or a random draw."""
+        """Computes the value, or returns None if it depends on the batch, a trained weight or a draw."""
         if value in self._varying:
             return None
         values = dict(self.constants)
@@ -49,11 +48,11 @@ class Leftovers:
     """Takes the fake tensors from finished tracers, which are unusable afterwards."""
 
     def __init__(self, tracers: Sequence[Tracer]) -> None:
-        self._fakes: dict[int, tuple[weakref.ref[Tensor], Value, _Pass]] = {}
+        self._fakes: dict[int, tuple[weakref.ref[Tensor], Value, _ConstantGraph]] = {}
         for tracer in tracers:
             names = tracer.sources.keys() - tracer.task.trained
             constants = {tracer.sources[name]: tracer.tensors[name] for name in names}
-            own = _Pass(tracer.recorder.nodes, constants, tracer.hints)
+            own = _ConstantGraph(tracer.recorder.nodes, constants, tracer.hints)
             for key, slot in tracer.recorder._slots.items():
                 if isinstance(slot.tensor, _torch.FakeTensor):
                     self._fakes.setdefault(key, (weakref.ref(slot.tensor), slot.value, own))
@@ -98,7 +97,7 @@ def _shape(fake: Tensor) -> list[int]:
 
 
 def _leave_holders(fakes: list[Tensor]) -> list[Tensor]:
-    """Returns those that a Python object held. The others only hang in the autograd graphs of those."""
+    """Removes the fakes from lists, and returns those that any Python object, not just autograd, held."""
     by_id, held = {id(fake): fake for fake in fakes}, set[int]()
     for holder in gc.get_referrers(*fakes) if fakes else ():
         is_own = holder is fakes or holder is by_id
@@ -109,7 +108,7 @@ def _leave_holders(fakes: list[Tensor]) -> list[Tensor]:
     return [fake for key, fake in by_id.items() if key in held]
 
 
-def _become(fake: Any, real: Any) -> None:
+def _become(fake: object, real: object) -> None:
     with contextlib.suppress(RuntimeError):
         _torch.swap_tensor_impl(fake, real)
         fake.__class__, real.__class__ = Tensor, _torch.FakeTensor

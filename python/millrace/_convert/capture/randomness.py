@@ -1,4 +1,4 @@
-"""PyTorch's random operators as functions of uniform draws.
+"""Expresses PyTorch's random operators as functions of uniform draws.
 
 The trace and the eager reference both go through ``draw``, so they number their draws alike.
 """
@@ -27,28 +27,30 @@ _SUPPORTED = {
 _DISCRETE = {"geometric", "multinomial", "randint", "randint_like", "random", "randperm"}
 _BITS_PER_DRAW = 21
 
-Uniform = Callable[[Any], Tensor]
+Uniform = Callable[[Sequence[int]], Tensor]
 
 
-def is_random(op: Any) -> bool:
+def is_random(op: _torch.OpOverload) -> bool:
     return torch.Tag.nondeterministic_seeded in op.tags and "flash_attention_for_cpu" not in _torch.opname(op)
 
 
-def is_discrete(op: Any) -> bool:
+def is_discrete(op: _torch.OpOverload) -> bool:
     return operator_name(op).rstrip("_") in _DISCRETE
 
 
-def is_supported(op: Any) -> bool:
+def is_supported(op: _torch.OpOverload) -> bool:
     return operator_name(op).rstrip("_") in _SUPPORTED | _DISCRETE
 
 
-def _arguments(op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> dict[str, Any]:
+def _arguments(op: _torch.OpOverload, args: Sequence[object], kwargs: dict[str, object]) -> dict[str, Any]:
     names = (formal.name for formal in _torch.schema(op).arguments)
     return dict(zip(names, bind(op, args, kwargs), strict=True))
 
 
-def valid_parameters(op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Tensor | None:
-    """Where the tensors that define the distribution are valid; None if numbers define it."""
+def valid_parameters(
+    op: _torch.OpOverload, args: Sequence[object], kwargs: dict[str, object]
+) -> Tensor | None:
+    """Returns where the tensors that define the distribution are valid; None if numbers define it."""
     named, name = _arguments(op, args, kwargs), _torch.opname(op).rstrip("_")
     given = {"bernoulli": named.get("p", named.get("self")), "multinomial": named.get("self")}
     parameter = given.get(name, named.get("std"))
@@ -60,7 +62,7 @@ def valid_parameters(op: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> Te
     return valid * (parameter <= 1) if name == "bernoulli" else valid
 
 
-def draw(op: Any, args: Sequence[Any], kwargs: dict[str, Any], uniform: Uniform) -> Any:
+def draw(op: _torch.OpOverload, args: Sequence[Any], kwargs: dict[str, object], uniform: Uniform) -> Any:
     named, name = _arguments(op, args, kwargs), _torch.opname(op).rstrip("_")
     if "out" in named:
         named["dtype"] = named["out"].dtype
@@ -70,11 +72,12 @@ def draw(op: Any, args: Sequence[Any], kwargs: dict[str, Any], uniform: Uniform)
     return args[0].copy_(result) if _torch.schema(op).is_mutable else result
 
 
-def _integers(shape: Any, uniform: Uniform) -> Any:
-    """Uniform in [0, 2**63)."""
+def _integers(shape: Sequence[int], uniform: Uniform) -> Tensor:
+    """Draws integers uniformly from [0, 2**63)."""
     base = 1 << _BITS_PER_DRAW
     high, middle, low = (aten._to_copy(uniform(shape) * base, dtype=torch.int64) for _ in range(3))
-    return (high * base + middle) * base + low
+    result: Tensor = (high * base + middle) * base + low
+    return result
 
 
 def _largest_integer(dtype: torch.dtype) -> int:

@@ -12,8 +12,20 @@ from ... import _torch
 from ..._errors import Error
 from ..ir import sizes, traits
 from ..ir.custom_gradient import straight_through
-from ..ir.graph import Call, Node, Value, aten, bind, is_extension, leaves, map_leaves, operator_name
-from ..ir.operators import millrace
+from ..ir.graph import (
+    Argument,
+    ModuleCall,
+    Node,
+    Operator,
+    Value,
+    aten,
+    bind,
+    is_extension,
+    leaves,
+    map_leaves,
+    operator_name,
+)
+from ..ir.operators import uniform
 from ..ir.traits import Trait
 from ..rejection import source_line, unsupported
 from . import extensions, randomness
@@ -52,7 +64,7 @@ def _root(slot: _Slot) -> _Slot:
     return _root(slot.parent) if slot.parent else slot
 
 
-def _is_same_layout(tensor: Tensor, shape: Sequence[Any], strides: Sequence[Any]) -> bool:
+def _is_same_layout(tensor: Tensor, shape: Sequence[int], strides: Sequence[int]) -> bool:
     layouts = [(tensor.shape, tensor.stride()), (shape, strides)]
     old, new = (
         [(str(n), str(n) == "1" or str(step)) for n, step in zip(*pair, strict=True)] for pair in layouts
@@ -61,7 +73,7 @@ def _is_same_layout(tensor: Tensor, shape: Sequence[Any], strides: Sequence[Any]
 
 
 def _is_whole_view(op: Any, args: Sequence[Any], result: Value | None) -> bool:
-    """Such a view changes nothing, but a slice's backward pass would copy the gradient."""
+    """Whether the view changes nothing. It is dropped, as a slice's backward pass copies the gradient."""
     return (
         operator_name(op) in ("expand", "reshape", "slice")
         and result is not None
@@ -87,7 +99,7 @@ class Recorder(_torch.TorchDispatchMode):
         super().__init__()  # type: ignore[no-untyped-call]
         self.symbols = symbols
         self.nodes: list[Node] = []
-        self.scope: tuple[Call, ...] = ()
+        self.scope: tuple[ModuleCall, ...] = ()
         self.function = 0
         self.in_custom_function = False
         self.draws: list[Node] = []
@@ -110,7 +122,7 @@ class Recorder(_torch.TorchDispatchMode):
         return unsupported(self.path, reason, advice, source_line())
 
     def given(self, value: Value) -> Tensor:
-        """A fake tensor that stands for an input of the graph."""
+        """Makes a fake tensor that stands for an input of the graph."""
         with _torch.disable_current_modes():
             fake = self.symbols.empty(value.shape, value.dtype)
         self._slots[id(fake)] = _Slot(fake, fake, value)
@@ -124,7 +136,7 @@ class Recorder(_torch.TorchDispatchMode):
         return self._current(self._slot(tensor))
 
     def assign(self, tensor: Tensor, value: Value, in_place: bool) -> None:
-        """Gives the tensor another value. ``in_place``: so do the tensors that it is a view of."""
+        """Gives the tensor another value; with ``in_place``, also the tensors that it is a view of."""
         slot = self._slot(tensor)
         if in_place:
             self._write(slot, value)
@@ -137,15 +149,15 @@ class Recorder(_torch.TorchDispatchMode):
         return data
 
     def adopted_values(self) -> list[Value]:
-        """The current values of the real tensors that have been read."""
+        """Returns the current values of the real tensors that have been read."""
         return [slot.value for slot in self._slots.values() if slot.fake is not slot.tensor]
 
     def gradient_sources(self) -> list[Value]:
-        """The inputs and weights that need a gradient."""
+        """Returns the inputs and weights that need a gradient."""
         return [value for tensor, value in self._sources if tensor.requires_grad]
 
     def read(self, tensor: Tensor) -> Tensor:
-        """A real tensor with the contents, for code that asks for them."""
+        """Returns a real tensor with the contents, for code that asks for them."""
         value = self.value(tensor)
         if value.node and value.node.name in ("_is_all_true", "_is_any_true"):  # only assertions use them
             holds = value.node.name == "_is_all_true"
@@ -158,7 +170,7 @@ class Recorder(_torch.TorchDispatchMode):
             raise self._reads_data()
         return contents
 
-    def emit(self, op: Any, like: Value, *args: Any, **kwargs: Any) -> Value:
+    def emit(self, op: Operator, like: Value, *args: Argument, **kwargs: Argument) -> Value:
         """Appends a node whose one result has the dtype and shape of ``like``."""
         result = Value(like.dtype, like.shape)
         self.nodes.append(Node(op, bind(op, args, kwargs), [result], self.scope, self.function))
@@ -241,8 +253,8 @@ class Recorder(_torch.TorchDispatchMode):
             result += self._record(aten.unbind.int, [self._record(aten.nonzero.default, [index]), 1])
         return result
 
-    def _uniform(self, shape: Any) -> Any:
-        values = millrace.uniform(list(shape), -1, len(self.draws), self._key)
+    def _uniform(self, shape: Sequence[int]) -> Tensor:
+        values = uniform(list(shape), -1, len(self.draws), self._key)
         self.draws.append(next(node for node in reversed(self.nodes) if node.name == "uniform"))
         return values
 
@@ -263,7 +275,7 @@ class Recorder(_torch.TorchDispatchMode):
         return self._slots[id(tensor)]
 
     def _current(self, slot: _Slot) -> Value:
-        """Takes a view again if its parent has been written since."""
+        """Returns the slot's value. Takes a view again if its parent has been written since."""
         if slot.parent is not None and slot.view is not None:
             parent = self._current(slot.parent)
             if parent is not slot.view.args[0]:
@@ -308,18 +320,21 @@ class Recorder(_torch.TorchDispatchMode):
             with self.symbols.mode:  # a gradient has the shape of its input
                 return torch.empty_like(fakes[1])
 
-    def _argument(self, leaf: Any) -> Any:
+    def _argument(self, leaf: object) -> Argument:
         if isinstance(leaf, Tensor):
             return self.value(leaf)
         return leaf if isinstance(leaf, str) else self._data_sizes.argument(self.symbols.any_expr(leaf))
 
-    def _shape_argument(self, shape: Sequence[sizes.Expr]) -> list[Any]:
+    def _shape_argument(self, shape: Sequence[sizes.Expr]) -> list[Argument]:
         return list(map(self._data_sizes.argument, shape))
+
+    def _result_shape(self, fake: Tensor) -> list[Argument]:
+        return self._shape_argument(self._describe(fake).shape)
 
     def _describe(self, fake: Tensor) -> Value:
         return Value(fake.dtype, tuple(map(self.symbols.any_expr, fake.shape)))
 
-    def _name_counts(self, op: Any, args: list[Any], results: list[Any]) -> None:
+    def _name_counts(self, op: Operator, args: Sequence[object], results: Sequence[Tensor | None]) -> None:
         """Names the new sizes that depend on data. An argument's number of elements is their estimate."""
         shapes = [self.value(leaf).shape for leaf in leaves(args) if isinstance(leaf, Tensor)]
         estimate = sizes.product(max(shapes, key=sizes.has_batch, default=()))
@@ -333,7 +348,7 @@ class Recorder(_torch.TorchDispatchMode):
             raise self.reject(reason, KEEP_ALL_ELEMENTS)
 
     def _guard_squeeze(self, args: list[Any]) -> None:
-        """The result's rank depends on which sizes are 1."""
+        """Assumes that the squeezed symbolic sizes are not 1, because the result's rank depends on that."""
         shape = self.value(args[0]).shape
         dims = leaves(args[1:]) if args[1:] and shape else range(len(shape))
         for size in (shape[dim] for dim in dims):
@@ -359,20 +374,14 @@ class Recorder(_torch.TorchDispatchMode):
         recorded = map_leaves(args, self._argument)
         parent = self._slot(args[0]) if op.is_view else None
         if operator_name(op) in _RESHAPES and op is not aten.view.dtype:
-            op, recorded = (
-                aten.reshape.default,
-                [recorded[0], self._shape_argument(self._describe(result).shape)],
-            )
+            op, recorded = aten.reshape.default, [recorded[0], self._result_shape(result)]
         if _is_whole_view(op, recorded, outputs[0]):
             op, recorded = aten.alias.default, recorded[:1]
         if operator_name(op) in _FILLS and not (_torch.opname(op) == "fill" and isinstance(args[1], Tensor)):
             fill = _FILLS[_torch.opname(op)]
             number = recorded[2 if _torch.opname(op) == "new_full" else 1] if fill is None else fill
-            shape = self._shape_argument(self._describe(result).shape)
-            op, recorded = (
-                aten.full.default,
-                bind(aten.full.default, [shape, number], {"dtype": result.dtype}),
-            )
+            op = aten.full.default
+            recorded = bind(op, [self._result_shape(result), number], {"dtype": result.dtype})
         node = Node(op, recorded, outputs, self.scope, self.function)
         values = self._append(node)
         # The autograd rule of a recurrent layer calls it without gradients.
@@ -385,7 +394,7 @@ class Recorder(_torch.TorchDispatchMode):
         return result
 
     def _batch_norm(self, *args: Any) -> Any:
-        """``native_batch_norm`` updates its running statistics without declaring so."""
+        """Records ``native_batch_norm``, which updates its running statistics without declaring so."""
         *tensors, mean, variance, training, momentum, eps = args
         if mean is None:
             return self._record(aten._native_batch_norm_legit.no_stats, [*tensors, training, momentum, eps])
@@ -422,8 +431,8 @@ class Recorder(_torch.TorchDispatchMode):
             return target
         return self._store(target, new)
 
-    def _resize(self, target: Tensor, shape: Sequence[Any]) -> bool:
-        """Only a tensor that the pass has made without elements: no view or caller can see the change."""
+    def _resize(self, target: Tensor, shape: Sequence[int]) -> bool:
+        """Resizes a tensor if the pass has made it empty, so that no view or caller sees the change."""
         slot = self._slot(target)
         base = _root(slot)
         if base.fake is not base.tensor or not base.value.node or 0 not in base.value.shape:
@@ -456,8 +465,8 @@ class Recorder(_torch.TorchDispatchMode):
         self._write(self._slot(target), self.value(new), self.keeps_detach and not torch.is_grad_enabled())
         return target
 
-    def _functional(self, op: Any) -> Any:
-        def signature(overload: Any) -> list[str]:
+    def _functional(self, op: Operator) -> Any:
+        def signature(overload: Operator) -> list[str]:
             return [str(formal.type) for formal in _torch.schema(overload).arguments if not formal.is_out]
 
         written = [formal for formal in _torch.schema(op).arguments if formal.is_write]
@@ -473,7 +482,7 @@ class Recorder(_torch.TorchDispatchMode):
         raise self.reject(f"{op.name()} writes into an argument", "use the form that returns a new tensor")
 
     def _write(self, slot: _Slot, value: Value, hidden: bool = False) -> None:
-        """Gradients pass unchanged through ``hidden`` writes: under ``no_grad``, or into ``data``."""
+        """Writes a value. Gradients pass unchanged through ``hidden`` writes (``no_grad`` or ``data``)."""
         parent, view = slot.parent, slot.view
         if slot.is_data:
             self.overwritten.append(self._current(_root(slot)))
@@ -491,7 +500,7 @@ class Recorder(_torch.TorchDispatchMode):
         slot.value = value
 
     def _scatter(self, slot: _Slot, base: Value, part: Value) -> Value:
-        """``base`` with ``part`` in place of the slot's view."""
+        """Returns ``base`` with ``part`` in place of the slot's view."""
         assert slot.view is not None
         name = slot.view.name
         rest: Sequence[Any] = slot.view.args[1:]
@@ -508,10 +517,8 @@ class Recorder(_torch.TorchDispatchMode):
             name, rest = "select", [rest[0], slot.index]
         elif name in ("split", "split_with_sizes"):
             widths = [piece.shape[rest[1]] for piece in slot.view.results[: slot.index + 1]]
-            name, rest = (
-                "slice",
-                [rest[1], *self._shape_argument([("add", 0, *widths[:-1]), ("add", *widths)])],
-            )
+            bounds = self._shape_argument([("add", 0, *widths[:-1]), ("add", *widths)])
+            name, rest = "slice", [rest[1], *bounds]
         if name not in ("slice", "select", "diagonal"):
             raise self.reject(f"it writes into a view made by {name}", "compute a new tensor instead")
         return self.emit(getattr(aten, f"{name}_scatter").default, base, base, part, *rest)

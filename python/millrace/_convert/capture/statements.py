@@ -25,7 +25,7 @@ def _covers(statements: Iterable[ast.stmt], frame: FrameType) -> bool:
 
 
 def _running(frame: FrameType) -> list[ast.stmt]:
-    """The statements of the frame's function around its current line, the innermost last."""
+    """Returns the statements of the frame's function around its current line, the innermost last."""
     source = "".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals))
     around = (each for each in _parsed(source) if _covers([each], frame))
     return [each for each in around if each.lineno >= frame.f_code.co_firstlineno]
@@ -47,7 +47,7 @@ def builds_message(frame: FrameType) -> bool:
 
 
 def handles_failed_check(frame: FrameType) -> bool:
-    """Whether the frame would go on if its current line raised because of a tensor's values."""
+    """Returns whether the frame would go on if its current line raised because of a tensor's values."""
     for statement in _running(frame):
         if isinstance(statement, ast.Try) and _covers(statement.body, frame):
             for handler in statement.handlers:

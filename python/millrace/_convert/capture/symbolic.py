@@ -53,7 +53,7 @@ def _holds_from(condition: Expr, smallest: int) -> bool:
     return all(sizes.holds([condition], dict.fromkeys(symbols, size)) for size in (smallest, 1 << 20))
 
 
-def _singles_out_one(condition: Expr) -> bool:
+def _singles_out_one(condition: tuple[Expr, ...]) -> bool:
     """Whether it only says that a size is not 0 or 1, which decides whether the size's stride matters."""
     operation, left, right = (*condition, None)[:3]
     if operation == "eq":
@@ -61,8 +61,8 @@ def _singles_out_one(condition: Expr) -> bool:
     return operation == "ne" and (left in (0, 1) or right in (0, 1))
 
 
-def _compares_strides(condition: Expr) -> bool:
-    """Whether it says that a stride is less than a multiple of itself, as in ``8 < 8 * T``."""
+def _compares_strides(condition: tuple[Expr, ...]) -> bool:
+    """Returns whether it says that a stride is less than a multiple of itself, as in ``8 < 8 * T``."""
     if condition[0] != "lt" or not isinstance(condition[1], int) or condition[1] < 2:
         return False
     trials = (dict.fromkeys(sizes.symbols(condition), size) for size in (2, 3, 1009))
@@ -72,7 +72,7 @@ def _compares_strides(condition: Expr) -> bool:
 
 
 def _chooses_layout(condition: Expr) -> bool:
-    """Operators without cases compare sizes and strides only to lay out their results."""
+    """Returns whether an operator without cases may test this condition only to lay out its result."""
     if not isinstance(condition, tuple) or condition[0] == "ne" or _singles_out_one(condition):
         return True
     if condition[0] not in ("lt", "le") or sizes.symbols(condition[1]):
@@ -101,7 +101,7 @@ def _start_autograd() -> None:
 
 
 class Symbols(ShapeEnv):
-    """Each symbol is traced at its hint.
+    """Creates symbolic sizes, each traced at its hint, and collects the conditions on them.
 
     PyTorch assumes that no symbol is 1 and keeps no guard for ``if size == 1``, so ``branches``
     collects every decision made while ``in_model_code``, with its source line. It also has the decisions of
@@ -131,7 +131,7 @@ class Symbols(ShapeEnv):
             self.values[name] = self.create_symintnode(symbol, hint=hint)
 
     def _get_user_frame(self) -> None:
-        """PyTorch would import its compiler to tell its own frames from the user's."""
+        """Does nothing, because PyTorch would import its compiler to find the user's frame."""
 
     def evaluate_sym_node(self, sym_node: Any, *args: Any, **kwargs: Any) -> Any:
         asked = sym_node.expr
@@ -144,7 +144,7 @@ class Symbols(ShapeEnv):
                 return answer  # such as the number of chunks
             self.fixed_by_operator |= not self.in_model_code
             for symbol in asked.free_symbols:
-                self.fixed.setdefault(self._names[symbol], source_line())
+                self.fixed.setdefault(str(self._names[symbol]), source_line())
         elif asked.free_symbols and self.in_model_code:
             self.branches.setdefault(self._convert(asked if answer else ~asked), source_line())
         elif asked.free_symbols and self._has_cases is not False and not _torch.suppresses_guards(self)():
@@ -153,7 +153,7 @@ class Symbols(ShapeEnv):
         return answer
 
     def _note_decision(self, condition: Expr) -> None:
-        """Keeps what ``conditions`` would leave out, unless it can only concern strides."""
+        """Keeps a condition that ``conditions`` would leave out, unless it can only concern strides."""
         if not isinstance(condition, tuple) or condition[0] == "eq" or _singles_out_one(condition):
             return
         if condition[0] == "ne":
@@ -173,14 +173,14 @@ class Symbols(ShapeEnv):
             self.branches.setdefault(condition, "")
 
     def keep_if_degenerate(self, size: Expr) -> None:
-        """Gradient formulas take a size for 0 or 1 if it is that at the hints, as ``T // 4`` can be."""
+        """Guards a size that is 0 or 1 at the hints, as ``T // 4`` can be: gradient formulas assume it."""
         hints = {name: value.node.hint for name, value in self.values.items()}
         if (number := sizes.evaluate(size, hints)) in (0, 1):
             self.assume(("eq", size, number))
 
     @contextlib.contextmanager
     def in_operator(self, has_cases: bool) -> Iterator[None]:
-        """Around a shape rule. A composite operator that found two sizes to differ has then chosen it."""
+        """Wraps a shape rule. If it has cases, keeps the size inequalities that led a composite to it."""
         self._has_cases = has_cases
         try:
             yield
@@ -190,16 +190,16 @@ class Symbols(ShapeEnv):
             self._has_cases, self._unequal = None, []
 
     def conditions(self) -> list[Expr]:
-        """What the operators assumed, apart from what only chooses between equivalent ways."""
+        """Returns what the operators assumed, apart from what only chooses between equivalent ways."""
         return [c for guard in self.guards if not _chooses_layout(c := self._convert(guard.expr))]
 
-    def name_counts(self, shape: Sequence[Any], estimate: Expr) -> None:
+    def name_counts(self, shape: Sequence[int], estimate: Expr) -> None:
         """Names the sizes that an operator has taken from its data."""
         for symbol in free_unbacked_symbols(shape):
             self._names.setdefault(symbol, ("count", len(self._names), estimate))
 
-    def new_count(self, estimate: Any) -> Any:
-        """A size that depends on data, but on which no operator branches."""
+    def new_count(self, estimate: int) -> object:
+        """Creates a size that depends on data, but on which no operator branches."""
         number = len(self._names)
         hint = _COUNT_HINT + 2 * number
         symbol = self.create_symbol(hint, _Named(f"count{number}"), DimDynamic.DYNAMIC)
@@ -207,7 +207,7 @@ class Symbols(ShapeEnv):
         return self.create_symintnode(symbol, hint=hint)
 
     def guard_or_defer_runtime_assert(self, condition: Any, *args: Any, **kwargs: Any) -> Any:  # type: ignore[override]
-        """Notes when an operator assumes the value of such a size. Eager code might broadcast instead."""
+        """Notes when an operator assumes a value for a size from data, where eager code might broadcast."""
         if getattr(condition, "is_Equality", False) and free_unbacked_symbols(condition):
             ratio = condition.lhs / condition.rhs
             if ratio.free_symbols and not free_unbacked_symbols(ratio):
@@ -216,8 +216,8 @@ class Symbols(ShapeEnv):
                 self.assumes_count = True
         return super().guard_or_defer_runtime_assert(condition, *args, **kwargs)
 
-    def expr(self, size: Any) -> Expr:
-        """Of a size that is known before a pass runs."""
+    def expr(self, size: object) -> Expr:
+        """Returns the expression of a size, which must be known before a pass runs."""
         result = self.any_expr(size)
         if sizes.depends_on_data([result]):
             raise unsupported("", "it returns or keeps a size that depends on the data", KEEP_ALL_ELEMENTS)
@@ -231,7 +231,7 @@ class Symbols(ShapeEnv):
         return self.fakes.empty([self.size(size) for size in shape], dtype)
 
     def _size(self, expr: Expr) -> Any:
-        counts = {name[1]: symbol for symbol, name in self._names.items() if sizes.is_count(name)}
+        counts = {sizes.operands(name)[0]: key for key, name in self._names.items() if sizes.is_count(name)}
         return sizes.evaluate(
             expr,
             self.values,

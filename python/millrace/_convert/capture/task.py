@@ -1,20 +1,21 @@
-"""A model with its loss, as ``Trainer`` and ``convert`` run it: one call that returns a scalar."""
+"""Traces a model with its loss, for ``Trainer`` and ``convert``, as one call that returns a scalar."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, replace
 
 from torch import Tensor
 
 from ... import _torch
-from ..ir.graph import Call, Value, dependents, leaves, map_leaves, needed
-from ..ir.sizes import Expr
+from ..ir.graph import ModuleCall, Value, dependents, leaves, map_leaves, needed
+from ..ir.sizes import Shape
+from ..ir.trace import Trace
 from ..module import state
 from ..module.batch import Loss, Signature
+from ..module.guards import Guards
 from ..rejection import is_installed_module, unsupported
 from . import capture
-from .guards import Guards
-from .trace import Trace, Traceable, Tracer
+from .float32_regions import traced
+from .tracer import Traceable, Tracer
 
 _ADVICE = "keep state in a buffer, or pass it in the batch"
 
@@ -37,35 +38,37 @@ class Task(Traceable):
         return self.signature.names
 
     @property
-    def roots(self) -> dict[str, Any]:
+    def roots(self) -> dict[str, object]:
         return {"model": self.model, "loss": self.loss}
 
-    def trace(self, shapes: Sequence[tuple[Expr, ...]], hints: Mapping[str, int]) -> Trace:
-        return capture.capture(self, shapes, hints, Guards(), self._record)
+    def trace(self, shapes: Sequence[Shape], hints: Mapping[str, int]) -> Trace:
+        return traced(
+            lambda found: capture.capture(replace(self, regions=found), shapes, hints, Guards(), self._record)
+        )
 
     def _record(self, tracer: Tracer) -> Trace:
-        before = state.Snapshot(*self.modules)
+        before = state.ModuleSnapshot(*self.modules)
         outputs, structure = self._run(tracer)
         updates = tracer.updates()
         if any(before.changes()) or before.grown():
             self._check_attributes(tracer, [*before.changes()])
         return tracer.result(outputs, structure, updates)
 
-    def _run(self, tracer: Tracer) -> tuple[list[Value], Any]:
+    def _run(self, tracer: Tracer) -> tuple[list[Value], object]:
         fakes = [tracer.recorder.given(value) for value in tracer.inputs]
 
-        def forward() -> Any:
+        def forward() -> object:
             output = self.signature.call(self.model, fakes)
             if self.purpose == "predict":
                 return output
-            tracer.enter((Call("loss", "", 0),))
+            tracer.enter((ModuleCall("loss", "", 0),))
             return self.signature.loss(output, self.loss, fakes)
 
         done = capture.run(tracer, forward)
         for holder, name, setting in done.settings:
             holder[name] = setting
         if self.training:
-            tracer.reject_lost_gradients([done.output])
+            tracer.reject_lost_gradients(_torch.tree_leaves(done.output))
         parts, tree = _torch.tree_flatten(done.output)
         for part in parts:
             if not (part is None or isinstance(part, Tensor | bool | int | float | str)):
@@ -75,8 +78,8 @@ class Task(Traceable):
         return values, (tree, [... if isinstance(part, Tensor) else part for part in parts])
 
     def _check_attributes(self, first: Tracer, assigned: list[state.Change]) -> None:
-        """The workers assign no attribute, so each assigned one must be a cache. A second pass shows that."""
-        recorder, between, second = first.recorder, state.Snapshot(*self.modules), first.again()
+        """Shows by a second pass that each assigned attribute is only a cache, as workers assign none."""
+        recorder, between, second = first.recorder, state.ModuleSnapshot(*self.modules), first.again()
         own = set(self.model.modules())
         holders = {
             id(leaf): (path, name)
@@ -113,22 +116,22 @@ class Task(Traceable):
             first.effects.add(unsupported(assigned[0].path, reason, "call the model once beforehand"))
 
 
-def _known_tensors(tracer: Tracer, value: Any) -> list[Tensor]:
+def _known_tensors(tracer: Tracer, value: object) -> list[Tensor]:
     return [
         leaf for leaf in _torch.tree_leaves(value) if isinstance(leaf, Tensor) and tracer.recorder.knows(leaf)
     ]
 
 
-def _depends_on_leftovers(tracer: Tracer, value: Any, buffers: set[int]) -> bool:
-    """Whether it was computed, without the batch, from what an earlier pass had stored: a counter."""
+def _depends_on_leftovers(tracer: Tracer, value: object, buffers: set[int]) -> bool:
+    """Returns whether it was computed, without the batch, from what an earlier pass had stored: a counter."""
     nodes = tracer.recorder.nodes
     earlier = [each for each, tensor in tracer.leftovers.items() if id(tensor) not in buffers]
     counted = dependents(nodes, earlier) - dependents(nodes, tracer.inputs) - set(earlier)
     return any(tracer.recorder.value(tensor) in counted for tensor in _known_tensors(tracer, value))
 
 
-def _steps_on_batch(tracer: Tracer) -> list[Any]:
-    """The operators that depend on the batch, with their arguments other than tensors."""
+def _steps_on_batch(tracer: Tracer) -> list[tuple[str, object]]:
+    """Returns the operators that depend on the batch, with their arguments other than tensors."""
     of_batch = dependents(tracer.recorder.nodes, tracer.inputs)
     return [
         (node.name, map_leaves(node.args, lambda leaf: isinstance(leaf, bool | int | float) and repr(leaf)))

@@ -1,10 +1,11 @@
-"""Finds the attributes and variables that a model's code reads and changes while it is traced."""
+"""Finds the attributes and variables that a model's code can reach while it is traced."""
 
 import builtins
 import contextlib
 import contextvars
 import enum
 import functools
+import gc
 import operator
 import os
 import sys
@@ -20,13 +21,12 @@ from torch.nn import Module
 
 from ... import _torch
 from ..module import state
-from ..rejection import is_installed
+from ..module.guards import CONTAINERS, MISSING, Guards, Holder, is_array, items_of
 from .bytecode import Names, names_in
-from .guards import CONTAINERS, MISSING, Guards, is_array, items_of
-from .holders import Attributes, Cell, Context, Memory, Parts, Viewed
+from .changes import Changes, data_names
+from .holders import Attributes, Cell, Computed, Memory, Namespace
+from .packages import absolute_name, is_library, is_package, package_of
 
-# Their global variables are registries and caches, which no script changes between steps.
-_LIBRARIES = {*sys.stdlib_module_names, "accelerate", "millrace", "numpy", "peft", "torch", "transformers"}
 _IMMUTABLE_TYPE = 1 << 8
 # The standard library's holders of settings. Its other objects are constant, or change only their caches.
 _NAMESPACES = {
@@ -42,21 +42,11 @@ _NAMESPACES = {
 _READS_ALL = {"__dict__", "attrgetter", "eval", "globals", "vars"}  # names through which any other is read
 _BY_NAME = {"getattr", "hasattr"}
 _MAX_PACKAGE_ITEMS = 64  # a package's larger containers are registries
-
-Setting = tuple[dict[str, Any], str, Any]
-"""An object's attribute that was None, and the number or text that the model gave it on first use."""
-
-
-def package_of(thing: Any) -> str:
-    """The top-level package that defines a function, or the class of any other object."""
-    while isinstance(thing, functools.partial):
-        thing = thing.func
-    owner = thing if isinstance(thing, type | types.FunctionType | types.MethodType) else type(thing)
-    return str(owner.__module__).partition(".")[0]
+_DICT_VIEWS = (types.MappingProxyType, *map(type, ({0: 0}.keys(), {0: 0}.values(), {0: 0}.items())))
 
 
 class Watcher:
-    """Adds to ``guards`` while it is entered, by replacing the attribute access of the watched classes.
+    """Guards what the model reads, and saves it in ``changes``, by intercepting attribute access.
 
     An object is watched from the moment that it is read, so this follows references to any depth.
     ``assigned`` holds the attributes that were assigned in the roots' own modules.
@@ -65,8 +55,8 @@ class Watcher:
     def __init__(
         self,
         guards: Guards,
-        roots: Mapping[str, Any],
-        check: Callable[[str, Any], None] = lambda *_: None,
+        roots: Mapping[str, object],
+        check: Callable[[str, object], None] = lambda *_: None,
         is_block: bool = False,
         outer: "Watcher | None" = None,
     ) -> None:
@@ -79,20 +69,14 @@ class Watcher:
         self._in_package = False  # what is being followed was named by an installed package's code
         self.assigned: dict[tuple[int, str], tuple[Module, str]] = {}
         self._own = {each for root in roots.values() if isinstance(root, Module) for each in root.modules()}
-        self._foreign: list[tuple[str, state.Snapshot]] = []  # assignments to other modules
-        self._flags: list[tuple[dict[str, Any], str, Any]] = []
+        self.changes = Changes()
         self._imports: set[str] = set()
         self._is_reading_all = False
-        self._keys: list[tuple[str, Any, set[str]]] = []  # of the namespaces, before the pass
         self._guards, self._roots = guards, roots
-        self._watched: dict[int, tuple[str, Any]] = {}
-        self._contents: list[tuple[str, Any, list[Any]]] = []
-        self._memories: list[tuple[str, Memory, bytes]] = []
+        self._watched: dict[int, tuple[str, object]] = {}
         self._check = check
-        self._objects: list[tuple[str, dict[str, Any], dict[str, Any]]] = []
-        self._variables: list[tuple[str, Any, str, Any]] = []
-        # Whose reads cannot be intercepted. They are guarded by the attribute names in the user's code.
-        self._namespaces: list[tuple[str, Any, bool]] = []
+        # Reads of these cannot be intercepted, so every attribute name in the user's code is guarded.
+        self._namespaces: list[tuple[str, Namespace, bool]] = []
         self._names: set[str] = set()
         self._holders: dict[int, Attributes] = {}
         self._user_classes: set[tuple[type, bool]] = set()
@@ -103,7 +87,7 @@ class Watcher:
     def __enter__(self) -> "Watcher":
         original = Module.__setattr__
 
-        def assign(module: Module, name: str, value: Any) -> None:
+        def assign(module: Module, name: str, value: Tensor | Module) -> None:
             if id(module) in self._watched and self._thread == threading.get_ident():
                 self._unobserved(self._note_assignment, module, name)
             original(module, name, value)
@@ -121,11 +105,11 @@ class Watcher:
         self._follow_imports()  # those that the pass has made for the first time
         self._patches.close()
 
-    def add(self, label: str, root: Any) -> None:
+    def add(self, label: str, root: object) -> None:
         """Watches code that the model reaches through PyTorch's dispatcher."""
         self._unobserved(self._watch, label, root)
 
-    def _unobserved(self, work: Callable[..., None], *args: Any) -> None:
+    def _unobserved(self, work: Callable[..., None], *args: object) -> None:
         thread, self._thread = self._thread, None
         try:
             work(*args)
@@ -134,73 +118,17 @@ class Watcher:
 
     def _note_assignment(self, module: Module, name: str) -> None:
         if "hooks" in name:  # a library's flag that it has installed hooks, which are undone
-            self._flags.append((vars(module), name, vars(module).get(name, MISSING)))
+            self.changes.flags.append((vars(module), name, vars(module).get(name, MISSING)))
         elif module in self._own:
             self.assigned[id(module), name] = (module, name)
         else:
-            self._foreign.append((f"{self.label_of(module)}.{name}", state.Snapshot(module)))
+            self.changes.modules.append((f"{self.label_of(module)}.{name}", state.ModuleSnapshot(module)))
 
-    def label_of(self, thing: Any) -> str | None:
-        """Its name, if it was there before and has been read."""
+    def label_of(self, thing: object) -> str | None:
+        """Returns the name of an object that existed before the pass and has been read, or None."""
         return self._watched.get(id(thing), (None,))[0]
 
-    def undo_variables(self) -> list[str]:
-        """Restores global, closure and class variables. Names those that had changed."""
-        changed = []
-        for label, holder, name, value in reversed(self._variables):
-            if holder.get(name, MISSING) is not value:
-                changed.append(label)
-                holder[name] = value
-        for label, holder, before in self._keys:
-            for name in _data_names(holder) - before:
-                changed.append(f"{label}.{name}")
-                del holder[name]
-        return changed
-
-    def undo_changes(self) -> tuple[list[str], list[Setting]]:
-        """Restores all that is watched, except the attributes of the roots' own modules.
-
-        Returns the names of what had changed, and separately the settings that were made on first use.
-        """
-        changed, settings = [], []
-        for holder, name, value in reversed(self._flags):
-            holder[name] = value
-            if value is MISSING:
-                del holder[name]
-        for label, snapshot in reversed(self._foreign):
-            changed.append(label)
-            snapshot.restore()
-        for label, holder, before in self._objects:
-            for name in holder.keys() | before.keys():
-                old, new = before.get(name, MISSING), holder.get(name, MISSING)
-                if old is None and isinstance(new, int | float | str):
-                    settings.append((holder, name, new))
-                elif old is not new:
-                    changed.append(f"{label}.{name}")
-                if old is MISSING:
-                    del holder[name]
-                elif old is not new:
-                    holder[name] = old
-        changed += self.undo_variables()
-        for label, memory, content in self._memories:
-            if memory.get() != content:
-                changed.append(label)
-                memory.restore(content)
-        for label, container, items in self._contents:
-            if is_array(container):
-                if container.tobytes() != items[0].tobytes():
-                    changed.append(label)
-                    container[...] = items[0]
-            elif len(now := items_of(container)) != len(items) or any(map(operator.is_not, now, items)):
-                changed.append(label)
-                container.clear()
-                if isinstance(container, dict):
-                    container.update(zip(items, items[len(items) // 2 :], strict=False))
-                else:
-                    (container.update if isinstance(container, set) else container.extend)(items)
-        return changed, settings
-
-    def _replace(self, kind: type, name: str, method: Any) -> None:
+    def _replace(self, kind: type, name: str, method: Callable[..., object]) -> None:
         patches = (self._outer or self)._patches
         if name in vars(kind):
             patches.callback(type.__setattr__, kind, name, vars(kind)[name])
@@ -211,7 +139,7 @@ class Watcher:
     def _intercept(self, kind: type) -> None:
         original: Any = kind.__getattribute__
 
-        def read(owner: Any, name: str) -> Any:
+        def read(owner: object, name: str) -> object:
             if id(owner) in self._watched and self._thread == threading.get_ident():
                 self._unobserved(self._read_attribute, owner, name)
             return original(owner, name)
@@ -220,7 +148,7 @@ class Watcher:
             self._classes.add(kind)
             self._replace(kind, "__getattribute__", read)
 
-    def _read_attribute(self, owner: Any, name: str) -> None:
+    def _read_attribute(self, owner: object, name: str) -> None:
         is_own = name in (*_torch.REGISTRIES, _torch.COMPILED_CALL) or (id(owner), name) in self.assigned
         if name == "__dict__" and not isinstance(owner, Module):
             self._read_all(owner)
@@ -230,7 +158,7 @@ class Watcher:
             if name not in vars(owner):
                 self._read_class(label, type(owner), name)
 
-    def _read_all(self, owner: Any) -> None:
+    def _read_all(self, owner: object) -> None:
         for name in vars(owner):
             self._read(f"{self.label_of(owner)}.{name}", vars(owner), name)
 
@@ -242,18 +170,18 @@ class Watcher:
                 if not callable(vars(base)[name]):  # a method may call the one that it overrides
                     return
 
-    def _read_variable(self, label: str, holder: Any, name: str) -> None:
+    def _read_variable(self, label: str, holder: Namespace | Cell, name: str) -> None:
         value = holder.get(name, MISSING)
         if value is not MISSING:
             is_cache = self._in_package and type(value) not in (int, float)
             if not (callable(value) or is_cache):  # tracing replaces some functions
-                self._variables.append((label, holder, name, value))
+                self.changes.variables.append((label, holder, name, value))
             if not (is_cache and isinstance(value, CONTAINERS) and len(value) > _MAX_PACKAGE_ITEMS):
                 self._read(label, holder, name)
 
-    def _read(self, label: str, holder: Any, name: str) -> None:
+    def _read(self, label: str, holder: Holder, name: str) -> None:
         self._guards.add(label, holder, name)
-        self._watch(label, holder.get(name))
+        self._watch(label, holder.get(name, None))
 
     def _watch(self, label: str, value: Any) -> None:
         if id(value) in self._watched or isinstance(value, int | float | str | enum.Enum | Watcher | None):
@@ -275,32 +203,32 @@ class Watcher:
                 self._watch(label, getattr(value, part, None))
         elif isinstance(value, types.BuiltinMethodType | types.MethodWrapperType):
             if isinstance(value.__self__, CONTAINERS) and not self._in_package:  # such as a dict's get
-                self._guards.add(label, Parts(value), "__self__")  # type: ignore[arg-type]
+                self._guards.add(label, Computed(functools.partial(getattr, value)), "__self__")
             self._watch(label, value.__self__)  # such as a list's append, or a Function's apply
         elif isinstance(value, operator.attrgetter | operator.methodcaller):
             self._read_everything()
         elif isinstance(value, type):
             self._watch_class(value, methods=not issubclass(value, Module))
         elif isinstance(value, types.ModuleType | Tensor):
-            if vars(value) and not _is_library(vars(value)):
-                self._add_namespace(label, vars(value), _is_package(vars(value)))
+            if vars(value) and not is_library(vars(value)):
+                self._add_namespace(label, vars(value), is_package(vars(value)))
         elif type(value) is weakref.ref:
             self._watch(label, value())
         elif isinstance(value, contextvars.ContextVar):
-            self._read(label, Context(value), "")
-        elif isinstance(value, Viewed.KINDS):
-            self._read(label, Viewed(value), "")
+            self._read(label, Computed(lambda _, default: value.get(default)), "")
+        elif isinstance(value, _DICT_VIEWS):
+            self._read(label, Computed(lambda *_: gc.get_referents(value)[0]), "")  # the dict itself
         elif isinstance(value, Memory.KINDS):
-            self._memories.append((label, memory := Memory(value), memory.get()))
+            self.changes.memories.append((label, memory := Memory(value), memory.get()))
             self._read(label, memory, "")
         elif is_array(value):
-            self._contents.append((label, value, [value.copy()]))
+            self.changes.contents.append((label, value, [value.copy()]))
         else:
             self._watch_object(label, value)
 
-    def _watch_object(self, label: str, value: Any) -> None:
+    def _watch_object(self, label: str, value: object) -> None:
         if isinstance(value, CONTAINERS):
-            self._contents += [] if self._in_package else [(label, value, items_of(value))]
+            self.changes.contents += [] if self._in_package else [(label, value, items_of(value))]
             for item in items_of(value):
                 self._watch(label, item)
         kind = type(value)
@@ -308,10 +236,8 @@ class Watcher:
         if is_standard or kind in (OrderedDict, deque) or kind.__module__.startswith(("torch._", "numpy")):
             return
         if kind.__dictoffset__ and not kind.__flags__ & _IMMUTABLE_TYPE:
-            if (
-                not self._in_package and package_of(value) != "millrace"
-            ):  # such as a trainer that a loss reads
-                self._objects.append((label, vars(value), dict(vars(value))))
+            if not self._in_package and package_of(value) != "millrace":  # a loss may read its trainer
+                self.changes.objects.append((label, vars(value), dict(vars(value))))
             self._intercept(kind)
         elif hasattr(value, "__dict__"):
             self._add_namespace(label, vars(value))
@@ -323,21 +249,21 @@ class Watcher:
     def _watch_class(self, kind: type, methods: bool) -> None:
         for base in kind.__mro__:
             scope = getattr(sys.modules.get(base.__module__), "__dict__", {})
-            if not _is_library(scope) and (base, methods) not in self._user_classes:
+            if not is_library(scope) and (base, methods) not in self._user_classes:
                 self._user_classes.add((base, methods))
-                self._add_namespace(base.__name__, Attributes(base, methods), _is_package(scope))
+                self._add_namespace(base.__name__, Attributes(base, methods), is_package(scope))
                 for name in ("__init__", "__call__", "forward", "backward") if methods else ():
                     self._read_class(f"{base.__name__}.{name}", base, name)
 
-    def _add_namespace(self, label: str, holder: Any, of_package: bool = False) -> None:
+    def _add_namespace(self, label: str, holder: Namespace, of_package: bool = False) -> None:
         of_package |= self._in_package
         self._namespaces.append((label, holder, of_package))
         if not of_package:
-            self._keys.append((label, holder, _names(holder)))
-        everything = _data_names(holder) if self._is_reading_all and not of_package else set()
+            self.changes.keep_names(label, holder)
+        everything = data_names(holder) if self._is_reading_all and not of_package else set()
         self._read_names(sorted(self._names | everything), self._namespaces[-1:])
 
-    def _read_names(self, names: list[str], namespaces: list[tuple[str, Any, bool]]) -> None:
+    def _read_names(self, names: list[str], namespaces: list[tuple[str, Namespace, bool]]) -> None:
         for label, holder, of_package in namespaces if names else ():
             with state.patched(self, "_in_package", of_package and not self._is_block):
                 for name in names:
@@ -346,18 +272,18 @@ class Watcher:
     def _watch_function(self, function: types.FunctionType) -> None:
         self._watch("", getattr(function, "__wrapped__", None))
         code, scope = function.__code__, function.__globals__
-        if _is_library(scope):
+        if is_library(scope):
             return
-        names, parts = names_in(code), Parts(function)
-        with state.patched(self, "_in_package", _is_package(scope) and not self._is_block):
-            if not _is_package(scope):
-                self._guards.add(f"the code of {function.__qualname__}", parts, "__code__")  # type: ignore[arg-type]
+        names, parts = names_in(code), Computed(functools.partial(getattr, function))
+        with state.patched(self, "_in_package", is_package(scope) and not self._is_block):
+            if not is_package(scope):
+                self._guards.add(f"the code of {function.__qualname__}", parts, "__code__")
                 self._add_namespace(function.__qualname__, vars(function))
                 self._follow_indirect_reads(names, scope)
             elif self._is_block and names.stored:
-                self._keys.append(("the global variables", scope, _names(scope)))
+                self.changes.keep_names("the global variables", scope)
             for name in ("__defaults__", "__kwdefaults__"):
-                if parts.get(name) or not _is_package(scope):
+                if parts.get(name) or not is_package(scope):
                     self._read("a default argument", parts, name)
             for name in (*names.variables, *names.stored):
                 if name not in _BY_NAME:
@@ -368,12 +294,12 @@ class Watcher:
         self._names.update(new)
         self._read_names(new, list(self._namespaces))
 
-    def _follow_indirect_reads(self, names: Names, scope: dict[str, Any]) -> None:
-        """Of a function that imports, computes the names that it reads, or uses the environment."""
+    def _follow_indirect_reads(self, names: Names, scope: dict[str, object]) -> None:
+        """Follows a function's imports, computed attribute names and environment variables."""
         used = {*names.variables, *names.attributes}
         if names.stored:
-            self._keys.append(("the global variables", scope, _names(scope)))
-        self._imports.update(_absolute(name, scope) for name in names.imports)
+            self.changes.keep_names("the global variables", scope)
+        self._imports.update(absolute_name(name, scope) for name in names.imports)
         if used & {"__import__", "import_module", "modules"}:
             self._imports.update(names.texts)
         self._follow_imports()
@@ -393,14 +319,16 @@ class Watcher:
         if not self._is_reading_all:
             self._is_reading_all = True
             for namespace in [each for each in self._namespaces if not each[2]]:
-                self._read_names(sorted(_data_names(namespace[1])), [namespace])
+                self._read_names(sorted(data_names(namespace[1])), [namespace])
 
     def _follow_imports(self) -> None:
         for name in sorted(self._imports & sys.modules.keys()):
             self._imports.discard(name)
             self._watch(name, sys.modules[name])
 
-    def _read_by_name(self, builtin: Any, owner: Any, name: str, *default: Any) -> Any:
+    def _read_by_name(
+        self, builtin: Callable[..., object], owner: object, name: str, *default: object
+    ) -> object:
         """Takes the place of ``getattr`` and ``hasattr`` in the user's code."""
 
         def note() -> None:
@@ -414,34 +342,3 @@ class Watcher:
         if is_watched and not name.startswith("__"):
             self._unobserved(note)
         return builtin(owner, name, *default)
-
-
-def _names(holder: Any) -> set[str]:
-    return {name for name in list(holder) if holder.get(name, MISSING) is not MISSING}
-
-
-def _data_names(holder: Any) -> set[str]:
-    """The names in a namespace, without those of functions, classes and imported modules."""
-    values = {name: holder.get(name, MISSING) for name in list(holder) if not name.startswith("__")}
-    return {
-        name
-        for name, value in values.items()
-        if not (value is MISSING or callable(value) or isinstance(value, types.ModuleType))
-    }
-
-
-def _absolute(name: str, scope: Mapping[str, Any]) -> str:
-    """A module's name, which may start with dots, as imported by code with these global variables."""
-    relative = name.lstrip(".")
-    if relative == name:
-        return name
-    parent = str(scope.get("__package__")).rsplit(".", len(name) - len(relative) - 1)[0]
-    return f"{parent}.{relative}".rstrip(".")
-
-
-def _is_library(scope: Mapping[str, Any]) -> bool:
-    return str(scope.get("__name__")).partition(".")[0] in _LIBRARIES
-
-
-def _is_package(scope: Mapping[str, Any]) -> bool:
-    return is_installed(scope.get("__file__"))

@@ -5,19 +5,22 @@ import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TypeVar
 
 import torch
 from torch import Tensor
 
-from ..._errors import Error, invalid
+from ... import _native
+from ..._errors import Error
 from ..capture.task import Task
-from ..capture.trace import Trace
 from ..ir import half, sizes, traits
-from ..ir.graph import Json, Value, needed, replay
+from ..ir.graph import Value, needed, replay
+from ..ir.model_format import Manifest, can_divide, has_batch_norm, parameter_layers
+from ..ir.sizes import Shape
+from ..ir.trace import Trace
 from ..passes.cuts import Layer
-from ..passes.shares import Program
-from ..rejection import unsupported
+from ..passes.shares import MicrobatchProgram
+from ..rejection import module_name, reporting_bad_batch, unsupported
 from ..weights.weights import Weights
 from . import eager
 from .eager import Result
@@ -30,6 +33,8 @@ _TOLERANCE = {torch.float32: 1e-4, torch.float64: 1e-9} | {
 REPEAT_FACTOR = 10
 _SHORT_LENGTH = 12
 _SMALL_IMAGE = 65  # strides would reduce a smaller one to a pixel or two
+
+_T = TypeVar("_T")
 
 
 class Mismatch(Exception):
@@ -56,7 +61,7 @@ class Compared:
 
 
 def _pieces(tensor: Tensor) -> Sequence[Tensor]:
-    """Temporaries of this size are reused, whereas those of a whole embedding are mapped afresh."""
+    """Splits a tensor, because small temporaries are reused and large ones are mapped afresh."""
     tensor = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
     return torch.split(tensor.reshape(-1), 1 << 18) if tensor.numel() else ()
 
@@ -78,7 +83,7 @@ def _distance(left: Tensor, right: Tensor) -> float:
 
 
 def _magnitude(tensor: Tensor) -> float:
-    """The largest finite element; 0 for integers, which must be equal."""
+    """Returns the largest finite element; 0 for integers, which must be equal."""
     pieces = _pieces(tensor) if tensor.is_floating_point() or tensor.is_complex() else ()
     largest = 0.0
     for piece in pieces:
@@ -96,9 +101,9 @@ def compare(
     repeat: Callable[[int], list[Compared]],
     tolerance: float,
 ) -> None:
-    """Allows, beyond the tolerance, what rounding does to the reference: it can flip a ReLU.
+    """Raises ``Mismatch`` for a difference beyond the tolerance and beyond the reference's rounding noise.
 
-    ``repeat`` computes the reference again, with ``eager.Jitter`` of the given strength or with none.
+    Rounding can flip a ReLU. ``repeat`` computes the reference again, with that strength of ``eager.Jitter``.
     """
     distances = [_distance(left, right.tensor) for left, right in zip(actual, expected, strict=True)]
     if not any(distances):
@@ -124,8 +129,63 @@ def compare(
     )
 
 
-def resized(tensor: Tensor, shape: Sequence[Any], wanted: Mapping[str, int]) -> Tensor:
-    """Takes evenly spaced samples and positions, so that padding and ignored labels occur."""
+def compare_results(
+    actual: Result,
+    expected: Result,
+    repeat: Callable[[int], Result],
+    tolerance: float,
+    output: str,
+    place_of: Callable[[str], tuple[str, str]],
+) -> None:
+    """Calls ``compare``. ``output`` describes an output; ``place_of`` gives a gradient's path and group."""
+    for name in expected.gradients.keys() ^ actual.gradients.keys():
+        raise Mismatch(place_of(name)[0], f"only one side has a gradient for '{name}'")
+    buffers = [name for name in actual.buffers if name in expected.buffers]
+
+    def listed(result: Result) -> list[Compared]:
+        entries = [
+            Compared("", output, f"output {i}", result.outputs[i]) for i in range(len(expected.outputs))
+        ]
+        for name in actual.gradients:
+            path, group = place_of(name)
+            entries.append(Compared(path, f"the gradient of '{name}'", group, result.gradients[name]))
+        return entries + [Compared(n.rpartition(".")[0], f"'{n}'", n, result.buffers[n]) for n in buffers]
+
+    tensors = [entry.tensor for entry in listed(actual)]
+    compare(tensors, listed(expected), lambda jitter: listed(repeat(jitter)), tolerance)
+
+
+@contextlib.contextmanager
+def running_graphs(path: str = "") -> Iterator[None]:
+    try:
+        yield
+    except (Error, RuntimeError) as error:
+        raise Mismatch(path, f"its graphs fail ({error})") from error
+
+
+def divided_if_correct(
+    divide: Callable[[str], MicrobatchProgram], checked: Callable[[MicrobatchProgram], _T], reason: str = ""
+) -> _T:
+    """Builds and checks a program. If dividing the batch changes its results, builds an undivided one.
+
+    ``divide`` takes a reason not to divide, which is empty at first unless the caller knows one.
+    """
+    program = divide(reason)
+    try:
+        return checked(program)
+    except Mismatch as error:
+        if program.why_undivided:
+            raise
+        reason = f"{module_name(error.path)} depends on other samples: when the batch is divided, {error}"
+    return checked(divide(reason))
+
+
+def resized(batch: Sequence[Tensor], trace: Trace, wanted: Mapping[str, int]) -> list[Tensor]:
+    """Resizes a batch by taking evenly spaced samples and positions, so that padding still occurs."""
+    return [_resized(tensor, value.shape, wanted) for tensor, value in zip(batch, trace.inputs, strict=True)]
+
+
+def _resized(tensor: Tensor, shape: Shape, wanted: Mapping[str, int]) -> Tensor:
     for dim, symbol in enumerate(shape):
         if isinstance(symbol, str):
             available = tensor.shape[dim]
@@ -144,7 +204,7 @@ def trusts_offsets(trace: Trace) -> bool:
 def trials(
     trace: Trace, sizes_of_example: Mapping[str, int], mixes_samples: bool
 ) -> Iterator[dict[str, int]]:
-    """Sizes to check at, the smallest first and the example's last."""
+    """Yields the sizes to check at, the smallest first and the example's last."""
     example, guards = dict(sizes_of_example), trace.guards
     if trusts_offsets(trace):
         yield example
@@ -175,24 +235,44 @@ def trials(
     yield example
 
 
+def first_usable(
+    options: Sequence[dict[str, int]],
+    run: Callable[[dict[str, int]], Result],
+    accepts: Callable[[Result], bool],
+) -> tuple[dict[str, int], Result]:
+    """Returns the first sizes at which the reference runs and gives an acceptable result, or the last."""
+    for option in options[:-1]:
+        with contextlib.suppress(Exception):
+            if accepts(result := run(option)):
+                return option, result
+    with reporting_bad_batch():
+        return options[-1], run(options[-1])
+
+
 def unequal_parts(count: int, mixes_samples: bool, divides: bool) -> list[int]:
     first = 2 if mixes_samples else 1
     return [first, count - first] if divides and count >= 2 * first else [count]
 
 
 def tolerance(trace: Trace, dtype: torch.dtype, widened: bool = False) -> float:
-    """For results of ``dtype``. Any 16-bit step makes it coarser, unless both sides ran it ``widened``."""
+    """Returns the tolerance for ``dtype``. A 16-bit step widens it, unless both sides ran ``widened``."""
     if not widened and (narrow := half.compute_dtype(trace)):
         return _TOLERANCE[narrow]
     casts = [node for node in trace.nodes if node.name == "_to_copy" and node.args[0].dtype == torch.float64]
     rounds = any(node.results[0].dtype == torch.float32 for node in casts)
-    weights = [value.dtype for name, value in trace.sources.items() if name in trace.weights]
+    weights = [value.dtype for value in trace.weight_values]
     rounds |= any(each.is_floating_point and each != torch.float64 for each in weights)
     return _TOLERANCE[torch.float32 if rounds and dtype == torch.float64 else dtype]
 
 
-def add_microbatch(native: Any, manifest: Json, weights: Weights, microbatch: Any, result: Result) -> None:
-    """Adds its loss and gradients to ``result``.
+def add_microbatch(
+    native: _native.Model,
+    manifest: Manifest,
+    weights: Weights,
+    microbatch: _native.Microbatch,
+    result: Result,
+) -> None:
+    """Runs a microbatch natively, and adds its loss and gradients to ``result``.
 
     With weights in files, a forward pass is repeated, because what it saves may hold weights.
     """
@@ -204,11 +284,10 @@ def add_microbatch(native: Any, manifest: Json, weights: Weights, microbatch: An
         stash.append((index, previous, buffers, None if weights.in_files else saved))
         weights.release()
     result.outputs = [result.outputs[0] + outputs[0]] if result.outputs else outputs
-    flowing = [torch.ones_like(outputs[0])]
+    flowing: list[Tensor | None] = [torch.ones_like(outputs[0])]
     while stash and manifest["purpose"] == "train":
-        index, previous, buffers, saved = stash.pop()
-        if saved is None:
-            _, saved = native.forward(index, microbatch, previous, buffers, 0, 0)
+        index, previous, buffers, kept = stash.pop()
+        saved = native.forward(index, microbatch, previous, buffers, 0, 0)[1] if kept is None else kept
         flowing, gradients = native.backward(index, saved, flowing)
         weights.release()
         for name in list(gradients):
@@ -220,38 +299,25 @@ def add_microbatch(native: Any, manifest: Json, weights: Weights, microbatch: An
 
 
 class Checker:
-    def __init__(
-        self, task: Task, trace: Trace, example: Mapping[str, int], manifest: Json, native: Any
-    ) -> None:
-        self._task, self._trace, self._example = task, trace, example
-        self._manifest, self._native = manifest, native
-        self._batch_dims = [node.named["batch_dim"] for node in trace.draws]
-        self._mixes_samples = any(layer["mixes_samples"] for layer in manifest["layers"])
+    def __init__(self, task: Task, trace: Trace, manifest: Manifest, native: _native.Model) -> None:
+        self._task, self._trace, self._manifest, self._native = task, trace, manifest, native
         self._tolerance = tolerance(trace, getattr(torch, manifest["dtype"]), widened=True)
-        self._trials = list(trials(trace, example, self._mixes_samples))
+        self._trials = list(trials(trace, trace.sizes_of(task.example), has_batch_norm(manifest)))
 
-    def check(self, program: Program, layers: Sequence[Layer]) -> None:
-        """Raises ``Mismatch``, on a batch of other sizes than the example's where the model has such."""
-        failure: Exception | None = None
-        for wanted in self._trials:
-            inputs, parts = self._batch(wanted), self._parts(wanted["B"])
-            try:
-                expected = self._reference(inputs, parts, 0)
-            except Exception as error:
-                failure = error
-                continue
-            loss = expected.outputs[0]
-            if (
-                self._task.purpose == "predict"
-                or wanted is self._trials[-1]
-                or (loss.isfinite() and loss != 0)
-            ):
-                if self._task.training:
-                    self._check_layers(program, layers, inputs, wanted, parts[0])
-                self._check_whole(inputs, parts, expected)
-                self._trials = [wanted]
-                return
-        raise invalid(f"the model fails on the batch with {type(failure).__name__}: {failure}") from failure
+    def check(self, program: MicrobatchProgram, layers: Sequence[Layer]) -> None:
+        """Compares each layer and the whole, preferably at new sizes. Raises ``Mismatch``."""
+
+        def is_informative(result: Result) -> bool:
+            loss = result.outputs[0]
+            return self._task.purpose == "predict" or bool(loss.isfinite() and loss != 0)
+
+        wanted, expected = first_usable(
+            self._trials, lambda at: self._reference(self._batch(at), self._parts(at["B"]), 0), is_informative
+        )
+        inputs, parts, self._trials = self._batch(wanted), self._parts(wanted["B"]), [wanted]
+        if self._task.training:
+            self._check_layers(program, layers, inputs, wanted, parts[0])
+        self._check_whole(inputs, parts, expected)
 
     def repeat(self, wanted: Mapping[str, int]) -> None:
         """Compares the whole model at these sizes. Raises ``Mismatch``."""
@@ -260,7 +326,7 @@ class Checker:
         self._check_whole(inputs, parts, self._reference(inputs, parts, 0))
 
     def agrees_at_one(self, symbol: str) -> bool:
-        """Whether the graphs are right where ``symbol`` is 1, although the model branches there."""
+        """Returns whether the graphs are right where ``symbol`` is 1, although the model branches there."""
         if trusts_offsets(self._trace):
             return False
         wanted = {**self._trials[0], symbol: 1}
@@ -272,35 +338,26 @@ class Checker:
         return True
 
     def _batch(self, wanted: Mapping[str, int]) -> list[Tensor]:
-        pairs = zip(self._task.example, self._trace.inputs, strict=True)
-        return [resized(tensor, value.shape, wanted) for tensor, value in pairs]
+        return resized(self._task.example, self._trace, wanted)
 
     def _parts(self, count: int) -> list[int]:
-        return unequal_parts(
-            count, self._mixes_samples, self._task.training and not self._manifest["whole_batch"]
-        )
+        divides = self._task.training and can_divide(self._manifest)
+        return unequal_parts(count, has_batch_norm(self._manifest), divides)
 
-    def _replaying(self) -> contextlib.AbstractContextManager[Any]:
+    def _replaying(self) -> contextlib.AbstractContextManager[object]:
         return self._task.weights.loading()
 
     def _reference(self, inputs: Sequence[Tensor], parts: Sequence[int], jitter: int) -> Result:
-        return eager.run(self._task, inputs, self._batch_dims, parts, jitter=jitter)
+        return eager.run(self._task, inputs, self._trace.batch_dims, parts, jitter=jitter)
 
     def _buffers(self) -> dict[str, Tensor]:
         names = [name for layer in self._manifest["layers"] for name in layer["buffers"]]
         return {name: self._trace.tensors[name].detach().clone() for name in names}
 
-    @contextlib.contextmanager
-    def _running(self, path: str) -> Iterator[None]:
-        try:
-            yield
-        except Error as error:
-            raise Mismatch(path, f"its graphs fail ({error})") from error
-
     def _check_whole(self, inputs: list[Tensor], parts: Sequence[int], expected: Result) -> None:
         actual = Result([], buffers=self._buffers())
         for first, count in zip(itertools.accumulate([0, *parts]), parts, strict=False):
-            with self._running(""):
+            with running_graphs():
                 microbatch = self._native.microbatch(inputs, first, count)
                 add_microbatch(self._native, self._manifest, self._task.weights, microbatch, actual)
         if len(parts) > 1:  # batch normalization counts microbatches, and the reference counts batches
@@ -310,41 +367,21 @@ class Checker:
     def _compare(
         self, actual: Result, expected: Result, repeat: Callable[[int], Result], allowed: float
     ) -> None:
-        layers = self._manifest["layers"]
-        for name in expected.gradients.keys() ^ actual.gradients.keys():
-            raise Mismatch(name.rpartition(".")[0], f"only one side has a gradient for '{name}'")
-        groups = {name: layer["name"] for layer in layers for name in layer["parameters"]}
-        buffers = [name for name in actual.buffers if name in expected.buffers]
-        count = len(expected.outputs)
-
-        def listed(result: Result) -> list[Compared]:
-            what = "its output" if self._task.purpose == "predict" else "the loss"
-            entries = [Compared("", what, f"output {i}", result.outputs[i]) for i in range(count)]
-            for name in actual.gradients:
-                path = name.rpartition(".")[0]
-                entries.append(
-                    Compared(path, f"the gradient of '{name}'", groups[name], result.gradients[name])
-                )
-            for name in buffers:
-                entries.append(Compared(name.rpartition(".")[0], f"'{name}'", name, result.buffers[name]))
-            return entries
-
-        compare(
-            [entry.tensor for entry in listed(actual)],
-            listed(expected),
-            lambda jitter: listed(repeat(jitter)),
-            allowed,
+        what = "its output" if self._task.purpose == "predict" else "the loss"
+        layers = parameter_layers(self._manifest)
+        compare_results(
+            actual, expected, repeat, allowed, what, lambda n: (n.rpartition(".")[0], layers.get(n, n))
         )
 
     def _check_layers(
         self,
-        program: Program,
+        program: MicrobatchProgram,
         layers: Sequence[Layer],
         inputs: list[Tensor],
         wanted: dict[str, int],
         count: int,
     ) -> None:
-        """On the first ``count`` samples, with random gradients, and one layer's weights at a time."""
+        """Compares each layer with autograd, on the first ``count`` samples and with random gradients."""
         trace = self._trace
         whole = wanted | {"N": wanted["B"]}
         given = {value: trace.tensors[name].detach() for name, value in trace.sources.items()}
@@ -353,7 +390,7 @@ class Checker:
             replay(needed(program.nodes, program.statistics), given, lambda expr: sizes.evaluate(expr, whole))
         given |= {value: given[value][:count] for value in trace.inputs if value.shape[:1] == ("B",)}
         given[trace.key] = torch.tensor([0, 0, 0, count])
-        with self._running(""):
+        with running_graphs():
             microbatch = self._native.microbatch(inputs, 0, count)
         previous: list[Tensor] = []
         for index, layer in enumerate(layers):
@@ -362,12 +399,17 @@ class Checker:
             self._task.weights.release()
 
     def _check_layer(
-        self, index: int, layer: Layer, microbatch: Any, given: dict[Value, Tensor], symbols: dict[str, int]
+        self,
+        index: int,
+        layer: Layer,
+        microbatch: _native.Microbatch,
+        given: dict[Value, Tensor],
+        symbols: dict[str, int],
     ) -> list[Tensor]:
         entry, buffers = self._manifest["layers"][index], self._buffers()
         previous = [given[value] for value in layer.previous]
         generator = torch.Generator().manual_seed(index)
-        with self._running(layer.name):
+        with running_graphs(layer.name):
             outputs, saved = self._native.forward(index, microbatch, previous, buffers, 0, 0)
             seeds = [
                 torch.randn(output.shape, dtype=output.dtype, generator=generator)
@@ -382,17 +424,15 @@ class Checker:
         def reference(jitter: int) -> list[Compared]:
             leaves = {value: given[value].detach().requires_grad_() for value in gradients}
             values = given | leaves
-            disturbed = eager.Jitter(jitter) if jitter else contextlib.nullcontext()
-            with torch.enable_grad(), self._replaying(), disturbed:
-                replay(layer.nodes, values, lambda expr: sizes.evaluate(expr, symbols))
+            with torch.enable_grad(), self._replaying(), eager.jittered(jitter):
+                replay(layer.unfused, values, lambda expr: sizes.evaluate(expr, symbols))
                 pairs = [(values[value], seed) for value, seed in zip(layer.outputs, seeds, strict=True)]
                 roots = [(root, seed) for root, seed in pairs if seed is not None and root.requires_grad]
                 found: Sequence[Tensor] = ()
                 if leaves:
                     tensors, cotangents = zip(*roots, strict=True)
                     found = torch.autograd.grad(tensors, list(leaves.values()), cotangents)
-                computed = (*layer.outputs, *layer.updates.values())
-                results = [values[value].detach().clone() for value in computed]
+                results = [values[value].detach().clone() for value in layer.results]
             entries = [Compared(layer.name, "an output", str(i), result) for i, result in enumerate(results)]
             return entries + [Compared(layer.name, "a gradient", "gradients", gradient) for gradient in found]
 

@@ -1,4 +1,4 @@
-"""The user's module run by PyTorch, with Millrace's random numbers: the reference for all checks."""
+"""Runs the user's module in PyTorch with Millrace's random numbers, as the reference for the checks."""
 
 import contextlib
 import functools
@@ -14,7 +14,7 @@ from torch.overrides import TorchFunctionMode
 from ... import _torch
 from ..capture import randomness
 from ..capture.task import Task
-from ..ir.operators import millrace
+from ..ir.operators import uniform
 from ..module import autocast, state
 
 _PRODUCTS = {"addmm", "bmm", "convolution", "mm"}
@@ -34,11 +34,9 @@ class Result:
     buffers: dict[str, Tensor] = field(default_factory=dict)
 
 
-class Draws(_torch.TorchDispatchMode):
-    supports_higher_order_operators = True
-
+class MillraceDraws(_torch.DispatchMode):
     def __init__(self, batch_dims: Sequence[int], key: Tensor) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self._batch_dims, self._key = batch_dims, key
         self._sites = itertools.count()
 
@@ -51,23 +49,18 @@ class Draws(_torch.TorchDispatchMode):
             return randomness.draw(func, args, kwargs or {}, self._uniform)
         return func(*args, **(kwargs or {}))
 
-    def _uniform(self, shape: Any) -> Any:
+    def _uniform(self, shape: Sequence[int]) -> Tensor:
         site = next(self._sites)
         batch_dim = self._batch_dims[site] if site < len(self._batch_dims) else -1
-        return millrace.uniform(list(shape), batch_dim, site, self._key)
+        return uniform(list(shape), batch_dim, site, self._key)
 
 
-class ExactSoftmax(_torch.TorchDispatchMode):
+class ExactSoftmax(_torch.DispatchMode):
     """Computes log-softmax in float64.
 
     In float32, PyTorch's sum over 50,000 classes can move a gradient by 1e-4. Millrace's fused
     cross-entropy does not have this error.
     """
-
-    supports_higher_order_operators = True
-
-    def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is torch.ops.aten._log_softmax.default and args[0].dtype == torch.float32:
@@ -75,7 +68,7 @@ class ExactSoftmax(_torch.TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
-class Jitter(ExactSoftmax):  # type: ignore[no-untyped-call]
+class Jitter(ExactSoftmax):
     """Also disturbs products and norms by a few units in the last place, to show what rounding can cause.
 
     Opposite strengths give opposite noise. One draw can miss a ReLU's operand that is almost zero, so each
@@ -104,6 +97,10 @@ class Jitter(ExactSoftmax):  # type: ignore[no-untyped-call]
         tensor.addcmul_(noise, tensor.abs() + tensor.abs().mean(), value=scale)
 
 
+def jittered(strength: int) -> contextlib.AbstractContextManager[object]:
+    return Jitter(strength) if strength else contextlib.nullcontext()
+
+
 class _NormalizeParts(TorchFunctionMode):
     def __init__(self, part_sizes: Sequence[int]) -> None:
         super().__init__()
@@ -120,7 +117,7 @@ class _NormalizeParts(TorchFunctionMode):
 
 
 def gradients(task: Task, loss: Tensor) -> dict[str, Tensor]:
-    """Summarizes each gradient as soon as it is complete, so that autograd does not collect them all."""
+    """Differentiates the loss. Summarizes each gradient at once, so that autograd does not hold them all."""
     trained = {name: tensor for name, tensor in task.model.named_parameters() if name in task.trained}
     summaries = {}
 
@@ -146,21 +143,23 @@ def run(
     step: int = 0,
     jitter: int = 0,
 ) -> Result:
-    """``batch_dims`` has the batch dimension of each random site."""
+    """Runs the task on a batch. ``batch_dims`` has the batch dimension of each random site."""
     model = task.model
     inputs = [tensor.detach().clone() for tensor in inputs]  # the model may write into them
     with state.borrowed(model, task.training), autocast.disabled(), contextlib.ExitStack() as stack:
         state.copy_buffers(model)
         stack.enter_context(task.weights.loading())
-        if jitter:
-            stack.enter_context(Jitter(jitter))
-        with Draws(batch_dims, torch.tensor([seed, step, 0, sum(part_sizes)])), _NormalizeParts(part_sizes):
+        stack.enter_context(jittered(jitter))
+        with (
+            MillraceDraws(batch_dims, torch.tensor([seed, step, 0, sum(part_sizes)])),
+            _NormalizeParts(part_sizes),
+        ):
             output = task.signature.call(model, inputs)
             if task.purpose != "predict":
-                output = task.signature.loss(output, task.loss, inputs)
+                output = loss = task.signature.loss(output, task.loss, inputs)
         parts = [part for part in _torch.tree_leaves(output) if isinstance(part, Tensor)]
         result = Result([task.weights.load(part.detach()) for part in parts])
         if task.training:
-            result.gradients = gradients(task, output)
+            result.gradients = gradients(task, loss)
             result.buffers = {name: buffer.detach() for name, buffer in model.named_buffers()}
     return result

@@ -1,4 +1,4 @@
-"""The check of a conversion that computes in 16 bits. ``half`` explains its two comparisons."""
+"""Checks a conversion that computes in 16 bits. ``ir.half`` explains the two comparisons."""
 
 import contextlib
 import json
@@ -9,13 +9,12 @@ import torch
 from torch import Tensor
 
 from ... import _native
-from ..._errors import invalid
-from ..capture import dimensions
 from ..capture.task import Task
-from ..capture.trace import Trace
 from ..ir import half
-from ..ir.graph import Json
+from ..ir.model_format import Manifest, changing_tensors
+from ..ir.trace import Trace
 from ..module import state
+from ..rejection import reporting_bad_batch
 from . import eager, reference
 from .check import Checker, tolerance
 from .eager import Result
@@ -24,13 +23,12 @@ from .eager import Result
 class HalfChecker(Checker):
     """Runs the graphs in float32, with the trace in place of the eager module."""
 
-    def __init__(self, task: Task, trace: Trace, example: Mapping[str, int], manifest: Json) -> None:
+    def __init__(self, task: Task, trace: Trace, manifest: Manifest) -> None:
         self._stored, weights = trace, task.weights
-        changing = [entry["name"] for entry in manifest["tensors"] if entry["kind"] != "constant"]
-        tensors = trace.tensors | {name: weights.widened(trace.tensors[name]) for name in changing}
+        tensors = trace.tensors | {n: weights.widened(trace.tensors[n]) for n in changing_tensors(manifest)}
         manifest = half.float32_manifest(manifest)
         native = _native.Model(json.dumps(manifest), {n: weights.source(n, t) for n, t in tensors.items()})
-        super().__init__(task, replace(trace, tensors=tensors), example, manifest, native)
+        super().__init__(task, replace(trace, tensors=tensors), manifest, native)
 
     def _batch(self, wanted: Mapping[str, int]) -> list[Tensor]:
         return list(map(half.widened, super()._batch(wanted)))
@@ -50,24 +48,21 @@ class HalfChecker(Checker):
         whole, allowed = [sum(parts)], tolerance(self._trace, torch.float32)
 
         def module(jitter: int) -> Result:
-            return eager.run(self._task, stored, self._batch_dims, whole, jitter=jitter)
+            return eager.run(self._task, stored, self._trace.batch_dims, whole, jitter=jitter)
 
-        try:
-            with half.Float32Sums():
-                self._compare(self._run_trace(self._stored, stored, whole, 0), module(0), module, allowed)
-        except RuntimeError as error:
-            raise invalid(f"the model fails on the batch with RuntimeError: {error}") from error
+        with reporting_bad_batch(RuntimeError), half.Float32Sums():
+            self._compare(self._run_trace(self._stored, stored, whole, 0), module(0), module, allowed)
         super()._check_whole(inputs, parts, expected)
 
     def _run_trace(self, trace: Trace, inputs: Sequence[Tensor], parts: Sequence[int], jitter: int) -> Result:
-        """Leaves out the buffers of a divided batch, which the microbatches update in turn."""
+        """Runs the trace. Leaves out the buffers of a divided batch, which microbatches update in turn."""
         task, updates = self._task, trace.updates if len(parts) == 1 else {}
-        symbols = dimensions.example_sizes(inputs, [value.shape for value in trace.inputs])
+        symbols = trace.sizes_of(inputs)
         with (
             state.substituted(task.model, trace.tensors),
             torch.set_grad_enabled(task.training),
             task.weights.loading(),
-            eager.Jitter(jitter) if jitter else contextlib.nullcontext(),
+            eager.jittered(jitter),
         ):
             tensors = trace.tensors | dict(task.model.named_parameters())
             given = reference.given_values(trace, inputs, tensors, 0)

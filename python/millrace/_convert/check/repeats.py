@@ -1,4 +1,4 @@
-"""When a conversion is compared with PyTorch again, and on how much of the batch.
+"""Decides when a conversion is compared with PyTorch again, and on how much of the batch.
 
 The first comparison cannot see what only later batches show, nor a change that no guard has noticed.
 """
@@ -7,9 +7,9 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 
 from ... import _native
-from ..capture.trace import Trace
 from ..ir import sizes
 from ..ir.graph import Value, flops
+from ..ir.trace import Trace
 from ..passes.shares import mixes_samples
 from . import check
 
@@ -20,7 +20,7 @@ _SIDES = 2
 
 
 class Repeats:
-    """Doubles the interval each time. It reads no clock, so the processes of a launcher decide alike."""
+    """Schedules comparisons at doubling intervals. It reads no clock, so all processes decide alike."""
 
     def __init__(self, trace: Trace, trained: list[Value]) -> None:
         self._trace, self._trained = trace, trained
@@ -48,30 +48,30 @@ class Repeats:
         return int(sizes.evaluate(self._flops, symbols)) or symbols["B"]
 
     def _fits_in_memory(self, symbols: Mapping[str, int], on_cpu: bool) -> bool:
-        """Both sides hold activations and gradients. Half of the free memory stays unused, as a margin."""
+        """Returns whether the activations and gradients of both sides fit into half of the free memory."""
         weights = 0 if on_cpu else _wide_bytes(self._trace.sources.values())
         each_side = activation_bytes(self._trace, symbols) + _wide_bytes(self._trained)
         return weights + _SIDES * each_side <= _native.free_memory_bytes() / 2
 
 
 def _wide_bytes(values: Iterable[Value]) -> int:
-    """The checks widen 16 bits."""
-    return sum(math.prod(value.shape) * max(4, value.dtype.itemsize) for value in values)
+    """Sums the values' bytes as the checks hold them, with 16 bits widened."""
+    return sum(math.prod(value.shape_at({})) * max(4, value.dtype.itemsize) for value in values)
 
 
 def activation_bytes(trace: Trace, symbols: Mapping[str, int]) -> int:
-    """Of all results that have samples, without those whose size depends on the data."""
+    """Sums the bytes of all results that have samples, except those whose size depends on the data."""
     nodes = (node for node in trace.nodes if not node.op.is_view)
     values = (value for node in nodes for value in node.results if sizes.has_batch(value.shape))
     return sum(
-        math.prod(sizes.evaluate(size, symbols) for size in value.shape) * value.dtype.itemsize
+        math.prod(value.shape_at(symbols)) * value.dtype.itemsize
         for value in values
         if all(sizes.symbols(size) <= symbols.keys() for size in value.shape)
     )
 
 
 def find_mismatch(compare: Callable[[], None]) -> str:
-    """Describes what the comparison finds. One that cannot run, as on a bad batch, shows nothing."""
+    """Runs a comparison and describes a mismatch. Returns "" also if it cannot run, as on a bad batch."""
     try:
         compare()
     except check.Mismatch as mismatch:

@@ -16,6 +16,7 @@ from ... import _torch
 from ..rejection import unsupported
 from . import traits
 from .graph import Node, Value, dependents, replay, to_json
+from .sizes import Expr
 from .traits import Trait
 
 
@@ -34,10 +35,13 @@ class CustomGradient:
         self.function = function
         self.nodes: list[Node] = []
         self.reads: list[Value] = []  # what the nodes call the results, the inputs and the saved tensors
-        self.sizes: list[Any] = []
+        self.sizes: list[Expr] = []
         self.seeds: list[Value | None] = []  # per result; None where it is not differentiable
         self.gradients: list[Value | None] = []  # per input
         self._scales = False
+
+    def __str__(self) -> str:
+        return self.function
 
     def name(self) -> str:
         names = {value: str(index) for index, value in enumerate([*self.reads, *self.seeds]) if value}
@@ -50,8 +54,8 @@ class CustomGradient:
             return results
         return _Replayed.apply(self, results, saved, sizes, *inputs)
 
-    def check_scaling(self, values: dict[Value, Any], size: Callable[[Any], Any]) -> None:
-        """A trace cannot see into an extension's operator, so the first real backward pass is repeated."""
+    def check_scaling(self, values: dict[Value, Tensor], size: Callable[[Expr], object]) -> None:
+        """Tests once that a backward pass through an extension is linear, which a trace cannot show."""
         node = next((node for node in self.nodes if node.is_extension), None)
         seeds = {seed: values[seed] for seed in self.seeds if seed}
         if self._scales or node is None or any(isinstance(s, _torch.FakeTensor) for s in seeds.values()):
@@ -123,7 +127,7 @@ class _Replayed(torch.autograd.Function):
 
 
 def straight_through(value: Value, source: Value) -> Node:
-    """A marker whose result has the elements of ``value``, and passes its gradient to ``source``."""
+    """Makes a marker whose result has the elements of ``value``, and whose gradient goes to ``source``."""
     op = CustomGradient("a hidden write")
     result, seed = (Value(source.dtype, source.shape) for _ in range(2))
     op.reads, op.seeds, op.gradients = [result, source], [seed], [seed]

@@ -1,21 +1,35 @@
 """Graphs of operators that modify no argument, and their JSON form."""
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import torch
+from torch import Tensor
 
 from ... import _torch
 from . import sizes
-from .sizes import Expr
+from .model_format import GraphEntry, NodeEntry
+from .sizes import Expr, Shape
 
 Json = dict[str, Any]
 aten: Any = torch.ops.aten
 
 
-class Call(NamedTuple):
+class Operator(Protocol):
+    """One of PyTorch's ``OpOverload``s, or a ``CustomGradient``."""
+
+    @property
+    def namespace(self) -> str: ...
+    @property
+    def is_view(self) -> bool: ...
+    def name(self) -> str: ...
+    def __call__(self, *args: Any, **kwargs: Any) -> Any: ...
+
+
+class ModuleCall(NamedTuple):
     """One call of a submodule."""
 
     path: str
@@ -35,9 +49,16 @@ class Value:
     """A tensor: the result of ``node``, or given to the graph under ``name``."""
 
     dtype: torch.dtype
-    shape: tuple[Expr, ...]
+    shape: Shape
     node: "Node | None" = field(default=None, repr=False)
     name: str = ""
+
+    @property
+    def is_differentiable(self) -> bool:
+        return self.dtype.is_floating_point or self.dtype.is_complex
+
+    def shape_at(self, symbols: Mapping[str, int]) -> list[int]:
+        return [sizes.evaluate(size, symbols) for size in self.shape]
 
 
 @dataclass(frozen=True)
@@ -49,18 +70,22 @@ class SizeOf:
     end: int
 
     @property
-    def shape(self) -> tuple[Expr, ...]:
+    def shape(self) -> Shape:
         return self.value.shape[self.begin : self.end]
+
+
+TorchConstant = torch.dtype | torch.device | torch.layout | torch.memory_format
+Argument = Value | Size | SizeOf | int | float | complex | str | TorchConstant | Sequence["Argument"] | None
 
 
 @dataclass(eq=False)
 class Node:
-    """``args`` follow the operator's schema. Nodes of one PyTorch function call share ``function``."""
+    """An application of an operator. Nodes of one PyTorch function call share ``function``."""
 
-    op: Any
-    args: list[Any]
+    op: Operator
+    args: list[Any]  # each is the Argument that the schema asks for
     outputs: list[Value | None]
-    scope: tuple[Call, ...] = ()
+    scope: tuple[ModuleCall, ...] = ()
     function: int = 0
     is_exact: bool = False  # see `exactness`
     allows_autocast: bool = True  # see `float32_regions`
@@ -96,39 +121,49 @@ class Node:
 
     @property
     def site(self) -> int | None:
-        """The number of its random draws, if it has any."""
+        """The number that identifies the node's random draws, or None if it makes none."""
         return self.named.get("site") if self.op.namespace == "millrace" else None
 
-    def set(self, name: str, value: Any) -> None:
+    def set(self, name: str, value: Argument) -> None:
         self.args[list(self.named).index(name)] = value
 
-    def arguments(self, values: Mapping[Value, Value]) -> Any:
-        """``args``, with the inputs that ``values`` maps replaced."""
+    def arguments(self, values: Mapping[Value, Value]) -> list[Argument]:
+        """Returns ``args``, with the inputs that ``values`` maps replaced."""
 
-        def mapped(leaf: Any) -> Any:
+        def mapped(leaf: Argument) -> Argument:
             if isinstance(leaf, SizeOf):
-                return replace(leaf, value=mapped(leaf.value))
+                return replace(leaf, value=values.get(leaf.value, leaf.value))
             return values.get(leaf, leaf) if isinstance(leaf, Value) else leaf
 
-        return map_leaves(self.args, mapped)
+        return list(map_leaves(self.args, mapped))
+
+    def substitute(self, symbols: Mapping[str, Expr]) -> None:
+        """Replaces symbols in the node's arguments and in the shapes of its results."""
+
+        def argument(leaf: Argument) -> Argument:
+            return size_argument(sizes.substitute(leaf.expr, symbols)) if isinstance(leaf, Size) else leaf
+
+        self.args = map_leaves(self.args, argument)
+        for value in self.results:
+            value.shape = tuple(sizes.substitute(size, symbols) for size in value.shape)
 
     def copy(self, values: dict[Value, Value]) -> "Node":
-        """Reads its inputs through ``values``, and enters its outputs there."""
+        """Returns a copy that reads its inputs through ``values``, and adds its results to that mapping."""
         args = self.arguments(values)
         values.update((output, replace(output)) for output in self.results)
         return replace(self, args=args, outputs=[output and values[output] for output in self.outputs])
 
 
-def is_extension(op: Any) -> bool:
+def is_extension(op: Operator) -> bool:
     return op.namespace not in ("aten", "millrace")
 
 
-def operator_name(op: Any) -> str:
-    """An extension's includes its namespace, so that no rule mistakes it for one of PyTorch's."""
+def operator_name(op: Operator) -> str:
+    """Returns the name without overload. An extension keeps its namespace, to differ from PyTorch's."""
     return str(_torch.schema(op).name if is_extension(op) else _torch.opname(op))
 
 
-def leaves(tree: Any) -> Iterator[Any]:
+def leaves(tree: object) -> Iterator[Any]:
     if isinstance(tree, list | tuple):
         for branch in tree:
             yield from leaves(branch)
@@ -136,26 +171,26 @@ def leaves(tree: Any) -> Iterator[Any]:
         yield tree
 
 
-def map_leaves(tree: Any, function: Callable[[Any], Any]) -> Any:
+def map_leaves(tree: object, function: Callable[[Any], object]) -> Any:
     if isinstance(tree, list | tuple):
         return [map_leaves(branch, function) for branch in tree]
     return function(tree)
 
 
-def bind(op: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
-    """All arguments, in the schema's order."""
+def bind(op: Operator, args: Sequence[object], kwargs: Mapping[str, object]) -> list[Any]:
+    """Returns all arguments of a call in the schema's order, with defaults filled in."""
     rest = _torch.schema(op).arguments[len(args) :]
     return [*args, *(kwargs.get(formal.name, _default(formal)) for formal in rest)]
 
 
-def _default(formal: Any) -> Any:
+def _default(formal: torch.Argument) -> object:
     is_enum = any(name in str(formal.real_type) for name in ("ScalarType", "MemoryFormat", "Layout"))
     if is_enum and formal.default_value is not None:
         return {"memory_format": torch.contiguous_format, "dtype": torch.int64}.get(formal.name)
     return formal.default_value
 
 
-def invoke(op: Any, args: Sequence[Any]) -> Any:
+def invoke(op: Operator, args: Sequence[object]) -> Any:
     pairs = list(zip(_torch.schema(op).arguments, args, strict=True))
     keywords = {formal.name: arg for formal, arg in pairs if formal.kwarg_only}
     return op(*(arg for formal, arg in pairs if not formal.kwarg_only), **keywords)
@@ -164,7 +199,7 @@ def invoke(op: Any, args: Sequence[Any]) -> Any:
 def needed(
     nodes: Sequence[Node], outputs: Iterable[Value | None], given: Callable[[Value], bool] = lambda _: False
 ) -> list[Node]:
-    """The nodes that compute ``outputs`` from the ``given`` values, in their order."""
+    """Returns the nodes that compute ``outputs`` from the ``given`` values, in their order."""
     wanted = {output for output in outputs if output and not given(output)}
     kept = []
     for node in reversed(nodes):
@@ -177,7 +212,7 @@ def needed(
 def dependents(
     nodes: Iterable[Node], seeds: Iterable[Value], passes: Callable[[Node], bool] = lambda _: True
 ) -> set[Value]:
-    """``seeds`` and all values computed from them."""
+    """Returns ``seeds`` and all values that are computed from them by nodes that ``passes`` accepts."""
     reached = set(seeds)
     for node in nodes:
         if not reached.isdisjoint(node.inputs) and passes(node):
@@ -185,15 +220,28 @@ def dependents(
     return reached
 
 
+def readers(nodes: Iterable[Node]) -> defaultdict[Value, list[Node]]:
+    """Maps each value to the nodes that read it, in their order and once for each use."""
+    index = defaultdict[Value, list[Node]](list)
+    for node in nodes:
+        for value in node.inputs:
+            index[value].append(node)
+    return index
+
+
 def carries_gradient(node: Node) -> bool:
-    is_float = any(result.dtype.is_floating_point or result.dtype.is_complex for result in node.results)
-    return is_float and node.name != "detach"
+    return any(result.is_differentiable for result in node.results) and node.name != "detach"
 
 
-def replay(nodes: Iterable[Node], values: dict[Value, Any], size: Callable[[Expr], Any]) -> None:
+def replay(
+    nodes: Iterable[Node],
+    values: dict[Value, Tensor],
+    size: Callable[[Expr], object],
+    call: Callable[..., object] = invoke,
+) -> None:
     """Calls the operators under autograd, and adds their results to ``values``."""
 
-    def resolve(leaf: Any) -> Any:
+    def resolve(leaf: Argument) -> object:
         if isinstance(leaf, SizeOf):
             return math.prod(values[leaf.value].shape[leaf.begin : leaf.end])
         return (
@@ -201,22 +249,22 @@ def replay(nodes: Iterable[Node], values: dict[Value, Any], size: Callable[[Expr
         )
 
     for node in nodes:
-        results = leaves(invoke(node.op, map_leaves(node.args, resolve)))
+        results = leaves(call(node.op, map_leaves(node.args, resolve)))
         values.update(
             (output, result) for output, result in zip(node.outputs, results, strict=True) if output
         )
 
 
-def size_argument(expr: Expr) -> Any:
+def size_argument(expr: Expr) -> Size | int | float:
     return Size(expr) if isinstance(expr, str | tuple) else expr
 
 
-def shape_argument(shape: Iterable[Expr]) -> list[Any]:
+def shape_argument(shape: Iterable[Expr]) -> list[Argument]:
     return [size_argument(size) for size in shape]
 
 
 def flops(node: Node) -> Expr:
-    """Of matrix products, convolutions, attention and recurrent layers; 0 for other operators."""
+    """Returns the FLOPs of a matrix product, convolution, attention or recurrent layer; 0 for others."""
     args, shape = node.args, node.results[0].shape
     if node.name in ("mm", "bmm", "mv", "addmm", "baddbmm", "addmv"):
         return sizes.product([2, *shape, args["add" in node.name].shape[-1]])
@@ -232,11 +280,11 @@ def flops(node: Node) -> Expr:
     return 0
 
 
-def torch_name(constant: Any) -> str:
+def torch_name(constant: TorchConstant) -> str:
     return str(constant).removeprefix("torch.")
 
 
-def _encode(leaf: Any, names: Mapping[Value, str]) -> Any:
+def _encode(leaf: Argument, names: Mapping[Value, str]) -> object:
     if isinstance(leaf, Value):
         return {"value": names.get(leaf, leaf.name)}
     if isinstance(leaf, Size):
@@ -247,7 +295,7 @@ def _encode(leaf: Any, names: Mapping[Value, str]) -> Any:
         return {"float": str(leaf)}
     if isinstance(leaf, complex):
         return {"complex": [_encode(leaf.real, names), _encode(leaf.imag, names)]}
-    if isinstance(leaf, torch.dtype | torch.device | torch.layout | torch.memory_format):
+    if isinstance(leaf, TorchConstant):
         return {type(leaf).__name__: torch_name(leaf)}
     return leaf
 
@@ -257,16 +305,16 @@ def to_json(
     outputs: Iterable[Value | None],
     names: dict[Value, str],
     used: set[Value] | None = None,
-) -> Json:
-    """Names the results, or those in ``used``, in ``names``, which graphs of one layer share."""
-    encoded: list[Json] = []
+) -> GraphEntry:
+    """Encodes a graph. Adds its results, or those in ``used``, to ``names``, which a layer's graphs share."""
+    encoded: list[NodeEntry] = []
     for node in nodes:
         args = map_leaves(node.args, lambda leaf: _encode(leaf, names))
         for result in node.results:
             if used is None or result in used:
                 names[result] = f"v{len(names)}"
-        results = [output and names.get(output) for output in node.outputs]
+        results = [names.get(output) if output else None for output in node.outputs]
         encoded.append({"op": node.op.name(), "args": args, "outputs": results})
         if not node.allows_autocast:
             encoded[-1]["autocast"] = False
-    return {"nodes": encoded, "outputs": [output and names.get(output, output.name) for output in outputs]}
+    return {"nodes": encoded, "outputs": [names.get(each, each.name) if each else None for each in outputs]}

@@ -1,5 +1,6 @@
 """Shape and gradient rules of Millrace's operators, which the native module defines."""
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -10,8 +11,21 @@ from ..module import device_autocast
 from ..rejection import source_line, unsupported
 
 millrace: Any = torch.ops.millrace
+uniform: Callable[[list[int], int, int, Tensor], Tensor] = millrace.uniform
 
-RECURRENT = {torch.lstm: "lstm", torch.gru: "gru", torch.rnn_tanh: "rnn_tanh", torch.rnn_relu: "rnn_relu"}
+RECURRENT = {getattr(torch, mode): mode for mode in ("lstm", "gru", "rnn_tanh", "rnn_relu")}
+
+
+class AutogradContext(torch.autograd.function.FunctionCtx):
+    """Declares what the gradient formulas read in their ``ctx``."""
+
+    arguments: tuple[Any, ...]
+    saved_tensors: tuple[Tensor, ...]
+    needs_input_grad: tuple[bool, ...]
+
+
+def save_arguments(ctx: AutogradContext, inputs: tuple[object, ...], output: object) -> None:
+    ctx.arguments = inputs
 
 
 def _uniform(size: list[int], batch_dim: int, site: int, key: Tensor) -> Tensor:
@@ -25,15 +39,13 @@ def _rnn(mode: str, x: Tensor, state: list[Tensor], weights: list[Tensor], *opti
     return [x.new_empty((*x.shape[:2], directions * width)), *(x.new_empty(part.shape) for part in state)]
 
 
-def _rnn_backward(mode: str, x: Tensor, state: list[Tensor], weights: list[Tensor], *_: Any) -> list[Tensor]:
+def _rnn_backward(
+    mode: str, x: Tensor, state: list[Tensor], weights: list[Tensor], *_: object
+) -> list[Tensor]:
     return [x.new_empty(tensor.shape) for tensor in (x, *state, *weights)]
 
 
-def _save_rnn(ctx: Any, inputs: tuple[Any, ...], output: list[Tensor]) -> None:
-    ctx.arguments = inputs
-
-
-def _differentiate_rnn(ctx: Any, gradients: list[Tensor]) -> tuple[Any, ...]:
+def _differentiate_rnn(ctx: AutogradContext, gradients: list[Tensor]) -> tuple[object, ...]:
     x, *rest = millrace.rnn_backward(*ctx.arguments, gradients)
     states = len(ctx.arguments[2])
     return None, x, rest[:states], rest[states:], None, None
@@ -42,13 +54,13 @@ def _differentiate_rnn(ctx: Any, gradients: list[Tensor]) -> tuple[Any, ...]:
 torch.library.register_fake("millrace::uniform", _uniform)
 torch.library.register_fake("millrace::rnn", _rnn)
 torch.library.register_fake("millrace::rnn_backward", _rnn_backward)
-torch.library.register_autograd("millrace::rnn", _differentiate_rnn, setup_context=_save_rnn)
+torch.library.register_autograd("millrace::rnn", _differentiate_rnn, setup_context=save_arguments)
 
 
 def _dtype_under_autocast(
     mode: str, of_input: torch.dtype, of_state: torch.dtype, of_weights: torch.dtype
 ) -> torch.dtype:
-    """Of a recurrent layer's result. It depends on the kernel that PyTorch chooses, so this runs one."""
+    """Finds the dtype of a recurrent layer's result by running one, as it depends on the kernel."""
     with _torch.disable_current_modes(), _torch.DisableTorchFunction():
         x, state = (torch.zeros(1, 1, 1, dtype=dtype, device="cpu") for dtype in (of_input, of_state))
         weight = x.new_zeros({"lstm": 4, "gru": 3}.get(mode, 1), 1, dtype=of_weights)
@@ -58,7 +70,7 @@ def _dtype_under_autocast(
 
 
 def recurrent(path: str, mode: str, x: Tensor, state: Any, weights: Any, *options: Any) -> tuple[Tensor, ...]:
-    """``torch.lstm`` and its relatives as one operator per layer, which keeps the length open."""
+    """Runs ``torch.lstm`` or a relative as one operator per layer, which keeps the length symbolic."""
     if isinstance(state, Tensor) and not state.is_floating_point():
         advice = "pass the padded tensor and mask the result"
         raise unsupported(path, "the sizes of a packed sequence depend on the data", advice, source_line())

@@ -7,10 +7,12 @@ import functools
 import math
 import operator
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-Expr = Any
+Expr = int | float | str | tuple["Expr", ...]
+JsonExpr = int | float | str | Sequence["JsonExpr"]  # JSON has lists in place of tuples
+Shape = tuple[Expr, ...]
 
 _OPERATIONS: dict[str, Callable[..., Any]] = {
     "add": lambda *terms: functools.reduce(operator.add, terms),
@@ -51,17 +53,30 @@ _INFIX = {
 }
 
 
-def evaluate(expr: Expr, values: Mapping[str, Any], **overrides: Callable[..., Any]) -> Any:
+def operation(expr: Expr) -> str:
+    """Returns "" for a number or a symbol."""
+    return str(expr[0]) if isinstance(expr, tuple) else ""
+
+
+def operands(expr: Expr) -> tuple[Expr, ...]:
+    return expr[1:] if isinstance(expr, tuple) else ()
+
+
+def factors_of(expr: Expr) -> tuple[Expr, ...]:
+    return operands(expr) if operation(expr) == "mul" else (expr,)
+
+
+def evaluate(expr: JsonExpr, values: Mapping[str, object], **overrides: Callable[..., object]) -> Any:
     if isinstance(expr, str):
         return values[expr]
     if not isinstance(expr, tuple | list):
         return expr
-    operation = overrides.get(expr[0]) or _OPERATIONS[expr[0]]
-    return operation(*(evaluate(operand, values, **overrides) for operand in expr[1:]))
+    function = overrides.get(expr[0]) or _OPERATIONS[expr[0]]
+    return function(*(evaluate(operand, values, **overrides) for operand in expr[1:]))
 
 
 def holds(conditions: Iterable[Expr], values: Mapping[str, int]) -> bool:
-    """Whether all conditions hold for an undivided batch."""
+    """Returns whether all conditions hold for an undivided batch."""
     try:
         return all(evaluate(condition, {**values, "N": values["B"]}) for condition in conditions)
     except ZeroDivisionError:
@@ -81,19 +96,16 @@ def substitute(expr: Expr, replacements: Mapping[str, Expr]) -> Expr:
         return expr
     result = (expr[0], *(substitute(operand, replacements) for operand in expr[1:]))
     if not symbols(result) and not depends_on_data([result]):
-        return evaluate(result, {})
+        number: Expr = evaluate(result, {})
+        return number
     return product(result[1:]) if result[0] == "mul" else result
 
 
 def product(factors: Iterable[Expr]) -> Expr:
-    number, rest = 1, []
-    for factor in factors:
-        for part in factor[1:] if isinstance(factor, tuple) and factor[0] == "mul" else [factor]:
-            if isinstance(part, int | float):
-                number *= part  # type: ignore[assignment]
-            else:
-                rest.append(part)
-    parts = ([number] if number != 1 or not rest else []) + sorted(rest, key=str)
+    flat = [part for factor in factors for part in factors_of(factor)]
+    number = math.prod(part for part in flat if isinstance(part, int | float))
+    rest = sorted((part for part in flat if not isinstance(part, int | float)), key=str)
+    parts: list[Expr] = [number, *rest] if number != 1 or not rest else [*rest]
     return parts[0] if len(parts) == 1 else ("mul", *parts)
 
 
@@ -103,7 +115,7 @@ def total(terms: Iterable[Expr]) -> Expr:
 
 
 def is_count(expr: Expr) -> bool:
-    return isinstance(expr, tuple) and expr[0] == "count"
+    return operation(expr) == "count"
 
 
 def depends_on_data(shape: Iterable[Expr]) -> bool:
@@ -111,8 +123,8 @@ def depends_on_data(shape: Iterable[Expr]) -> bool:
 
 
 def estimate(expr: Expr) -> Expr:
-    """With an estimate in place of each size that depends on data."""
-    if not depends_on_data([expr]):
+    """Replaces each size that depends on data by its estimate."""
+    if not isinstance(expr, tuple) or not depends_on_data([expr]):
         return expr
     return estimate(expr[2]) if is_count(expr) else (expr[0], *map(estimate, expr[1:]))
 
@@ -122,18 +134,15 @@ def has_batch(shape: Iterable[Expr]) -> bool:
 
 
 def batch_dim(shape: Iterable[Expr]) -> int | None:
-    """The only dimension that depends on ``B``, if its size is a multiple of ``B``."""
+    """Returns the only dimension that depends on ``B``, if its size is a multiple of ``B``."""
     found = [(dim, size) for dim, size in enumerate(shape) if "B" in symbols(size)]
     if len(found) != 1 or depends_on_data([found[0][1]]):
         return None
     dim, size = found[0]
     others = dict.fromkeys(symbols(size), 960)
     one = evaluate(size, others | {"B": 1})
-    return (
-        dim
-        if all(evaluate(size, others | {"B": count}) == count * one for count in (2, 3, 1 << 20))
-        else None
-    )
+    is_linear = all(evaluate(size, others | {"B": count}) == count * one for count in (2, 3, 1 << 20))
+    return dim if is_linear else None
 
 
 def describe(expr: Expr, nested: bool = False) -> str:
@@ -141,5 +150,5 @@ def describe(expr: Expr, nested: bool = False) -> str:
         return str(expr)
     if expr[0] not in _INFIX:
         return f"{expr[0]}({', '.join(map(describe, expr[1:]))})"
-    text = f" {_INFIX[expr[0]]} ".join(describe(operand, nested=True) for operand in expr[1:])
+    text = f" {_INFIX[operation(expr)]} ".join(describe(operand, nested=True) for operand in expr[1:])
     return f"({text})" if nested else text

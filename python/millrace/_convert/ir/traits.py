@@ -7,12 +7,12 @@ An operator that is not listed works along all dimensions, so it divides no batc
 
 import enum
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 
 from . import sizes
-from .graph import Node, Size, Value, leaves, operator_name
+from .graph import Node, Operator, Size, Value, leaves, operator_name
 
 
 class Trait(enum.Flag):
@@ -41,7 +41,7 @@ Rule = Callable[[Node, str, Value], Iterable[int]]
 """The dimensions of an operand that a node works along, given the argument's name. They may be negative."""
 
 
-class _Entry(NamedTuple):
+class _OperatorFacts(NamedTuple):
     rule: Rule
     traits: Trait
 
@@ -67,7 +67,7 @@ def _at(*dims: int) -> Rule:
 
 
 def _named(*arguments: str) -> Rule:
-    """The dimensions that these arguments name, or all if they name none."""
+    """Makes a rule for the dimensions that these arguments name, or for all if they name none."""
 
     def rule(node: Node, name: str, operand: Value) -> Iterable[int]:
         dims = [dim for each in arguments for dim in leaves(node.named.get(each)) if dim is not None]
@@ -81,7 +81,7 @@ def _by_argument(others: Rule = _all, /, **rules: Rule) -> Rule:
 
 
 def _unless(argument: str, rule: Rule) -> Rule:
-    """A node that sets this argument works along all dimensions."""
+    """Extends a rule: a node that sets this argument works along all dimensions."""
     return lambda node, name, operand: (_all if node.named[argument] else rule)(node, name, operand)
 
 
@@ -133,7 +133,7 @@ def _trilinear(node: Node, name: str, operand: Value) -> Iterable[int]:
 
 
 def _paired(node: Node, name: str, operand: Value) -> Iterable[int]:
-    """Where the shapes differ, it reads the first entries of the larger operand."""
+    """Adds to ``dim`` the dimensions whose sizes differ, of which it reads only the first entries."""
     shapes = [value.shape for value in node.inputs]
     unequal = [dim for dim, column in enumerate(zip(*shapes, strict=False)) if len(set(column)) > 1]
     if (node.name, name) == ("gather", "index"):
@@ -326,27 +326,27 @@ _ROWS: list[tuple[str, Rule, Trait]] = [
         _T.CASES,
     ),
 ]
-_TABLE = {name: _Entry(rule, traits) for names, rule, traits in _ROWS for name in names.split()}
-_POINTWISE = _Entry(_none, _T.ELEMENTWISE)
-_UNKNOWN = _Entry(_all, _T.CASES | _T.UNCHECKED)
+_TABLE = {name: _OperatorFacts(rule, traits) for names, rule, traits in _ROWS for name in names.split()}
+_POINTWISE = _OperatorFacts(_none, _T.ELEMENTWISE)
+_UNKNOWN = _OperatorFacts(_all, _T.CASES | _T.UNCHECKED)
 
 
-def _entry(op: Any) -> _Entry:
+def _entry(op: Operator) -> _OperatorFacts:
     is_tagged = torch.Tag.pointwise in getattr(op, "tags", ())
     return _TABLE.get(operator_name(op), _POINTWISE if is_tagged else _UNKNOWN)
 
 
-def is_known(op: Any) -> bool:
+def is_known(op: Operator) -> bool:
     return _entry(op) is not _UNKNOWN
 
 
-def has(op: Any, traits: Trait) -> bool:
-    """Whether the operator has any of these traits."""
+def has(op: Operator, traits: Trait) -> bool:
+    """Returns whether the operator has any of these traits."""
     return bool(_entry(op).traits & traits)
 
 
 def operands(node: Node) -> Iterator[tuple[Value, set[int]]]:
-    """Each tensor among the arguments, with the dimensions that the node works along."""
+    """Yields each tensor among the arguments, with the dimensions that the node works along."""
     rule = _entry(node.op).rule
     for name, argument in node.named.items():
         for value in leaves(argument):
@@ -363,7 +363,7 @@ def is_mask(index: Value) -> bool:
 
 
 def indices(node: Node) -> list[tuple[Value, range]]:
-    """The indices and masks of a gather or scatter, each with the dimensions of argument 0 that it covers."""
+    """Lists a gather's or scatter's indices and masks, with the dimensions of argument 0 that they cover."""
     if not has(node.op, _T.GATHER | _T.SCATTER):
         return []
     named, rank = node.named, len(node.args[0].shape)

@@ -1,4 +1,4 @@
-"""``torch.autocast`` during conversion.
+"""Saves, applies and turns off ``torch.autocast`` during conversion.
 
 Autocast casts an operator's arguments before the recorder sees them, so a trace holds PyTorch's own casts
 as ordinary nodes. Only the model's code may therefore run with the script's ``Settings``. Whatever runs a
@@ -7,13 +7,13 @@ trace again does so with autocast ``disabled``.
 
 import contextlib
 import threading
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
 
 import torch
 
 from ... import _torch
 from . import device_autocast, threads
+from .guards import refill
 
 _DEVICE_TYPES = [kind for kind in _torch.autocast_devices() if kind != device_autocast.SPARE]
 
@@ -21,11 +21,11 @@ Settings = tuple[tuple[bool, torch.dtype], ...]
 """Whether autocast is on, and its dtype, for each device type."""
 
 
-class _Thread(threading.local):
+class _Suspension(threading.local):
     suspended: Settings | None = None
 
 
-_thread = _Thread()
+_thread = _Suspension()
 
 
 def settings() -> Settings:
@@ -51,14 +51,14 @@ def applied(wanted: Settings) -> Iterator[None]:
         _set(before)
 
 
-def disabled() -> contextlib.AbstractContextManager[Any]:
-    """For all device types."""
+def disabled() -> contextlib.AbstractContextManager[object]:
+    """Turns autocast off for all device types."""
     return _torch.DisableAutocast()  # type: ignore[no-any-return]
 
 
 @contextlib.contextmanager
 def suspended() -> Iterator[None]:
-    """Like ``disabled``, but ``of_script`` still tells the settings."""
+    """Turns autocast off, but lets ``of_script`` still return the script's settings."""
     outer, _thread.suspended = _thread.suspended, of_script()
     try:
         with disabled():
@@ -78,16 +78,17 @@ def isolated() -> Iterator[None]:
     The cache would hand a trace's fake casts to the script, and the script's real ones to a trace.
     A ``torch.autocast`` object that the model keeps is left unchanged, so entering it is no side effect.
     """
-    attributes: list[dict[str, Any]] = []
+    attributes: list[dict[str, object]] = []
 
-    def enter(region: Any, original: Any = torch.autocast.__enter__) -> Any:
+    def enter(region: torch.autocast, original: Callable[..., object] = torch.autocast.__enter__) -> object:
         attributes.append(dict(vars(region)))
         return original(region)
 
-    def leave(region: Any, *exception: Any, original: Any = torch.autocast.__exit__) -> Any:
+    def leave(
+        region: torch.autocast, *exception: object, original: Callable[..., object] = torch.autocast.__exit__
+    ) -> object:
         result = original(region, *exception)
-        vars(region).clear()
-        vars(region).update(attributes.pop())
+        refill(vars(region), attributes.pop())
         return result
 
     was_enabled = torch.is_autocast_cache_enabled()

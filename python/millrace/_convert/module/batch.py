@@ -1,11 +1,11 @@
-"""The structure of a batch, and how the model is called with it."""
+"""Takes a batch apart, and calls a model and its loss with one."""
 
 import copy
 import inspect
 from collections import UserDict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -15,9 +15,11 @@ from ..._errors import invalid
 from ..._node_data import reject_graphs
 from ..rejection import unsupported
 
-Loss = Callable[[Any, Any], Tensor]
-
 _TARGET_KEYS = {"labels", "start_positions", "end_positions", "next_sentence_label"}  # of Transformers
+
+
+class Loss(Protocol):
+    def __call__(self, output: Any, target: Any, /) -> Tensor: ...
 
 
 @dataclass(frozen=True)
@@ -28,7 +30,7 @@ class _Place:
 class Signature:
     """The example batch with a name in place of each tensor. ``names`` is the manifest's order."""
 
-    def __init__(self, model: torch.nn.Module, batch: Any, has_target: bool) -> None:
+    def __init__(self, model: torch.nn.Module, batch: object, has_target: bool) -> None:
         self._has_target = has_target
         self._order = [getattr(model, "main_input_name", ""), *inspect.signature(model.forward).parameters]
         self.names: list[str] = []
@@ -44,20 +46,20 @@ class Signature:
             raise invalid("the batch holds no input tensor")
         self.names = list(dict.fromkeys([self.names[0], *targets, *self.names]))
 
-    def flatten(self, batch: Any) -> list[Tensor]:
+    def flatten(self, batch: object) -> list[Tensor]:
         found: dict[str, Tensor] = {}
         inputs, target = split_batch(batch, self._has_target)
         _collect(self._inputs, inputs, "the inputs", found)
         _collect(self._target, target, "the target", found)
         return [found[name] for name in self.names]
 
-    def call(self, model: torch.nn.Module, tensors: Sequence[Tensor]) -> Any:
+    def call(self, model: torch.nn.Module, tensors: Sequence[Tensor]) -> object:
         return call_model(model, self._fill(self._inputs, tensors))
 
-    def loss(self, output: Any, loss: Loss | None, tensors: Sequence[Tensor]) -> Tensor:
+    def loss(self, output: object, loss: Loss | None, tensors: Sequence[Tensor]) -> Tensor:
         return loss_of(output, loss, self._fill(self._target, tensors))
 
-    def _describe(self, part: Any, name: str) -> Any:
+    def _describe(self, part: object, name: str) -> object:
         if isinstance(part, Tensor):
             if part.is_meta or part.layout != torch.strided or part.is_nested:
                 raise invalid(f"'{name}' in the batch must be a dense tensor on the CPU or a GPU")
@@ -75,7 +77,7 @@ class Signature:
             return part
         raise invalid(f"'{name}' in the batch is {_kind(part)}; convert it to a tensor")
 
-    def _fill(self, part: Any, tensors: Sequence[Tensor]) -> Any:
+    def _fill(self, part: object, tensors: Sequence[Tensor]) -> object:
         if isinstance(part, dict):
             return {key: self._fill(item, tensors) for key, item in part.items()}
         if isinstance(part, tuple | list):
@@ -83,8 +85,8 @@ class Signature:
         return tensors[self.names.index(part.name)] if isinstance(part, _Place) else part
 
 
-def split_batch(batch: Any, has_target: bool) -> tuple[Any, Any]:
-    """The inputs and the target."""
+def split_batch(batch: object, has_target: bool) -> tuple[object, object]:
+    """Returns the inputs and the target."""
     if not has_target:
         return batch, None
     if not isinstance(batch, tuple | list) or len(batch) != 2:
@@ -92,7 +94,7 @@ def split_batch(batch: Any, has_target: bool) -> tuple[Any, Any]:
     return batch[0], batch[1]
 
 
-def call_model(model: torch.nn.Module, inputs: Any) -> Any:
+def call_model(model: torch.nn.Module, inputs: Any) -> object:
     if isinstance(inputs, Mapping):
         return model(**inputs)
     is_sequence = isinstance(inputs, tuple | list) and not isinstance(inputs, PackedSequence)
@@ -116,11 +118,11 @@ def loss_of(output: Any, loss: Loss | None, target: Any) -> Tensor:
     raise unsupported("", "it returns no scalar loss", "put the labels into the batch, or pass loss=")
 
 
-def count_samples(inputs: Any, target: Any) -> int:
-    """The rows of a target tensor; else those of the first input, its items or its graphs."""
-    arguments = inputs.values() if isinstance(inputs, Mapping) else inputs
-    for part in [target] * isinstance(target, Tensor) + (
-        list(arguments) if isinstance(inputs, Mapping | tuple | list) else [inputs]
+def count_samples(inputs: object, target: object) -> int:
+    """Counts the rows of a target tensor, or else the rows, items or graphs of the first input."""
+    arguments = list(inputs.values()) if isinstance(inputs, Mapping) else inputs
+    for part in [target] * isinstance(target, Tensor) + list(
+        arguments if isinstance(arguments, tuple | list) else [inputs]
     ):
         if isinstance(part, Tensor):
             count = part.size(0) if part.dim() else 0
@@ -132,7 +134,7 @@ def count_samples(inputs: Any, target: Any) -> int:
 
 
 def mapping_like(original: Mapping[Any, Any], items: dict[Any, Any]) -> Mapping[Any, Any]:
-    """Keeps the class where it can, because the model may read the items as attributes."""
+    """Puts the items into the original's class if possible: the model may read them as attributes."""
     if type(original) is dict or not isinstance(original, dict | UserDict):
         return items
     try:
@@ -144,8 +146,8 @@ def mapping_like(original: Mapping[Any, Any], items: dict[Any, Any]) -> Mapping[
     return result
 
 
-def copy_batch(part: Any) -> Any:
-    """With its own tensors, because a data set may refill these while earlier batches are in use."""
+def copy_batch(part: object) -> Any:
+    """Copies a batch with its tensors, because a data set may refill them while the batch is in use."""
     if isinstance(part, Tensor):
         return part.detach().clone().requires_grad_(part.requires_grad)
     if isinstance(part, Mapping):
@@ -154,7 +156,7 @@ def copy_batch(part: Any) -> Any:
 
 
 def without_targets(batch: Any, loss: Loss | None) -> Any:
-    """The part of a training batch that prediction needs."""
+    """Returns the part of a training batch that prediction needs."""
     if loss is not None:
         return batch[0]
     if isinstance(batch, Mapping):
@@ -166,7 +168,7 @@ def _like(sequence: Any, items: list[Any]) -> Any:
     return type(sequence)(*items) if hasattr(sequence, "_fields") else type(sequence)(items)
 
 
-def _kind(part: Any) -> str:
+def _kind(part: object) -> str:
     if isinstance(part, Tensor | _Place):
         return "a tensor"
     if isinstance(part, Mapping):
@@ -177,7 +179,7 @@ def _kind(part: Any) -> str:
     return repr(part) if plain else f"of type {type(part).__name__}"
 
 
-def _collect(expected: Any, part: Any, place: str, found: dict[str, Tensor]) -> None:
+def _collect(expected: object, part: object, place: str, found: dict[str, Tensor]) -> None:
     if isinstance(expected, _Place) and isinstance(part, Tensor):
         found[expected.name] = part
     elif isinstance(expected, dict) and isinstance(part, Mapping) and expected.keys() == set(part):

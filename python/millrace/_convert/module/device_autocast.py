@@ -24,16 +24,16 @@ SPARE = "ipu"  # PyTorch has no kernels for its autocast key, which ranks below 
 _KEY = _torch.AUTOCAST_IPU
 
 
-class _Thread(threading.local):
+class _Emulation(threading.local):
     device: torch.device | None = None
 
 
-_thread = _Thread()
+_thread = _Emulation()
 
 
 @contextlib.contextmanager
 def emulating(device: torch.device) -> Iterator[None]:
-    """Inside, tensors on the host stand for tensors on ``device``."""
+    """Lets tensors on the host stand for tensors on ``device``."""
     outer, _thread.device = _thread.device, device
     try:
         with _torch.IncludeDispatchKeyGuard(_KEY):
@@ -47,7 +47,7 @@ def is_active() -> bool:
 
 
 def update() -> None:
-    """Call after autocast has been turned on or off."""
+    """Brings the spare key in line with the device's autocast. Call it after that is turned on or off."""
     if _thread.device is not None:
         if is_enabled := _torch.is_autocast_enabled(_thread.device.type):
             _intercept(_thread.device.type)
@@ -62,14 +62,14 @@ def redirected() -> Iterator[None]:
         yield
         return
 
-    def on_device(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def on_device(original: Callable[..., object], *args: object, **kwargs: object) -> object:
         args, kwargs = _torch.tree_map_only(str, lambda s: device.type if s == "cpu" else s, (args, kwargs))
         result = original(*args, **kwargs)
         if original is _torch.set_autocast_enabled:
             update()
         return result
 
-    def cast_on_host(value: Any, _: str, dtype: torch.dtype) -> Any:
+    def cast_on_host(value: object, _: str, dtype: torch.dtype) -> object:
         return cast(value, "cpu", dtype)
 
     cast = getattr(autocast_mode, _torch.CAST)
@@ -100,7 +100,7 @@ class _Proxy(Tensor):
         raise RuntimeError(f"the device's autocast calls {func}")
 
 
-def _before_casts(op: Any, /, *args: Any, **kwargs: Any) -> Any:
+def _before_casts(op: _torch.OpOverload, /, *args: object, **kwargs: object) -> object:
     tensors = [leaf for leaf in _torch.tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
     if not tensors or any(isinstance(tensor, _Proxy) for tensor in tensors):
         return _after_casts(op, *args, **kwargs)
@@ -115,14 +115,14 @@ def _after_casts(op: Any, /, *args: Any, **kwargs: Any) -> Any:
         return op(*args, **kwargs)
 
 
-def _cast(tensor: Tensor, *args: Any, **kwargs: Any) -> Tensor:
+def _cast(tensor: Tensor, *args: object, **kwargs: object) -> Tensor:
     result: Tensor = _after_casts(torch.ops.aten.to.dtype, tensor, *args, **kwargs)
     return _Proxy(result) if isinstance(tensor, _Proxy) else result
 
 
 @functools.cache
 def _library(namespace: str) -> Any:
-    """Its kernels last as long as the process."""
+    """Returns the library of a namespace, whose kernels last as long as the process."""
     return torch.library.Library(namespace, "IMPL")  # type: ignore[no-untyped-call]
 
 

@@ -12,11 +12,15 @@ from ... import _torch
 from . import device_autocast, state
 
 
-def is_on_device(part: Any) -> bool:
-    return type(part) in (Tensor, torch.nn.Parameter) and not (part.is_cpu or part.is_meta)
+def is_on_device(part: object) -> bool:
+    return (
+        isinstance(part, Tensor)
+        and type(part) in (Tensor, torch.nn.Parameter)
+        and not (part.is_cpu or part.is_meta)
+    )
 
 
-def uses_device(model: torch.nn.Module, inputs: Iterable[Any]) -> bool:
+def uses_device(model: torch.nn.Module, inputs: Iterable[object]) -> bool:
     return any(map(is_on_device, (*model.parameters(), *model.buffers(), *inputs)))
 
 
@@ -59,14 +63,14 @@ class HostCopies(TorchFunctionMode):
         return self._pairs[id(part)][1]
 
 
-def _host_device(argument: Any) -> Any:
+def _host_device(argument: object) -> object:
     is_device = isinstance(argument, torch.device | str | int)
     return "cpu" if is_device and str(argument) != "meta" else argument
 
 
 @contextlib.contextmanager
 def on_host(model: torch.nn.Module, earlier: Mapping[str, Tensor] | None = None) -> Iterator[HostCopies]:
-    """Inside, the model holds host copies of its tensors. Parameters reuse those of ``earlier``, by name."""
+    """Gives the model host copies of its tensors for a while. Parameters reuse those of ``earlier``."""
 
     def copy_of(name: str, tensor: Tensor) -> Tensor:
         known = (earlier or {}).get(name) if isinstance(tensor, torch.nn.Parameter) else None

@@ -1,8 +1,7 @@
 """Initializes lazy modules with the values that their first call in PyTorch would give them."""
 
 import contextlib
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -17,7 +16,12 @@ class _AllInitialized(BaseException):
     """Ends the forward pass, even through the model's own ``except Exception``."""
 
 
-def initialize(model: torch.nn.Module, forward: Callable[..., Any], args: Any, kwargs: Any) -> None:
+def initialize(
+    model: torch.nn.Module,
+    forward: Callable[..., object],
+    args: Sequence[object],
+    kwargs: Mapping[str, object],
+) -> None:
     """Runs ``forward`` up to its last lazy module, and undoes its other changes to the model.
 
     PyTorch's generator advances, because the initial values are drawn from it.
@@ -25,11 +29,11 @@ def initialize(model: torch.nn.Module, forward: Callable[..., Any], args: Any, k
     waiting = {module for module in model.modules() if _is_waiting(module)}
     if not waiting:
         return
-    before = state.Snapshot(model)
+    before = state.ModuleSnapshot(model)
     buffers = {id(each): (each, each.clone()) for each in model.buffers() if not is_lazy(each)}
-    hooks: dict[torch.nn.Module, Any] = {}
+    hooks: dict[torch.nn.Module, torch.utils.hooks.RemovableHandle] = {}
 
-    def accept(module: torch.nn.Module, args: Any) -> None:
+    def accept(module: torch.nn.Module, args: object) -> None:
         if _is_waiting(module):  # its own forward initializes it
             return
         hooks.pop(module).remove()
@@ -40,7 +44,7 @@ def initialize(model: torch.nn.Module, forward: Callable[..., Any], args: Any, k
 
     args, kwargs = _torch.tree_map_only(Tensor, Tensor.clone, (args, kwargs))  # the model may write into them
     hooks.update({module: module.register_forward_pre_hook(accept) for module in waiting})
-    generators = state.Generators(model)
+    generators = state.GeneratorStates(model)
     try:
         with (
             contextlib.suppress(_AllInitialized),
@@ -58,8 +62,8 @@ def initialize(model: torch.nn.Module, forward: Callable[..., Any], args: Any, k
             buffer.data.copy_(values.detach())
 
 
-def initialize_for_call(model: torch.nn.Module, args: Any, kwargs: Any) -> None:
-    """Does nothing if a submodule has a hook of the user's, which would see two calls."""
+def initialize_for_call(model: torch.nn.Module, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
+    """Initializes a module by its ``forward``, unless a user's hook on a submodule would see two calls."""
     for module in list(model.modules())[1:]:
         own_hooks = _torch.LAZY_HOOK in vars(module)
         if _torch.forward_hooks(module) or len(_torch.forward_pre_hooks(module)) > own_hooks:
@@ -68,6 +72,6 @@ def initialize_for_call(model: torch.nn.Module, args: Any, kwargs: Any) -> None:
 
 
 def _is_waiting(module: torch.nn.Module) -> bool:
-    """After ``load_state_dict`` the tensors exist, but the first call still changes the module's class."""
+    """Whether the module awaits its first call. That changes its class even after ``load_state_dict``."""
     has_hook = isinstance(module, LazyModuleMixin) and _torch.LAZY_HOOK in vars(module)
     return has_hook or any(map(is_lazy, (*module.parameters(recurse=False), *module.buffers(recurse=False))))

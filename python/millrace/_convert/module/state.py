@@ -1,6 +1,7 @@
 """Runs a user's module, and leaves it and the global generators as they were."""
 
 import contextlib
+import functools
 import logging
 import pickle
 import random
@@ -8,7 +9,7 @@ import sys
 import threading
 import types
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -19,10 +20,11 @@ from torch.nn.modules import transformer
 from ... import _torch
 from ..rejection import unsupported
 from . import autocast, threads
+from .guards import refill
 
 
 @contextlib.contextmanager
-def patched(owner: Any, name: str, value: Any) -> Iterator[None]:
+def patched(owner: object, name: str, value: object) -> Iterator[None]:
     original = getattr(owner, name)
     setattr(owner, name, value)
     try:
@@ -33,7 +35,7 @@ def patched(owner: Any, name: str, value: Any) -> Iterator[None]:
 
 @contextlib.contextmanager
 def quiet() -> Iterator[None]:
-    """Traces try sizes that the model rejects, and PyTorch logs or warns about each."""
+    """Silences PyTorch, which would log or warn about each size that a trace tries and the model rejects."""
     logger = logging.getLogger(_torch.fake_tensor.__name__)
     with patched(logger, "disabled", True), warnings.catch_warnings():
         warnings.simplefilter("ignore")
@@ -41,7 +43,7 @@ def quiet() -> Iterator[None]:
 
 
 def named_modules(model: torch.nn.Module, *losses: torch.nn.Module) -> list[tuple[str, torch.nn.Module]]:
-    """The submodules of a model, and those of a loss under the path ``loss``."""
+    """Returns the submodules of a model, and those of a loss under the path ``loss``."""
     return [
         *model.named_modules(),
         *(entry for loss in losses for entry in loss.named_modules(prefix="loss")),
@@ -52,10 +54,10 @@ class Change(NamedTuple):
     path: str
     module: torch.nn.Module
     name: str
-    value: Any
+    value: object
 
 
-class Snapshot:
+class ModuleSnapshot:
     """The attributes of every submodule, with the contents of their lists, sets and dicts."""
 
     def __init__(self, model: torch.nn.Module, *losses: torch.nn.Module) -> None:
@@ -66,7 +68,7 @@ class Snapshot:
         self._of_losses = {each for loss in losses for each in loss.modules()} - set(model.modules())
 
     def changes(self) -> Iterator[Change]:
-        """The attributes that were assigned something else. A loss's buffers count: no run stores them."""
+        """Yields the attributes that have new values. A loss's buffers count, as no run stores them."""
         for path, module, attributes, contents in self._modules:
             now = vars(module)
             if module in self._of_losses:
@@ -78,7 +80,7 @@ class Snapshot:
                     yield Change(path, module, name, value)
 
     def accept(self, module: torch.nn.Module) -> None:
-        """``restore`` will return this submodule to its present state."""
+        """Makes the submodule's present state the one that ``restore`` returns to."""
         now = (module, dict(vars(module)), _contents(module))
         self._modules = [(entry[0], *now) if entry[1] is module else entry for entry in self._modules]
 
@@ -87,15 +89,12 @@ class Snapshot:
 
     def restore(self) -> None:
         for _, module, attributes, contents in self._modules:
-            vars(module).clear()
-            vars(module).update(attributes)
-            for container, items in contents:
-                container.clear()
-                (container.extend if isinstance(container, list) else container.update)(items)
+            for container, items in [(vars(module), attributes), *contents]:
+                refill(container, items)
 
 
 def named_tensors(model: torch.nn.Module) -> dict[str, Tensor]:
-    """Parameters, buffers and other tensors of the state dict, each under its first name."""
+    """Returns the parameters, buffers and other tensors of the state dict, each under its first name."""
     first: dict[int, tuple[str, Tensor]] = {}
     entries = model.state_dict(keep_vars=True).items()
     for name, tensor in (*model.named_parameters(), *model.named_buffers(), *entries):
@@ -106,12 +105,12 @@ def named_tensors(model: torch.nn.Module) -> dict[str, Tensor]:
 
 @contextlib.contextmanager
 def substituted(model: torch.nn.Module, values: Mapping[str, Tensor]) -> Iterator[None]:
-    """The model holds these values, by the names of ``named_tensors``. Tied tensors stay tied."""
+    """Puts these values, named as by ``named_tensors``, into the model for a while. Ties are kept."""
     replacements = {}
     for name, tensor in named_tensors(model).items():
         if name in values:
             replacements[id(tensor)] = _in_place_of(tensor, values[name].detach())
-    before = Snapshot(model)
+    before = ModuleSnapshot(model)
     try:
         for module in model.modules():
             for holder in (_torch.parameters(module), _torch.buffers(module)):
@@ -130,7 +129,7 @@ def _in_place_of(tensor: Tensor, value: Tensor) -> Tensor:
     return parameter
 
 
-def _equal(value: Any, other: Any) -> bool:
+def _equal(value: object, other: object) -> bool:
     return type(value) is type(other) and bool(value == other)
 
 
@@ -139,7 +138,7 @@ def _contents(module: torch.nn.Module) -> list[tuple[Any, Any]]:
     return [(value, value.copy()) for value in vars(module).values() if type(value).__name__ in kinds]
 
 
-class Generators:
+class GeneratorStates:
     """The states of Python's and NumPy's generators, global or held by a submodule."""
 
     def __init__(self, model: torch.nn.Module) -> None:
@@ -159,7 +158,7 @@ class Generators:
         ]
 
     def rewind(self) -> list[tuple[str, str]]:
-        """Restores them. Returns the path and name of those that were used."""
+        """Restores the states. Returns the path and name of each generator that was used."""
         used = []
         for key, read, write, before in self._states:
             if pickle.dumps(read()) != pickle.dumps(before):
@@ -173,9 +172,7 @@ def _state_access(generator: Any) -> tuple[Any, Any]:
         return generator.getstate, generator.setstate
     if hasattr(generator, "get_state"):
         return generator.get_state, generator.set_state
-    return lambda: generator.bit_generator.state, lambda value: setattr(
-        generator.bit_generator, "state", value
-    )
+    return lambda: generator.bit_generator.state, functools.partial(setattr, generator.bit_generator, "state")
 
 
 @contextlib.contextmanager
@@ -183,11 +180,11 @@ def without_checkpoints() -> Iterator[threading.Event]:
     """Calls checkpointed functions directly. The event tells whether there was one."""
     used = threading.Event()
 
-    def direct(function: Any, preserve_rng_state: bool, *args: Any) -> Any:
+    def direct(function: Callable[..., object], preserve_rng_state: bool, *args: object) -> object:
         used.set()
         return function(*args)
 
-    def no_checkpoint(*args: Any, **kwargs: Any) -> Iterator[None]:
+    def no_checkpoint(*args: object, **kwargs: object) -> Iterator[None]:
         used.set()
         yield
 
@@ -202,7 +199,7 @@ def without_checkpoints() -> Iterator[threading.Event]:
 
 
 def uncompiled(module: torch.nn.Module) -> torch.nn.Module:
-    """Without the wrapper that ``torch.compile`` returns."""
+    """Removes the wrapper that ``torch.compile`` returns."""
     inner = _torch.children(module).get(_torch.ORIGINAL_MODULE)
     return module if inner is None else uncompiled(inner)
 
@@ -211,17 +208,17 @@ def uncompiled_name(name: str) -> str:
     return ".".join(part for part in name.split(".") if part != _torch.ORIGINAL_MODULE)
 
 
-def without_compilation() -> contextlib.AbstractContextManager[Any]:
-    """Inside, compiled modules and functions run their Python code."""
+def without_compilation() -> contextlib.AbstractContextManager[object]:
+    """Makes compiled modules and functions run their Python code."""
     is_in_use = _torch.DYNAMO in sys.modules
     return torch.compiler.set_stance("force_eager") if is_in_use else contextlib.nullcontext()
 
 
-class _Thread(threading.local):
+class _ConverterThread(threading.local):
     is_converting = False
 
 
-this_thread = _Thread()
+this_thread = _ConverterThread()
 
 
 @contextlib.contextmanager
@@ -232,7 +229,7 @@ def isolated(model: torch.nn.Module, gradients: bool) -> Iterator[None]:
         stack.enter_context(torch.random.fork_rng(devices=[]))
         stack.enter_context(torch.inference_mode(False))
         stack.enter_context(torch.set_grad_enabled(gradients))
-        stack.callback(Snapshot(model).restore)
+        stack.callback(ModuleSnapshot(model).restore)
         stack.enter_context(without_checkpoints())
         stack.enter_context(without_compilation())
         stack.enter_context(autocast.isolated())
@@ -244,7 +241,7 @@ def isolated(model: torch.nn.Module, gradients: bool) -> Iterator[None]:
 
 @contextlib.contextmanager
 def borrowed(model: torch.nn.Module, training: bool) -> Iterator[None]:
-    """The ``isolated`` model in the given mode, without key-value caches."""
+    """Isolates the model, puts it into training or evaluation mode, and turns off key-value caches."""
     with isolated(model, training), contextlib.ExitStack() as stack:
         if not training or not model.training:
             stack.callback(model.train, model.training)  # an override may do more than set flags

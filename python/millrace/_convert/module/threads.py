@@ -4,8 +4,8 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any
 
+from torch.nn import Module
 from torch.nn.modules import module as modules
 
 from ... import _torch
@@ -17,7 +17,7 @@ _converting = threading.RLock()
 
 @contextlib.contextmanager
 def one_at_a_time() -> Iterator[None]:
-    """Two conversions at once would restore each other's patches."""
+    """Waits until no other thread converts, because two conversions would undo each other's patches."""
     if not _converting.acquire(timeout=_WAIT_S):
         raise Error(f"another thread has been converting a model for {_WAIT_S} s", code="timeout")
     try:
@@ -27,11 +27,11 @@ def one_at_a_time() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def replaced(owner: Any, name: str, function: Callable[..., Any]) -> Iterator[None]:
-    """Other threads still call the original function or method."""
+def replaced(owner: object, name: str, function: Callable[..., object]) -> Iterator[None]:
+    """Replaces a function or method for this thread. Other threads still call the original."""
     original, thread = getattr(owner, name), threading.get_ident()
 
-    def either(*args: Any, **kwargs: Any) -> Any:
+    def either(*args: object, **kwargs: object) -> object:
         return (function if threading.get_ident() == thread else original)(*args, **kwargs)
 
     setattr(owner, name, either)
@@ -42,25 +42,25 @@ def replaced(owner: Any, name: str, function: Callable[..., Any]) -> Iterator[No
 
 
 @dataclass
-class _Hook:
-    function: Callable[[modules.Module], None]
+class _ThreadHook:
+    function: Callable[[Module], None]
     thread: int
 
-    def __call__(self, module: modules.Module, *_: Any) -> None:
+    def __call__(self, module: Module, *_: object) -> None:
         if threading.get_ident() == self.thread:
             self.function(module)
 
 
 @contextlib.contextmanager
-def around_modules(before: Callable[[Any], None], after: Callable[[Any], None]) -> Iterator[None]:
-    """Both get each module that this thread calls."""
+def around_modules(before: Callable[[Module], None], after: Callable[[Module], None]) -> Iterator[None]:
+    """Calls ``before`` and ``after`` with each module that this thread calls."""
     with (
-        modules.register_module_forward_pre_hook(_Hook(before, threading.get_ident())),
-        modules.register_module_forward_hook(_Hook(after, threading.get_ident())),
+        modules.register_module_forward_pre_hook(_ThreadHook(before, threading.get_ident())),
+        modules.register_module_forward_hook(_ThreadHook(after, threading.get_ident())),
     ):
         yield
 
 
 def has_global_hooks() -> bool:
-    """Whether the script has registered a hook for all modules."""
-    return not all(isinstance(hook, _Hook) for hooks in _torch.GLOBAL_HOOKS for hook in hooks.values())
+    """Returns whether the script has registered a hook for all modules."""
+    return not all(isinstance(hook, _ThreadHook) for hooks in _torch.GLOBAL_HOOKS for hook in hooks.values())

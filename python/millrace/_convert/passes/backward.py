@@ -1,4 +1,4 @@
-"""A layer's forward, input-gradient and weight-gradient graphs, traced through autograd."""
+"""Traces a layer through autograd into its forward, input-gradient and weight-gradient graphs."""
 
 import json
 from collections.abc import Collection, Mapping, Sequence
@@ -10,15 +10,15 @@ from ..._errors import Error
 from ..capture import float32_regions
 from ..capture.recorder import Recorder
 from ..capture.symbolic import Symbols
-from ..capture.trace import TraceError
-from ..ir.graph import Call, Json, Node, Value, aten, bind, dependents, needed, shape_argument, to_json
+from ..capture.tracer import TraceError
+from ..ir.graph import ModuleCall, Node, Value, aten, bind, dependents, needed, shape_argument, to_json
+from ..ir.model_format import GraphEntry
 from ..rejection import unsupported
-from . import fusion
 from .cuts import Layer
 
 
 @dataclass
-class _Graphs:
+class _LayerGraphs:
     """The nodes and outputs of the three graphs, which read ``sources``."""
 
     sources: list[Value]
@@ -32,32 +32,25 @@ class Differentiator:
 
     def __init__(self, hints: Mapping[str, int]) -> None:
         self._symbols = Symbols({**hints, "N": hints["B"]})
-        self._known: dict[str, _Graphs] = {}
+        self._known: dict[str, _LayerGraphs] = {}
 
     def graphs(
         self, layer: Layer, names: Mapping[Value, str], varying: Collection[Value], flows: Sequence[bool]
-    ) -> tuple[list[Json], list[Value]]:
-        """The three graphs, and the weights that the third has an entry for.
+    ) -> tuple[list[GraphEntry], list[Value]]:
+        """Returns the three graphs, and the weights that the third has an entry for.
 
         ``names`` names what the layer is given, ``varying`` is what may need a gradient, and
         ``flows`` tells which outputs receive one.
         """
-        results = {value for node in layer.nodes for value in node.results}
-        read = [
-            *(value for node in layer.nodes for value in node.inputs),
-            *layer.outputs,
-            *layer.updates.values(),
-        ]
+        results = {value for node in layer.unfused for value in node.results}
+        read = [*(value for node in layer.unfused for value in node.inputs), *layer.results]
         sources = list(dict.fromkeys([*layer.previous, *(value for value in read if value not in results)]))
         weights = [value for value in sources if value in varying and value not in layer.previous]
         first_site = next((node.site for node in layer.nodes if node.site is not None), 0)
         buffers = [layer.reads[name] for name in layer.updates if name in layer.reads]
         steady = [value in layer.reads.values() and value not in buffers for value in sources]
-        form = to_json(
-            _shift_sites(layer.nodes, -first_site),
-            [*layer.outputs, *layer.updates.values()],
-            {value: str(index) for index, value in enumerate(sources)},
-        )
+        numbers = {value: str(index) for index, value in enumerate(sources)}
+        form = to_json(_shift_sites(layer.nodes, -first_site), layer.results, numbers)
         types = [(str(value.dtype), value.shape, value in varying) for value in sources]
         key = json.dumps([form, types, steady, flows, len(layer.previous)])
         if key not in self._known:
@@ -68,9 +61,8 @@ class Differentiator:
         used.update(value for outputs in known.outputs for value in outputs if value)
         pairs = zip(known.nodes, known.outputs, strict=True)
         shift = first_site - known.first_site
-        return [
-            to_json(_shift_sites(nodes, shift), outputs, local, used) for nodes, outputs in pairs
-        ], weights
+        graphs = [to_json(_shift_sites(nodes, shift), outputs, local, used) for nodes, outputs in pairs]
+        return graphs, weights
 
     def _trace(
         self,
@@ -80,10 +72,10 @@ class Differentiator:
         steady: list[bool],
         flows: Sequence[bool],
         first_site: int,
-    ) -> _Graphs:
+    ) -> _LayerGraphs:
         symbols = self._symbols
         recorder = Recorder(symbols)
-        recorder.scope = (Call(layer.name, "", 0),)
+        recorder.scope = (ModuleCall(layer.name, "", 0),)
         own = [Value(value.dtype, value.shape) for value in sources]
         fakes = {
             value: recorder.given(copy).requires_grad_(value in varying)
@@ -99,7 +91,7 @@ class Differentiator:
         try:
             # The trace has the guards already, from `derivatives`.
             with recorder, symbols.suppress_guards(), torch.enable_grad():
-                float32_regions.replay_marked(fusion.fused_nodes(layer), fakes, symbols.size, recorder.nodes)
+                float32_regions.replay_marked(layer.nodes, fakes, symbols.size, recorder.nodes)
                 count = len(recorder.nodes)
                 roots = [value for value in seeds if fakes[value].requires_grad]
                 if roots:
@@ -121,7 +113,7 @@ class Differentiator:
             reason = "its backward pass can be traced for one batch size only"
             raise TraceError(unsupported(layer.name, reason, _ADVICE))
         outputs: list[list[Value | None]] = [
-            [recorder.value(fakes[value]) for value in (*layer.outputs, *layer.updates.values())],
+            [recorder.value(fakes[value]) for value in layer.results],
             [found.get(value) for value in layer.previous],
             [found.get(value) for value in targets if value not in layer.previous],
         ]
@@ -130,14 +122,14 @@ class Differentiator:
             copy for copy, value in zip(own, sources, strict=True) if copy in fixed and value in varying
         }
         nodes = _split(recorder.nodes[:count], recorder.nodes[count:], outputs, fixed, weights)
-        return _Graphs(own, nodes, outputs, first_site)
+        return _LayerGraphs(own, nodes, outputs, first_site)
 
 
 _ADVICE = "replace the operator with an equivalent one"
 
 
 def _shift_sites(nodes: Sequence[Node], shift: int) -> list[Node]:
-    """Shallow copies that share their results with the originals, for writing out."""
+    """Renumbers the random sites, in shallow copies that share their results with the originals."""
     result = list(nodes)
     for index, node in enumerate(nodes):
         if node.site is not None:
@@ -178,7 +170,7 @@ def _split(
     steady: set[Value],
     weights: set[Value],
 ) -> list[list[Node]]:
-    """The second graph has what the input gradients need and whatever reads a weight.
+    """Divides the nodes among the three graphs. The second also gets whatever reads a weight.
 
     It repeats what the forward pass computed from the model's tensors alone, so that no weight
     is saved and the backward pass can use a newer version.

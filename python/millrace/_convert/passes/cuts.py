@@ -7,25 +7,33 @@ from dataclasses import dataclass, field
 
 import torch
 
-from ..capture.trace import Trace
 from ..ir import sizes
-from ..ir.graph import Call, Json, Node, Value, aten, bind, dependents, flops, leaves, needed
+from ..ir.graph import ModuleCall, Node, Value, aten, bind, dependents, flops, leaves, needed, readers
+from ..ir.model_format import LayerEntry, value_name
+from ..ir.trace import Trace
 from ..rejection import unsupported
-from .shares import Program
+from .shares import MicrobatchProgram
 
 _WANTED_LAYERS = 4
 
 
 @dataclass
 class Layer:
-    """``previous`` are the outputs of the layer before. ``reads`` names the model's tensors in use."""
-
     name: str
     nodes: list[Node]
-    previous: list[Value]
+    previous: list[Value]  # the outputs of the layer before
     outputs: list[Value]
     updates: dict[str, Value]
-    reads: dict[str, Value]
+    reads: dict[str, Value]  # the model's tensors that it uses
+    unfused: list[Node] = field(default_factory=list)  # see `pipeline`
+
+    @property
+    def results(self) -> list[Value]:
+        return [*self.outputs, *self.updates.values()]
+
+    def given_names(self, program: MicrobatchProgram) -> dict[Value, str]:
+        names = {value: f"statistic.{index}" for index, value in enumerate(program.statistics)}
+        return names | {value: f"previous.{index}" for index, value in enumerate(self.previous)}
 
 
 @dataclass
@@ -36,23 +44,23 @@ class _Unit:
 
 
 def _is_product(node: Node) -> bool:
-    """Grouped products do not count: that would change the layers of runs that have checkpoints."""
+    """Whether it has FLOPs. Grouped products do not count, which keeps the layers of existing checkpoints."""
     return bool(flops(node)) and node.name != "_grouped_mm"
 
 
 def _cost(nodes: Sequence[Node]) -> float:
-    """At nominal sizes, so that the cuts do not depend on the example."""
+    """Sums the FLOPs at nominal sizes, so that the cuts do not depend on the example."""
     nominal: dict[str, int] = defaultdict(lambda: 128)
     return sum(abs(sizes.evaluate(flops(node), nominal)) for node in nodes if _is_product(node))
 
 
 class _Cutter:
-    """A node has a place in one layer, or floats: every layer that needs it computes it.
+    """Places each node in one layer, or lets it float: every layer that needs it then computes it.
 
     Views of weights float, and so do cheap values that depend on no weight, such as masks.
     """
 
-    def __init__(self, trace: Trace, program: Program, buffers: Collection[str]) -> None:
+    def __init__(self, trace: Trace, program: MicrobatchProgram, buffers: Collection[str]) -> None:
         self.trace, self.program = trace, program
         self.given = set(program.statistics)
         self.nodes = needed(
@@ -71,13 +79,9 @@ class _Cutter:
             elif not anchored.isdisjoint(node.inputs) or (flops(node) and node.results[0] in signals):
                 self.placed.append(node)
                 anchored.update(node.results)
-        uses: dict[Value, set[int]] = defaultdict(set)
-        for index, node in enumerate(self.placed):
-            for value in node.inputs:
-                uses[value].add(index)
-        made = {value: {index} for index, node in enumerate(self.placed) for value in node.results}
+        uses, places = readers(self.placed), {node: index for index, node in enumerate(self.placed)}
         self.buffer_uses = {  # the placed nodes that read or update each changing buffer
-            name: sorted(uses[trace.sources[name]] | made.get(new, set()))
+            name: sorted(places[node] for node in (*uses[trace.sources[name]], new.node) if node in places)
             for name, new in program.updates.items()
         }
 
@@ -85,7 +89,7 @@ class _Cutter:
         return [self.weight_of[value] for node in nodes for value in node.inputs if value in self.weight_of]
 
     def units(self, nodes: Sequence[Node], depth: int = 0, name: str = "model") -> list[_Unit]:
-        """The calls of blocks and leaves, and the operators between them."""
+        """Groups the nodes into the calls of blocks and leaves, and the operators between them."""
         result = []
         total = _cost(self.placed)
         for scope, group in itertools.groupby(nodes, lambda node: node.scope[depth : depth + 1]):
@@ -106,7 +110,7 @@ class _Cutter:
         return result
 
     def starts(self) -> dict[int, str]:
-        """The names of the layers, by the index of their first placed node."""
+        """Returns the names of the layers, by the index of their first placed node."""
         starts: dict[int, str] = {}
         index, start, after_block, is_open = 0, 0, False, False
         for unit in self.units(self.placed):
@@ -128,7 +132,7 @@ class _Cutter:
         return dict(sorted(starts.items()))
 
     def _between_selections(self) -> set[int]:
-        """The cuts that no value crosses whose size depends on data."""
+        """Returns the cuts that no value crosses whose size depends on data."""
         allowed = set(range(len(self.placed)))
         places = {value: index for index, node in enumerate(self.placed) for value in node.results}
         for index, node in enumerate(self.placed):
@@ -138,7 +142,7 @@ class _Cutter:
         return allowed
 
     def _allowed(self) -> set[int]:
-        """All uses of a changing buffer stay in one layer."""
+        """Returns the possible cuts that also keep all uses of a changing buffer in one layer."""
         allowed = self._between_selections()
         for uses in self.buffer_uses.values():
             if uses:
@@ -146,7 +150,7 @@ class _Cutter:
         return allowed
 
     def _extra_cut(self, starts: list[int], allowed: set[int]) -> int:
-        """For a small model: the best further cut, before a weight product if possible; 0 if none."""
+        """Finds the best further cut of a small model, before a weight product if possible; 0 if none."""
         options = []
         for start, end in itertools.pairwise([*starts, len(self.placed)]):
             for index in allowed.intersection(range(start + 1, end)):
@@ -162,7 +166,7 @@ class _Cutter:
                     options.append((is_product, is_border, min(_cost(before), _cost(after)), -index))
         return -max(options)[-1] if options else 0
 
-    def follow(self, training: Sequence[Json]) -> dict[Node, int]:
+    def follow(self, training: Sequence[LayerEntry]) -> dict[Node, int]:
         """Puts each node into the training layer that holds its weights."""
         reads = [_tensors_read(layer) for layer in training]
         owned = {name for layer in training for name in (*layer["parameters"], *layer["buffers"])}
@@ -183,7 +187,7 @@ class _Cutter:
         return {node: places[node] for node in self.placed}
 
     def layers(self, names: Sequence[str], places: dict[Node, int]) -> list[Layer]:
-        """Built from the last layer, since each one must supply what later layers read."""
+        """Builds the layers from the last one back, since each must supply what later layers read."""
         program = self.program
         result: list[Layer] = []
         order = {value: index for index, value in enumerate(leaves([node.results for node in self.nodes]))}
@@ -202,12 +206,8 @@ class _Cutter:
             previous = sorted(filter(is_earlier, read), key=order.__getitem__)
             reads = {name: value for name, value in self.trace.sources.items() if value in read}
             if not outputs:
-                outputs = [Value(torch.bool, ())]
-                nodes.append(
-                    Node(
-                        aten.zeros.default, bind(aten.zeros.default, [[]], {"dtype": torch.bool}), [*outputs]
-                    )
-                )
+                outputs, zeros = [Value(torch.bool, ())], aten.zeros.default
+                nodes.append(Node(zeros, bind(zeros, [[]], {"dtype": torch.bool}), [*outputs]))
                 result[-1].previous = outputs
             result.append(Layer(names[index], nodes, previous, outputs, updates, reads))
             outputs = previous
@@ -217,7 +217,7 @@ class _Cutter:
         return next((places[self.placed[index]] for index in self.buffer_uses[buffer]), 0)
 
 
-def _is_numbered(call: Call) -> bool:
+def _is_numbered(call: ModuleCall) -> bool:
     return any(character.isdigit() for character in call.path.rpartition(".")[2])
 
 
@@ -230,13 +230,12 @@ def _repeats_blocks(nodes: Sequence[Node], depth: int) -> bool:
     return max(kinds.values(), default=0) > 1
 
 
-def _tensors_read(layer: Json) -> set[str]:
-    arguments = leaves([node["args"] for node in layer["forward"]["nodes"]])
-    values = [leaf.get("value", "") for leaf in arguments if isinstance(leaf, dict)]
+def _tensors_read(layer: LayerEntry) -> set[str]:
+    values = map(value_name, leaves([node["args"] for node in layer["forward"]["nodes"]]))
     return {*layer["parameters"], *layer["buffers"], *(name.removeprefix("tensor.") for name in values)}
 
 
-def cut(trace: Trace, program: Program) -> list[Layer]:
+def cut(trace: Trace, program: MicrobatchProgram) -> list[Layer]:
     cutter = _Cutter(trace, program, program.updates)
     starts = cutter.starts()
     names, seen = [], Counter[str]()
@@ -249,7 +248,7 @@ def cut(trace: Trace, program: Program) -> list[Layer]:
     )
 
 
-def cut_like(trace: Trace, program: Program, training: Sequence[Json]) -> list[Layer]:
-    """The layers of the training manifest, for a graph in evaluation mode."""
+def cut_like(trace: Trace, program: MicrobatchProgram, training: Sequence[LayerEntry]) -> list[Layer]:
+    """Cuts a graph in evaluation mode into the layers of the training manifest."""
     cutter = _Cutter(trace, program, {name for layer in training for name in layer["buffers"]})
     return cutter.layers([layer["name"] for layer in training], cutter.follow(training))

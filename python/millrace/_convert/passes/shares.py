@@ -16,11 +16,23 @@ from ..analysis.order import Indivisible, SampleOrder
 from ..analysis.positions import Positions
 from ..analysis.routing import Routing
 from ..capture import value_checks
-from ..capture.trace import Trace
 from ..ir import sizes, traits
 from ..ir.custom_gradient import CustomGradient, nonlinear_gradient
-from ..ir.graph import Node, Size, SizeOf, Value, aten, bind, leaves, needed, size_argument
-from ..ir.sizes import Expr
+from ..ir.graph import (
+    Argument,
+    Node,
+    Operator,
+    Size,
+    SizeOf,
+    Value,
+    aten,
+    bind,
+    leaves,
+    needed,
+    size_argument,
+)
+from ..ir.sizes import Expr, Shape
+from ..ir.trace import Trace
 from ..ir.traits import Trait
 
 _MEAN, _SUM = 1, 2
@@ -30,34 +42,35 @@ _SHAPE_ARGUMENTS = {"N", "groups", "input_sizes", "repeats", "shape", "size", "s
 
 
 @dataclass
-class Program:
-    """The graph to cut into layers. It reads ``statistics`` instead of computing them."""
+class MicrobatchProgram:
+    """The graph that one microbatch runs. It reads ``statistics`` instead of computing them."""
 
     nodes: list[Node]
     outputs: list[Value]
     updates: dict[str, Value] = field(default_factory=dict)
     statistics: list[Value] = field(default_factory=list)
-    whole_batch: str = ""
+    why_undivided: str = ""  # empty if the batch can be divided
     repeats: dict[Value, Expr] = field(default_factory=dict)  # see SampleOrder.repeats; by traced output
+    partial: list[bool] = field(default_factory=list)  # per output of a call
 
 
 def mixes_samples(node: Node) -> bool:
-    """Batch normalization in training mode. Instance normalization has the batch in its channels."""
+    """Whether it is batch norm in training mode. Instance norm has the batch in its channels instead."""
     is_norm = node.name.startswith("_native_batch_norm_legit") and node.named.get("training", False)
     return bool(is_norm) and not sizes.has_batch(node.args[0].shape[1:2])
 
 
-def _whole(expr: Expr) -> Any:
+def _whole(expr: Expr) -> Argument:
     return size_argument(sizes.substitute(expr, {"B": "N"}))
 
 
-class _Rewriter:
+class _Divider:
     def __init__(self, trace: Trace) -> None:
         self.nodes: list[Node] = []
         self.values: dict[Value, Value] = {}
         self.partial: set[Value] = set()
         self.statistics: list[Value] = []
-        self.denominators: dict[int, Any] = {}  # by function call: label smoothing divides twice
+        self.denominators: dict[int, Argument] = {}  # by function call: label smoothing divides twice
         changing = [
             value for name, value in trace.sources.items() if name in {*trace.weights, *trace.updates}
         ]
@@ -71,13 +84,15 @@ class _Rewriter:
         self._masks: dict[Expr, Value] = {}  # by the number of elements that they select
         self._origin = Node(aten.alias.default, [None], [])
 
-    def emit(self, op: Any, dtype: torch.dtype, shape: Iterable[Expr], /, *args: Any, **kwargs: Any) -> Value:
-        result = Value(dtype, tuple(shape))
+    def emit(
+        self, op: Operator, dtype: torch.dtype, shape: Shape, /, *args: Argument, **kwargs: Argument
+    ) -> Value:
+        result = Value(dtype, shape)
         self._append(Node(op, bind(op, args, kwargs), [result], self._origin.scope, self._origin.function))
         return result
 
     def share(self, value: Any) -> Any:
-        """A term that is the same in all parts counts in proportion to their samples."""
+        """Scales a term that is the same in all parts by this part's fraction of the samples."""
         fraction = ("truediv", "B", "N")
         if isinstance(value, Value):
             if value in self.partial:
@@ -127,18 +142,18 @@ class _Rewriter:
         else:
             self._append(node)
         if isinstance(node.op, CustomGradient):
-            self._check_backward(original)
+            self._check_backward(original, node.op)
         elif indexes_by_batch_size:
             raise Indivisible(node, "computes an index from the size of the batch")
         if not is_routed:
             self.order.add(original)
 
-    def _whole_count(self, shape: Iterable[Expr], dtype: torch.dtype) -> Any:
-        """The number of elements of that shape in the whole batch."""
+    def _whole_count(self, shape: Iterable[Expr], dtype: torch.dtype) -> Argument:
+        """Returns the number of elements of that shape in the whole batch."""
         size = sizes.product(shape)
         if not sizes.depends_on_data([size]):
             return _whole(size)
-        factors = list(size[1:] if size[0] == "mul" else [size])
+        factors = list(sizes.factors_of(size))
         counts = [factor for factor in factors if sizes.depends_on_data([factor])]
         mask = self._masks.get(counts[0])
         if len(counts) > 1 or mask is None or mask in self._weighted:
@@ -152,9 +167,9 @@ class _Rewriter:
         return count
 
     def _check_indices(self, node: Node, own_indices: list[Value]) -> None:
-        """An offset from the data must not lead before a part's first row, where an index wraps around."""
+        """Asserts that no offset from the data leads before a part's first row, where an index wraps."""
 
-        def emit(op: Any, like: Value, *args: Any) -> Value:
+        def emit(op: Operator, like: Value, *args: Argument) -> Value:
             return self.emit(op, like.dtype, like.shape, *args)
 
         message = "an index leads from one sample to an earlier one, so the batch cannot be divided"
@@ -165,12 +180,10 @@ class _Rewriter:
             count = self.emit(aten.sum.default, torch.int64, (), negative)
             node.args = node.arguments({index: value_checks.asserted(emit, [index], count, message)[0]})
 
-    def _check_backward(self, marker: Node) -> None:
-        """A custom backward pass may sum over the batch for a weight, but not for the samples' gradients."""
-        op = marker.op
-        for value, original in zip(
-            op.reads, [*marker.results, *marker.args[1], *marker.args[2]], strict=False
-        ):
+    def _check_backward(self, marker: Node, op: CustomGradient) -> None:
+        """Raises if a custom backward pass sums over the batch for the samples' gradients."""
+        originals = [*marker.results, *marker.args[1], *marker.args[2]]
+        for value, original in zip(op.reads, originals, strict=False):
             self._positions.alias(value, original)
         reduced: set[Value] = set()
         for node in op.nodes:
@@ -203,7 +216,8 @@ class _Rewriter:
             self._statistic(node.results)
             return
         self.order.require_same_order(original)
-        result, count = node.results[0], None
+        result = node.results[0]
+        count: Argument = None
         reduction = node.named.get("reduction")
         if node.name == "mean":
             shape = node.args[0].shape
@@ -245,7 +259,7 @@ class _Rewriter:
         return count
 
     def _combine(self, node: Node) -> None:
-        """An operator on partial values must be linear in them."""
+        """Adds an operator on partial values, which must be linear in them."""
         if any(sizes.has_batch(value.shape) for value in (*node.inputs, *node.results)):
             source = next(value for value in node.inputs if value in self.partial)
             raise Indivisible(self._reduction(source), "applies a sum or mean over the batch to each sample")
@@ -276,7 +290,7 @@ class _Rewriter:
 
 
 def _is_linear(node: Node, varies: list[bool]) -> bool:
-    """Whether the node is linear in the one argument that ``varies``."""
+    """Returns whether the node is linear in the one argument that ``varies``."""
     if sum(varies) != 1:
         return False
     if traits.has(node.op, Trait.PRODUCT):
@@ -287,7 +301,7 @@ def _is_linear(node: Node, varies: list[bool]) -> bool:
 
 
 def _indexes_by_batch_size(node: Node) -> bool:
-    """Whether ``B`` occurs in an integer argument that is no size of the result."""
+    """Returns whether ``B`` occurs in an integer argument that is no size of the result."""
     has_samples = any(sizes.has_batch(value.shape) for value in node.results)
     cuts_batch = traits.has(node.op, Trait.SPLICE) and traits.works_along_batch(node)
     if has_samples and (cuts_batch or node.name == "arange"):
@@ -301,7 +315,7 @@ def _indexes_by_batch_size(node: Node) -> bool:
 
 
 def _why_mixed(node: Node) -> str:
-    """Why a sample's results may depend on other samples or on its position; empty if they do not."""
+    """Says why a sample's results may depend on other samples or on its position; "" if they do not."""
     if not traits.is_known(node.op):
         return "calls an operator that is not known to keep samples apart"
     if not any(sizes.has_batch(value.shape) for value in node.inputs):
@@ -312,7 +326,7 @@ def _why_mixed(node: Node) -> str:
 
 
 def _batch_norm_state(trace: Trace) -> set[str]:
-    """The buffers that only batch normalization changes, which it may do once per microbatch."""
+    """Returns the buffers that only batch normalization changes, which it may do once per microbatch."""
     names = set()
     for name, value in trace.updates.items():
         node = value.node
@@ -321,58 +335,73 @@ def _batch_norm_state(trace: Trace) -> set[str]:
     return names
 
 
-def _rewrite(trace: Trace) -> tuple[_Rewriter, Value]:
-    rewriter = _Rewriter(trace)
+def _divide(trace: Trace) -> tuple[_Divider, Value]:
+    divider = _Divider(trace)
     for name in sorted(trace.updates.keys() - _batch_norm_state(trace)):
         node = trace.updates[name].node or trace.nodes[-1]
         raise Indivisible(node, f"changes the buffer '{name}' in every forward pass")
     for node in trace.nodes:
-        rewriter.add(node)
-    return rewriter, rewriter.share(rewriter.values.get(trace.outputs[0], trace.outputs[0]))
+        divider.add(node)
+    return divider, divider.share(divider.values.get(trace.outputs[0], trace.outputs[0]))
 
 
-def undivided(trace: Trace, reason: str = "") -> Program:
-    return Program(trace.nodes, trace.outputs, trace.updates, whole_batch=reason)
-
-
-def for_training(trace: Trace) -> Program:
+def for_training(trace: Trace, why_undivided: str = "") -> MicrobatchProgram:
+    """Returns the program that computes a microbatch's share of the loss, or else the whole loss."""
+    if why_undivided:
+        return MicrobatchProgram(trace.nodes, trace.outputs, trace.updates, why_undivided=why_undivided)
     try:
-        rewriter, loss = _rewrite(trace)
+        divider, loss = _divide(trace)
     except Indivisible as reason:
-        return undivided(trace, str(reason))
-    updates = {name: rewriter.values[value] for name, value in trace.updates.items()}
-    nodes = needed(rewriter.nodes, [loss, *updates.values()])
-    return Program(nodes, [loss], updates, rewriter.statistics)
+        return for_training(trace, str(reason))
+    updates = {name: divider.values[value] for name, value in trace.updates.items()}
+    nodes = needed(divider.nodes, [loss, *updates.values()])
+    return MicrobatchProgram(nodes, [loss], updates, divider.statistics)
 
 
-def for_outputs(trace: Trace, outputs: list[Value]) -> tuple[Program, list[bool]]:
-    """For any traced values, with whether each is partial. Raises ``Indivisible``."""
+def for_prediction(trace: Trace) -> MicrobatchProgram:
+    return MicrobatchProgram(trace.nodes, trace.outputs, trace.updates)
+
+
+def for_outputs(trace: Trace, outputs: list[Value], why_undivided: str = "") -> MicrobatchProgram:
+    """Returns the program that computes a microbatch's part of any traced values, or else their whole."""
+    try:
+        if not why_undivided:
+            return _divide_outputs(trace, outputs)
+    except Indivisible as reason:
+        why_undivided = str(reason)
+    return MicrobatchProgram(trace.nodes, outputs, why_undivided=why_undivided)
+
+
+def _divide_outputs(trace: Trace, outputs: list[Value]) -> MicrobatchProgram:
     if node := nonlinear_gradient(trace.nodes):
         raise Indivisible(node, "has a backward pass that is not linear in the gradient")
-    rewriter = _Rewriter(trace)
+    divider = _Divider(trace)
     for node in trace.nodes:
-        rewriter.add(node)
-    own = [rewriter.values[value] for value in outputs]
-    for value in [*outputs, *rewriter.order.concatenated]:
-        rewriter.order.require_order(value)
-        if routed := rewriter.routing.values.get(value):
+        divider.add(node)
+    own = [divider.values[value] for value in outputs]
+    for value in [*outputs, *divider.order.concatenated]:
+        divider.order.require_order(value)
+        if routed := divider.routing.values.get(value):
             raise Indivisible(routed.route, "combines different samples")
-    program = Program(needed(rewriter.nodes, [*own, *rewriter.statistics]), own, {}, rewriter.statistics)
-    program.repeats = {v: rewriter.order.repeats(v) for v in outputs if sizes.has_batch(v.shape)}
-    return program, [value in rewriter.partial for value in own]
+    program = MicrobatchProgram(
+        needed(divider.nodes, [*own, *divider.statistics]), own, {}, divider.statistics
+    )
+    program.repeats = {v: divider.order.repeats(v) for v in outputs if sizes.has_batch(v.shape)}
+    program.partial = [value in divider.partial for value in own]
+    return program
 
 
-def for_evaluation(trace: Trace) -> Program:
-    """The loss, its weight in a mean over batches and, for one classification term, the accuracy."""
+def for_evaluation(trace: Trace) -> MicrobatchProgram:
+    """Returns the program for the loss, its weight among batches and, for one classifier, the accuracy."""
     try:
-        rewriter, loss = _rewrite(trace)
+        divider, loss = _divide(trace)
     except Indivisible:
-        rewriter, loss = _Rewriter(trace), trace.outputs[0]
-        rewriter.nodes = list(trace.nodes)
-    terms = [node for node in rewriter.nodes if node.name in _NLL]
-    emit = rewriter.emit
-    counts = [count for count in rewriter.denominators.values() if not getattr(count, "shape", ())]
-    weight = counts[0] if len(counts) == len(rewriter.denominators) == 1 else Size("B")
+        divider, loss = _Divider(trace), trace.outputs[0]
+        divider.nodes = list(trace.nodes)
+    terms = [node for node in divider.nodes if node.name in _NLL]
+    emit = divider.emit
+    counts = [count for count in divider.denominators.values() if not getattr(count, "shape", ())]
+    weight = counts[0] if len(counts) == len(divider.denominators) == 1 else Size("B")
     op = aten._to_copy.default if isinstance(weight, Value) else aten.scalar_tensor.default
     outputs = [loss, emit(op, torch.float64, (), weight, dtype=torch.float64)]
     if len(terms) == 1:
@@ -382,4 +411,4 @@ def for_evaluation(trace: Trace) -> Program:
         equal = emit(aten.eq.Tensor, torch.bool, target.shape, chosen, target)
         correct = emit(aten.logical_and.default, torch.bool, target.shape, equal, valid)
         outputs += [emit(aten.sum.default, torch.int64, (), flags) for flags in (correct, valid)]
-    return Program(needed(rewriter.nodes, outputs), outputs)
+    return MicrobatchProgram(needed(divider.nodes, outputs), outputs)

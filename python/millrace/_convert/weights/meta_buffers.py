@@ -13,7 +13,7 @@ from ..rejection import unsupported
 
 
 def recompute(model: torch.nn.Module) -> dict[str, Tensor]:
-    """Their values, by name. The model stays unchanged."""
+    """Returns the values of these buffers, by name. The model stays unchanged."""
     values = {}
     for name, buffer in model.named_buffers():
         path, _, leaf = name.rpartition(".")
@@ -23,7 +23,7 @@ def recompute(model: torch.nn.Module) -> dict[str, Tensor]:
 
 
 def _computed(model: torch.nn.Module, path: str, leaf: str) -> Tensor:
-    """Runs each initializer on zeros and on ones: equal results are written in full, and not random."""
+    """Computes a buffer by the first initializer that gives the same result on zeros and on ones."""
     module = model.get_submodule(path)
     for initialize in _initializers(model, path):
         with torch.random.fork_rng(devices=[]), torch.no_grad(), contextlib.suppress(Exception):
@@ -35,7 +35,7 @@ def _computed(model: torch.nn.Module, path: str, leaf: str) -> Tensor:
 
 
 def _initializers(model: torch.nn.Module, path: str) -> Iterator[Callable[[], object]]:
-    """The module's own, then that of the nearest Transformers model around it."""
+    """Yields the module's own initializer, then that of the nearest Transformers model around it."""
     module = model.get_submodule(path)
     if callable(reset := getattr(module, "reset_parameters", None)):
         yield reset
@@ -48,7 +48,7 @@ def _initializers(model: torch.nn.Module, path: str) -> Iterator[Callable[[], ob
 
 
 def _after(initialize: Callable[[], object], module: torch.nn.Module, fill: int) -> dict[str, Tensor]:
-    """The module's buffers after the call, which sees none of its real tensors."""
+    """Runs an initializer on filled copies of the module's buffers, and returns those."""
     scratch = {name: tensor.to("meta") for name, tensor in state.named_tensors(module).items()}
     for name, buffer in module.named_buffers(recurse=False):
         scratch[name] = torch.full_like(buffer, fill, device="cpu")

@@ -7,7 +7,8 @@ from torch import Tensor
 
 from ... import _native, _torch
 from ..._errors import invalid, warn
-from ..ir.graph import Json
+from ..ir import sizes
+from ..ir.model_format import GraphEntry, Manifest, value_name
 
 FORMATS = ("int8", "nf4")
 
@@ -16,10 +17,10 @@ _VIEWS = {"aten::t", "aten::permute", "aten::alias", "aten::detach", "aten::_to_
 _WEIGHT_ARGUMENTS = {"aten::mm": 1, "aten::addmm": 2, "aten::embedding": 0}
 
 
-def choose_formats(training: Json, mapped: Collection[str], wanted: str) -> dict[str, str]:
-    """By name. Embeddings get 8 bits, because a tied output layer loses much accuracy in 4."""
+def choose_formats(training: Manifest, mapped: Collection[str], wanted: str) -> dict[str, str]:
+    """Chooses each matrix's format. Embeddings get 8 bits, as a tied output layer suffers in 4."""
     shapes = {
-        entry["name"]: entry["shape"]
+        entry["name"]: [sizes.evaluate(size, {}) for size in entry["shape"]]
         for entry in training["tensors"]
         if entry["kind"] == "constant" and entry["name"] in mapped and "float" in entry["dtype"]
     }
@@ -42,29 +43,28 @@ def choose_formats(training: Json, mapped: Collection[str], wanted: str) -> dict
     return formats
 
 
-def _weight_uses(graph: Json) -> Iterator[tuple[str, str]]:
-    """The values that an operator reads as its weight, directly or through views, with that operator."""
-    bases: dict[str, str] = {}
+def _weight_uses(graph: GraphEntry) -> Iterator[tuple[str, str]]:
+    """Yields the values that an operator reads as its weight, also through views, with that operator."""
+    bases: dict[str | None, str] = {}
     for node in graph["nodes"]:
         op = node["op"].removesuffix(".default")
         if op in _VIEWS or op in _WEIGHT_ARGUMENTS:
-            argument = node["args"][_WEIGHT_ARGUMENTS.get(op, 0)]
-            value = argument.get("value", "") if isinstance(argument, dict) else ""
+            value = value_name(node["args"][_WEIGHT_ARGUMENTS.get(op, 0)])
             if op in _VIEWS:
                 bases[node["outputs"][0]] = bases.get(value, value)
             else:
                 yield bases.get(value, value), op
 
 
-def with_formats(manifest: Json, formats: Mapping[str, str]) -> Json:
+def with_formats(manifest: Manifest, formats: Mapping[str, str]) -> Manifest:
     constants = [entry["name"] for entry in manifest["tensors"] if entry["kind"] == "constant"]
     names = {each: [name for name in constants if formats.get(name) == each] for each in FORMATS}
-    return manifest | {"quantized": names}
+    return {**manifest, "quantized": names}
 
 
-def dequantized(manifest: Json, tensors: Mapping[str, Tensor]) -> tuple[Json, dict[str, Tensor]]:
-    """A manifest without quantization, and the values with which it computes the same."""
-    plain = dict(manifest)
+def dequantized(manifest: Manifest, tensors: Mapping[str, Tensor]) -> tuple[Manifest, dict[str, Tensor]]:
+    """Returns a manifest without quantization, and the values with which it computes the same."""
+    plain = manifest.copy()
     return plain, dict(tensors) | {
         name: _native.round_to_format(tensors[name], each)
         for each, names in plain.pop("quantized", {}).items()

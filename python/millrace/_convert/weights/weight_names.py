@@ -5,7 +5,6 @@ import sys
 import warnings
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -24,7 +23,7 @@ _NEW_VALUES = (
 
 
 def match(model: torch.nn.Module, stored: Mapping[str, Tensor], path: str) -> dict[str, str]:
-    """The key in the files, by name in the state dict, of each tensor that takes its value from them."""
+    """Maps each name in the state dict whose tensor comes from the files to its key there."""
     owner = next((module for module in model.modules() if is_pretrained(module)), None)
     prefix = getattr(owner, "base_model_prefix", "")
     keys = _renamed(owner, stored)
@@ -55,7 +54,7 @@ def match(model: torch.nn.Module, stored: Mapping[str, Tensor], path: str) -> di
 
 
 def is_pretrained(module: torch.nn.Module) -> bool:
-    """Whether it is from Transformers. Asks the class, because peft's wrappers forward attributes."""
+    """Returns whether it is from Transformers. Asks the class, because peft's wrappers forward attributes."""
     return hasattr(type(module), "base_model_prefix")
 
 
@@ -64,8 +63,8 @@ def uses_peft(module: torch.nn.Module) -> bool:
     return bool(getattr(module, "peft_config", None)) and hasattr(module, "save_pretrained")
 
 
-def _renamed(owner: Any, keys: Iterable[str]) -> dict[str, str]:
-    """The keys under the names that Transformers gives them on loading, without those that it rewrites."""
+def _renamed(owner: torch.nn.Module | None, keys: Iterable[str]) -> dict[str, str]:
+    """Renames the keys as Transformers does on loading, and leaves out those whose values it rewrites."""
     library = sys.modules.get("transformers.conversion_mapping")
     if library is None or not isinstance(owner, sys.modules["transformers"].PreTrainedModel):
         return {key: key for key in keys}
@@ -93,7 +92,7 @@ def _spellings(name: str, prefix: str) -> Iterator[str]:
 
 
 def _is_placeholder_buffer(model: torch.nn.Module, name: str) -> bool:
-    """Accelerate's init_empty_weights leaves buffers on the CPU. Only a new module keeps its own."""
+    """Returns whether the files replace this CPU buffer, as after Accelerate's ``init_empty_weights``."""
     path, _, leaf = name.rpartition(".")
     module = model.get_submodule(path)
     parameters = list(module.parameters())

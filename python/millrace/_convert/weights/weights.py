@@ -16,7 +16,8 @@ from ... import _native, _torch
 from ..._errors import invalid
 from ..._mapped import InFile, read
 from ..ir import half
-from ..ir.graph import Json, aten
+from ..ir.graph import aten
+from ..ir.model_format import Manifest
 from ..module import state
 from . import meta_buffers, quantization, weight_names
 
@@ -26,49 +27,49 @@ _trim_heap = getattr(ctypes.CDLL(None), "malloc_trim", lambda pad: 0)
 
 
 class Weights:
-    """The values are in the model."""
+    """The source of a conversion's weights. This base class finds them in the model."""
 
     in_files = False
 
     def attached(self, model: torch.nn.Module) -> AbstractContextManager[None]:
-        """Inside, the model's tensors are on the CPU. Their values are valid only under ``loading``."""
+        """Puts the model's tensors on the CPU for a while. Their values are valid only under ``loading``."""
         return contextlib.nullcontext()
 
-    def loading(self) -> AbstractContextManager[Any]:
-        """Inside, operators read the values of the attached model's tensors."""
+    def loading(self) -> AbstractContextManager[object]:
+        """Lets operators read the values of the attached model's tensors."""
         return contextlib.nullcontext()
 
     def load(self, tensor: Tensor) -> Tensor:
-        """The values of an attached tensor, or of a view of one."""
+        """Returns the values of an attached tensor, or of a view of one."""
         return tensor
 
     def widened(self, tensor: Tensor) -> Tensor:
-        """An attached tensor with the same values, in float32 if this one has 16 bits."""
+        """Returns an attached tensor with the same values, in float32 if this one has 16 bits."""
         return tensor.detach().to(half.widened(tensor.dtype))
 
     def release(self) -> None:
         """Frees what has been loaded."""
 
     def source(self, name: str, tensor: Tensor) -> Tensor:
-        """What the native model keeps for an attached tensor."""
+        """Returns what the native model keeps for an attached tensor."""
         # Unlike detach(), `data` hides Millrace's own writes from the tensor's version counter.
         return tensor.data
 
     def summary(self, gradient: Tensor) -> Tensor:
-        """What the check keeps of a gradient: a linear function of it."""
+        """Returns what the check keeps of a gradient, which is a linear function of it."""
         return gradient
 
-    def with_formats(self, manifest: Json) -> Json:
+    def with_formats(self, manifest: Manifest) -> Manifest:
         """Adds to a checked manifest which of its constants are quantized."""
         return manifest
 
     def portable(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor | InFile]:
-        """A conversion's tensors for another process, which calls ``resolve``."""
+        """Prepares a conversion's tensors for another process, which calls ``resolve``."""
         return dict(tensors)
 
 
 class FileWeights(Weights):
-    """The model is on the meta device. Its weight matrices stay mapped; buffers and vectors are read."""
+    """Weights in files, for a model on the meta device. Matrices stay mapped; other tensors are read."""
 
     in_files = True
 
@@ -109,15 +110,16 @@ class FileWeights(Weights):
             self._placeholders = {}
             self.release()
 
-    def loading(self) -> AbstractContextManager[Any]:
+    def loading(self) -> AbstractContextManager[object]:
         return _LoadOperands(self)
 
-    def is_placeholder(self, tensor: Any) -> bool:
-        dense = isinstance(tensor, Tensor) and tensor.layout == torch.strided
-        return dense and tensor.untyped_storage().data_ptr() in self._placeholders
+    def is_placeholder(self, tensor: object) -> bool:
+        if not isinstance(tensor, Tensor) or tensor.layout != torch.strided:
+            return False
+        return tensor.untyped_storage().data_ptr() in self._placeholders
 
     def stored_view(self, tensor: Tensor) -> Tensor:
-        """Like ``load`` for a placeholder, but in the file's dtype."""
+        """Loads a placeholder like ``load``, but in the file's dtype."""
         placeholder, stored = self._placeholders[tensor.untyped_storage().data_ptr()]
         if tensor.dtype != placeholder.dtype:
             return self.load(tensor)
@@ -148,7 +150,7 @@ class FileWeights(Weights):
         return self._stored[self._keys[name]] if name in self._keys else tensor.data
 
     def summary(self, gradient: Tensor) -> Tensor:
-        """Sums of its elements with random signs, scaled to the size of one element."""
+        """Sums a gradient's elements with random signs, scaled to the size of one element."""
         rows, rest = divmod(gradient.numel(), _SUMMARY_ELEMENTS)
         if rows == 0:
             return gradient
@@ -159,7 +161,7 @@ class FileWeights(Weights):
             sums[:rest] += tail
             return sums / math.sqrt(rows)
 
-    def with_formats(self, manifest: Json) -> Json:
+    def with_formats(self, manifest: Manifest) -> Manifest:
         if self._quantize is None:
             return manifest
         self._formats = self._formats or quantization.choose_formats(manifest, self._keys, self._quantize)
@@ -172,19 +174,17 @@ class FileWeights(Weights):
         }
 
     def read_all(self, model: torch.nn.Module) -> dict[str, Tensor]:
-        """A copy of every value that the model lacks, by name."""
+        """Reads a copy of every value that the model lacks, by name."""
         tensors = state.named_tensors(model)
         mapped = {name: self._stored[key] for name, key in self._keys.items()}
         return {name: read(value, tensors[name].dtype) for name, value in (self._values | mapped).items()}
 
 
-class _LoadOperands(_torch.TorchDispatchMode):
-    """Autograd saves the placeholders, so the backward pass too holds one operator's weights at a time."""
-
-    supports_higher_order_operators = True
+class _LoadOperands(_torch.DispatchMode):
+    """Loads one operator's weights at a time, also in the backward pass, as autograd saves placeholders."""
 
     def __init__(self, weights: FileWeights) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self._weights = weights
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -230,6 +230,6 @@ def open_weights(
 
 
 def _untouched_like(tensor: Tensor) -> Tensor:
-    """Takes address space but no memory, even in deterministic mode, where ``torch.empty`` fills."""
+    """Allocates address space but no memory, even in deterministic mode, where ``torch.empty`` fills."""
     storage = torch.UntypedStorage(tensor.numel() * tensor.element_size(), device="cpu")  # type: ignore[no-untyped-call]
     return torch.empty(0, dtype=tensor.dtype, device="cpu").set_(storage).view(tensor.shape).detach()

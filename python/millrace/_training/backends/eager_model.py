@@ -73,8 +73,8 @@ class EagerModel:
         with self.restoring_buffers() as stack:
             stack.enter_context(effects.undone({"model": self.model, "loss": self.loss}))
             for root in self._roots():
-                stack.callback(state.Generators(root).rewind)
-                stack.callback(_restore_attributes, root, state.Snapshot(root))
+                stack.callback(state.GeneratorStates(root).rewind)
+                stack.callback(_restore_attributes, root, state.ModuleSnapshot(root))
                 stack.enter_context(
                     _restoring([h for each in root.modules() for h in (_torch.parameters(each), vars(each))])
                 )
@@ -208,7 +208,7 @@ def reporting_failures() -> Iterator[None]:
         raise invalid(f"the model fails on the batch with {type(error).__name__}: {error}") from error
 
 
-def _restore_attributes(model: torch.nn.Module, before: state.Snapshot) -> None:
+def _restore_attributes(model: torch.nn.Module, before: state.ModuleSnapshot) -> None:
     """Except the interceptors that an attached model has gained, which hold its conversions."""
     interceptors = {module: getattr(module, _torch.COMPILED_CALL) for module in model.modules()}
     before.restore()

@@ -15,7 +15,7 @@ from ..._convert.capture.extensions import reject_in_other_processes
 from ..._convert.check.repeats import find_mismatch
 from ..._convert.conversion import repeat_check
 from ..._convert.conversion_cache import OTHER_ARGUMENTS, OTHER_SIZE
-from ..._convert.ir.graph import Json
+from ..._convert.ir.model_format import Manifest
 from ..._convert.module.batch import copy_batch, without_targets
 from ..._convert.rejection import unsupported
 from ..._convert.weights.weights import Weights
@@ -260,11 +260,11 @@ class Graphs:
             self._written = tuple(found)
 
 
-def _weights_by_layer(manifest: Json) -> list[Any]:
+def _weights_by_layer(manifest: Manifest) -> list[tuple[str, set[str], list[str]]]:
     return [(layer["name"], set(layer["parameters"]), layer["buffers"]) for layer in manifest["layers"]]
 
 
-def _order_like(first: Json, manifest: Json) -> None:
+def _order_like(first: Manifest, manifest: Manifest) -> None:
     """The order of a layer's parameters decides their places in the workers' flat buffers."""
     for original, layer in zip(first["layers"], manifest["layers"], strict=True):
         gradients = dict(zip(layer["parameters"], layer["weight_gradient"]["outputs"], strict=True))

@@ -1,20 +1,14 @@
 """Finds attention, whether PyTorch ran it as one kernel, decomposed it, or the model wrote it out."""
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import torch
 from torch import Tensor
 
-from ...ir.graph import Node, Value, aten
-from ...ir.operators import millrace
+from ...ir.graph import Argument, Value, aten
+from ...ir.operators import AutogradContext, millrace
 from .rewriter import FULL_PRECISION, Rewriter, is_last_dim, is_number
-
-
-def fuse(nodes: Sequence[Node], outputs: Sequence[Value]) -> list[Node]:
-    return Rewriter(nodes, outputs).run([_drop_empty_cache, _fuse_flash, _fuse_decomposed])
 
 
 @dataclass
@@ -26,8 +20,8 @@ class _Scores:
     is_causal: bool = False
 
 
-def _drop_empty_cache(graph: Rewriter, output: Value) -> None:
-    """A new key-value cache appends to a constant without elements."""
+def drop_empty_cache(graph: Rewriter, output: Value) -> None:
+    """Removes the concatenation with an empty constant that starts a key-value cache."""
     if (node := graph.producer(output, "cat")) and len(node.args[0]) == 2:
         old, new = node.args[0]
         while copy := graph.producer(old, "clone", "detach"):
@@ -36,13 +30,13 @@ def _drop_empty_cache(graph: Rewriter, output: Value) -> None:
             graph.replace([output], aten.clone.default, new, memory_format=torch.contiguous_format)
 
 
-def _fuse_flash(graph: Rewriter, output: Value) -> None:
+def fuse_flash(graph: Rewriter, output: Value) -> None:
     if node := graph.producer(output, "_scaled_dot_product_flash_attention_for_cpu"):
         query, key, value, _, is_causal, mask, scale = node.args
         _replace(graph, node.results, _Scores(query, key, scale, mask, is_causal), value, softmax="flash")
 
 
-def _fuse_decomposed(graph: Rewriter, output: Value) -> None:
+def fuse_decomposed(graph: Rewriter, output: Value) -> None:
     factors = _factors(graph, output)
     if not factors or output.dtype not in FULL_PRECISION:
         return
@@ -64,7 +58,7 @@ def _fuse_decomposed(graph: Rewriter, output: Value) -> None:
 
 
 def _factors(graph: Rewriter, product: Value) -> tuple[Value, Value] | None:
-    """Of ``torch.matmul`` on four dimensions."""
+    """Returns the operands of a ``torch.matmul`` on four dimensions, if the product is one."""
     reshape = graph.producer(product, "reshape")
     bmm = reshape and graph.producer(reshape.args[0], "bmm")
     if not bmm or product.shape[2:] != bmm.results[0].shape[1:]:
@@ -78,8 +72,8 @@ def _factors(graph: Rewriter, product: Value) -> tuple[Value, Value] | None:
     return (found[0], found[1]) if len(found) == 2 else None
 
 
-def _without_dropout(graph: Rewriter, weights: Value) -> tuple[Value, dict[str, Any]]:
-    """The operand of a dropout, and the fused operator's arguments that repeat its draws."""
+def _without_dropout(graph: Rewriter, weights: Value) -> tuple[Value, dict[str, Argument]]:
+    """Returns the operand of a dropout, and the fused operator's arguments that repeat its draws."""
     for source, noise in graph.operands(weights, "mul"):
         flags, factor = graph.unscaled(noise)
         cast = graph.producer(flags, "_to_copy")
@@ -109,7 +103,7 @@ def _scores(graph: Rewriter, value: Value) -> _Scores | None:
 
 
 def _masked_scores(graph: Rewriter, masked: Value) -> _Scores | None:
-    def scores_of(source: Any, mask: Any) -> _Scores | None:
+    def scores_of(source: Value, mask: Value) -> _Scores | None:
         fits = isinstance(source, Value) and (source.shape, source.dtype) == (masked.shape, masked.dtype)
         return _scores(graph, source) if fits and isinstance(mask, Value) else None
 
@@ -157,7 +151,9 @@ def _unrepeated(graph: Rewriter, heads: Value) -> Value:
     return source if source.shape == grouped == (*repeated[:2], *repeated[3:]) else heads
 
 
-def _replace(graph: Rewriter, results: list[Value], scores: _Scores, value: Value, **options: Any) -> None:
+def _replace(
+    graph: Rewriter, results: list[Value], scores: _Scores, value: Value, **options: Argument
+) -> None:
     pair = [_unrepeated(graph, scores.key), _unrepeated(graph, value)]
     if pair[0].shape[1] != pair[1].shape[1]:
         pair = [scores.key, value]
@@ -175,24 +171,26 @@ def _new_heads(like: Tensor, width: int) -> Tensor:
     return like.new_empty((batch, rows, heads, width)).transpose(1, 2)
 
 
-def _attention(query: Tensor, key: Tensor, value: Tensor, *_: Any) -> tuple[Tensor, Tensor]:
+def _attention(query: Tensor, key: Tensor, value: Tensor, *_: object) -> tuple[Tensor, Tensor]:
     dtype = torch.promote_types(query.dtype, torch.float32)
     return _new_heads(query, value.shape[3]), query.new_empty(query.shape[:3], dtype=dtype)
 
 
-def _attention_backward(query: Tensor, key: Tensor, value: Tensor, *rest: Any) -> tuple[Tensor | None, ...]:
+def _attention_backward(
+    query: Tensor, key: Tensor, value: Tensor, *rest: object
+) -> tuple[Tensor | None, ...]:
     of_scores = query.new_empty((*query.shape[:3], key.shape[2])) if rest[-1] else None
     return *(_new_heads(each, each.shape[3]) for each in (query, key, value)), of_scores
 
 
-def _save(ctx: Any, inputs: tuple[Any, ...], output: tuple[Tensor, Tensor]) -> None:
+def _save(ctx: AutogradContext, inputs: tuple[object, ...], output: tuple[Tensor, Tensor]) -> None:
     ctx.arguments = inputs
     ctx.mark_non_differentiable(output[1])
     ctx.save_for_backward(*output)
 
 
-def _differentiate(ctx: Any, gradient: Tensor, _: Tensor) -> tuple[Tensor | None, ...]:
-    """Autograd sums the scores' gradient to the shape of the mask."""
+def _differentiate(ctx: AutogradContext, gradient: Tensor, _: Tensor) -> tuple[Tensor | None, ...]:
+    """Returns the gradients. Autograd sums that of the scores to the shape of the mask."""
     needs = ctx.needs_input_grad
     gradients = millrace.attention_backward(*ctx.arguments, gradient, *ctx.saved_tensors, needs[3])
     return *gradients, *[None] * (len(needs) - len(gradients))

@@ -1,32 +1,33 @@
 """Rewrites that leave fewer passes over memory, and need no operator of their own."""
 
 import math
-from collections.abc import Sequence
-from typing import Any
 
-from ...ir.graph import Node, Value, aten
+from ...ir.graph import Node, Value, aten, readers
+from ..cuts import Layer
 from .rewriter import FULL_PRECISION, Rewriter
 
 _ACTIVATIONS = {"gelu", "relu", "sigmoid", "silu", "tanh"}
 
 
 def fuse_gelu(graph: Rewriter, output: Value) -> None:
-    """``0.5 * x * (1 + tanh(sqrt(2 / pi) * (x + 0.044715 * x ** 3)))``."""
+    """Fuses ``0.5 * x * (1 + tanh(sqrt(2 / pi) * (x + 0.044715 * x ** 3)))``."""
 
-    def source(value: Any, factor: float) -> Value | None:
+    def source(value: Value, factor: float) -> Value | None:
         found = graph.unscaled(value)
         return found[0] if found[1] == factor else None
 
     for half, gate in graph.operands(output, "mul"):
         for tangent, one in graph.operands(gate, "add"):
             tanh = graph.producer(tangent, "tanh") if one == 1 and output.dtype in FULL_PRECISION else None
-            for x, cubic in graph.operands(tanh and source(tanh.args[0], math.sqrt(2 / math.pi)), "add"):
+            for x, cubic in graph.operands(
+                source(tanh.args[0], math.sqrt(2 / math.pi)) if tanh else None, "add"
+            ):
                 if source(half, 0.5) is x and graph.base(source(cubic, 0.044715), 3) is x:
                     graph.replace([output], aten.gelu.default, x, approximate="tanh")
 
 
 def scale_narrow_factor(graph: Rewriter, output: Value) -> None:
-    """``(a @ b) * s`` becomes ``(a * s) @ b`` where ``a`` is much smaller, as in a low-rank adapter."""
+    """Turns ``(a @ b) * s`` into ``(a * s) @ b`` where ``a`` is much smaller, as in a low-rank adapter."""
     scaling = graph.producer(output, "mul", "div")
     scaled, factor = graph.unscaled(output)
     if not scaling or scaled is not scaling.args[0] or output.dtype not in FULL_PRECISION:
@@ -47,16 +48,16 @@ def scale_narrow_factor(graph: Rewriter, output: Value) -> None:
         graph.replace([output], product.op, left, right)
 
 
-def delay_activations(nodes: Sequence[Node]) -> list[Node]:
+def delay_activations(layer: Layer) -> list[Node]:
     """Moves each activation down to a multiplication that is its first reader, as in SwiGLU.
 
     The two then form one pointwise chain, and so do their gradients.
     """
-    first_readers = {value: node for node in reversed(nodes) for value in node.inputs}
+    uses = readers(layer.nodes)
     delayed: dict[Node, list[Node]] = {}
     result = []
-    for node in nodes:
-        reader = first_readers.get(node.results[0])
+    for node in layer.nodes:
+        reader = next(iter(uses[node.results[0]]), None)
         if node.name in _ACTIVATIONS and reader and reader.name == "mul":
             delayed.setdefault(reader, []).append(node)
         else:

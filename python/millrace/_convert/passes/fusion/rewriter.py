@@ -1,18 +1,17 @@
 """Matches and replaces patterns in a list of nodes."""
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
 
-from ...ir.graph import Node, Value, bind, leaves, needed
-from ...ir.sizes import Expr
+from ...ir.graph import Argument, Node, Operator, Value, bind, needed, readers
+from ...ir.sizes import Shape
 
 FULL_PRECISION = (torch.float32, torch.float64)
 
 
-def is_number(argument: Any) -> bool:
+def is_number(argument: Argument) -> bool:
     return type(argument) in (int, float)
 
 
@@ -21,15 +20,14 @@ def is_last_dim(dim: int, value: Value) -> bool:
 
 
 class Rewriter:
-    """Layers share nodes and values with the trace, so neither is modified.
+    """Rewrites a layer's nodes without modifying them or their values, which the trace shares.
 
     A replaced result keeps its ``Value``, whose ``node`` is still the traced one.
     """
 
     def __init__(self, nodes: Sequence[Node], outputs: Sequence[Value]) -> None:
         self._original, self._outputs = nodes, outputs
-        read = leaves([outputs, [node.args for node in nodes]])
-        self._uses = Counter(leaf for leaf in read if isinstance(leaf, Value))
+        self._readers = readers(nodes)
         self._nodes: list[Node] = []
         self._producers: dict[Value, Node] = {}
 
@@ -44,8 +42,8 @@ class Rewriter:
         current = [node for node in self._nodes if self._producers[node.results[0]] is node]
         return needed(current, self._outputs)
 
-    def producer(self, value: Any, *names: str) -> Node | None:
-        """The node that computes the value, if it has one of these operators.
+    def producer(self, value: Argument, *names: str) -> Node | None:
+        """Returns the node that computes the value, if it has one of these operators.
 
         A pattern does not reach into a region without autocast, whose dtype the fused operator would lose.
         """
@@ -55,16 +53,16 @@ class Rewriter:
         return node if node.name in names else None
 
     def has_one_use(self, value: Value) -> bool:
-        return self._uses[value] == 1
+        return len(self._readers[value]) + self._outputs.count(value) == 1
 
-    def operands(self, value: Any, name: str) -> Iterator[tuple[Any, Any]]:
-        """Of a plain ``add`` or ``mul``, in both orders."""
+    def operands(self, value: Argument, name: str) -> Iterator[tuple[Any, Any]]:
+        """Yields the operands of a plain ``add`` or ``mul``, in both orders."""
         node = self.producer(value, name)
         if node and node.named.get("alpha", 1) == 1:
             yield node.args[0], node.args[1]
             yield node.args[1], node.args[0]
 
-    def base(self, power: Any, exponent: float) -> Value | None:
+    def base(self, power: Argument, exponent: float) -> Value | None:
         node = self.producer(power, "pow")
         return node.args[0] if node and node.args[1] == exponent else None
 
@@ -74,7 +72,7 @@ class Rewriter:
         return value
 
     def unscaled(self, value: Value) -> tuple[Value, float]:
-        """The value as a tensor times a constant."""
+        """Splits the value into a tensor and a constant factor."""
         value = self.uncloned(value)
         node = self.producer(value, "mul", "div")
         if not node or len(node.args) != 2 or not is_number(node.args[1]) or not node.args[1]:
@@ -84,12 +82,14 @@ class Rewriter:
         source, factor = self.unscaled(node.args[0])
         return source, factor * node.args[1] if node.name == "mul" else factor / node.args[1]
 
-    def emit(self, op: Any, dtype: torch.dtype, shape: Iterable[Expr], /, *args: Any, **kwargs: Any) -> Value:
-        result = Value(dtype, tuple(shape))
+    def emit(
+        self, op: Operator, dtype: torch.dtype, shape: Shape, /, *args: Argument, **kwargs: Argument
+    ) -> Value:
+        result = Value(dtype, shape)
         self.replace([result], op, *args, **kwargs)
         return result
 
-    def replace(self, results: Sequence[Value], op: Any, /, *args: Any, **kwargs: Any) -> None:
+    def replace(self, results: Sequence[Value], op: Operator, /, *args: Argument, **kwargs: Argument) -> None:
         last = self._nodes[-1]
         node = Node(
             op, bind(op, args, kwargs), [], last.scope, last.function, allows_autocast=last.allows_autocast

@@ -1,12 +1,10 @@
 """Finds ``x * rsqrt(mean(x ** 2) + epsilon) * weight`` over the last dimension."""
 
-from typing import Any
-
 import torch
 from torch import Tensor
 
 from ...ir.graph import Value
-from ...ir.operators import millrace
+from ...ir.operators import AutogradContext, millrace
 from .rewriter import FULL_PRECISION, Rewriter, is_last_dim, is_number
 
 
@@ -41,16 +39,16 @@ def _replace(graph: Rewriter, output: Value, x: Value, weight: Value | None, eps
     graph.replace([output, Value(x.dtype, (*x.shape[:-1], 1))], millrace.rms_norm.default, x, weight, epsilon)
 
 
-def _rms_norm(x: Tensor, *_: Any) -> tuple[Tensor, Tensor]:
+def _rms_norm(x: Tensor, *_: object) -> tuple[Tensor, Tensor]:
     return x.new_empty(x.shape), x.new_empty((*x.shape[:-1], 1))
 
 
-def _save(ctx: Any, inputs: tuple[Any, ...], output: tuple[Tensor, Tensor]) -> None:
+def _save(ctx: AutogradContext, inputs: tuple[Tensor, ...], output: tuple[Tensor, Tensor]) -> None:
     ctx.mark_non_differentiable(output[1])
     ctx.save_for_backward(*inputs[:2], output[1])
 
 
-def _differentiate(ctx: Any, gradient: Tensor, _: Tensor) -> tuple[Tensor | None, ...]:
+def _differentiate(ctx: AutogradContext, gradient: Tensor, _: Tensor) -> tuple[Tensor | None, ...]:
     arguments = (*ctx.saved_tensors, gradient)
     of_weight = millrace.rms_norm_weight_gradient(*arguments) if ctx.needs_input_grad[1] else None
     return millrace.rms_norm_backward(*arguments), of_weight, None

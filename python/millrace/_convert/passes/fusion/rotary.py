@@ -1,13 +1,12 @@
 """Finds rotary position embeddings: ``x * cos + turned(x) * sin``."""
 
 import itertools
-from typing import Any
 
 import torch
 from torch import Tensor
 
 from ...ir.graph import Value
-from ...ir.operators import millrace
+from ...ir.operators import AutogradContext, millrace, save_arguments
 from .rewriter import FULL_PRECISION, Rewriter, is_last_dim
 
 
@@ -25,7 +24,7 @@ def fuse(graph: Rewriter, output: Value) -> None:
 
 
 def _is_turned(graph: Rewriter, turned: Value, x: Value, interleaved: bool) -> bool:
-    """Whether it has ``(-b, a)`` for each pair ``(a, b)`` of ``x``."""
+    """Returns whether it has ``(-b, a)`` for each pair ``(a, b)`` of ``x``."""
     width, reshape = x.shape[-1], graph.producer(turned, "reshape")
     join = (
         reshape and graph.producer(reshape.args[0], "stack") if interleaved else graph.producer(turned, "cat")
@@ -41,22 +40,19 @@ def _is_turned(graph: Rewriter, turned: Value, x: Value, interleaved: bool) -> b
 
 
 def _columns(graph: Rewriter, part: Value, x: Value) -> range | None:
-    """Those of ``x`` that it consists of."""
+    """Returns the columns of ``x`` that ``part`` consists of, if it is a slice of ``x``."""
     node = graph.producer(part, "slice", "split", "split_with_sizes")
     if not node or node.args[0] is not x or not is_last_dim(node.named["dim"], x):
         return None
     if node.name == "slice":
         is_fixed = all(isinstance(bound, int | None) for bound in node.args[2:])
         return range(x.shape[-1])[slice(*node.args[2:])] if is_fixed else None
-    widths = [piece.shape[-1] for piece in node.results[: node.results.index(part) + 1]]
-    return range(sum(widths[:-1]), sum(widths)) if all(isinstance(each, int) for each in widths) else None
+    pieces = node.results[: node.results.index(part) + 1]
+    widths = [width for piece in pieces if isinstance(width := piece.shape[-1], int)]
+    return range(sum(widths[:-1]), sum(widths)) if len(widths) == len(pieces) else None
 
 
-def _save(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:
-    ctx.arguments = inputs
-
-
-def _differentiate(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
+def _differentiate(ctx: AutogradContext, gradient: Tensor) -> tuple[Tensor | None, ...]:
     x, cos, sin, interleaved, transposed = ctx.arguments
     of_cos = of_sin = None
     if any(ctx.needs_input_grad[1:3]):
@@ -69,4 +65,4 @@ def _differentiate(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
 
 
 torch.library.register_fake("millrace::rotary", lambda x, *_: x.new_empty(x.shape))
-torch.library.register_autograd("millrace::rotary", _differentiate, setup_context=_save)
+torch.library.register_autograd("millrace::rotary", _differentiate, setup_context=save_arguments)

@@ -4,19 +4,14 @@ A row is the part of a tensor at one sample and one position. ``liveness`` finds
 must compute, as ``sets`` that the graphs derive from the batch. ``packing`` rewrites the layers.
 """
 
-from collections.abc import Sequence
-
-from ...capture.trace import Trace
-from .. import fusion
+from ...ir.trace import Trace
 from ..cuts import Layer
-from ..shares import Program
+from ..shares import MicrobatchProgram
 from .liveness import analyse
 from .packing import packed
 
 
-def skip_dead_rows(trace: Trace, program: Program, layers: Sequence[Layer]) -> list[Layer]:
-    """Also fuses attention, since the analysis knows only that form."""
-    layers = list(map(fusion.with_attention, layers))
+def skip_dead_rows(trace: Trace, program: MicrobatchProgram, layers: list[Layer]) -> list[Layer]:
     if any(node.name.startswith("as_strided") for node in program.nodes):  # packing changes strides
         return layers
     liveness = analyse(trace, program, layers)

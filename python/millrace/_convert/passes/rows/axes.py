@@ -1,4 +1,4 @@
-"""Where the rows of a tensor lie, and which operators keep rows apart."""
+"""Follows the rows of a tensor through the operators that keep rows apart."""
 
 import functools
 import importlib
@@ -18,11 +18,11 @@ sympy: Any = importlib.import_module("sympy")  # PyTorch's dependency, which has
 Grid = tuple[Expr, Expr]  # the numbers of samples and of positions
 
 _PRIMES = filter(sympy.isprime, itertools.count(1 << 40))
-_prime_of: dict[Any, int] = defaultdict(_PRIMES.__next__)
+_prime_of: dict[object, int] = defaultdict(_PRIMES.__next__)
 
 
 class Axis(NamedTuple):
-    """``step`` is the ``code`` of the distance between neighbours. It is 1 unless ``dim`` merges several."""
+    """Where samples or positions lie. ``step`` is the ``code`` of their distance within ``dim``."""
 
     dim: int
     step: int = 1
@@ -32,7 +32,7 @@ Axes = tuple[Axis, ...]  # of the samples and of the positions
 
 
 class Operand(NamedTuple):
-    """An axis is None where the operand is broadcast along it."""
+    """An argument of a node that has rows. An axis is None where the operand is broadcast along it."""
 
     argument: int
     value: Value
@@ -43,7 +43,7 @@ class Operand(NamedTuple):
         return None if None in self.axes else tuple(filter(None, self.axes))
 
 
-def _polynomial(size: Expr) -> Any:
+def _polynomial(size: Expr) -> object:
     if isinstance(size, tuple) and size[0] in ("add", "mul"):
         return (sympy.Add if size[0] == "add" else sympy.Mul)(*map(_polynomial, size[1:]))
     return sympy.Integer(size) if isinstance(size, int) else sympy.Symbol(str(size))
@@ -51,7 +51,7 @@ def _polynomial(size: Expr) -> Any:
 
 @functools.cache
 def code(size: Expr) -> int:
-    """A prime stands for each irreducible factor. So if codes divide each other, the sizes always do."""
+    """Encodes a size with a prime for each irreducible factor, so codes divide only where sizes always do."""
     if isinstance(size, int):
         return size
     number, factors = sympy.factor_list(_polynomial(size))
@@ -63,12 +63,12 @@ def _elements(shape: Sequence[Expr]) -> int:
 
 
 def can_pack(shape: Sequence[Expr], axes: Axes, grid: Grid) -> bool:
-    """Whether the dimensions of the axes hold nothing else."""
+    """Returns whether the dimensions of the axes hold nothing else."""
     return _elements([shape[dim] for dim in {axis.dim for axis in axes}]) == _elements(grid)
 
 
 def row_operands(node: Node, axes: Axes, grid: Grid) -> list[Operand] | None:
-    """The operands that have rows, for results with these axes. None unless the node keeps rows apart."""
+    """Finds the operands with rows, for results with these axes. None unless the node keeps rows apart."""
     values = [*node.inputs, *node.results]
     if node.is_extension or any(sizes.depends_on_data(value.shape) or 0 in value.shape for value in values):
         return None
@@ -116,7 +116,7 @@ def _reshaped(shape: Sequence[Expr], source: Sequence[Expr], axis: Axis, size: E
 
 
 def _source_dim(node: Node, index: int, value: Value, dim: int) -> int | None:
-    """The dimension of argument ``index`` that becomes dimension ``dim`` of the results."""
+    """Returns the dimension of argument ``index`` that becomes dimension ``dim`` of the results."""
     name, named, rank, own_rank = node.name, node.named, len(node.results[0].shape), len(value.shape)
     is_elementwise = traits.has(node.op, Trait.ELEMENTWISE) and not traits.has(node.op, Trait.LOSS)
     if is_elementwise or (name, index) == ("addmm", 0):

@@ -1,14 +1,13 @@
-"""The values that follow from the batch without weights, so that every layer can compute them."""
+"""Finds the values that follow from the batch without weights, so that every layer can compute them."""
 
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 import torch
 
-from ...capture.trace import Trace
 from ...ir import traits
-from ...ir.graph import Node, Value, aten, bind, flops, map_leaves, needed
-from ...ir.sizes import Expr
+from ...ir.graph import Argument, Node, Operator, Value, aten, bind, flops, map_leaves, needed
+from ...ir.sizes import Shape
+from ...ir.trace import Trace
 from ...ir.traits import Trait
 
 _COPIES = {"clone", "detach"}
@@ -18,11 +17,11 @@ _LARGEST_BIAS = 10_000  # in elements and in value
 
 
 class Known:
-    """``emit`` adds more such values. Equal computations have one ``canonical`` value."""
+    """The set of such values. ``emit`` adds more, and equal computations have one ``canonical`` value."""
 
     def __init__(self, trace: Trace, nodes: Sequence[Node]) -> None:
         self.producers = {value: node for node in nodes for value in node.results}
-        weights = {value for name, value in trace.sources.items() if name in trace.weights}
+        weights = set(trace.weight_values)
         buffers = [value for name, value in trace.sources.items() if name in trace.updates]
         self._unknown = {trace.key, *weights, *buffers, *trace.differentiated}
         tables = {node.args[0] for node in nodes if node.name == "embedding"} & weights
@@ -38,7 +37,7 @@ class Known:
             else:
                 self.add(node)
 
-    def __contains__(self, value: Any) -> bool:
+    def __contains__(self, value: Argument) -> bool:
         return isinstance(value, Value) and value not in self._unknown
 
     def canonical(self, value: Value) -> Value:
@@ -55,14 +54,16 @@ class Known:
         self._canonical.update(zip(node.results, results, strict=True))
         return results
 
-    def emit(self, op: Any, dtype: torch.dtype, shape: Iterable[Expr], /, *args: Any, **kwargs: Any) -> Value:
-        return self.add(Node(op, bind(op, args, kwargs), [Value(dtype, tuple(shape))]))[0]
+    def emit(
+        self, op: Operator, dtype: torch.dtype, shape: Shape, /, *args: Argument, **kwargs: Argument
+    ) -> Value:
+        return self.add(Node(op, bind(op, args, kwargs), [Value(dtype, shape)]))[0]
 
     def nodes_for(self, values: Iterable[Value]) -> list[Node]:
         return needed(self._nodes, values)
 
     def mask_within(self, value: Value | None) -> Value | None:
-        """An attention mask that excludes the same keys as ``value``, or fewer; None excludes none."""
+        """Returns a known attention mask that excludes no more keys than ``value``; None excludes none."""
         if value is None or value.dtype == torch.bool:
             return self.canonical(value) if value and value in self else None
         try:
@@ -70,8 +71,8 @@ class Known:
         except _MayMask:
             return None
 
-    def _without_scores(self, value: Any) -> Value | None:
-        """``value`` with 0 in place of learned terms, or None if that leaves nothing."""
+    def _without_scores(self, value: Argument) -> Value | None:
+        """Replaces the learned terms of ``value`` by 0. Returns None if that leaves nothing."""
         if not isinstance(value, Value):
             raise _MayMask
         node = self.producers.get(value := self.canonical(value))
@@ -95,8 +96,8 @@ class Known:
             return None
         raise _MayMask
 
-    def _choice(self, dtype: torch.dtype, condition: Value, *sides: Any) -> Value:
-        def number(value: Any) -> Value:
+    def _choice(self, dtype: torch.dtype, condition: Value, *sides: Argument) -> Value:
+        def number(value: Argument) -> Value:
             return self.emit(aten.scalar_tensor.default, dtype, (), value, dtype=dtype)
 
         parts = [
@@ -107,7 +108,7 @@ class Known:
 
 
 def _is_bias(table: torch.Tensor | None) -> bool:
-    """Whether it is a small table of small numbers, as that of relative positions is."""
+    """Returns whether it is a small table of small numbers, as that of relative positions is."""
     if table is None or not table.is_cpu or not table.is_contiguous() or table.numel() > _LARGEST_BIAS:
         return False
     return bool((table.detach().abs() < _LARGEST_BIAS).all())
@@ -117,7 +118,7 @@ class _MayMask(Exception):
     """An unknown term may mask the other keys too. A query then attends to masked keys."""
 
 
-def _broadcast(*values: Value) -> list[Expr]:
+def _broadcast(*values: Value) -> Shape:
     rank = max(len(value.shape) for value in values)
     shapes = [(1,) * (rank - len(value.shape)) + value.shape for value in values]
-    return [next((size for size in column if size != 1), 1) for column in zip(*shapes, strict=True)]
+    return tuple(next((size for size in column if size != 1), 1) for column in zip(*shapes, strict=True))

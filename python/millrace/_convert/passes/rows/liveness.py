@@ -4,12 +4,12 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from ...capture.trace import Trace
 from ...ir import sizes, traits
 from ...ir.graph import Node, Value, flops, leaves
+from ...ir.trace import Trace
 from ...ir.traits import Trait
 from ..cuts import Layer
-from ..shares import Program
+from ..shares import MicrobatchProgram
 from .axes import Axes, Axis, Operand, can_pack, code, row_operands
 from .known import Known
 from .origins import Origins
@@ -78,7 +78,7 @@ class Liveness:
         return {(reading.argument, node.args[reading.argument]): rows}
 
     def _follow(self, node: Node, rows: Rows) -> dict[tuple[int, Value], Rows]:
-        """The rows that the node reads, by argument, to compute these."""
+        """Returns the rows that the node reads, by argument, to compute these."""
         grid, first = rows.set.grid, node.args[0]
         fits = all(
             len(v.shape) > max(rows.axes).dim and can_pack(v.shape, rows.axes, grid) for v in node.results
@@ -120,8 +120,8 @@ class Liveness:
         return reads
 
 
-def analyse(trace: Trace, program: Program, layers: Sequence[Layer]) -> Liveness:
-    """Ignores the dead rows that would spare no matrix multiplication."""
+def analyse(trace: Trace, program: MicrobatchProgram, layers: Sequence[Layer]) -> Liveness:
+    """Finds the live rows, ignoring the dead rows that would spare no matrix multiplication."""
     nodes = list(dict.fromkeys(node for layer in layers for node in layer.nodes))
     outputs = [*program.outputs, *program.updates.values()]
     first = Liveness(Known(trace, nodes), nodes, outputs, set(nodes))

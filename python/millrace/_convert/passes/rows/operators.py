@@ -5,7 +5,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ...ir.operators import millrace
+from ...ir.operators import AutogradContext, millrace, save_arguments
 
 PACK, UNPACK = millrace.pack_rows.default, millrace.unpack_rows.default
 
@@ -15,7 +15,7 @@ def _live_rows(mask: Any, samples: int, positions: int, total: int) -> tuple[Ten
     return mask.new_empty(counts, dtype=torch.int64), mask.new_empty((samples, positions))
 
 
-def _attended_rows(live: Tensor, masks: Any, causal: Any, keys: int, transitive: bool) -> Tensor:
+def _attended_rows(live: Tensor, masks: object, causal: object, keys: int, transitive: bool) -> Tensor:
     return live.new_empty((live.shape[0], keys))
 
 
@@ -25,20 +25,17 @@ def _moved(x: Tensor, rows: Tensor, sample_dim: int, position_dim: int, *grid: i
     return x.new_empty([*(grid or rows.shape), *others]).movedim((0, 1), dims)
 
 
-def _save(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:
-    ctx.arguments, ctx.grid = inputs[1:4], [inputs[0].shape[dim] for dim in inputs[2:4]]
+def _differentiate_pack(ctx: AutogradContext, gradient: Tensor) -> tuple[Tensor | None, ...]:
+    x, rows, *dims = ctx.arguments
+    return UNPACK(gradient, rows, *dims, *(x.shape[dim] for dim in dims)), *[None] * 3
 
 
-def _differentiate_pack(ctx: Any, gradient: Tensor) -> tuple[Any, ...]:
-    return UNPACK(gradient, *ctx.arguments, *ctx.grid), *[None] * 3
-
-
-def _differentiate_unpack(ctx: Any, gradient: Tensor) -> tuple[Any, ...]:
-    return PACK(gradient, *ctx.arguments), *[None] * 5
+def _differentiate_unpack(ctx: AutogradContext, gradient: Tensor) -> tuple[Tensor | None, ...]:
+    return PACK(gradient, *ctx.arguments[1:4]), *[None] * 5
 
 
 torch.library.register_fake("millrace::live_rows", _live_rows)
 torch.library.register_fake("millrace::attended_rows", _attended_rows)
 for _op, _gradient in ((PACK, _differentiate_pack), (UNPACK, _differentiate_unpack)):
     torch.library.register_fake(_op, _moved)
-    torch.library.register_autograd(_op, _gradient, setup_context=_save)
+    torch.library.register_autograd(_op, _gradient, setup_context=save_arguments)

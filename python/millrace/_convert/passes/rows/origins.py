@@ -1,4 +1,4 @@
-"""The operators that leave rows of an operand unread: losses, masks and selections."""
+"""Finds the operators that leave rows of an operand unread: losses, masks and selections."""
 
 import itertools
 from collections.abc import Iterator
@@ -15,7 +15,7 @@ from .sets import RowSets
 _SEARCHED_NODES = 16
 
 
-class Reading(NamedTuple):
+class RowsRead(NamedTuple):
     """The node reads those rows of an argument where ``mask``, as [samples, positions], is true."""
 
     argument: int
@@ -27,7 +27,7 @@ class Origins:
     def __init__(self, known: Known, sets: RowSets) -> None:
         self._known, self._sets = known, sets
 
-    def reading(self, node: Node) -> Reading | None:
+    def reading(self, node: Node) -> RowsRead | None:
         name, args, known = node.name, node.args, self._known
         if name in ("nll_loss_forward", "nll_loss2d_forward") and args[1] in known:
             labelled = self._sets.mask(aten.ne.Scalar, args[1].shape, args[1], node.named["ignore_index"])
@@ -46,7 +46,7 @@ class Origins:
             return self._indexed(node)
         return None
 
-    def _indexed(self, node: Node) -> Reading | None:
+    def _indexed(self, node: Node) -> RowsRead | None:
         sets, grid = self._sets, node.args[0].shape[:2]
         if not _is_grid(grid):
             return None
@@ -54,7 +54,7 @@ class Origins:
         chosen = sets.mask(aten.index_put.default, grid, sets.empty_mask(grid), node.args[1], true)
         return self._where(node, 0, chosen, [0, 1])
 
-    def _masked(self, node: Node, argument: int, mask: Value, negated: bool) -> Reading | None:
+    def _masked(self, node: Node, argument: int, mask: Value, negated: bool) -> RowsRead | None:
         value = node.args[argument]
         if not isinstance(value, Value) or value.shape != node.results[0].shape:
             return None
@@ -69,7 +69,7 @@ class Origins:
         rank = len(value.shape)
         return self._where(node, argument, mask, list(range(rank - len(mask.shape), rank)))
 
-    def _one_position(self, node: Node) -> Reading | None:
+    def _one_position(self, node: Node) -> RowsRead | None:
         shape = node.args[0].shape
         dim, samples = node.args[1] % len(shape), sizes.batch_dim(shape)
         if (
@@ -82,15 +82,15 @@ class Origins:
             return None
         own = grid[:1] if node.name == "select" else (grid[0], node.results[0].shape[dim])
         ones = self._sets.mask(aten.ones.default, own, shape_argument(own), dtype=torch.bool)
-        return Reading(0, (Axis(samples), Axis(dim)), self.scattered(node, grid, ones))
+        return RowsRead(0, (Axis(samples), Axis(dim)), self.scattered(node, grid, ones))
 
     def scattered(self, view: Node, grid: Grid, mask: Value) -> Value:
-        """The mask of a ``select`` or ``slice`` of positions, as that of its operand."""
+        """Turns the mask of a ``select`` or ``slice`` of positions into the mask of its operand."""
         op = getattr(aten, f"{view.name}_scatter").default
         return self._sets.mask(op, grid, self._sets.empty_mask(grid), mask, 1, *view.args[2:])
 
-    def _where(self, node: Node, argument: int, mask: Value, dims: list[int]) -> Reading | None:
-        """``dims`` are the argument's dimensions that the mask's belong to."""
+    def _where(self, node: Node, argument: int, mask: Value, dims: list[int]) -> RowsRead | None:
+        """Describes the rows that a mask selects. ``dims`` are the argument's dimensions under the mask."""
         value = node.args[argument]
         dims = [dim for dim, size in zip(dims, mask.shape, strict=True) if size != 1]
         if len(dims) == 2:
@@ -103,11 +103,11 @@ class Origins:
             return None
         mask = self._sets.mask(aten.reshape.default, grid, mask, shape_argument(grid))
         if sizes.has_batch(grid[:1]):
-            return Reading(argument, axes, mask)
-        return Reading(argument, axes[::-1], self._sets.mask(aten.t.default, grid[::-1], mask))
+            return RowsRead(argument, axes, mask)
+        return RowsRead(argument, axes[::-1], self._sets.mask(aten.t.default, grid[::-1], mask))
 
     def _merged_grids(self, value: Value, dim: int) -> Iterator[Grid]:
-        """Guesses from earlier shapes. A wrong order is still correct, but ends the analysis early."""
+        """Guesses from earlier shapes what a dimension merges. A wrong guess only ends the analysis early."""
         size = code(value.shape[dim])
         for _ in range(_SEARCHED_NODES):
             node = self._known.producers.get(value)

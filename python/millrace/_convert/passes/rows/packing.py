@@ -3,17 +3,29 @@
 Between layers, and for attention, tensors keep their shapes, with zeros in the dead rows.
 """
 
-from collections import defaultdict
+import functools
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
 
 import torch
 
-from ...capture.trace import Trace
 from ...ir import sizes
-from ...ir.graph import Node, SizeOf, Value, aten, bind, map_leaves, needed, shape_argument, size_argument
-from ...ir.sizes import Expr
+from ...ir.graph import (
+    Argument,
+    Node,
+    Operator,
+    SizeOf,
+    Value,
+    aten,
+    bind,
+    map_leaves,
+    needed,
+    readers,
+    shape_argument,
+    size_argument,
+)
+from ...ir.sizes import Expr, Shape
+from ...ir.trace import Trace
 from ..cuts import Layer
 from .axes import Axes, Axis, Operand
 from .liveness import Liveness, RowNode, Rows
@@ -43,28 +55,23 @@ def packed(layer: Layer, liveness: Liveness, trace: Trace) -> Layer:
 
 
 def _packed_nodes(layer: Layer, liveness: Liveness) -> dict[Node, RowNode]:
-    """Those that must be, those that follow them, and those that only packed nodes read."""
+    """Chooses the nodes that must be packed, those that follow them, and those that only they read."""
     candidates = {node: liveness.nodes[node] for node in layer.nodes if node in liveness.nodes}
     chosen, results = {}, set[Value]()
     for node, own in candidates.items():
         if own.must_pack or not results.isdisjoint(node.inputs):
             chosen[node] = own
             results.update(node.results)
-    readers: dict[Value, set[Node | None]] = defaultdict(set, {value: {None} for value in layer.outputs})
-    for node in reversed(layer.nodes):
+    uses = readers(layer.nodes)
+    for node in reversed(candidates):
         is_mask = node.results[0].dtype == torch.bool  # which is cheaper to pack than dropout's draws
-        if (
-            node in candidates
-            and not is_mask
-            and all(readers[value] <= chosen.keys() for value in node.results)
-        ):
+        is_output = any(value in layer.outputs for value in node.results)
+        if not is_mask and not is_output and all(each in chosen for v in node.results for each in uses[v]):
             chosen[node] = candidates[node]
-        for value in node.inputs:
-            readers[value].add(node)
     return chosen
 
 
-def _resized(shape: Sequence[Expr], axes: Axes, grid: Sequence[Expr]) -> tuple[Expr, ...]:
+def _resized(shape: Sequence[Expr], axes: Axes, grid: Sequence[Expr]) -> Shape:
     pairs = list(zip(axes, grid, strict=True))
     own = {dim: sizes.product(size for axis, size in pairs if axis.dim == dim) for dim, _ in axes}
     return tuple(own.get(dim, size) for dim, size in enumerate(shape))
@@ -76,7 +83,7 @@ class _Writer:
     def __init__(self) -> None:
         self.nodes: list[Node] = []
         self._whole: dict[Value, Value] = {}
-        self._packed: dict[tuple[Any, Rows], Value] = {}
+        self._packed: dict[tuple[Value | tuple[Value, Shape], Rows], Value] = {}
         self._computed_on: dict[Value, Rows] = {}
         self._sizes: dict[Expr, SizeOf] = {}
 
@@ -95,15 +102,10 @@ class _Writer:
     def add_packed(self, node: Node, own: RowNode) -> None:
         operands = {(each.argument, each.value): self._operand(each, node, own) for each in own.operands}
 
-        def argument(index: int) -> Any:
-            return map_leaves(
-                node.args[index],
-                lambda leaf: (
-                    (operands.get((index, leaf)) or self.whole(leaf)) if isinstance(leaf, Value) else leaf
-                ),
-            )
+        def argument(index: int, leaf: Argument) -> Argument:
+            return (operands.get((index, leaf)) or self.whole(leaf)) if isinstance(leaf, Value) else leaf
 
-        args = list(map(argument, range(len(node.args))))
+        args = [map_leaves(arg, functools.partial(argument, index)) for index, arg in enumerate(node.args)]
         results = {value: replace(value) for value in node.results}
         for value, result in results.items():
             if own.axes is None:
@@ -137,31 +139,27 @@ class _Writer:
             self._packed[key] = self._move(PACK, whole, rows)
         return self._packed[key]
 
-    def _move(self, op: Any, value: Value, rows: Rows) -> Value:
-        """Packs or unpacks it. The operators need a dimension for each axis."""
+    def _move(self, op: Operator, value: Value, rows: Rows) -> Value:
+        """Packs or unpacks a value, reshaped so that each axis has the dimension that the operators need."""
         axes, grids = rows.axes, [rows.set.grid, rows.set.rows.shape]
         old, new = grids if op is PACK else grids[::-1]
         shape, dim = _resized(value.shape, axes, new), axes[0].dim
         if dim == axes[1].dim:
             axes = (Axis(dim), Axis(dim + 1)) if axes[1].step == 1 else (Axis(dim + 1), Axis(dim))
             value = self._reshape(value, _resized([*shape[:dim], 1, *shape[dim:]], axes, old))
-        args = [
-            self.whole(rows.set.rows),
-            axes[0].dim,
-            axes[1].dim,
-            *shape_argument(() if op is PACK else new),
-        ]
+        grid = shape_argument(() if op is PACK else new)
+        args = [self.whole(rows.set.rows), axes[0].dim, axes[1].dim, *grid]
         return self._reshape(self._emit(op, _resized(value.shape, axes, new), value, *args), shape)
 
-    def _reshape(self, value: Value, shape: tuple[Expr, ...]) -> Value:
+    def _reshape(self, value: Value, shape: Shape) -> Value:
         if shape == value.shape:
             return value
         return self._emit(aten.reshape.default, shape, value, self._shape_argument(shape))
 
-    def _shape_argument(self, shape: Sequence[Expr]) -> list[Any]:
+    def _shape_argument(self, shape: Sequence[Expr]) -> list[Argument]:
         return [self._sizes.get(size) or size_argument(size) for size in shape]
 
-    def _emit(self, op: Any, shape: tuple[Expr, ...], value: Value, *args: Any) -> Value:
+    def _emit(self, op: Operator, shape: Shape, value: Value, *args: Argument) -> Value:
         result = Value(value.dtype, shape)
         self.nodes.append(Node(op, bind(op, [value, *args], {}), [result]))
         return result

@@ -2,14 +2,13 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any
 
 import torch
 
 from ...ir import sizes
-from ...ir.graph import Node, Value, aten, shape_argument, size_argument
+from ...ir.graph import Argument, Node, Operator, Value, aten, shape_argument, size_argument
 from ...ir.operators import millrace
-from ...ir.sizes import Expr
+from ...ir.sizes import Expr, Shape
 from .axes import Grid, code
 from .known import Known
 
@@ -20,7 +19,7 @@ Attention = tuple[Value | None, bool]  # its mask, and whether it is causal
 
 @dataclass(eq=False)
 class RowSet:
-    """``rows`` and ``live`` are the results of ``millrace::live_rows``.
+    """A set of live rows. ``rows`` and ``live`` are the results of ``millrace::live_rows``.
 
     ``origins`` are the nodes that leave the other rows unread. If the set has the keys that some ``queries``
     read, it does so through ``attentions``.
@@ -40,13 +39,13 @@ def is_same_grid(one: Grid, other: Grid) -> bool:
 
 
 class RowSets:
-    """None stands for all rows."""
+    """Creates and unites sets of rows. None stands for all rows."""
 
     def __init__(self, known: Known) -> None:
         self._known = known
         self._sets: dict[Value, RowSet] = {}  # by mask
 
-    def mask(self, op: Any, shape: Iterable[Expr], *args: Any, **kwargs: Any) -> Value:
+    def mask(self, op: Operator, shape: Shape, *args: Argument, **kwargs: Argument) -> Value:
         return self._known.emit(op, torch.bool, shape, *args, **kwargs)
 
     def empty_mask(self, grid: Grid) -> Value:
@@ -81,7 +80,7 @@ class RowSets:
         )
 
     def attended(self, queries: RowSet, attention: Attention, keys: Expr) -> RowSet | None:
-        """Self-attention also gives the queries, the keys of its keys, and so on. Blocks then share a set."""
+        """Returns the keys that the queries read. Self-attention takes the closure, so blocks share a set."""
         if attention == (None, False):
             return None
         grid, first, attentions = (queries.grid[0], keys), queries, [attention]

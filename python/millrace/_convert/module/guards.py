@@ -1,22 +1,28 @@
-"""What a trace read outside its inputs. The trace stays valid while none of that changes."""
+"""Tests whether anything has changed that a trace read beside its inputs, which makes it invalid."""
 
 import functools
 import operator
 import types
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
 from ... import _torch
 
-MISSING: Any = object()
+MISSING = object()
 
 _Test = Callable[[Any], bool]
 CONTAINERS = (list, tuple, dict, set, frozenset, deque)
 _VALUES = (bool, int, float, complex, str, bytes, range, slice, torch.device, types.MethodType)
+
+
+class Holder(Protocol):
+    """A dict of variables, or something that is read like one."""
+
+    def get(self, name: str, default: object, /) -> object: ...
 
 
 class Guards:
@@ -28,34 +34,34 @@ class Guards:
 
     def __init__(self, versions: bool = True) -> None:
         self._versions = versions
-        self._places: dict[tuple[int, str], tuple[str, Mapping[str, Any], str]] = {}
-        self._registries: dict[int, tuple[str, dict[str, Any]]] = {}
-        self._tests: list[tuple[str, Mapping[str, Any], str, Any, _Test]] = []
+        self._places: dict[tuple[int, str], tuple[str, Holder, str]] = {}
+        self._registries: dict[int, tuple[str, Mapping[str, object]]] = {}
+        self._tests: list[tuple[str, Holder, str, object, _Test]] = []
 
-    def add(self, label: str, holder: Mapping[str, Any], name: str) -> None:
+    def add(self, label: str, holder: Holder, name: str) -> None:
         self._places.setdefault((id(holder), name), (label, holder, name))
 
-    def add_registry(self, label: str, registry: dict[str, Any]) -> None:
+    def add_registry(self, label: str, registry: Mapping[str, object]) -> None:
         self._registries.setdefault(id(registry), (label, registry))
 
-    def discard(self, holder: Mapping[str, Any], name: str) -> bool:
-        """Returns whether it was read."""
+    def discard(self, holder: Holder, name: str) -> bool:
+        """Stops guarding a name, and returns whether it was read."""
         return self._places.pop((id(holder), name), None) is not None
 
-    def discard_all(self, holder: Mapping[str, Any]) -> list[str]:
-        """Returns the names that were read."""
+    def discard_all(self, holder: Holder) -> list[str]:
+        """Stops guarding a holder, and returns the names that were read in it."""
         return [self._places.pop(key)[2] for key in list(self._places) if key[0] == id(holder)]
 
     def freeze(self) -> None:
-        """Accepts the present values."""
+        """Takes the present values as those that later ones are compared with."""
         self._tests = []
         for label, holder, name in self._places.values():
-            value = holder.get(name, MISSING)
+            value: Any = holder.get(name, MISSING)
             is_mutable = isinstance(value, (*CONTAINERS, Tensor)) or is_array(value)
             are_hooks = name == _torch.FORWARD_HOOKS and is_mutable
             test = self._test_hooks(value) if are_hooks else self._test(value)
             self._tests.append((label, holder, name, object() if is_mutable else value, test))
-        first: dict[int, tuple[dict[str, Any], str]] = {}
+        first: dict[int, tuple[Mapping[str, object], str]] = {}
         for label, registry in self._registries.values():
             self._tests.append((label, {"": registry}, "", None, _has_keys(list(registry))))
             for name, value in registry.items():
@@ -67,13 +73,13 @@ class Guards:
                 self._tests.append((f"{label}.{name}", registry, name, value, test))
 
     def changes(self) -> Iterator[str]:
-        """The names of what differs from the frozen values."""
+        """Yields the label of each value that differs from the frozen one."""
         for label, holder, name, value, test in self._tests:
             now = holder.get(name, MISSING)
             if now is not value and not test(now):
                 yield label
 
-    def _test_hooks(self, hooks: Mapping[int, Any]) -> _Test:
+    def _test_hooks(self, hooks: Mapping[int, object]) -> _Test:
         test = self._test(effective_hooks(hooks))
         return lambda now: test(effective_hooks(now))
 
@@ -105,8 +111,8 @@ class Guards:
         return functools.partial(operator.is_, value)
 
 
-def effective_hooks(hooks: Mapping[int, Any]) -> list[Any]:
-    """Leaves out those that only mark an output as needing a gradient, for activation checkpoints.
+def effective_hooks(hooks: Mapping[int, object]) -> list[object]:
+    """Lists the hooks, except those that only make an output need a gradient for checkpointing.
 
     Transformers adds one more whenever checkpointing is switched on, which some trainers do in every step.
     """
@@ -114,19 +120,19 @@ def effective_hooks(hooks: Mapping[int, Any]) -> list[Any]:
     return [hook for hook, code in codes if code is None or _behaviour(code) != _MARKS_OUTPUT]
 
 
-def _behaviour(code: types.CodeType) -> Any:
+def _behaviour(code: types.CodeType) -> tuple[object, ...]:
     return code.co_code, code.co_names, code.co_consts
 
 
-def _mark_output(module: Any, inputs: Any, output: Tensor) -> None:
+def _mark_output(module: object, inputs: object, output: Tensor) -> None:
     output.requires_grad_(True)
 
 
 _MARKS_OUTPUT = _behaviour(_mark_output.__code__)
 
 
-def _parts_of(value: Any) -> tuple[Any, ...]:
-    """What makes a function equal to one that is built again; empty for anything else."""
+def _parts_of(value: object) -> tuple[object, ...]:
+    """Returns what makes a function equal to one that is built again; () for any other value."""
     if type(value) is functools.partial:
         return value.func, value.args, value.keywords
     if isinstance(value, types.FunctionType) and value.__closure__ is None:
@@ -134,15 +140,21 @@ def _parts_of(value: Any) -> tuple[Any, ...]:
     return ()
 
 
-def is_array(value: Any) -> bool:
+def is_array(value: object) -> bool:
     return type(value).__module__ == "numpy" and hasattr(value, "tobytes")
 
 
-def items_of(container: Any) -> list[Any]:
+def items_of(container: Iterable[object]) -> list[object]:
     return [*container, *container.values()] if isinstance(container, dict) else list(container)
 
 
-def _same_module(module: Any) -> _Test:
+def refill(container: Any, contents: Iterable[Any]) -> None:
+    """Replaces the contents of a dict, set, list or deque."""
+    container.clear()
+    (container.update if isinstance(container, dict | set) else container.extend)(contents)
+
+
+def _same_module(module: object) -> _Test:
     kind = type(module)
     return lambda now: now is module and type(now) is kind
 
@@ -151,13 +163,13 @@ def _has_keys(keys: list[str]) -> _Test:
     return lambda now: list(now) == keys
 
 
-def _type_of(tensor: Tensor) -> tuple[Any, ...]:
+def _type_of(tensor: Tensor) -> tuple[object, ...]:
     if torch.nn.parameter.is_lazy(tensor):
         return ()
     return tensor.shape, tensor.dtype, tensor.requires_grad, tensor.device, type(tensor)
 
 
-def _like(tensor: Tensor, registry: dict[str, Any], name: str) -> _Test:
-    """Also checks that a tied tensor is still the one at its first place."""
+def _like(tensor: Tensor, registry: Mapping[str, object], name: str) -> _Test:
+    """Makes a test for a tensor of the same type. A tied one must still be that at its first place."""
     expected = _type_of(tensor)
     return lambda now: isinstance(now, Tensor) and _type_of(now) == expected and now is registry.get(name)

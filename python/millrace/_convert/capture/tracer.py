@@ -1,4 +1,4 @@
-"""One forward pass of a model on fake tensors, as a graph."""
+"""Traces one forward pass of a model on fake tensors."""
 
 import abc
 import bisect
@@ -8,7 +8,7 @@ import hashlib
 import itertools
 import math
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
@@ -20,16 +20,18 @@ from ... import _torch
 from ..._errors import Error
 from ..analysis import exactness
 from ..ir import half, sizes
-from ..ir.graph import Call, Node, Size, Value, leaves, needed, replay
-from ..ir.sizes import Expr
+from ..ir.graph import ModuleCall, Node, Size, Value, leaves, needed, replay
+from ..ir.sizes import Shape
+from ..ir.trace import Trace
 from ..module import state, threads
+from ..module.guards import Guards
 from ..rejection import source_line, unsupported
 from ..weights.weights import Weights
 from . import derivatives, extensions, functions
 from .custom_functions import CustomFunctions
 from .effects import Effects
+from .fake_results import SYMBOLIC
 from .float32_regions import Regions
-from .guards import Guards
 from .recorder import Recorder
 from .symbolic import KEEP_ALL_ELEMENTS, Symbols
 from .watcher import Watcher
@@ -54,7 +56,7 @@ class Traceable(abc.ABC):
     regions: Regions | None = None  # which finds where the model turns autocast off
 
     @property
-    def roots(self) -> dict[str, Any]:
+    def roots(self) -> dict[str, object]:
         """The modules and functions whose code runs, by their names in messages."""
         return {"model": self.model}
 
@@ -65,7 +67,7 @@ class Traceable(abc.ABC):
     @property
     @abc.abstractmethod
     def training(self) -> bool:
-        """Whether gradients are wanted."""
+        """Returns whether gradients are wanted."""
 
     @property
     @abc.abstractmethod
@@ -87,39 +89,8 @@ class Traceable(abc.ABC):
         return state.named_tensors(self.model)
 
     @abc.abstractmethod
-    def trace(self, shapes: Sequence[tuple[Expr, ...]], hints: Mapping[str, int]) -> "Trace":
+    def trace(self, shapes: Sequence[Shape], hints: Mapping[str, int]) -> Trace:
         """Traces on inputs of these shapes. The model must be ``state.isolated``."""
-
-
-@dataclass
-class Trace:
-    """``tensors`` holds what the graph may read, and ``sources`` the values that it does read.
-
-    ``updates`` has the new value of each changed buffer, ``draws`` the node of each random site, and
-    ``guards`` the conditions on sizes, with the source line of those that are Python branches.
-    ``fixed`` has the symbols that were read as plain numbers, by the model or by an operator.
-    ``watched`` is what the model read beside tensors, ``differentiated`` the inputs that need a gradient,
-    ``numbers`` the sizes that ``structure`` refers to, and ``effects`` what the graph leaves out.
-    """
-
-    nodes: list[Node]
-    inputs: list[Value]
-    key: Value
-    outputs: list[Value]
-    structure: Any
-    tensors: dict[str, Tensor]
-    sources: dict[str, Value]
-    weights: set[str]
-    updates: dict[str, Value]
-    draws: list[Node]
-    hints: dict[str, int]
-    guards: dict[Expr, str]
-    fixed: dict[str, str]
-    fixed_by_operator: bool
-    watched: Guards
-    differentiated: list[Value] = field(default_factory=list)
-    numbers: list[Expr] = field(default_factory=list)
-    effects: list[Error] = field(default_factory=list)
 
 
 class TraceError(Exception):
@@ -136,7 +107,7 @@ class Tracer:
     def __init__(
         self,
         task: Traceable,
-        shapes: Sequence[tuple[Expr, ...]],
+        shapes: Sequence[Shape],
         hints: Mapping[str, int],
         watched: Guards,
         first: "Tracer | None" = None,
@@ -165,32 +136,34 @@ class Tracer:
         self._entries: list[tuple[int, str]] = [(-1, "")]  # autograd's node count at each change of scope
 
     def again(self) -> "Tracer":
-        """For a further pass, which sees what this one has left in the model."""
+        """Makes the tracer for a further pass, which sees what this one has left in the model."""
         return Tracer(self.task, [value.shape for value in self.inputs], self.hints, Guards(), self)
 
     @contextlib.contextmanager
     def restoring(self) -> Iterator[None]:
-        before = state.Snapshot(*self.task.modules)
+        before = state.ModuleSnapshot(*self.task.modules)
         with contextlib.ExitStack() as stack:
             stack.callback(before.restore)
             stack.callback(_forget_history, [t for t in self._own.values() if not t.requires_grad])
             stack.enter_context(state.patched(builtins, "len", functions.symbolic_len))
             stack.enter_context(state.patched(math, "sqrt", functions.symbolic_sqrt))
-            for kind in (torch.SymInt, torch.SymFloat, torch.SymBool):
+            for kind in SYMBOLIC:
                 stack.enter_context(state.patched(kind, "__repr__", functions.symbolic_text(kind)))
             yield
 
     @contextlib.contextmanager
     def recording(self, watcher: Watcher) -> Iterator[None]:
-        """The model's code runs inside."""
-        recorder, generators = self.recorder, state.Generators(self.task.model)
+        """Records the model's code that runs inside, and turns its exceptions into rejections."""
+        recorder, generators = self.recorder, state.GeneratorStates(self.task.model)
 
-        def observe(func: Any, args: Any, kwargs: Any) -> None:
+        def observe(func: object, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
             for function in extensions.gradient_formula(getattr(func, "default", func)):
                 watcher.add(str(func), function)
-            self._observe(func, args, kwargs)
+            if func is Tensor.register_hook and self.task.training:
+                raise recorder.reject("it registers a tensor hook, which would not run", "remove the hook")
+            self.effects.check_function(func, args, kwargs)
 
-        calls, regions = _Failures(recorder, observe), self.task.regions
+        calls, regions = functions.Functions(recorder, observe), self.task.regions
         try:
             with (
                 self._scopes(),
@@ -223,12 +196,7 @@ class Tracer:
             reason = f"it draws from {name}, and the draws would be repeated in every step"
             raise unsupported(path, reason, "use torch.rand or torch.randn")
 
-    def _observe(self, func: Any, args: Any, kwargs: Any) -> None:
-        if func is Tensor.register_hook and self.task.training:
-            raise self.recorder.reject("it registers a tensor hook, which would not run", "remove the hook")
-        self.effects.check_function(func, args, kwargs)
-
-    def enter(self, scope: tuple[Call, ...]) -> None:
+    def enter(self, scope: tuple[ModuleCall, ...]) -> None:
         self.recorder.scope = scope
         self._entries.append((_torch.next_sequence_number(), self.recorder.path))
 
@@ -239,7 +207,7 @@ class Tracer:
 
         def before(module: torch.nn.Module) -> None:
             if id(module) in paths:
-                call = Call(paths[id(module)], type(module).__name__, next(numbers))
+                call = ModuleCall(paths[id(module)], type(module).__name__, next(numbers))
                 self.enter((*self.recorder.scope, call))
 
         def after(module: torch.nn.Module) -> None:
@@ -265,11 +233,11 @@ class Tracer:
         return self.sources.setdefault(name, value)
 
     def written_constants(self) -> list[Tensor]:
-        """The tensors outside the model's state into which the pass has written."""
+        """Returns the tensors outside the model's state into which the pass has written."""
         return [tensor for tensor in self._constants if self.recorder.value(tensor).node]
 
     def _constant(self, tensor: Tensor) -> tuple[str, Tensor]:
-        """The name of a tensor that is not the model's, and what the trace keeps of it."""
+        """Names a tensor that is not the model's. Also returns what the trace keeps of it."""
         self._constants.append(tensor)
         if self.task.is_called_by_python:  # each call reads the tensor itself, so equal ones stay apart
             if tensor.requires_grad and self.task.training:
@@ -283,7 +251,7 @@ class Tracer:
         return f"constant.{digest.hexdigest()[:16]}", tensor
 
     def _decide(self, value: Value) -> Tensor | None:
-        """A tensor's contents, if they are the same in every step."""
+        """Computes a tensor's contents if they are the same in every step."""
         node = value.node
         if node and self.task.is_called_by_python and not value.shape and _tests_finiteness(node):
             return self._assume_finite(node)
@@ -304,7 +272,7 @@ class Tracer:
                 f"Python reads '{name}', which training changes", advice
             )
         values = {self.sources[name]: self.task.weights.load(self.tensors[name]) for name in names}
-        replay(nodes, values, int)
+        replay(nodes, values, lambda size: size)  # they have no symbolic size
         return values[value]
 
     def _assume_finite(self, test: Node) -> Tensor:
@@ -314,7 +282,7 @@ class Tracer:
         return torch.tensor(test.name == "all")
 
     def reject_lost_gradients(self, outputs: Sequence[Tensor]) -> None:
-        """Finds custom functions that were not traced, such as one that the forward pass defines."""
+        """Raises for custom functions that were not traced, such as one that the forward pass defines."""
         pending: list[Any] = [output.grad_fn for output in outputs]
         seen = {parameter.grad_fn for parameter in self.task.model.parameters()}
         while pending:
@@ -325,9 +293,7 @@ class Tracer:
             pending += [following for following, _ in node.next_functions]
             function = getattr(node, _torch.FUNCTION_CLASS, None)
             if function and "millrace_rnn" not in function.__name__ and not self._custom.has_traced(node):
-                place = bisect.bisect_right(
-                    [count for count, _ in self._entries], _torch.sequence_number(node)()
-                )
+                place = bisect.bisect_right(self._entries, _torch.sequence_number(node)(), key=lambda e: e[0])
                 reason = (
                     f"the backward pass of the custom autograd.Function {function.__name__} would be lost"
                 )
@@ -335,7 +301,7 @@ class Tracer:
                 raise unsupported(self._entries[place - 1][1], reason, advice)
 
     def updates(self) -> dict[str, Value]:
-        """The buffers that the pass wrote into or assigned to."""
+        """Returns the new values of the buffers that the pass wrote into or assigned to."""
         recorder, task, tensors = self.recorder, self.task, self._own
         current = tensors | dict(task.model.named_buffers())
         updates = {}
@@ -379,7 +345,7 @@ class Tracer:
                 self.effects.add(unsupported("", reason, "choose with torch.where instead"))
         return [*self.recorder.checks.attach(outputs[:1]), *outputs[1:]]
 
-    def result(self, outputs: list[Value], structure: Any, updates: dict[str, Value]) -> Trace:
+    def result(self, outputs: list[Value], structure: object, updates: dict[str, Value]) -> Trace:
         tensors, symbols = self._own, self.recorder.symbols
         weights = {name for name, tensor in tensors.items() if isinstance(tensor, torch.nn.Parameter)}
         if not self.task.is_called_by_python:
@@ -420,24 +386,8 @@ class Tracer:
         )
 
 
-class _Failures(functions.Functions):
-    """Remembers the exceptions of PyTorch's functions and of the converter, which the model may catch."""
-
-    def __init__(self, recorder: Recorder, observe: Callable[[Any, Any, Any], None]) -> None:
-        super().__init__(recorder, observe)
-        self.failures: list[Exception] = []
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        try:
-            return super().__torch_function__(func, types, args, kwargs)
-        except Exception as error:
-            if not isinstance(error, AttributeError):  # as from hasattr
-                self.failures.append(error)
-            raise
-
-
 def _tests_finiteness(node: Node) -> bool:
-    """``isnan(x).any()``, ``isinf(x).any()``, or ``isfinite(x).all()``, which is a product of two tests."""
+    """Matches ``isnan(x).any()``, ``isinf(x).any()`` and ``isfinite(x).all()``, a product of two tests."""
     test = node.args[0].node if node.name in ("any", "all") else None
     if test is None or node.name == "any":
         return test is not None and test.name in ("isnan", "isinf")
@@ -446,7 +396,7 @@ def _tests_finiteness(node: Node) -> bool:
 
 
 def _forget_history(buffers: Sequence[Tensor]) -> None:
-    """Autograd notes a traced write on the real buffer, although its contents stay."""
+    """Detaches the real buffers on which autograd has noted a traced write."""
     for buffer in buffers:
         if buffer.grad_fn is not None:
             buffer.detach_()

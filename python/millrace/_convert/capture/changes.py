@@ -1,0 +1,91 @@
+"""Finds and undoes the changes to the variables and objects that a model's code has reached."""
+
+import operator
+import types
+from typing import Any
+
+from ..module import state
+from ..module.guards import MISSING, is_array, items_of, refill
+from .holders import Cell, Memory, Namespace
+
+Setting = tuple[dict[str, object], str, object]
+"""An object's attribute that was None, and the number or text that the model gave it on first use."""
+
+
+class Changes:
+    """Holds earlier states, most of them with a label for messages. A ``Watcher`` adds them."""
+
+    def __init__(self) -> None:
+        self.flags: list[tuple[dict[str, object], str, object]] = []  # which are restored silently
+        self.modules: list[tuple[str, state.ModuleSnapshot]] = []  # outside the roots, and assigned to
+        self.objects: list[tuple[str, dict[str, object], dict[str, object]]] = []
+        self.variables: list[tuple[str, Namespace | Cell, str, object]] = []
+        self.memories: list[tuple[str, Memory, bytes]] = []
+        self.contents: list[tuple[str, Any, list[Any]]] = []  # of containers and NumPy arrays
+        self._names: list[tuple[str, Namespace, set[str]]] = []
+
+    def keep_names(self, label: str, holder: Namespace) -> None:
+        """Notes the names in a namespace, so that new ones can be removed."""
+        self._names.append(
+            (label, holder, {n for n in list(holder) if holder.get(n, MISSING) is not MISSING})
+        )
+
+    def undo_variables(self) -> list[str]:
+        """Restores global, closure and class variables. Returns the labels of those that had changed."""
+        changed = []
+        for label, holder, name, value in reversed(self.variables):
+            if holder.get(name, MISSING) is not value:
+                changed.append(label)
+                holder[name] = value
+        for label, holder, before in self._names:
+            for name in data_names(holder) - before:
+                changed.append(f"{label}.{name}")
+                del holder[name]
+        return changed
+
+    def undo(self) -> tuple[list[str], list[Setting]]:
+        """Restores everything. Returns the labels of what had changed, and the settings made on first use."""
+        changed, settings = [], list[Setting]()
+        for holder, name, value in reversed(self.flags):
+            holder[name] = value
+            if value is MISSING:
+                del holder[name]
+        for label, snapshot in reversed(self.modules):
+            changed.append(label)
+            snapshot.restore()
+        for label, holder, before in self.objects:
+            for name in holder.keys() | before.keys():
+                old, new = before.get(name, MISSING), holder.get(name, MISSING)
+                if old is None and isinstance(new, int | float | str):
+                    settings.append((holder, name, new))
+                elif old is not new:
+                    changed.append(f"{label}.{name}")
+                if old is MISSING:
+                    del holder[name]
+                elif old is not new:
+                    holder[name] = old
+        changed += self.undo_variables()
+        for label, memory, content in self.memories:
+            if memory.get() != content:
+                changed.append(label)
+                memory.restore(content)
+        for label, container, items in self.contents:
+            if is_array(container):
+                if container.tobytes() != items[0].tobytes():
+                    changed.append(label)
+                    container[...] = items[0]
+            elif len(now := items_of(container)) != len(items) or any(map(operator.is_not, now, items)):
+                changed.append(label)
+                pairs = zip(items, items[len(items) // 2 :], strict=False)
+                refill(container, pairs if isinstance(container, dict) else items)
+        return changed, settings
+
+
+def data_names(holder: Namespace) -> set[str]:
+    """Returns the names in a namespace, without those of functions, classes and imported modules."""
+    values = {name: holder.get(name, MISSING) for name in list(holder) if not name.startswith("__")}
+    return {
+        name
+        for name, value in values.items()
+        if not (value is MISSING or callable(value) or isinstance(value, types.ModuleType))
+    }

@@ -1,0 +1,102 @@
+"""The types of a manifest, which docs/model-folder.md specifies, and queries on one."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from typing_extensions import NotRequired, TypedDict
+
+from .sizes import JsonExpr
+
+JsonArgument = int | float | str | Sequence["JsonArgument"] | Mapping[str, "JsonArgument"] | None
+
+
+class NodeEntry(TypedDict):
+    op: str
+    args: list[Any]  # each is the JsonArgument that the operator's schema asks for
+    outputs: list[str | None]
+    autocast: NotRequired[bool]
+
+
+class GraphEntry(TypedDict):
+    nodes: list[NodeEntry]
+    outputs: list[str | None]
+
+
+class TypeEntry(TypedDict):
+    dtype: str
+    shape: list[JsonExpr]
+
+
+class InputEntry(TypeEntry):
+    name: str
+
+
+class OutputEntry(TypeEntry):
+    gradient: bool
+
+
+class TensorEntry(InputEntry):
+    kind: str
+    state_names: list[str]
+
+
+class GuardEntry(TypedDict):
+    holds: JsonExpr
+    text: str
+
+
+class LayerEntry(TypedDict):
+    name: str
+    parameters: list[str]
+    buffers: list[str]
+    mixes_samples: bool
+    flops: JsonExpr
+    outputs: list[OutputEntry]
+    forward: GraphEntry
+    input_gradient: NotRequired[GraphEntry]
+    weight_gradient: NotRequired[GraphEntry]
+
+
+class Header(TypedDict):
+    artifact: str
+    version: int
+    name: str
+    dtype: str
+    purpose: str
+    inputs: list[InputEntry]
+    example: dict[str, int]
+    guards: list[GuardEntry]
+    quantized: NotRequired[dict[str, list[str]]]
+
+
+class Manifest(Header):
+    tensors: list[TensorEntry]
+    whole_batch: str  # why the batch cannot be divided; empty if it can
+    statistics: GraphEntry
+    layers: list[LayerEntry]
+
+
+def can_divide(manifest: Manifest) -> bool:
+    return not manifest["whole_batch"]
+
+
+def has_batch_norm(manifest: Manifest) -> bool:
+    return any(layer["mixes_samples"] for layer in manifest["layers"])
+
+
+def parameter_layers(manifest: Manifest) -> dict[str, str]:
+    """Maps each trained parameter to the name of the last layer that uses it."""
+    return {name: layer["name"] for layer in manifest["layers"] for name in layer["parameters"]}
+
+
+def changing_tensors(manifest: Manifest) -> list[str]:
+    return [entry["name"] for entry in manifest["tensors"] if entry["kind"] != "constant"]
+
+
+def graphs_of(layer: LayerEntry) -> list[GraphEntry]:
+    return list(filter(None, (layer["forward"], layer.get("input_gradient"), layer.get("weight_gradient"))))
+
+
+def value_name(argument: JsonArgument) -> str:
+    """Returns the name of the value that an argument refers to, or "" for any other argument."""
+    return str(argument.get("value", "")) if isinstance(argument, dict) else ""

@@ -1,0 +1,95 @@
+"""The ordered list of passes that rewrite the layers of every conversion. CONTRIBUTING.md explains it.
+
+They run after the cuts, so they change neither the trace nor the layers' boundaries. Autograd derives the
+backward graphs from their result.
+"""
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from ..._errors import Error, invalid
+from ..ir.graph import Node, Value
+from ..ir.model_format import LayerEntry
+from ..ir.trace import Trace
+from . import cuts, debugging
+from .cuts import Layer
+from .fusion import attention, pointwise, rms_norm, rotary
+from .fusion.rewriter import Rewriter
+from .rows import skip_dead_rows
+from .shares import MicrobatchProgram
+
+DISABLE, DUMP = "MILLRACE_DISABLE_PASSES", "MILLRACE_DUMP_PASSES"
+
+_Run = Callable[[Trace, MicrobatchProgram, list[Layer]], list[Layer]]
+
+
+class LayerPass(NamedTuple):
+    name: str
+    run: _Run
+    is_optional: bool = True
+
+
+def _each_layer(rewrite: Callable[[Layer], list[Node]]) -> _Run:
+    return lambda trace, program, layers: [replace(layer, nodes=rewrite(layer)) for layer in layers]
+
+
+def _patterns(*rules: Callable[[Rewriter, Value], None]) -> _Run:
+    return _each_layer(lambda layer: Rewriter(layer.nodes, layer.results).run(rules))
+
+
+def _keep_unfused(trace: Trace, program: MicrobatchProgram, layers: list[Layer]) -> list[Layer]:
+    """Keeps the nodes that give a layer's FLOPs and parameter order, and that its check compares with."""
+    return [replace(layer, unfused=layer.nodes) for layer in layers]
+
+
+PASSES = [
+    # The analysis of dead rows knows attention only in its fused form.
+    LayerPass(
+        "convert.attention",
+        _patterns(attention.drop_empty_cache, attention.fuse_flash, attention.fuse_decomposed),
+    ),
+    LayerPass("convert.dead_rows", skip_dead_rows),
+    LayerPass("convert.keep_unfused", _keep_unfused, is_optional=False),
+    # The other fusions come last, so that no pass above needs rules for their operators.
+    LayerPass("convert.narrow_factor", _patterns(pointwise.scale_narrow_factor)),
+    LayerPass("convert.rms_norm", _patterns(rms_norm.fuse, rms_norm.fuse_weight)),
+    LayerPass("convert.rotary", _patterns(rotary.fuse)),
+    LayerPass("convert.gelu", _patterns(pointwise.fuse_gelu)),
+    LayerPass("convert.delay_activations", _each_layer(pointwise.delay_activations)),
+]
+
+
+def named_in(variable: str) -> list[str]:
+    """Returns the passes that a switch selects. Names without the prefix belong to the C++ passes."""
+    is_dump = variable == DUMP
+    known = [each.name for each in PASSES if each.is_optional or is_dump]
+    names = {name.strip() for name in os.environ.get(variable, "").split(",")}
+    for name in sorted(name for name in names if name.startswith("convert.") and name not in known):
+        raise invalid(f"{variable}: the pass '{name}' is unknown or required; expected {', '.join(known)}")
+    return [name for name in known if names & {name, "all"} or (is_dump and "1" in names)]
+
+
+named_in(DISABLE), named_in(DUMP)  # a misspelt name must fail now, because later the model would fall back
+
+
+def layers_of(trace: Trace, program: MicrobatchProgram, like: Sequence[LayerEntry] = ()) -> list[Layer]:
+    """Cuts the program into layers, which are those of ``like`` if it has any, and runs the passes."""
+    layers = cuts.cut_like(trace, program, like) if like else cuts.cut(trace, program)
+    disabled, dumped = named_in(DISABLE), named_in(DUMP)
+    for name, run, _ in (each for each in PASSES if each.name not in disabled):
+        before, layers = layers, run(trace, program, layers)
+        for old, new in zip(before, layers, strict=True):
+            if os.environ.get("MILLRACE_VERIFY_PASSES") == "1":
+                for fault in debugging.faults(old, new, trace, program):
+                    raise Error(
+                        f"the graph of layer '{new.name}' is invalid after the pass '{name}': {fault}"
+                    )
+            if name in dumped and new.nodes != old.nodes:
+                for when, layer in (("before", old), ("after", new)):
+                    sys.stderr.write(
+                        f"=== {when} {name}: layer '{new.name}'\n{debugging.dump(layer, program)}"
+                    )
+    return layers
