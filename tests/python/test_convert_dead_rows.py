@@ -13,7 +13,6 @@ from torch.nn import functional as F
 
 import millrace
 from millrace._convert import conversion
-from millrace._convert.passes import rows
 
 pytestmark = pytest.mark.usefixtures("isolated")
 FULL = os.environ.get("MILLRACE_FULL") == "1"
@@ -124,10 +123,9 @@ def packed_layers(converted):
     return ["pack_rows" in str(layer["forward"]) for layer in converted.manifest["layers"]]
 
 
-def assert_same_on_all_rows(model, monkeypatch, tmp_path, batch=random_batch):
+def assert_same_on_all_rows(model, monkeypatch, batch=random_batch):
     packed = conversion.convert_training(model.double(), batch(0), None)
-    monkeypatch.setenv("MILLRACE_CACHE", str(tmp_path / "other"))
-    monkeypatch.setattr(rows, "packed", lambda layer, *_: layer)
+    monkeypatch.setenv("MILLRACE_DISABLE_PASSES", "convert.dead_rows")
     whole = conversion.convert_training(model, batch(0), None)
     assert not any(packed_layers(whole)) and packed.manifest["whole_batch"] == whole.manifest["whole_batch"]
     for seed in range(60 if FULL else 20):
@@ -147,13 +145,13 @@ CASES = [
 
 
 @pytest.mark.parametrize(("attentions", "loss"), CASES)
-def test_random_masks_and_labels(attentions, loss, monkeypatch, tmp_path):
-    packed = assert_same_on_all_rows(Model(attentions, loss), monkeypatch, tmp_path)
+def test_random_masks_and_labels(attentions, loss, monkeypatch):
+    packed = assert_same_on_all_rows(Model(attentions, loss), monkeypatch)
     assert all(packed_layers(packed)[1:])
 
 
-def test_an_unknown_operator_reads_all_rows(monkeypatch, tmp_path):
-    packed = assert_same_on_all_rows(Model([cumulative, cumulative], "pooled"), monkeypatch, tmp_path)
+def test_an_unknown_operator_reads_all_rows(monkeypatch):
+    packed = assert_same_on_all_rows(Model([cumulative, cumulative], "pooled"), monkeypatch)
     assert packed_layers(packed) == [False, False, True, True]
 
 
@@ -168,8 +166,8 @@ class MaskingTable(nn.Embedding):
         return (q @ k.mT + (bias + (~allowed).double() * -1e30)).softmax(-1) @ v
 
 
-def test_a_weight_may_mask_keys_too(monkeypatch, tmp_path):
-    assert_same_on_all_rows(Model([MaskingTable()], "transposed"), monkeypatch, tmp_path)
+def test_a_weight_may_mask_keys_too(monkeypatch):
+    assert_same_on_all_rows(Model([MaskingTable()], "transposed"), monkeypatch)
 
 
 def test_evaluation_with_a_mask_that_training_changes():
@@ -210,9 +208,9 @@ LIBRARIES = {
 
 
 @pytest.mark.parametrize("name", LIBRARIES if FULL else ["bert"])
-def test_models_of_libraries(name, monkeypatch, tmp_path):
+def test_models_of_libraries(name, monkeypatch):
     build, batch = LIBRARIES[name]
-    assert all(packed_layers(assert_same_on_all_rows(build(), monkeypatch, tmp_path, batch))[1:3])
+    assert all(packed_layers(assert_same_on_all_rows(build(), monkeypatch, batch))[1:3])
 
 
 def test_only_live_rows_are_computed():

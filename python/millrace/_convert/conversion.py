@@ -159,10 +159,8 @@ def repeat_check(
     ):
         task.trained = set(parameter_layers(training.manifest))
         held = state.named_tensors(model)
-        trace = replace(
-            conversion._trace, tensors={n: held.get(n, t) for n, t in conversion._trace.tensors.items()}
-        )
-        _checker(task, trace, own).repeat(wanted)
+        tensors = {n: held.get(n, t) for n, t in conversion._trace.tensors.items()}
+        _checker(task, replace(conversion._trace, tensors=tensors), own).repeat(wanted)
 
 
 def _native_tensors(task: Task, trace: Trace) -> dict[str, Tensor]:
@@ -186,7 +184,7 @@ def eager_step(
     part_sizes: Sequence[int],
     jitter: int = 0,
 ) -> tuple[float, dict[str, Tensor]]:
-    """Returns pyTorch's loss and gradients for the whole batch, with Millrace's random numbers.
+    """Returns PyTorch's loss and gradients for the whole batch, with Millrace's random numbers.
 
     Batch normalization in training mode normalizes each part separately. The module must hold its
     weights, and stays unchanged. ``jitter`` is the sign of an ``eager.Jitter``.
@@ -245,17 +243,14 @@ def _convert(
     """Converts with symbolic lengths, or with fixed ones if the model cannot be traced otherwise."""
     task = replace(task, earlier_shapes=earlier_shapes, tolerates_effects=not can_fall_back)
     with torch.inference_mode(False), autocast.disabled():
-        try:
+        with contextlib.suppress(TraceError, Mismatch):
             return _attempt(task, training, dynamic=True)
-        except (TraceError, Mismatch):
-            pass
         try:
             return _attempt(task, training, dynamic=False)
-        except TraceError as error:
-            with reporting_bad_batch(), effects.undone(task.roots):
-                eager.run(task, task.example, [], [len(task.example[0])])
-            raise error.rejection from error.__cause__
-        except Mismatch as error:
+        except (TraceError, Mismatch) as error:
+            if isinstance(error, TraceError):
+                with reporting_bad_batch(), effects.undone(task.roots):
+                    eager.run(task, task.example, [], [len(task.example[0])])
             raise error.rejection from error.__cause__
 
 
@@ -306,7 +301,7 @@ def _build(task: Task, trace: Trace, like: Sequence[LayerEntry]) -> Manifest:
         result = manifest.assemble(task, trace, program, entries)
         checker = _checker(task, trace, result)
         checker.check(program, layers)
-        result["guards"] = manifest.guards(trace.guards, _needless_guards(trace, checker))
+        result["guards"] = manifest.guards(trace.guards, set(_needless_guards(trace, checker)))
         as_stored: Manifest = json.loads(json.dumps(result))
         return as_stored
 
@@ -315,11 +310,9 @@ def _build(task: Task, trace: Trace, like: Sequence[LayerEntry]) -> Manifest:
     return checked((shares.for_evaluation if task.purpose == "evaluate" else shares.for_prediction)(trace))
 
 
-def _needless_guards(trace: Trace, checker: Checker) -> set[sizes.Expr]:
-    """Finds the branches that single out a size of 1, although both sides compute the same."""
-    needless = set()
+def _needless_guards(trace: Trace, checker: Checker) -> Iterator[sizes.Expr]:
+    """Yields the branches that single out a size of 1, although both sides compute the same."""
     for symbol in trace.hints:
         special = trace.guards.keys() & {("ne", symbol, 1), ("lt", 1, symbol), ("le", 2, symbol)}
         if special and checker.agrees_at_one(symbol):
-            needless.update(special)
-    return needless
+            yield from special

@@ -184,19 +184,7 @@ class Recorder(_torch.TorchDispatchMode):
         if is_extension(func) and (reason := extensions.why_unsupported(func)):
             raise self.reject(f"{func.name()} {reason}", "use PyTorch's tensor operators")
         if randomness.is_random(func):
-            if not randomness.is_supported(func):
-                advice = "derive the numbers from torch.rand, or draw them in the data set"
-                raise self.reject(f"Millrace's generator has no {_torch.opname(func)}", advice)
-            if (kwargs or {}).get("generator") is not None and randomness.is_discrete(func):
-                raise self.reject(
-                    f"{_torch.opname(func)} has a generator of its own", "leave that argument out"
-                )
-            with self:
-                if (valid := randomness.valid_parameters(func, args, kwargs or {})) is not None:
-                    self.checks.require(
-                        self.value(valid), f"{_torch.opname(func)} gets an invalid distribution"
-                    )
-                return randomness.draw(func, args, kwargs or {}, self._uniform)
+            return self._draw(func, args, kwargs or {})
         args = bind(func, args, kwargs or {})
         if not _torch.schema(func).returns and not _torch.schema(func).is_mutable:
             return self._record_check(func, args)
@@ -227,17 +215,27 @@ class Recorder(_torch.TorchDispatchMode):
             return self._write_out(func, args)
         return self._mutate(func, args) if _torch.schema(func).is_mutable else self._record(func, args)
 
+    def _draw(self, op: _torch.OpOverload, args: Sequence[object], kwargs: dict[str, object]) -> object:
+        name = _torch.opname(op)
+        if not randomness.is_supported(op):
+            advice = "derive the numbers from torch.rand, or draw them in the data set"
+            raise self.reject(f"Millrace's generator has no {name}", advice)
+        if kwargs.get("generator") is not None and randomness.is_discrete(op):
+            raise self.reject(f"{name} has a generator of its own", "leave that argument out")
+        with self:
+            if (valid := randomness.valid_parameters(op, args, kwargs)) is not None:
+                self.checks.require(self.value(valid), f"{name} gets an invalid distribution")
+            return randomness.draw(op, args, kwargs, self._uniform)
+
     def _record_check(self, op: Any, args: list[Any]) -> None:
         if op is aten._linalg_check_errors.default:
             self.checks.forbid(self.value(args[0]), f"{args[1]} fails on a singular or invalid matrix")
-        elif _torch.opname(op) == "_assert_async":
+        elif (name := _torch.opname(op)) == "_assert_async":
             self.checks.require(self.value(args[0]), ": ".join(["an assertion fails", *args[1:]]))
-        elif _torch.opname(op) == "_assert_scalar":
+        elif name == "_assert_scalar":
             _torch.check(args[0] != 0, lambda: args[1])
-        elif _torch.opname(op) not in _SIZE_CHECKS:
-            raise self.reject(
-                f"{_torch.opname(op)} has no result, and would not run", "do that outside the model"
-            )
+        elif name not in _SIZE_CHECKS:
+            raise self.reject(f"{name} has no result, and would not run", "do that outside the model")
         else:
             self._run(op, args)
 

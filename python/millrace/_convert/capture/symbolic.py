@@ -16,34 +16,6 @@ from .fake_results import FakeResults
 
 KEEP_ALL_ELEMENTS = "keep all elements, and use a mask, torch.where or ignore_index"
 
-_OPERATIONS = {
-    "Add": "add",
-    "Mul": "mul",
-    "Min": "min",
-    "Max": "max",
-    "And": "and",
-    "Or": "or",
-    "Not": "not",
-    "FloorDiv": "floordiv",
-    "CleanDiv": "floordiv",
-    "Mod": "mod",
-    "PythonMod": "mod",
-    "IntTrueDiv": "truediv",
-    "FloatTrueDiv": "truediv",
-    "Pow": "pow",
-    "PowByNatural": "pow",
-    "FloatPow": "pow",
-    "Equality": "eq",
-    "Unequality": "ne",
-    "StrictLessThan": "lt",
-    "LessThan": "le",
-    "floor": "floor",
-    "FloorToInt": "floor",
-    "ceiling": "ceil",
-    "CeilToInt": "ceil",
-    "TruncToInt": "trunc",
-    "ToFloat": "float",
-}
 _COUNT_HINT = 1201
 _REVERSED = {"StrictGreaterThan": "lt", "GreaterThan": "le"}
 
@@ -257,6 +229,6 @@ class Symbols(ShapeEnv):
             return (_REVERSED[kind], *reversed(operands))
         if kind == "OpaqueUnaryFn_sqrt":
             return ("pow", operands[0], 0.5)
-        if kind not in _OPERATIONS:
+        if kind not in sizes.FROM_SYMPY:
             raise NotImplementedError(f"the size {expr} has no expression in a model folder")
-        return sizes.product(operands) if kind == "Mul" else (_OPERATIONS[kind], *operands)
+        return sizes.product(operands) if kind == "Mul" else (sizes.FROM_SYMPY[kind], *operands)

@@ -14,43 +14,30 @@ Expr = int | float | str | tuple["Expr", ...]
 JsonExpr = int | float | str | Sequence["JsonExpr"]  # JSON has lists in place of tuples
 Shape = tuple[Expr, ...]
 
-_OPERATIONS: dict[str, Callable[..., Any]] = {
-    "add": lambda *terms: functools.reduce(operator.add, terms),
-    "mul": lambda *factors: functools.reduce(operator.mul, factors),
-    "min": min,
-    "max": max,
-    "and": lambda *conditions: all(conditions),
-    "or": lambda *conditions: any(conditions),
-    "floordiv": operator.floordiv,
-    "mod": operator.mod,
-    "truediv": operator.truediv,
-    "pow": operator.pow,
-    "eq": operator.eq,
-    "ne": operator.ne,
-    "lt": operator.lt,
-    "le": operator.le,
-    "floor": math.floor,
-    "ceil": math.ceil,
-    "trunc": math.trunc,
-    "float": float,
-    "not": operator.not_,
-    "count": lambda number, estimate: estimate,
+# Each operation's function, its infix symbol in messages, and the SymPy classes that stand for it.
+_OPERATIONS: dict[str, tuple[Callable[..., object], str, str]] = {
+    "add": (lambda *terms: functools.reduce(operator.add, terms), "+", "Add"),
+    "mul": (lambda *factors: functools.reduce(operator.mul, factors), "*", "Mul"),
+    "min": (min, "", "Min"),
+    "max": (max, "", "Max"),
+    "and": (lambda *conditions: all(conditions), "and", "And"),
+    "or": (lambda *conditions: any(conditions), "or", "Or"),
+    "floordiv": (operator.floordiv, "//", "FloorDiv CleanDiv"),
+    "mod": (operator.mod, "%", "Mod PythonMod"),
+    "truediv": (operator.truediv, "/", "IntTrueDiv FloatTrueDiv"),
+    "pow": (operator.pow, "**", "Pow PowByNatural FloatPow"),
+    "eq": (operator.eq, "==", "Equality"),
+    "ne": (operator.ne, "!=", "Unequality"),
+    "lt": (operator.lt, "<", "StrictLessThan"),
+    "le": (operator.le, "<=", "LessThan"),
+    "floor": (math.floor, "", "floor FloorToInt"),
+    "ceil": (math.ceil, "", "ceiling CeilToInt"),
+    "trunc": (math.trunc, "", "TruncToInt"),
+    "float": (float, "", "ToFloat"),
+    "not": (operator.not_, "", "Not"),
+    "count": (lambda number, estimate: estimate, "", ""),
 }
-
-_INFIX = {
-    "add": "+",
-    "mul": "*",
-    "and": "and",
-    "or": "or",
-    "floordiv": "//",
-    "mod": "%",
-    "truediv": "/",
-    "pow": "**",
-    "eq": "==",
-    "ne": "!=",
-    "lt": "<",
-    "le": "<=",
-}
+FROM_SYMPY = {kind: name for name, (_, _, kinds) in _OPERATIONS.items() for kind in kinds.split()}
 
 
 def operation(expr: Expr) -> str:
@@ -71,7 +58,7 @@ def evaluate(expr: JsonExpr, values: Mapping[str, object], **overrides: Callable
         return values[expr]
     if not isinstance(expr, tuple | list):
         return expr
-    function = overrides.get(expr[0]) or _OPERATIONS[expr[0]]
+    function = overrides.get(expr[0]) or _OPERATIONS[expr[0]][0]
     return function(*(evaluate(operand, values, **overrides) for operand in expr[1:]))
 
 
@@ -148,7 +135,7 @@ def batch_dim(shape: Iterable[Expr]) -> int | None:
 def describe(expr: Expr, nested: bool = False) -> str:
     if not isinstance(expr, tuple):
         return str(expr)
-    if expr[0] not in _INFIX:
+    if not (infix := _OPERATIONS[operation(expr)][1]):
         return f"{expr[0]}({', '.join(map(describe, expr[1:]))})"
-    text = f" {_INFIX[operation(expr)]} ".join(describe(operand, nested=True) for operand in expr[1:])
+    text = f" {infix} ".join(describe(operand, nested=True) for operand in expr[1:])
     return f"({text})" if nested else text

@@ -79,17 +79,14 @@ def layers_of(trace: Trace, program: MicrobatchProgram, like: Sequence[LayerEntr
     """Cuts the program into layers, which are those of ``like`` if it has any, and runs the passes."""
     layers = cuts.cut_like(trace, program, like) if like else cuts.cut(trace, program)
     disabled, dumped = named_in(DISABLE), named_in(DUMP)
+    verifies = os.environ.get("MILLRACE_VERIFY_PASSES") == "1"
     for name, run, _ in (each for each in PASSES if each.name not in disabled):
         before, layers = layers, run(trace, program, layers)
         for old, new in zip(before, layers, strict=True):
-            if os.environ.get("MILLRACE_VERIFY_PASSES") == "1":
-                for fault in debugging.faults(old, new, trace, program):
-                    raise Error(
-                        f"the graph of layer '{new.name}' is invalid after the pass '{name}': {fault}"
-                    )
+            title = f"layer '{new.name}'"
             if name in dumped and new.nodes != old.nodes:
                 for when, layer in (("before", old), ("after", new)):
-                    sys.stderr.write(
-                        f"=== {when} {name}: layer '{new.name}'\n{debugging.dump(layer, program)}"
-                    )
+                    sys.stderr.write(f"=== {when} {name}: {title}\n{debugging.dump(layer, program)}")
+            if verifies and (fault := next(debugging.faults(old, new, trace, program), "")):
+                raise Error(f"the graph of {title} is invalid after the pass '{name}': {fault}")
     return layers
