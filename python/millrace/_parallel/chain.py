@@ -86,7 +86,7 @@ class Chain:
         """Adds a block and returns its outputs, or None if it cannot join. A first one needs ``starts``."""
         conversion, variant, tensors = invocation.conversion, invocation.variant, invocation.tensors()
         structure = conversion.structure
-        if structure.violations or structure.rebound or variant.whole_batch or variant.runs_at_once:
+        if structure.violations or structure.rebound or variant.why_undivided or variant.runs_at_once:
             return None
         if not self.is_waiting:
             self._mode = _autograd_mode()

@@ -170,11 +170,11 @@ class Dispatcher:
             self._repeat_check(module, invocation)
         if layout.forbids_fallback or (around and not invocation.flops):
             return invocation
-        if variant.whole_batch is None:
+        if variant.why_undivided is None:
             flush()
             variant.check_division(invocation.inputs(), invocation.tensors(), invocation.symbols)
-        if variant.whole_batch not in ("", ONE_SAMPLE) and self.conversions.must_divide(module):
-            raise InPython(f"{UNDIVIDED}: {variant.whole_batch}", opens=True)
+        if variant.why_undivided not in ("", ONE_SAMPLE) and self.conversions.must_divide(module):
+            raise InPython(f"{UNDIVIDED}: {variant.why_undivided}", opens=True)
         if has_choice and not variant.is_faster:
             flush()
             with rejecting_failures():

@@ -108,7 +108,7 @@ class Variant:
 
     def __init__(self, runtime: Runtime, path: str, computation: Computation, is_block: bool) -> None:
         self.runtime, self.path, self.computation, self.is_block = runtime, path, computation, is_block
-        self.whole_batch = computation.whole_batch or None  # "" once ``check_division`` has found no reason
+        self.why_undivided = computation.why_undivided or None  # "" once ``check_division`` finds none
         self.is_faster = False  # than Python, as timed
         self.ends_chain = self.runs_at_once = False
         trace = computation.trace
@@ -201,7 +201,7 @@ class Variant:
         graphs = self._checked(
             self.seeded, self.deferred(symbols, detached), [each.detach() for each in inputs], detached
         )
-        self.whole_batch = graphs.manifest["whole_batch"]
+        self.why_undivided = graphs.manifest["whole_batch"]
 
     def _checked(
         self,

@@ -33,7 +33,7 @@ class Computation:
     trained: list[str]
     differentiable: list[bool]  # per output
     checkpoints: bool
-    whole_batch: str  # empty unless the batch is known to be indivisible
+    why_undivided: str  # empty unless the batch is known to be indivisible
 
     def __post_init__(self) -> None:
         self.is_linear = nonlinear_gradient(self.trace.nodes) is None
@@ -65,7 +65,7 @@ class Computation:
             divide = functools.partial(shares.for_outputs, trace, outputs)
             try:
                 with converting(), state.quiet():
-                    result = divided_if_correct(divide, checked, self.whole_batch)
+                    result = divided_if_correct(divide, checked, self.why_undivided)
             except (TraceError, Mismatch) as error:
                 raise error.rejection from error.__cause__
             cache.store(key, {"manifest": result.manifest, "joins": result.joins})
