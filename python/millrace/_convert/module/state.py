@@ -154,7 +154,7 @@ class GeneratorStates:
                 if isinstance(value, kinds)
             }
         self._states = [
-            (key, read, write, read()) for key, each in found.items() for read, write in [_state_access(each)]
+            (key, read, write, read()) for key, each in found.items() for read, write in [state_access(each)]
         ]
 
     def rewind(self) -> list[tuple[str, str]]:
@@ -167,7 +167,8 @@ class GeneratorStates:
         return used
 
 
-def _state_access(generator: Any) -> tuple[Any, Any]:
+def state_access(generator: Any) -> tuple[Callable[[], object], Callable[[object], object]]:
+    """Returns the functions that read and write the state of a generator of Python, NumPy or PyTorch."""
     if hasattr(generator, "getstate"):
         return generator.getstate, generator.setstate
     if hasattr(generator, "get_state"):

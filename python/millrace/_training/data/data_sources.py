@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from ... import _torch
+from ..._convert.module.state import state_access
 from ..serialization import Packer, Stateful, equal, has_state, pack, unpack
 
 _MAX_OBJECTS = 4096
@@ -27,7 +28,7 @@ class DataGenerators:
     """The global random generators, and those that the data's objects and functions refer to."""
 
     def __init__(self, *roots: object) -> None:
-        self._found: dict[str, Any] = {"torch": torch.default_generator, "python": random}
+        self._found: dict[str, object] = {"torch": torch.default_generator, "python": random}
         kinds: tuple[type, ...] = (torch.Generator, random.Random)
         if numpy := sys.modules.get("numpy"):
             self._found["numpy"] = numpy.random
@@ -40,23 +41,11 @@ class DataGenerators:
         return next((path for path, each in self._found.items() if each is generator), "")
 
     def get(self) -> dict[str, object]:
-        states = {}
-        for path, each in self._found.items():
-            if hasattr(each, "get_state"):
-                states[path] = each.get_state()
-            else:
-                states[path] = each.getstate() if hasattr(each, "getstate") else each.bit_generator.state
-        return states
+        return {path: state_access(each)[0]() for path, each in self._found.items()}
 
     def set(self, states: Mapping[str, object]) -> None:
         for path in self._found.keys() & states.keys():
-            each = self._found[path]
-            if hasattr(each, "set_state"):
-                each.set_state(states[path])
-            elif hasattr(each, "setstate"):
-                each.setstate(states[path])
-            else:
-                each.bit_generator.state = states[path]
+            state_access(self._found[path])[1](states[path])
 
     @contextlib.contextmanager
     def restoring(self) -> Iterator[None]:

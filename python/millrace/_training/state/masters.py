@@ -62,11 +62,6 @@ class Masters:
                 weight.data = stored[name].copy_(weight.data)
                 convert_state((), weight)
 
-    def release(self, optimizers: Sequence[Optimizer]) -> None:
-        """The optimizers can then step on the model's own weights."""
-        for weight in self._weights.values():
-            convert_state(optimizers, weight)
-
     def _pairs(self) -> list[tuple[Tensor, Tensor]]:
         pairs = ((weight.data, self.values[name]) for name, weight in self._weights.items())
         return [(weight, master) for weight, master in pairs if weight.shape == master.shape]
