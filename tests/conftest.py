@@ -1,10 +1,18 @@
-"""Gives long tests more time than the timeout of pyproject.toml, which applies to each test."""
+"""Gives all tests fixed costs, and long ones more time than the timeout of pyproject.toml."""
 
 import os
 
 import pytest
 
 LONG_TIMEOUT_S = 3000
+
+os.environ.setdefault("MILLRACE_TEST_FIXED_COSTS", "1")
+
+
+@pytest.fixture
+def measured_costs(monkeypatch):
+    """For tests of profiling, prediction and the benchmarks: plans are made from measured times."""
+    monkeypatch.delenv("MILLRACE_TEST_FIXED_COSTS")
 
 
 def pytest_collection_modifyitems(items):

@@ -4,6 +4,7 @@
 # without the right to make namespaces.
 set -uo pipefail
 source "$(dirname "$0")/common.sh"
+unset MILLRACE_TEST_FIXED_COSTS
 
 for rule in bsp server-sync; do
   run=(--set parallel.plan=data-parallel --set parallel.workers=2 --set parallel.stages=1

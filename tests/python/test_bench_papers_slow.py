@@ -18,6 +18,8 @@ from speed.program import Millrace  # noqa: E402
 PROGRAM = os.environ.get("MILLRACE", str(Path(sys.executable).with_name("millrace")))
 SIMULATED = [name for name in experiment_names() if load_experiment(name).kind == "simulated"]
 
+pytestmark = pytest.mark.usefixtures("measured_costs")
+
 
 @pytest.mark.parametrize("name", experiment_names())
 def test_the_short_form_gives_a_row(name):

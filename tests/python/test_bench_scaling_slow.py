@@ -14,6 +14,8 @@ sys.path.insert(0, str(BENCH))
 import llama_link  # noqa: E402
 import scaling  # noqa: E402
 
+pytestmark = pytest.mark.usefixtures("measured_costs")
+
 
 def assert_process_0_is_typical(counts):
     for column, values in counts.items():

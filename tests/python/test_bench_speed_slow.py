@@ -17,6 +17,8 @@ from speed.costs import flops_per_sample  # noqa: E402
 from speed.tasks import make_task  # noqa: E402
 from speed.workloads import WORKLOADS  # noqa: E402
 
+pytestmark = pytest.mark.usefixtures("measured_costs")
+
 
 @pytest.mark.parametrize("name", [name for name, workload in WORKLOADS.items() if workload.pipelined])
 def test_a_converted_models_blocks_give_its_loss(name):

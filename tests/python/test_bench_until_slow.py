@@ -9,6 +9,8 @@ import pytest
 
 SCRIPT = Path(__file__).parents[2] / "bench/time_to_accuracy.py"
 
+pytestmark = pytest.mark.usefixtures("measured_costs")
+
 
 @pytest.mark.parametrize(("study", "curves"), [("pipedream", 8), ("theano-mpi", 5), ("distilgpt2", 12)])
 def test_all_candidates_start_from_one_loss_and_train(study, curves, tmp_path):

@@ -332,7 +332,7 @@ def test_a_dropped_model_is_freed():
 
 
 @pytest.mark.parametrize("speedup", [0.5, 2])
-def test_without_a_layout_the_faster_side_runs(speedup, monkeypatch, tmp_path):
+def test_without_a_layout_the_faster_side_runs(speedup, monkeypatch, tmp_path, measured_costs):
     timed, original = [], timing._speedup
     monkeypatch.setenv("MILLRACE_CACHE", str(tmp_path))
     monkeypatch.setattr(timing, "_speedup", lambda *args: timed.append(original(*args)) or speedup)

@@ -14,7 +14,7 @@ def small_trainer(**options):
 
 
 @pytest.mark.parametrize("verbose", [False, True, 2])
-def test_verbose_sets_how_much_fit_prints(verbose, capsys):
+def test_verbose_sets_how_much_fit_prints(verbose, capsys, measured_costs):
     batches = [(torch.ones(6, 4), torch.arange(6) % 3)] * 2
     with small_trainer(verbose=verbose, parallel={"workers": 1}) as trainer:
         trainer.fit(batches, epochs=20, test_data=batches, metrics={"half": lambda output, target: 0.5})

@@ -41,7 +41,7 @@ def test_recovery_keys_leave_the_workers_to_the_processes():
     assert "parallel.min_workers" in train(*keys, status=2)
 
 
-def test_so_it_has_under_another_launcher_and_verbose_shows_the_tables():
+def test_so_it_has_under_another_launcher_and_verbose_shows_the_tables(measured_costs):
     output, _ = map(finish, start_hosts(["a", "b"], "--verbose", "--run-dir", "run"))
     assert json.loads(Path("a/run/plan.json").read_text())["workers"] == 2
     for part in ("plain data parallel", "after epoch 1", "checkpoint at step", "step: predicted"):

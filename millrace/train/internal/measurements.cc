@@ -18,6 +18,7 @@
 #include "millrace/model/device.h"
 #include "millrace/model/float32_mode.h"
 #include "millrace/optim/optimizer.h"
+#include "millrace/profiler/fixed_costs.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/measure_collectives.h"
 #include "millrace/profiler/profile_model.h"
@@ -88,8 +89,12 @@ uint32_t crc32_of(const std::string& text) { return millrace::crc32_of(text.data
 
 }  // namespace
 
+// The machine's name is part of every key in the cache, so fixed costs get entries of their own.
 Measurements::Measurements(const ResolvedRun& job, const PrepareOptions& options, TellNote note)
-    : job_(job), options_(options), note_(std::move(note)), machine_(machine_name()) {}
+    : job_(job),
+      options_(options),
+      note_(std::move(note)),
+      machine_((uses_fixed_costs() ? "fixed costs, " : "") + machine_name()) {}
 
 std::string Measurements::cache_file(const std::string& what) const {
   std::string key;
@@ -158,7 +163,12 @@ Cluster Measurements::cluster() {
   }
   const std::string file = cache_file(key);
   return cluster_from(shared(
-      [&] {
+      [&]() -> std::optional<Value> {
+        if (uses_fixed_costs()) {
+          return to_value(fixed_cluster(workers,
+                                        spans_processes() ? options_.world->num_processes() : 1,
+                                        job_.config.parallel.link_delay_s));
+        }
         Cluster found;
         // A network is not known by its machines' names: between processes it is measured anew.
         const bool cached = !spans_processes() && from_cache(file, [&](const Document& document) {
@@ -182,13 +192,17 @@ std::vector<CollectiveFit> Measurements::collectives(const std::string& collecti
   if (options_.world->engine() == "nccl") {
     return {};  // the fits are of host tensors, so the measured links predict better
   }
-  return collective_fits_from(
-      shared([] { return std::optional<Value>(); },
-             [&] {
-               options_.callback.on_detail("measuring collectives between processes");
-               return to_value(measure_collectives(
-                   *options_.world, collective, job_.cluster.levels.back().bandwidth_bytes_per_s));
-             }));
+  return collective_fits_from(shared(
+      [] {
+        // Without fits, the cluster's links predict the collectives.
+        return uses_fixed_costs() ? std::optional(to_value(std::vector<CollectiveFit>()))
+                                  : std::nullopt;
+      },
+      [&] {
+        options_.callback.on_detail("measuring collectives between processes");
+        return to_value(measure_collectives(*options_.world, collective,
+                                            job_.cluster.levels.back().bandwidth_bytes_per_s));
+      }));
 }
 
 SharedCores Measurements::shared_cores() const {
@@ -375,6 +389,7 @@ Value Measurements::measure_profile(const std::string& file, int64_t samples, in
   request.place = first_place();
   request.machine = machine_;
   request.indices = indices;
+  request.timed = !uses_fixed_costs();
   constexpr double kProbeShare = 0.2;  // several probes make one profile
   request.seconds = options_.profile_s * (indices.empty() ? 1 : kProbeShare);
   if (job_.model().converted != nullptr) {
@@ -395,7 +410,8 @@ Value Measurements::measure_profile(const std::string& file, int64_t samples, in
     }
     options_.callback.on_progress(what, fraction);
   };
-  Value profile = to_value(profile_model(request));
+  const Profile found = profile_model(request);
+  Value profile = to_value(request.timed ? found : with_fixed_costs(found));
   if (leads()) {
     into_cache(file, profile);
   }

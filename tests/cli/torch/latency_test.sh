@@ -2,6 +2,7 @@
 # A predictor learned from a few layers, and profiles whose times it predicts: what is written, what
 # planners make of it, what a run adds to it, refusals. How good it is, is `millrace bench latency`'s own answer.
 source "$(dirname "${BASH_SOURCE[0]}")/common.sh"
+unset MILLRACE_TEST_FIXED_COSTS
 
 "$MILLRACE" bench latency --layers 80 --repeats 1 -o learned --json > out 2> err || complain "bench: $(tail -n 1 err)"
 for part in '"held_out"' '"what": "all"' '"devices"' '"device": "sleep"' '"device": "compute"' '"device": "memory"' \

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # `millrace bench dflop` on a small model: its keys and its errors. No time is checked.
 source "$(dirname "${BASH_SOURCE[0]}")/../../../cli/torch/common.sh"
+unset MILLRACE_TEST_FIXED_COSTS
 
 "$MILLRACE" bench dflop --repeats 1 --set model.layers=1 --set model.encoder_layers=1 --set data.max_images=2 \
   --set data.max_words=16 --json > out 2> err || complain "bench: $(tail -n 1 err)"

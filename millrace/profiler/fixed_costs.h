@@ -1,0 +1,20 @@
+// Costs for tests that do not depend on the clock: times that follow from FLOPs and bytes, on an
+// imaginary machine. They replace the measurements that a plan is made from. Commands that only
+// measure, such as `millrace profile`, ignore them.
+#pragma once
+
+#include "millrace/core/cluster.h"
+#include "millrace/core/profile.h"
+
+namespace millrace {
+
+// Whether MILLRACE_TEST_FIXED_COSTS is 1. Whatever is cached under it needs a key of its own.
+bool uses_fixed_costs();
+
+// Fills in the times of a profile that was made without timing.
+Profile with_fixed_costs(Profile profile);
+
+// Without the devices' memory. `link_delay_s` is added between processes.
+Cluster fixed_cluster(int workers, int processes, double link_delay_s);
+
+}  // namespace millrace
