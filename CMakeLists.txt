@@ -1,5 +1,6 @@
 # Millrace's build. The millrace_folder() lines are also the include table: each names every folder
-# that its sources may include, besides base and core. scripts/check_includes.sh enforces it.
+# that its sources may include, besides base and core. LAYERS orders its subfolders: each may include
+# only those before it. scripts/check_includes.sh enforces both.
 cmake_minimum_required(VERSION 3.22)
 project(millrace VERSION 0.2.0 LANGUAGES CXX)
 
@@ -60,7 +61,7 @@ millrace_embed_assets(millrace_folder_report "${PROJECT_SOURCE_DIR}/millrace/rep
 
 # libmillrace: the runtime, on libtorch.
 millrace_folder(device TORCH)
-millrace_folder(model TORCH VECTORIZE DEPS device gnn kernels)
+millrace_folder(model TORCH VECTORIZE DEPS device gnn kernels LAYERS ir ops passes exec convert transforms layers)
 millrace_folder(data TORCH VECTORIZE DEPS table gnn model)
 millrace_folder(optim TORCH VECTORIZE DEPS device model)
 millrace_folder(comm TORCH VECTORIZE DEPS device transport collective)

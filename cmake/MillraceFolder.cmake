@@ -33,13 +33,13 @@ function(millrace_objects name)
   endif()
 endfunction()
 
-# millrace_folder(NAME [TORCH] [VECTORIZE] [SETUP] [DEPS folder...])
+# millrace_folder(NAME [TORCH] [VECTORIZE] [SETUP] [DEPS folder...] [LAYERS subfolder...])
 #
-# Adds all sources below millrace/NAME to a library, and registers tests/NAME. DEPS is read by
+# Adds all sources below millrace/NAME to a library, and registers tests/NAME. DEPS and LAYERS are read by
 # scripts/check_includes.sh. VECTORIZE is for code that runs in every step: it compiles at -O3.
 # SETUP is for code without hot loops: it compiles at -Og, as other TORCH folders do.
 function(millrace_folder name)
-  cmake_parse_arguments(PARSE_ARGV 1 arg "" "" "DEPS")
+  cmake_parse_arguments(PARSE_ARGV 1 arg "" "" "DEPS;LAYERS")
   set(label upper)
   if("TORCH" IN_LIST arg_UNPARSED_ARGUMENTS)
     if(NOT MILLRACE_HAVE_TORCH)

@@ -2,6 +2,7 @@
 # Holds every #include to the table that the millrace_folder() lines of CMakeLists.txt form. Needed
 # because a header of an undeclared folder compiles and, if nothing of it has a body, even links.
 # A method may include any shared folder, but only its own sources and tests may include a method.
+# A folder's headers outside its LAYERS may include none of them, so no cycle can pass through these.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 find millrace tests bench examples python \( -name '*.h' -o -name '*.cc' -o -name '*.def' \) -print0 2> /dev/null |
@@ -15,11 +16,12 @@ find millrace tests bench examples python \( -name '*.h' -o -name '*.cc' -o -nam
       known[name] = may[name, name] = 1
       if (name != "base") may[name, "base"] = 1
       if (name != "base" && name != "core") may[name, "core"] = 1
-      in_deps = 0
+      list = ""
       for (i = 3; i <= n; ++i) {
         if (word[i] == "TORCH") torch[name] = 1
-        else if (word[i] == "DEPS") in_deps = 1
-        else if (in_deps && word[i] != "") {
+        else if (word[i] == "DEPS" || word[i] == "LAYERS") list = word[i]
+        else if (list == "LAYERS" && word[i] != "") level[name, word[i]] = i
+        else if (list == "DEPS" && word[i] != "") {
           may[name, word[i]] = 1
           if (!(word[i] in known)) report(name " depends on " word[i] ", which must come first: the table allows no cycle")
         }
@@ -30,6 +32,7 @@ find millrace tests bench examples python \( -name '*.h' -o -name '*.cc' -o -nam
     FNR == 1 {
       split(FILENAME, part, "/"); top = part[1]; folder = part[2]
       ours = top == "millrace"
+      own_level = ((folder, part[3]) in level) ? level[folder, part[3]] : (FILENAME ~ /\.h$/) ? 0 : 1000
       # Folders that may use everything of their half; with a torch/ below them, of both halves.
       free = folder == "cli" || folder == "methods" || !ours
       with_torch = (folder in torch) || top == "examples" || top == "python" || folder == "released" || folder == "programs" || folder == "fuzz" || FILENAME ~ /^(millrace\/cli|tests\/cli|tests\/support|bench)\/torch\// || FILENAME ~ /^tests\/support\/test_device/
@@ -52,6 +55,7 @@ find millrace tests bench examples python \( -name '*.h' -o -name '*.cc' -o -nam
       if (part[1] != "millrace" || n < 3) { report("name it from the repository root: " $0); next }
       if (folder == "config" && quoted[2] ~ /\.def$/) next  # names and text only: config lists them without libtorch
       if (part[3] == "internal" && target != folder && folder != "fuzz" && method == "") report("private to " target ": " $0)
+      if (ours && target == folder && ((folder, part[3]) in level) && level[folder, part[3]] > own_level) report("the layer " part[3] " lies above this file: " $0)
       if ((target in torch) && !with_torch) report(target " needs libtorch: " $0)
       else if (ours && !free && !((folder, target) in may)) report(folder " may not include " target ": " $0)
     }

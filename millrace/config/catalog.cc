@@ -123,16 +123,35 @@ CatalogKind list_engines() {
            {"mpi", "between processes with Open MPI", {}}}};
 }
 
+// Each pass once, with the targets that run it.
+CatalogKind list_passes() {
+  CatalogKind kind{"passes", {}};
+  std::string target;
+  const auto add = [&](const std::string& name, const std::string& status) {
+    const auto found = std::ranges::find(kind.items, name, &CatalogItem::name);
+    if (found == kind.items.end()) {
+      kind.items.push_back({name, status + " on " + target, {}});
+    } else {
+      found->text += ", " + target;
+    }
+  };
+#define TARGET(symbol, name) target = name;
+#define PASS(name, applies) add(#name, "optional");
+#define REQUIRED_PASS(name, applies) add(#name, "required");
+#include "millrace/model/passes/passes.def"
+  return kind;
+}
+
 std::string singular(const std::string& kind) {
-  const bool ies = kind.size() > 3 && kind.substr(kind.size() - 3) == "ies";
-  return ies ? kind.substr(0, kind.size() - 3) + "y" : kind.substr(0, kind.size() - 1);
+  return kind.ends_with("ies") ? kind.substr(0, kind.size() - 3) + "y"
+                               : kind.substr(0, kind.size() - (kind.ends_with("sses") ? 2 : 1));
 }
 
 std::vector<CatalogKind>& table() {
   static std::vector<CatalogKind> kinds = {
       list_schedules(),   list_policies(), list_rules(),      list_planners(),
       list_models(),      list_datasets(), list_optimizers(), list_lr_schedules(),
-      list_collectives(), list_codecs(),   list_engines()};
+      list_collectives(), list_codecs(),   list_engines(),    list_passes()};
   return kinds;
 }
 

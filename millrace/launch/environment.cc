@@ -45,7 +45,8 @@ std::vector<std::string> forwarded_variables(const std::vector<std::string>& cho
   return with_inherited(chosen, [](std::string_view name) {
     return name.starts_with("GLOO_") || name.starts_with("NCCL_") ||
            name.starts_with("TORCH_NCCL_") || is_thread_variable(name) ||
-           name == kJoinTimeoutVariable;
+           name == kJoinTimeoutVariable ||
+           (name.starts_with("MILLRACE_") && name.ends_with("_PASSES"));
   });
 }
 

@@ -3,9 +3,6 @@
 #include <c10/core/ScalarType.h>
 #include <fmt/format.h>
 
-#include <algorithm>
-#include <utility>
-
 #include "millrace/base/dtypes.h"
 #include "millrace/model/internal/native.h"
 

@@ -11,7 +11,6 @@
 #include "millrace/model/convert/converted.h"
 #include "millrace/model/split.h"
 #include "millrace/model/transforms/channel_shard.h"
-#include "millrace/model/transforms/row_window.h"
 #include "millrace/model/transforms/tiled_layer.h"
 #include "millrace/model/whole_parameter.h"
 

@@ -12,6 +12,7 @@
 #include "millrace/base/cores.h"
 #include "millrace/base/heap.h"
 #include "millrace/launch/find_world.h"
+#include "millrace/model/passes/pipeline.h"
 #include "millrace/report/brief.h"
 #include "millrace/report/output.h"
 #include "millrace/report/run_metrics.h"
@@ -102,6 +103,10 @@ PYBIND11_MODULE(_native, module) {
   module.def("return_freed_memory", &millrace::return_freed_memory);
   module.def("note_lines", &millrace::note_lines);
   module.def("log_interval_s", &millrace::log_interval_s);
+  module.def("pass_switches", [] {
+    const auto [disabled, dumped, verify] = millrace::internal::read_pass_switches();
+    return std::tuple(disabled, dumped, verify);
+  });
   millrace::bind_calls(module);
   millrace::bind_devices(module);
   millrace::bind_launchers_and_cores(module);

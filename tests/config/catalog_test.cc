@@ -45,7 +45,8 @@ TEST(CatalogTest, HoldsEveryKindThatThisBuildHas) {
     }
   }
   EXPECT_THAT(kinds, ElementsAre("schedules", "policies", "rules", "planners", "models", "datasets",
-                                 "optimizers", "lr-schedules", "collectives", "codecs", "engines"));
+                                 "optimizers", "lr-schedules", "collectives", "codecs", "engines",
+                                 "passes"));
 }
 
 TEST(CatalogTest, ListsWhatTheRegistriesHold) {
@@ -82,6 +83,7 @@ TEST(CatalogTest, TheSingularOfAKindWillDo) {
   }
   EXPECT_EQ(&find_kind("policy"), &find_kind("policies"));
   EXPECT_EQ(&find_kind("schedule"), &find_kind("schedules"));
+  EXPECT_EQ(&find_kind("pass"), &find_kind("passes"));
   EXPECT_EQ(&find_kind("dataset"), &find_kind("datasets"));
 }
 

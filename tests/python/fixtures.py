@@ -1,6 +1,10 @@
 """Fixtures of tests/python and tests/methods."""
 
+import os
+
 import pytest
+
+os.environ.setdefault("MILLRACE_VERIFY_PASSES", "1")
 
 
 @pytest.fixture(scope="session", autouse=True)

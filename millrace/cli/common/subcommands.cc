@@ -256,7 +256,8 @@ void Subcommands::add_list() {
       .positional(
           "KIND", options_.list.kind,
           "schedules, policies, rules, planners, models, datasets, optimizers, lr-schedules, "
-          "collectives, codecs or engines (communication backends); default: all. Or "
+          "collectives, codecs, engines (communication backends) or passes (graph rewrites); "
+          "default: all. Or "
           "keys: the keys of run.toml. Or compatibility: the options that cannot be combined",
           false);
 }

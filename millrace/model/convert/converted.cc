@@ -3,7 +3,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <utility>
 
 #include "millrace/base/text.h"
 #include "millrace/model/compact_tensor.h"
@@ -30,7 +29,7 @@ Enum read_enum(Reader& reader, const char* key, const std::vector<std::string>& 
   return static_cast<Enum>(found - names.begin());
 }
 
-// Weights that stay in their files are converted when they are read.
+// Whether the tensor can serve in that dtype. Mapped weights are converted when they are read.
 bool can_supply(const at::Tensor& value, TensorKind kind, at::ScalarType dtype) {
   return value.scalar_type() == dtype || (kind != TensorKind::kBuffer && is_mapped(value) &&
                                           value.is_floating_point() && at::isFloatingType(dtype));
@@ -65,7 +64,8 @@ std::map<std::string, ConvertedTensor> read_tensor_list(Reader& manifest, const 
   return tensors;
 }
 
-// Only a mapped tensor never changes, and gives up its memory for the quantized copy.
+// Reads which constants are quantized. They must be mapped, because only such a tensor never
+// changes, and gives up its memory for the quantized copy.
 std::map<std::string, at::ScalarType> read_quantized(Reader& manifest,
                                                      const ConvertedParts& parts) {
   std::map<std::string, at::ScalarType> dtypes;

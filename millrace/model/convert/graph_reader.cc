@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cmath>
 #include <cstdlib>
 #include <optional>
 #include <utility>
@@ -196,9 +197,7 @@ GraphNode read_node(Reader& reader, GraphScope& scope) {
     }
     GraphNode made =
         make_node(c10::toString(op.schema().operator_name()), std::move(arguments), {});
-    for (std::size_t i = 0; i < made.arguments.size(); ++i) {
-      compile_argument(made.arguments[i], op.schema().arguments()[i]);  // checks the type
-    }
+    compile_arguments(made, op.schema());  // checks the types
     return made;
   });
   node.outputs = read_outputs(reader, [&](const std::string& output) { return scope.add(output); });
@@ -236,6 +235,22 @@ Graph read_graph(Reader reader, GraphScope& scope) {
   graph.outputs = read_outputs(reader, [&](const std::string& name) { return scope.find(name); });
   reader.finish();
   return graph;
+}
+
+std::vector<int64_t> checked_sample_shape(const Reader& reader, const std::vector<double>& sizes) {
+  constexpr double kMaxElements = 1e12;
+  std::vector<int64_t> shape;
+  double elements = 1;
+  for (const double size : sizes) {
+    elements *= std::max(std::abs(size), 1.0);
+    if (!std::isfinite(size) || elements > kMaxElements) {
+      throw reader.error("shape", fmt::format("expected finite sizes and at most {:g} elements per "
+                                              "sample, found a dimension of {:g}",
+                                              kMaxElements, size));
+    }
+    shape.push_back(static_cast<int64_t>(size));
+  }
+  return shape;
 }
 
 }  // namespace millrace::internal

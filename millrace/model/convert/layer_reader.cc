@@ -4,14 +4,12 @@
 
 #include <algorithm>
 #include <cmath>
-#include <memory>
 #include <numeric>
 #include <utility>
 
 #include "millrace/base/counted.h"
 #include "millrace/base/text.h"
 #include "millrace/model/convert/graph_reader.h"
-#include "millrace/model/convert/sample_shape.h"
 #include "millrace/model/exec/graph_layer.h"
 
 namespace millrace::internal {
@@ -54,6 +52,7 @@ struct ConvertedLayerReader {
   LayerPtr read(std::size_t num_previous) {
     layer.name = reader.text("name");
     layer.kind = "converted";
+    graphs.is_converted = true;
     layer.prefixes_tensor_names = false;
     layer.mixes_samples = reader.boolean("mixes_samples", false);
     add_inputs(num_previous);
@@ -76,9 +75,7 @@ struct ConvertedLayerReader {
       graphs.constants[graphs.new_value()] = {parts.tensors.at(name).value, dtype};
     }
     graphs.sums = graphs.new_values(graphs.weights.size());
-    layer.graphs = [all = std::make_shared<LayerGraphs>(std::move(graphs))](std::size_t) {
-      return *all;
-    };
+    layer.graphs = fixed_graphs(std::move(graphs));
     return make_graph_layer(std::move(layer));
   }
 
@@ -94,7 +91,8 @@ struct ConvertedLayerReader {
     layer.num_inputs = graphs.inputs.size();
   }
 
-  // The symbols, and whatever the layer does not read: every layer is given the whole batch.
+  // Marks the inputs that may stay on the host: the symbols, and those that the layer does not
+  // read.
   void find_host_inputs() {
     ValueSet reads(graphs.buffer_updates.begin(), graphs.buffer_updates.end());
     for (const Graph* graph : {&graphs.forward, &graphs.input_gradient, &graphs.weight_gradient}) {
@@ -141,7 +139,7 @@ struct ConvertedLayerReader {
     }
   }
 
-  // Returns their number.
+  // Returns the number of outputs.
   std::size_t read_output_specs() {
     TensorSpecs specs;
     layer.splits_samples = true;  // as far as its outputs go; model/layer_splits checks the rest
@@ -175,8 +173,9 @@ struct ConvertedLayerReader {
     return graph;
   }
 
-  // The graph first rounds the masters that it reads. Each pass does, so that no copy is saved.
-  // Calls pass the weights as they are stored, which `to` leaves alone; their profiler does not.
+  // Reads a graph, and inserts casts of the float32 master weights to the dtypes that it expects.
+  // Each graph has its own, so that no copy is saved. Calls pass the weights already narrow, which
+  // `to` leaves alone, but their profiler passes masters.
   Graph read_graph_on_masters(const char* key, std::size_t num_outputs) {
     for (const auto& [w, name] : narrow_weights) {
       scope.values.at("tensor." + name) = scope.add(fmt::format("{}.tensor.{}", key, name));
@@ -197,7 +196,7 @@ struct ConvertedLayerReader {
     return graph;
   }
 
-  // Keeps accumulating_graph() from multiplying narrow operands into a master's gradient sum.
+  // Keeps the pass fuse_accumulation from multiplying narrow operands into a master's gradient sum.
   void separate_narrow_gradients() {
     Graph& graph = graphs.weight_gradient;
     for (const auto& [w, name] : narrow_weights) {

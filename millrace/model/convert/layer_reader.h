@@ -12,7 +12,7 @@ struct LayerUse {
   std::vector<std::size_t> differentiated;          // the model's inputs that get gradients
   at::ScalarType dtype;                             // in which workers keep the trained parameters
   bool in_calls;                                    // see called_model.h
-  std::map<std::string, at::ScalarType> quantized;  // constants; see frozen_weights.h
+  std::map<std::string, at::ScalarType> quantized;  // constants; see passes/frozen_weights.cc
 };
 
 // `previous`: the outputs of the layer before. `owners` has the first layer that lists each

@@ -13,7 +13,6 @@
 #include "millrace/device/copies.h"
 #include "millrace/model/convert/additive_statistics.h"
 #include "millrace/model/convert/graph_reader.h"
-#include "millrace/model/convert/sample_shape.h"
 #include "millrace/model/exec/compiled_graph.h"
 #include "millrace/model/internal/native.h"
 

@@ -2,13 +2,11 @@
 
 #include <fmt/format.h>
 
-#include <algorithm>
 #include <map>
 #include <utility>
 
 #include "millrace/model/internal/native.h"
-#include "millrace/model/ops/attention.h"
-#include "millrace/model/passes/data_flow.h"
+#include "millrace/model/ir/arguments.h"
 #include "millrace/model/passes/fused_attention.h"
 
 namespace millrace::internal {
@@ -24,29 +22,11 @@ void collect_size_expressions(const GraphList& arguments, std::vector<SizeExpres
   }
 }
 
-// A dimension of size 1 may be broadcast over the queries or keys.
+// Whether the mask is causal. One of size 1 is not, as it may be broadcast over queries or keys.
 bool is_lower_triangle(const at::Tensor& mask) {
   return mask.scalar_type() == at::kBool && mask.dim() >= 2 && mask.size(-1) > 1 &&
          mask.size(-2) == mask.size(-1) &&
          mask.equal(mask.new_ones({mask.size(-1), mask.size(-1)}).tril_().expand_as(mask));
-}
-
-ValueSet values_used_only_as_masks(LayerGraphs& layer) {
-  const auto is_mask = [](const ValueUse& use) {
-    return use.is(kFusedAttention, AttentionCall::kMask) ||
-           use.is(kFusedAttentionBackward, AttentionCall::kMask);
-  };
-  const DataFlow flow(layer);
-  ValueSet masks;
-  for (const GraphNode& node : layer.forward.nodes) {
-    if (node.outputs.size() == 1) {
-      const std::vector<ValueUse> uses = flow.uses(node.outputs[0]);
-      if (!uses.empty() && std::ranges::all_of(uses, is_mask)) {
-        masks.insert(node.outputs[0]);
-      }
-    }
-  }
-  return masks;
 }
 
 }  // namespace
@@ -65,8 +45,7 @@ BatchMask::BatchMask(const Graph& graph, const LayerGraphs& layer, const std::st
 
 at::Tensor BatchMask::compute(const LayerContext& context, Tensors values) const {
   const at::Tensor held = values[symbols_.index];
-  const SymbolValues symbols(held.const_data_ptr<int64_t>(),
-                             static_cast<std::size_t>(held.numel()));
+  const SymbolValues symbols = symbols_in(held);
   if (is_causal(context.host_batch, values.size(), symbols)) {
     return causal_mask_tag();
   }
@@ -108,25 +87,6 @@ bool BatchMask::is_causal(const Tensors& host_batch, std::size_t num_values,
   const bool answer = is_lower_triangle(graph_->run(values, symbols).front());
   answers.emplace(std::move(key), answer);
   return answer;
-}
-
-std::vector<BatchMask> take_batch_masks(LayerGraphs& layer, const std::string& name) {
-  const ValueSet inputs(layer.inputs.begin(), layer.inputs.end());
-  const auto is_aten = [](const GraphNode& node) { return node.op.starts_with("aten::"); };
-  std::vector<BatchMask> masks;
-  for (const GraphValue mask : values_used_only_as_masks(layer)) {
-    Graph graph{layer.forward.nodes, GraphValues(1, mask)};
-    std::erase_if(graph.nodes, [](const GraphNode& node) { return node.outputs.empty(); });
-    graph = without_unused_nodes(std::move(graph), {});
-    if (std::ranges::includes(inputs, free_values(graph)) &&
-        std::ranges::all_of(graph.nodes, is_aten)) {
-      masks.emplace_back(graph, layer, name);
-      std::erase_if(layer.forward.nodes,
-                    [&graph](const GraphNode& node) { return node.outputs == graph.outputs; });
-      prune_layer(layer);
-    }
-  }
-  return masks;
 }
 
 }  // namespace millrace::internal

@@ -37,8 +37,4 @@ class BatchMask {
   std::vector<SizeExpression> sizes_;
 };
 
-// Removes these masks from the forward graph of a converted layer, whose caller must then supply
-// them. Follows use_fused_attention().
-std::vector<BatchMask> take_batch_masks(LayerGraphs& layer, const std::string& name);
-
 }  // namespace millrace::internal

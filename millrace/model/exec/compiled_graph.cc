@@ -7,7 +7,6 @@
 #include <map>
 #include <new>
 #include <optional>
-#include <stdexcept>
 #include <utility>
 
 #include "millrace/base/text.h"
@@ -16,7 +15,6 @@
 #include "millrace/model/internal/native.h"
 #include "millrace/model/ir/arguments.h"
 #include "millrace/model/ir/operator_table.h"
-#include "millrace/model/ops/cpu/images.h"
 #include "millrace/model/ops/cpu/widening.h"
 #include "millrace/model/weight_casts.h"
 
@@ -40,9 +38,10 @@ bool is_contiguous_already(torch::jit::Stack& arguments) {
          self.is_contiguous();
 }
 
-// Type promotion may change the dtype of integers and of tensors without dimensions.
+// Whether an operator may write its result into `self`. Type promotion may change the dtype of
+// integers and of tensors without dimensions.
 bool can_hold_result(const at::Tensor& self) {
-  return internal::is_exclusive_dense(self) && self.is_floating_point() && self.dim() > 0;
+  return is_exclusive_dense(self) && self.is_floating_point() && self.dim() > 0;
 }
 
 bool scale_in_place(torch::jit::Stack& arguments) {
@@ -72,7 +71,7 @@ bool add_in_place(torch::jit::Stack& arguments) {
   return true;
 }
 
-// For aten::_to_copy of a weight to 16 bits, as autocast calls it.
+// Reuses the cached result of aten::_to_copy of a weight to 16 bits, as autocast calls it.
 bool share_weight_cast(torch::jit::Stack& arguments) {
   const at::Tensor& self = arguments[0].toTensor();
   if (!self.defined() || arguments[1].isNone() || !arguments.back().isNone() ||
@@ -166,9 +165,8 @@ CompiledGraph::CompiledGraph(const Graph& graph, ValueSet kept, std::string laye
   for (auto node = graph.nodes.rbegin(); node != graph.nodes.rend(); ++node) {
     Step step{find_graph_operator(node->op), find_shortcut(node->op)};
     const std::vector<c10::Argument>& expected = step.op.schema().arguments();
-    MILLRACE_CHECK(node->arguments.size() == expected.size(), "arguments of " + node->op);
+    step.arguments = internal::compile_arguments(*node, step.op.schema());
     for (std::size_t i = 0; i < expected.size(); ++i) {
-      step.arguments.push_back(internal::compile_argument(node->arguments[i], expected[i]));
       if (is_device_type(expected[i].type())) {
         step.device_arguments.push_back(i);
       }

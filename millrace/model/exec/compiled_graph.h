@@ -11,11 +11,6 @@
 
 namespace millrace {
 
-// Whether a pass runs Millrace's own CPU kernels. It then fuses consecutive pointwise nodes.
-inline bool runs_own_kernels(const LayerContext& context) {
-  return context.device().is_cpu() && context.kernels != CpuKernels::kLibtorch;
-}
-
 class CompiledGraph {
  public:
   // run() releases each value at its last use, except those in `kept`. `layer` is named in errors.

@@ -2,39 +2,30 @@
 
 #include <ATen/ops/empty.h>
 #include <ATen/ops/tensor.h>
+#include <fmt/format.h>
 
 #include <algorithm>
 #include <deque>
 #include <optional>
 #include <utility>
 
-#include "millrace/kernels/kernel.h"
+#include "millrace/base/text.h"
 #include "millrace/model/exec/batch_mask.h"
 #include "millrace/model/exec/compiled_graph.h"
 #include "millrace/model/internal/native.h"
+#include "millrace/model/ir/arguments.h"
+#include "millrace/model/ir/operator_table.h"
 #include "millrace/model/kernel_settings.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/model/ops/cpu/images.h"
-#include "millrace/model/ops/sync_batch_norm.h"
 #include "millrace/model/passes/accumulation.h"
-#include "millrace/model/passes/buffer_updates.h"
-#include "millrace/model/passes/channels_last.h"
-#include "millrace/model/passes/chunked_loss.h"
-#include "millrace/model/passes/cross_entropy.h"
-#include "millrace/model/passes/frozen_weights.h"
-#include "millrace/model/passes/fused_attention.h"
-#include "millrace/model/passes/joined_gradients.h"
-#include "millrace/model/passes/keyed_dropout.h"
-#include "millrace/model/passes/layout_copies.h"
-#include "millrace/model/passes/packed_rows.h"
-#include "millrace/model/passes/product_sums.h"
-#include "millrace/model/passes/rematerialization.h"
-#include "millrace/model/passes/taped_recurrence.h"
+#include "millrace/model/passes/lowered_layer.h"
+#include "millrace/model/passes/pipeline.h"
 
 namespace millrace {
 namespace {
 
-// A layer that wraps another may pass more tensors: its own follow those of the inner layer.
+// Puts the tensors into their places. A layer that wraps this one may append tensors of its own.
 void put_values(const GraphValues& places, at::TensorList tensors, Tensors& values) {
   MILLRACE_CHECK(places.size() <= tensors.size());
   for (std::size_t i = 0; i < places.size(); ++i) {
@@ -42,7 +33,7 @@ void put_values(const GraphValues& places, at::TensorList tensors, Tensors& valu
   }
 }
 
-// An update may overwrite the weights before the tensors are read.
+// Copies the tensors that share memory with a weight, which an update may overwrite.
 void unshare(Tensors& tensors, const Tensors& weights) {
   for (at::Tensor& tensor : tensors) {
     const auto shared = [&tensor](const at::Tensor& weight) { return tensor.is_alias_of(weight); };
@@ -71,24 +62,20 @@ void erase_values(ValueSet& from, const GraphValues& values) {
   }
 }
 
-// What must be there before the graph runs, so that it can also leave `later` behind.
+// The values that must exist before the graph runs, if `later` must exist after it.
 ValueSet needed_before(Graph graph, const ValueSet& later) {
   graph.outputs.insert(graph.outputs.end(), later.begin(), later.end());
   return free_values(graph);
 }
 
-bool has_mixed_precision(const LayerGraphs& graphs) {
-  return std::ranges::any_of(graphs.forward.nodes,
-                             [](const GraphNode& node) { return node.op == "millrace::autocast"; });
-}
-
-// These rewrites only pay where the float32 kernels run, so not under mixed precision.
-void rewrite_for_own_kernels(LayerGraphs& graphs) {
-  if (!has_mixed_precision(graphs)) {
-    internal::fuse_cross_entropy(graphs);
-    internal::remove_layout_copies(graphs);
-    internal::rematerialize_pointwise(graphs);
+// `found` holds the outputs of LayerVariant::row_finder.
+bool has_dead_rows(const Tensors& found) {
+  for (std::size_t i = 0; i + 1 < found.size(); i += 2) {
+    if (found[i].numel() < found[i + 1].numel()) {
+      return true;
+    }
   }
+  return false;
 }
 
 }  // namespace
@@ -96,34 +83,18 @@ void rewrite_for_own_kernels(LayerGraphs& graphs) {
 // The compiled graphs, and what each leaves for the later ones.
 class GraphLayer::Program {
  public:
-  Program(LayerGraphs graphs, const std::string& layer, std::size_t num_own, Target target)
-      : roles_(std::move(graphs)), target_(target) {
-    const bool own_kernels = target == Target::kOwnKernels;
-    if (own_kernels) {
-      compile_packed(layer, num_own);
+  // The passes of its target have run on `lowered`.
+  Program(internal::LoweredLayer lowered, const std::string& layer, std::size_t num_own)
+      : roles_(std::move(lowered)) {
+    compile_variants(layer, num_own);
+    for (const Graph& mask : roles_.batch_masks) {
+      masks_.emplace_back(mask, roles_, layer);
     }
-    roles_ = internal::on_all_rows(std::move(roles_));
-    if (own_kernels) {
-      choose_layouts();
-      rewrite_for_own_kernels(roles_);
-      compile_chunked(layer, num_own);
-    }
-    if (own_kernels && roles_.symbols.defined() && !depends_on_strides_) {
-      internal::rematerialize_linear_inputs(roles_);
-    }
-    internal::use_compact_weights(roles_, own_kernels);
-    if (own_kernels && roles_.symbols.defined()) {
-      internal::fuse_product_sums(roles_);
-    }
-    if (target == Target::kDevice) {
-      rewrite_for_device(layer);
-    }
-    Graph accumulating = accumulating_graph(roles_);
+    const Graph accumulating = std::move(roles_.weight_gradient);
     Graph forward = std::move(roles_.forward);
     forward.outputs.insert(forward.outputs.end(), roles_.buffer_updates.begin(),
                            roles_.buffer_updates.end());
     Graph backward = std::move(roles_.input_gradient);
-    roles_.weight_gradient = {};
 
     ValueSet kept = stashed(free_values(accumulating), {&roles_.sums});
     ValueSet saved = stashed(needed_before(backward, kept), {&roles_.weights, &roles_.gradients});
@@ -141,31 +112,31 @@ class GraphLayer::Program {
 
     forward_.emplace(forward, saved, layer);
     input_gradient_.emplace(backward, kept, layer);
-    if (roles_.symbols.defined()) {
+    if (roles_.is_converted) {
       compile_interleaved(backward, accumulating, num_own, layer);
     }
-    if (roles_.symbols.defined() && target == Target::kDevice) {
-      accumulating = internal::with_joined_additions(std::move(accumulating), roles_);
-      joined_.emplace(internal::joined_backward(backward, accumulating), ValueSet(), layer);
+    if (const std::optional<Graph> joined = std::exchange(roles_.joined_backward, {})) {
+      joined_.emplace(*joined, ValueSet(), layer);
     }
     backward.outputs.clear();
     only_kept_.emplace(without_unused_nodes(std::move(backward), kept), kept, layer);
-    weight_gradient_.emplace(accumulating, ValueSet(), layer);
+    weight_gradient_.emplace(
+        std::exchange(roles_.joined_weight_gradient, {}).value_or(accumulating), ValueSet(), layer);
   }
 
-  ProgramKey key() const { return {roles_.inputs.size(), target_}; }
+  ProgramKey key() const { return {roles_.inputs.size(), roles_.target}; }
   // A tensor without elements whose size(1) is the number of inputs.
   const at::Tensor& tag() const { return tag_; }
 
   Tensors forward(const LayerContext& context, at::TensorList inputs, const Tensors& weights,
                   Tensors& saved) const {
-    if (Tensors rows = find_rows(context, inputs); internal::has_dead_rows(rows)) {
+    if (Tensors rows = find_rows(context, inputs); has_dead_rows(rows)) {
       rows.insert(rows.begin(), inputs.begin(), inputs.begin() + std::ssize(roles_.inputs));
       return forward_by(*packed_, context, rows, weights, saved);
     }
     Tensors values(roles_.num_values);
     Tensors contiguous;
-    if (depends_on_strides_) {
+    if (roles_.depends_on_strides) {
       std::ranges::transform(inputs, std::back_inserter(contiguous), internal::to_channels_first);
       inputs = contiguous;
     }
@@ -177,7 +148,7 @@ class GraphLayer::Program {
     for (std::size_t b = 0; b < roles_.buffers.size(); ++b) {
       const at::Tensor& buffer = context.buffers.at(b);  // a backward may read its old value
       values[roles_.buffers[b].index] =
-          overwritten_.contains(roles_.buffers[b]) ? buffer : buffer.clone();
+          roles_.overwritten_buffers.contains(roles_.buffers[b]) ? buffer : buffer.clone();
     }
     for (const internal::BatchMask& mask : masks_) {
       values[mask.value().index] = mask.compute(context, values);
@@ -245,7 +216,7 @@ class GraphLayer::Program {
     return results;
   }
 
-  // The outputs of PackedRows::finder. Under tensor parallelism, all layers run on all rows.
+  // Runs the row finder, if there is one. Under tensor parallelism, all layers run on all rows.
   Tensors find_rows(const LayerContext& context, at::TensorList inputs) const {
     if (packed_ == nullptr || context.peers != nullptr) {
       return {};
@@ -256,52 +227,23 @@ class GraphLayer::Program {
       values[value.index] = as_operand(constant.stored, constant.dtype);
     }
     const at::Tensor symbols = values[roles_.symbols.index];
-    const auto count = static_cast<std::size_t>(symbols.numel());
-    return row_finder_->run(values, {symbols.const_data_ptr<int64_t>(), count}, context);
+    return row_finder_->run(values, internal::symbols_in(symbols), context);
   }
 
  private:
-  void rewrite_for_device(const std::string& layer) {
-    choose_layouts();
-    internal::use_fused_attention(roles_);
-    internal::use_keyed_dropout(roles_);
-    if (roles_.symbols.defined()) {
-      masks_ = internal::take_batch_masks(roles_, layer);
-      internal::use_taped_recurrence(roles_);
-      overwritten_ = internal::update_buffers_in_place(roles_);
-    }
-  }
-
-  void compile_packed(const std::string& layer, std::size_t num_own) {
-    if (std::optional<internal::PackedRows> found = internal::with_packed_rows(roles_)) {
-      for (const GraphValue value : free_values(found->finder)) {
+  void compile_variants(const std::string& layer, std::size_t num_own) {
+    if (const auto packed = std::exchange(roles_.packed, nullptr)) {
+      for (const GraphValue value : free_values(packed->row_finder)) {
         if (roles_.constants.contains(value)) {
           finder_constants_[value] = roles_.constants.at(value);
         }
       }
-      row_finder_.emplace(found->finder, ValueSet(), layer);
-      packed_ = std::make_unique<Program>(std::move(found->graphs), layer, num_own, target_);
+      row_finder_.emplace(packed->row_finder, ValueSet(), layer);
+      packed_ = std::make_unique<Program>(std::move(packed->layer), layer, num_own);
     }
-  }
-
-  // Builtin layers keep their images channels-first. A GPU prefers channels-last in 16 bits.
-  void choose_layouts() {
-    const bool for_device = target_ == Target::kDevice;
-    if (roles_.symbols.defined() &&
-        (for_device ? has_mixed_precision(roles_) : kernels::has_wide_vectors())) {
-      depends_on_strides_ = internal::depends_on_strides(roles_, for_device);
-      image_gradients_ =
-          depends_on_strides_ ? ValueSet() : internal::use_channels_last(roles_, for_device);
-    }
-  }
-
-  void compile_chunked(const std::string& layer, std::size_t num_own) {
-    if (std::optional<internal::ChunkedLoss> found = internal::with_chunked_loss(roles_)) {
-      internal::use_compact_weights(found->graphs, /*own_kernels=*/true);
-      // Its graphs have been rewritten already.
-      chunked_ =
-          std::make_unique<Program>(std::move(found->graphs), layer, num_own, Target::kLibtorch);
-      chunking_applies_ = std::move(found->applies);
+    if (const auto chunked = std::exchange(roles_.chunked, nullptr)) {
+      chunked_ = std::make_unique<Program>(std::move(chunked->layer), layer, num_own);
+      chunking_applies_ = std::move(chunked->applies);
     }
   }
 
@@ -319,7 +261,7 @@ class GraphLayer::Program {
     return outputs;
   }
 
-  // The program that has left these tensors, which then end with its tag; null if this one has.
+  // Returns the variant whose tag ends the stash. Null if this program has made the stash.
   const Program* variant_of(const Tensors& stash) const {
     for (const Program* variant : {chunked_.get(), packed_.get()}) {
       if (variant != nullptr && !stash.empty() && stash.back().is_same(variant->tag_)) {
@@ -339,7 +281,7 @@ class GraphLayer::Program {
     for (std::size_t i = 0; i < grads.size(); ++i) {
       const GraphValue gradient = roles_.gradients.at(i);
       const bool is_image =
-          image_gradients_.contains(gradient) &&
+          roles_.image_gradients.contains(gradient) &&
           (internal::is_float_image(grads[i]) || internal::is_device_image(grads[i]));
       values[gradient.index] =
           is_image ? internal::to_channels_last(grads[i]) : internal::to_channels_first(grads[i]);
@@ -351,7 +293,7 @@ class GraphLayer::Program {
                            const std::string& layer) {
     const GraphValues sums(roles_.sums.rend() - static_cast<std::ptrdiff_t>(num_own),
                            roles_.sums.rend());
-    const std::vector<Graph> graphs = interleaved_backward(backward, accumulating, sums);
+    const std::vector<Graph> graphs = internal::interleaved_backward(backward, accumulating, sums);
     ValueSet later = {roles_.symbols};
     for (auto graph = graphs.rbegin(); graph != graphs.rend(); ++graph) {
       interleaved_.emplace_back(*graph, later, layer);
@@ -359,8 +301,8 @@ class GraphLayer::Program {
     }
   }
 
-  // Of the values that a pass needs, those that an earlier pass must leave: not the `given` ones,
-  // nor those that run() supplies, which it notes.
+  // Returns those of the `needed` values that an earlier graph must save. It leaves out the `given`
+  // ones, and the constants and key, which it notes for run() to supply.
   ValueSet stashed(ValueSet needed, std::initializer_list<const GraphValues*> given) {
     for (const GraphValues* values : given) {
       erase_values(needed, *values);
@@ -378,12 +320,9 @@ class GraphLayer::Program {
   }
 
   Tensors run(const CompiledGraph& graph, const LayerContext& context, Tensors& values) const {
-    at::Tensor symbols;
-    SymbolValues sizes;
-    if (roles_.symbols.defined()) {
-      symbols = values[roles_.symbols.index];
-      sizes = {symbols.const_data_ptr<int64_t>(), static_cast<std::size_t>(symbols.numel())};
-    }
+    const at::Tensor symbols =
+        roles_.symbols.defined() ? values[roles_.symbols.index] : at::Tensor();
+    const SymbolValues sizes = internal::symbols_in(symbols);
     for (const auto& [value, constant] : used_constants_) {
       values[value.index] = context.store == nullptr
                                 ? as_operand(constant.stored, constant.dtype)
@@ -397,10 +336,7 @@ class GraphLayer::Program {
     return graph.run(values, sizes, context);
   }
 
-  LayerGraphs roles_;  // without its graphs
-  Target target_;
-  bool depends_on_strides_ = false;  // see channels_last.h
-  ValueSet image_gradients_;
+  internal::LoweredLayer roles_;  // without its three graphs and its variants
   at::Tensor tag_ = at::empty({0, std::ssize(roles_.inputs)});
   std::map<GraphValue, GraphConstant> used_constants_;
   bool draws_ = false;
@@ -411,14 +347,13 @@ class GraphLayer::Program {
   std::optional<CompiledGraph> only_kept_;  // where no input needs a gradient
   std::optional<CompiledGraph> weight_gradient_;
   std::deque<CompiledGraph> interleaved_;   // they run from the last to the first
-  std::unique_ptr<const Program> chunked_;  // see chunked_loss.h; null for most layers
+  std::unique_ptr<const Program> chunked_;  // see LayerVariant; null for most layers
   std::function<bool(const Tensors& values)> chunking_applies_;
-  std::unique_ptr<const Program> packed_;  // see packed_rows.h; likewise
+  std::unique_ptr<const Program> packed_;  // likewise
   std::optional<CompiledGraph> row_finder_;
   std::map<GraphValue, GraphConstant> finder_constants_;
   // Only for converted layers on a device.
   std::vector<internal::BatchMask> masks_;
-  ValueSet overwritten_;                 // buffers
   std::optional<CompiledGraph> joined_;  // both halves of the backward pass
 };
 
@@ -451,8 +386,9 @@ LayerPtr GraphLayer::split(int part, int parts) const {
 
 const GraphLayer::Program& GraphLayer::program_for(const LayerContext& context,
                                                    std::size_t num_inputs) const {
-  const ProgramKey key(num_inputs, runs_own_kernels(context)   ? Target::kOwnKernels
-                                   : context.device().is_cpu() ? Target::kLibtorch
+  using internal::Target;
+  const ProgramKey key(num_inputs, runs_own_kernels(context)   ? Target::kCpu
+                                   : context.device().is_cpu() ? Target::kCpuLibtorch
                                                                : Target::kDevice);
   if (const Program* latest = latest_; latest != nullptr && latest->key() == key) {
     return *latest;
@@ -460,12 +396,11 @@ const GraphLayer::Program& GraphLayer::program_for(const LayerContext& context,
   const std::lock_guard lock(mutex_);
   std::unique_ptr<const Program>& program = programs_[key];
   if (program == nullptr) {
-    LayerGraphs graphs = definition_.graphs(num_inputs);
-    if (definition_.mixes_samples) {
-      use_sync_batch_norm(graphs);
-    }
-    program = std::make_unique<Program>(std::move(graphs), name(), definition_.parameters.size(),
-                                        key.second);
+    internal::LoweredLayer layer{definition_.graphs(num_inputs), key.second,
+                                 definition_.mixes_samples};
+    const auto& [target, passes] = internal::pass_lists().at(key.second);
+    internal::run_passes(passes, layer, fmt::format("layer {} on {}", in_quotes(name()), target));
+    program = std::make_unique<Program>(std::move(layer), name(), definition_.parameters.size());
   }
   latest_ = program.get();
   return *program;

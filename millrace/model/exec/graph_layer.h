@@ -1,40 +1,23 @@
 // GraphLayer: the class of builtin and converted layers. It runs the operator graphs of its
 // definition. Any other Layer is opaque to passes.
 //
-// A pass copies definition(), replaces `graphs` and what else it changes, and makes a new layer.
+// A transform (model/transforms) copies definition(), replaces `graphs` and what else it changes,
+// and makes a new layer.
 //
-// - A definition has three graphs: forward, input gradient and weight gradient. They are compiled
-//   at the first pass.
-// - Nodes call libtorch's dispatcher or internal operators (model/ir/operator_table.h):
-//   collectives and Millrace's own kernels. A model folder cannot call internal operators.
-// - The executor frees each value at its last use, and adds weight gradients into their sums in
-//   place (model/passes/accumulation.h).
+// - A definition has three graphs: forward, input gradient and weight gradient. When the layer
+// first
+//   runs on a target, that target's passes (model/passes/passes.def) rewrite them, and they are
+//   compiled. A microbatch's forward and backward must therefore agree on device and kernels.
+// - Nodes call libtorch's dispatcher or internal operators (model/ir/operator_table.h): collectives
+//   and Millrace's own kernels. A model folder cannot call internal operators.
+// - The executor frees each value at its last use, and adds weight gradients into their sums.
 // - A CpuKernel (model/ops/cpu) replaces an operator of libtorch for the arguments that it accepts,
-// in
-//   builtin and converted layers alike. The choice depends on arguments, plan and processor, never
-//   on a measurement of the run, so a resumed run makes the same one.
-// - With these kernels a layer runs a second program. It fuses cross-entropy, recomputes cheap
-//   values instead of saving them (rematerialization.h) and omits redundant copies
-//   (layout_copies.h). All passes of a microbatch must therefore agree on device and kernels.
-// - A layer that ends in a vocabulary projection and its loss has a third program
-//   (model/passes/chunked_loss), whose forward pass computes the projection's gradients.
-//   StageExecutor allows it through LayerContext::backward_follows, the forward pass chooses it by
-//   size, and a tag among the saved tensors tells the backward pass. The profiler and the
-//   references never use it.
-// - A layer with dead rows is stored in its packed form, from which model/passes/packed_rows
-// derives
-//   the form on all rows. The forward pass finds the live rows, chooses between the two, and leaves
-//   a tag likewise. Tensor parallelism and devices see only the second form.
-// - model/passes/frozen_weights gives products and embeddings their frozen matrices in 16, 8 or 4
-//   bits, and kernels/compact decodes them while packing. A quantized matrix is a cached copy of a
-//   mapped tensor, with an opaque dtype.
-// - Converted layers keep images channels-last within a stage (model/passes/channels_last), unless
-//   an operator depends on its traced strides. model/passes/image_fusion joins each norm with its
-//   residual and activation.
-// - model/passes/product_sums folds additions into products. It runs after every pass that looks
-// for
-//   `aten::mm`.
-// - On a device, further passes rewrite the graphs for libtorch's fused kernels.
+//   in builtin and converted layers alike. The choice depends on arguments, plan and processor,
+//   never on a measurement of the run, so a resumed run makes the same one.
+// - Passes may add variants of the graphs. The forward pass chooses one, and a tag among the saved
+//   tensors tells the backward pass. The chunked loss is chosen by size, if StageExecutor allows it
+//   through LayerContext::backward_follows; the profiler and the references never do. Packed rows
+//   are chosen if some are dead, but not under tensor parallelism or on a device.
 #pragma once
 
 #include <atomic>
@@ -52,6 +35,10 @@
 #include "millrace/model/layer.h"
 
 namespace millrace {
+
+namespace internal {
+enum class Target;
+}
 
 // Output row i of an image reads `size` input rows, starting at i x stride - padding.
 struct RowWindow {
@@ -120,21 +107,20 @@ class GraphLayer final : public MultiOutputLayer {
   void backward_weight(const LayerContext& context, const Tensors& kept,
                        const Tensors& sums) const override;
 
-  // Only of a converted layer, which may have many parameters: both halves at once, with the same
-  // results. Calls `added` with the index of each of its own parameters, from the last to the
-  // first, as soon as that sum is complete. It may be empty.
+  // Runs both halves of a converted layer's backward pass at once, with the same results.
+  // Calls `added` with the index of each of its own parameters, from the last to the
+  // first, as soon as that sum is complete. `added` may be empty.
   Tensors backward_interleaved(const LayerContext& context, Tensors& saved, const Tensors& weights,
                                at::TensorList grads, const Tensors& sums,
                                const std::function<void(std::size_t)>& added) const;
 
-  // Only of a converted layer: for each set of rows that it packs, which are live, as [samples,
-  // positions]. `batch` has the inputs that do not come from the previous layer.
+  // Returns a mask [samples, positions] of the live rows for each set of rows that a converted
+  // layer packs. `batch` has the inputs that do not come from the previous layer.
   Tensors live_rows(at::TensorList batch) const;
 
  private:
   class Program;
-  enum class Target { kOwnKernels, kLibtorch, kDevice };
-  using ProgramKey = std::pair<std::size_t, Target>;  // with the number of inputs
+  using ProgramKey = std::pair<std::size_t, internal::Target>;  // with the number of inputs
   const Program& program_for(const LayerContext& context, std::size_t num_inputs) const;
   bool takes_any_inputs() const { return definition_.num_inputs == LayerDefinition::kAnyInputs; }
 
@@ -145,5 +131,10 @@ class GraphLayer final : public MultiOutputLayer {
 };
 
 LayerPtr make_graph_layer(LayerDefinition definition);
+
+// LayerDefinition::graphs of a layer whose graphs exist already. Its copies share them.
+inline auto fixed_graphs(LayerGraphs graphs) {
+  return [all = std::make_shared<LayerGraphs>(std::move(graphs))](std::size_t) { return *all; };
+}
 
 }  // namespace millrace

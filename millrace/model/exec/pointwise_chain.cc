@@ -13,14 +13,13 @@
 #include "millrace/kernels/parallel.h"
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ir/operator_table.h"
-#include "millrace/model/ops/cpu/images.h"
 #include "millrace/model/ops/cpu/tensors.h"
 #include "millrace/model/ops/operators.h"
 
 namespace millrace::internal {
 namespace {
 
-// Each takes a chunk of the cache.
+// Limits a chain's values, each of which takes a chunk of the cache.
 constexpr std::size_t kMostChainValues = 64;
 
 bool is_same_layout(const ElementLayout& a, const ElementLayout& b) {
@@ -169,7 +168,7 @@ std::optional<std::size_t> PointwiseChain::find(GraphValue value) const {
   return std::nullopt;
 }
 
-// Nothing if the kernel cannot read it.
+// Returns the value's dtype, unless the kernel cannot read it.
 std::optional<at::ScalarType> PointwiseChain::dtype_of(GraphValue value) const {
   if (const std::optional<std::size_t> found = find(value)) {
     return described_[*found].is_boolean ? at::kBool : at::kFloat;
@@ -183,7 +182,7 @@ std::optional<at::ScalarType> PointwiseChain::dtype_of(GraphValue value) const {
   return std::nullopt;
 }
 
-// Whether libtorch would compute it in float32.
+// Whether libtorch would compute the node in float32.
 bool PointwiseChain::has_suitable_dtypes(const PointwiseNode& node) const {
   const bool casts = node.op == kernels::PointwiseOp::kCopy;
   const bool takes_masks = casts || node.op == kernels::PointwiseOp::kMultiply;

@@ -3,7 +3,6 @@
 #include <ATen/ops/zeros.h>
 
 #include <memory>
-#include <vector>
 
 #include "millrace/model/device.h"
 #include "millrace/model/forwarding_layer.h"

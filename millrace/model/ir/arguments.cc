@@ -4,10 +4,11 @@
 #include <c10/util/accumulate.h>
 #include <fmt/format.h>
 
-#include <algorithm>
 #include <exception>
 #include <optional>
 #include <utility>
+
+#include "millrace/model/ir/node_arguments.h"
 
 namespace millrace::internal {
 namespace {
@@ -18,11 +19,8 @@ CompiledArgument constant_argument(c10::IValue value) {
 
 at::IntArrayRef read_dimensions(const Dimensions& wanted, const Tensors& values) {
   const at::IntArrayRef sizes = values[wanted.of.index].sizes();
-  const auto place = [rank = std::ssize(sizes)](int64_t dim) {
-    return static_cast<std::size_t>(std::clamp<int64_t>(dim < 0 ? dim + rank : dim, 0, rank));
-  };
-  const std::size_t begin = place(wanted.begin);
-  return sizes.slice(begin, std::max(begin, place(wanted.end)) - begin);
+  const auto [begin, end] = covered_dims(wanted, sizes.size());
+  return sizes.slice(begin, end - begin);
 }
 
 using NumberConversion = c10::IValue (*)(const c10::Scalar&);
@@ -62,8 +60,7 @@ struct ArgumentCompiler {
     const c10::TypeKind kind = type->kind();
     const auto* constant = given.as<c10::IValue>();
     const auto* value = given.as<GraphValue>();
-    const bool none =
-        (constant != nullptr && constant->isNone()) || (value != nullptr && !value->defined());
+    const bool none = given == GraphArgument();
     if (kind == c10::TypeKind::OptionalType) {
       return none ? constant_argument({}) : compile(given, type->containedType(0));
     }
@@ -167,6 +164,20 @@ struct ArgumentCompiler {
 
 CompiledArgument compile_argument(const GraphArgument& given, const c10::Argument& expected) {
   return ArgumentCompiler{expected}.compile(given, expected.type());
+}
+
+std::vector<CompiledArgument> compile_arguments(const GraphNode& node,
+                                                const c10::FunctionSchema& schema) {
+  const std::vector<c10::Argument>& expected = schema.arguments();
+  if (node.arguments.size() != expected.size()) {
+    throw Error(ErrorCode::kBadFile, fmt::format("{} takes {} arguments, found {}", node.op,
+                                                 expected.size(), node.arguments.size()));
+  }
+  std::vector<CompiledArgument> compiled;
+  for (std::size_t i = 0; i < expected.size(); ++i) {
+    compiled.push_back(compile_argument(node.arguments[i], expected[i]));
+  }
+  return compiled;
 }
 
 }  // namespace millrace::internal

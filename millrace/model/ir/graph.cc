@@ -23,14 +23,14 @@ GraphArgument default_argument(const c10::IValue& value) {
   return items;
 }
 
-void collect_reads(const GraphList& arguments, GraphValues& reads) {
-  for (const GraphArgument& argument : arguments) {
-    if (const auto* value = argument.as<GraphValue>(); value != nullptr && value->defined()) {
-      reads.push_back(*value);
-    } else if (const auto* sizes = argument.as<Dimensions>()) {
-      reads.push_back(sizes->of);
-    } else if (const auto* items = argument.as<GraphList>()) {
-      collect_reads(*items, reads);
+void collect_reads(const GraphArgument& argument, GraphValues& reads) {
+  if (argument.value().defined()) {
+    reads.push_back(argument.value());
+  } else if (const auto* sizes = argument.as<Dimensions>()) {
+    reads.push_back(sizes->of);
+  } else if (const auto* items = argument.as<GraphList>()) {
+    for (const GraphArgument& item : *items) {
+      collect_reads(item, reads);
     }
   }
 }
@@ -45,6 +45,15 @@ std::string arguments_text(const Items& items) {
 }
 
 }  // namespace
+
+bool GraphArgument::operator==(const GraphArgument& other) const {
+  const auto is_absent = [](const GraphArgument& each) {
+    const auto* constant = each.as<c10::IValue>();
+    return constant != nullptr ? constant->isNone()
+                               : each.as<GraphValue>() != nullptr && !each.value().defined();
+  };
+  return content == other.content || (is_absent(*this) && is_absent(other));
+}
 
 GraphValues LayerGraphs::new_values(std::size_t count) {
   GraphValues values(count);
@@ -83,8 +92,42 @@ GraphNode make_node(const std::string& op, GraphList arguments, GraphValues outp
 
 GraphValues reads_of(const GraphNode& node) {
   GraphValues reads;
-  collect_reads(node.arguments, reads);
+  for (const GraphArgument& argument : node.arguments) {
+    collect_reads(argument, reads);
+  }
   return reads;
+}
+
+GraphValues reads_of(const GraphArgument& argument) {
+  GraphValues reads;
+  collect_reads(argument, reads);
+  return reads;
+}
+
+void replace_values(GraphArgument& argument, const ValueMap& replacement, bool with_sizes) {
+  if (auto* value = std::get_if<GraphValue>(&argument.content)) {
+    *value = replacement(*value);
+  } else if (auto* sizes = std::get_if<Dimensions>(&argument.content); sizes && with_sizes) {
+    sizes->of = replacement(sizes->of);
+  } else if (auto* items = std::get_if<GraphList>(&argument.content)) {
+    replace_values(*items, replacement, with_sizes);
+  }
+}
+
+void replace_values(GraphList& arguments, const ValueMap& replacement, bool with_sizes) {
+  for (GraphArgument& argument : arguments) {
+    replace_values(argument, replacement, with_sizes);
+  }
+}
+
+std::vector<GraphNode*> all_nodes(LayerGraphs& layer) {
+  std::vector<GraphNode*> nodes;
+  for (Graph* graph : layer.graphs()) {
+    for (GraphNode& node : graph->nodes) {
+      nodes.push_back(&node);
+    }
+  }
+  return nodes;
 }
 
 ValueSet free_values(const Graph& graph) {
@@ -125,6 +168,12 @@ ValueSet prune_layer(LayerGraphs& layer) {
   return needed;
 }
 
+void erase_emptied_nodes(LayerGraphs& layer) {
+  for (Graph* graph : layer.graphs()) {
+    std::erase_if(graph->nodes, [](const GraphNode& node) { return node.op.empty(); });
+  }
+}
+
 std::string to_string(const GraphArgument& argument) {
   if (const auto* value = argument.as<GraphValue>()) {
     return value->defined() ? fmt::format("%{}", value->index) : "None";
@@ -142,16 +191,20 @@ std::string to_string(const GraphArgument& argument) {
     text << *constant;
     return text.str();
   }
-  return "(size expression)";
+  return argument.as<SizeExpression>()->text();
+}
+
+std::string to_string(const GraphNode& node) {
+  return fmt::format("{}{}{}({})", arguments_text(node.outputs), node.outputs.empty() ? "" : " = ",
+                     node.op, arguments_text(node.arguments));
 }
 
 std::string to_string(const Graph& graph) {
   std::string text;
   for (const GraphNode& node : graph.nodes) {
-    text += fmt::format("{}{}{}({})\n", arguments_text(node.outputs),
-                        node.outputs.empty() ? "" : " = ", node.op, arguments_text(node.arguments));
+    text += fmt::format("  {}\n", to_string(node));
   }
-  return text + fmt::format("return {}\n", arguments_text(graph.outputs));
+  return text + fmt::format("  return {}\n", arguments_text(graph.outputs));
 }
 
 }  // namespace millrace

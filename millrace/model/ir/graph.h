@@ -1,13 +1,15 @@
 // Operator graphs as plain data, which passes may inspect and rewrite. Builtin layers build them
-// (GraphBuilder) and converted models are read into them (graph_reader.h). CompiledGraph runs them.
+// (GraphBuilder) and converted models are read into them (model/convert). CompiledGraph runs them.
 //
 // Every value is a tensor and is defined once: by a node, or by its role in LayerGraphs.
 #pragma once
 
 #include <ATen/core/ivalue.h>
 
+#include <array>
 #include <compare>
 #include <cstdint>
+#include <functional>
 #include <map>
 #include <set>
 #include <string>
@@ -36,6 +38,8 @@ struct Dimensions {
   int64_t begin = 0;
   int64_t end = kEnd;
   bool product = false;
+
+  bool operator==(const Dimensions&) const = default;
 };
 inline Dimensions sizes_of(GraphValue of, int64_t begin, int64_t end = Dimensions::kEnd) {
   return {of, begin, end, false};
@@ -70,25 +74,40 @@ struct GraphArgument {
   const Kind* as() const {
     return std::get_if<Kind>(&content);
   }
+  // No value if it is of another kind.
+  GraphValue value() const {
+    return as<GraphValue>() == nullptr ? GraphValue() : *as<GraphValue>();
+  }
+
+  // Constants of different types differ, as 1 and 1.0 do. None equals no value.
+  bool operator==(const GraphArgument& other) const;
 };
 
 struct GraphNode {
   std::string op;       // "aten::add.Tensor", "aten::mm"; see operator_table.h
   GraphList arguments;  // all of the operator's schema, in its order
   GraphValues outputs;  // flattened
+
+  bool operator==(const GraphNode&) const = default;
 };
 
 struct Graph {
   std::vector<GraphNode> nodes;  // in the order in which they run
   GraphValues outputs;
+
+  bool operator==(const Graph&) const = default;
 };
 
 struct GraphConstant {
   at::Tensor stored;     // may be mapped from a file, in the file's dtype
   at::ScalarType dtype;  // that the graphs expect
+
+  bool operator==(const GraphConstant& other) const {
+    return stored.is_same(other.stored) && dtype == other.dtype;
+  }
 };
 
-// The three passes of a layer. They share their values: whatever a later graph reads of an earlier
+// The three graphs of a layer. They share their values: whatever a later graph reads of an earlier
 // one is saved for it.
 struct LayerGraphs {
   Graph forward;          // returns the layer's outputs
@@ -98,13 +117,14 @@ struct LayerGraphs {
   GraphValues inputs;
   GraphValues weights;    // the layer's own parameters, then the borrowed ones
   GraphValues gradients;  // of the outputs; contiguous
-  // Per weight, for weight_gradient: a tensor of its shape, dtype and device, whose elements mean
-  // nothing to the graph. It is the sum that the gradient is added to.
+  // Per weight: the sum that its gradient is added to. Until the pass accumulate_gradients,
+  // weight_gradient may use only its shape, dtype and device.
   GraphValues sums;
   // The buffers before the forward pass, and their new values. Either may be empty.
   GraphValues buffers;
   GraphValues buffer_updates;
   std::map<GraphValue, GraphConstant> constants;
+  bool is_converted = false;  // traced from PyTorch, not built by a builtin layer
   // Of converted models: the input that holds the symbols of size expressions, and the key of
   // random draws (docs/model-folder.md).
   GraphValue symbols;
@@ -115,6 +135,10 @@ struct LayerGraphs {
 
   GraphValue new_value() { return {num_values++}; }
   GraphValues new_values(std::size_t count);
+  // In the order in which they run.
+  std::array<Graph*, 3> graphs() { return {&forward, &input_gradient, &weight_gradient}; }
+
+  bool operator==(const LayerGraphs&) const = default;
 };
 
 // Empty graphs for a layer with one output, with values for inputs, weights, gradient and sums.
@@ -142,15 +166,26 @@ GraphNode make_node(const std::string& op, GraphList arguments, GraphValues outp
 
 // The values among the arguments, with repetitions. Those of Dimensions count.
 GraphValues reads_of(const GraphNode& node);
-// What the graph reads or returns, and does not define.
+GraphValues reads_of(const GraphArgument& argument);
+// The values that the graph reads or returns, and does not define.
 ValueSet free_values(const Graph& graph);
-// Without the nodes on which neither the outputs nor `needed` depend. Nodes without outputs stay.
+// Replaces each value among the arguments, also in lists. Those of Dimensions only `with_sizes`.
+using ValueMap = std::function<GraphValue(GraphValue)>;
+void replace_values(GraphArgument& argument, const ValueMap& replacement, bool with_sizes = false);
+void replace_values(GraphList& arguments, const ValueMap& replacement, bool with_sizes = false);
+// The nodes of all three graphs, in the order in which they run.
+std::vector<GraphNode*> all_nodes(LayerGraphs& layer);
+
+// Removes the nodes on which neither the outputs nor `needed` depend. Nodes without outputs stay.
 Graph without_unused_nodes(Graph graph, ValueSet needed);
-// Likewise for the three graphs. Returns all that they read and do not define themselves.
+// Does that to the three graphs. Returns the values that any of them reads and does not define.
 ValueSet prune_layer(LayerGraphs& layer);
+// Removes the nodes that a pass has set to GraphNode(), which kept pointers to the others valid.
+void erase_emptied_nodes(LayerGraphs& layer);
 
 std::string to_string(const GraphArgument& argument);
-// One line per node: "%4 = aten::mm(%0, %3)".
+// Such as "%4 = aten::mm(%0, %3)". A graph has one indented line per node.
+std::string to_string(const GraphNode& node);
 std::string to_string(const Graph& graph);
 
 }  // namespace millrace

@@ -139,38 +139,4 @@ std::vector<bool> reduced_dims(const GraphNode& node, std::size_t rank) {
   return reduced;
 }
 
-UseCounts count_uses(const LayerGraphs& layer) {
-  UseCounts uses;
-  const auto count = [&uses](const GraphValues& values) {
-    for (const GraphValue value : values) {
-      ++uses[value];
-    }
-  };
-  count(layer.buffer_updates);
-  for (const Graph* graph : {&layer.forward, &layer.input_gradient, &layer.weight_gradient}) {
-    count(graph->outputs);
-    for (const GraphNode& node : graph->nodes) {
-      count(reads_of(node));
-    }
-  }
-  return uses;
-}
-
-Producers::Producers(std::initializer_list<const Graph*> graphs) {
-  for (const Graph* graph : graphs) {
-    for (const GraphNode& node : graph->nodes) {
-      for (const GraphValue output : node.outputs) {
-        nodes_[output] = &node;
-      }
-    }
-  }
-  nodes_.erase(GraphValue());
-}
-
-const GraphNode* Producers::of(const GraphArgument& argument) const {
-  const auto* value = argument.as<GraphValue>();
-  const auto found = value == nullptr ? nodes_.end() : nodes_.find(*value);
-  return found == nodes_.end() ? nullptr : found->second;
-}
-
 }  // namespace millrace::internal

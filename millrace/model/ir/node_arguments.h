@@ -1,12 +1,10 @@
-// What passes ask about a node. Private to `model`.
+// Reads the operator and arguments of a node. Private to `model`.
 //
 // A function throws std::out_of_range if the node does not have what it asks for. Passes catch that
 // and treat the operator as unknown.
 #pragma once
 
 #include <cstdint>
-#include <initializer_list>
-#include <map>
 #include <optional>
 #include <string>
 #include <vector>
@@ -17,7 +15,7 @@ namespace millrace::internal {
 
 // Whether each element of the result depends only on the same element of the broadcast operands.
 bool is_elementwise(const std::string& op);
-// Whether it is elementwise apart from its argument `dim`. Returns that argument's position.
+// For a softmax or its gradient, returns the position of the argument `dim`.
 std::optional<std::size_t> softmax_dim_argument(const std::string& op);
 bool is_reshape(const std::string& op);
 bool is_fused_attention(const std::string& op);
@@ -28,12 +26,12 @@ GraphValues values_in(const GraphArgument& argument);
 GraphValue value_at(const GraphNode& node, std::size_t argument);
 const GraphList& list_at(const GraphNode& node, std::size_t argument);
 bool is_none(const GraphArgument& argument);
-// Of an integer or a boolean.
+// Returns an integer or boolean constant.
 int64_t constant_of(const GraphArgument& argument);
-// Likewise, but false for any other argument.
+// Whether the argument is that integer or boolean constant. Never throws.
 bool equals_integer(const GraphArgument& argument, int64_t number);
 
-// A dimension in Python's notation, as an index from the first.
+// Converts a dimension that may be negative, as in Python, to an index from the first.
 std::size_t wrap_dim(int64_t dim, std::size_t rank);
 // The dimensions [first, second) that `sizes` covers.
 std::pair<std::size_t, std::size_t> covered_dims(const Dimensions& sizes, std::size_t rank);
@@ -42,21 +40,5 @@ std::pair<std::size_t, std::size_t> covered_dims(const Dimensions& sizes, std::s
 std::vector<std::size_t> permutation_of(const GraphNode& node, std::size_t rank);
 // Of aten::sum.dim_IntList and aten::mean.dim: whether each dimension is reduced.
 std::vector<bool> reduced_dims(const GraphNode& node, std::size_t rank);
-
-// How often the layer's graphs read or return each value.
-using UseCounts = std::map<GraphValue, int>;
-UseCounts count_uses(const LayerGraphs& layer);
-
-// The node that defines each value of some graphs. Their nodes must not change while it is in use.
-class Producers {
- public:
-  explicit Producers(std::initializer_list<const Graph*> graphs);
-
-  // Null unless the argument is a value that these graphs define.
-  const GraphNode* of(const GraphArgument& argument) const;
-
- private:
-  std::map<GraphValue, const GraphNode*> nodes_;
-};
 
 }  // namespace millrace::internal

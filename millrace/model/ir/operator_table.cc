@@ -11,7 +11,6 @@
 #include <utility>
 
 #include "millrace/base/text.h"
-#include "millrace/model/ops/cpu/images.h"
 
 namespace millrace {
 namespace {
@@ -22,7 +21,7 @@ std::map<std::string, std::pair<const char*, Kernel>>& internal_operators() {
   return operators;
 }
 
-// Likewise. Only the kernels of an entry are set.
+// The kernels that replace operators of the dispatcher, by name. Written at the same time.
 std::map<std::string, GraphOperator>& replacements() {
   static std::map<std::string, GraphOperator> operators;
   return operators;
@@ -108,8 +107,15 @@ GraphOperator find_graph_operator(const std::string& name) {
   return found;
 }
 
+bool is_exclusive_dense(const at::Tensor& tensor) {
+  // Storage that is not resizable wraps memory that someone else owns.
+  return tensor.defined() && tensor.use_count() == 1 && tensor.has_storage() &&
+         tensor.storage().use_count() == 1 && tensor.storage().resizable() &&
+         tensor.is_non_overlapping_and_dense();
+}
+
 bool is_exclusive(const at::Tensor& tensor) {
-  return internal::is_exclusive_dense(tensor) && tensor.is_contiguous();
+  return is_exclusive_dense(tensor) && tensor.is_contiguous();
 }
 
 }  // namespace millrace

@@ -5,8 +5,7 @@
 //
 // Collectives over the tensor-parallel group (LayerPeers):
 //   millrace::all_reduce(Tensor self) -> Tensor           the sum
-//   millrace::all_gather(Tensor self, int dim) -> Tensor  joined along `dim`; sizes may differ
-//   there
+//   millrace::all_gather(Tensor self, int dim) -> Tensor  joined along `dim`, in any sizes
 #pragma once
 
 #include <ATen/core/function_schema.h>
@@ -54,8 +53,8 @@ struct DeviceKernel {
   DeviceKernel(const char* name, Kernel kernel);
 };
 
-// Likewise in passes on the CPU, for the calls that it accepts, unless the context asks for
-// libtorch's kernels. Wrong arguments are left to libtorch, which reports them.
+// Replaces an operator of the dispatcher on the CPU, for the calls that it accepts, unless the
+// context asks for libtorch's kernels. Wrong arguments are left to libtorch, which reports them.
 using KernelPredicate = bool (*)(const KernelCall& call);
 struct CpuKernel {
   CpuKernel(const char* name, KernelPredicate accepts, Kernel kernel);
@@ -81,11 +80,18 @@ struct GraphOperator {
   void dispatch(torch::jit::Stack& stack) const;
 };
 
-// By "aten::add.Tensor" or "aten::mm". Throws Error(kBadFile) if there is none. Thread-safe.
+// Looks up a name such as "aten::add.Tensor". Throws Error(kBadFile) if there is none. Thread-safe.
 GraphOperator find_graph_operator(const std::string& name);
 
 // Whether the tensor may be overwritten: it is contiguous, and nothing else refers to its memory. A
 // graph gives up a value before the last operator that reads it.
 bool is_exclusive(const at::Tensor& tensor);
+// Like is_exclusive(), for any dense layout.
+bool is_exclusive_dense(const at::Tensor& tensor);
+
+// Whether Millrace's own CPU kernels run, which also fuse consecutive pointwise nodes.
+inline bool runs_own_kernels(const LayerContext& context) {
+  return context.device().is_cpu() && context.kernels != CpuKernels::kLibtorch;
+}
 
 }  // namespace millrace

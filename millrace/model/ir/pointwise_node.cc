@@ -25,12 +25,7 @@ std::optional<double> constant_number(const GraphArgument& argument) {
   return constant->toScalar().toDouble();
 }
 
-bool is_constant_text(const GraphArgument& argument, const char* text) {
-  const auto* constant = argument.as<c10::IValue>();
-  return constant != nullptr && constant->isString() && constant->toStringRef() == text;
-}
-
-// Of aten::_to_copy.
+// `arguments` are those of aten::_to_copy.
 bool only_casts_to_float32(const GraphList& arguments) {
   const auto is_default = [&arguments](int position) { return is_none(arguments.at(position)); };
   return constant_number(arguments.at(1)) == static_cast<double>(static_cast<int>(at::kFloat)) &&
@@ -42,9 +37,7 @@ std::string variant_of(const GraphNode& node) {
   const std::string& op = node.op;
   if (op == "aten::gelu" || op == "aten::gelu_backward") {
     const GraphArgument& approximate = node.arguments.back();
-    return op + (is_constant_text(approximate, "none")   ? " erf"
-                 : is_constant_text(approximate, "tanh") ? " tanh"
-                                                         : "");
+    return op + (approximate == "none" ? " erf" : approximate == "tanh" ? " tanh" : "");
   }
   if (op == "aten::_to_copy") {
     return only_casts_to_float32(node.arguments) ? op + " float32" : op;
@@ -95,8 +88,8 @@ const PointwiseForm* find_pointwise_form(const GraphNode& node) {
 }
 
 std::optional<PointwiseNode::Operand> pointwise_operand(const GraphArgument& argument) {
-  if (const auto* value = argument.as<GraphValue>(); value != nullptr && value->defined()) {
-    return PointwiseNode::Operand{*value};
+  if (argument.value().defined()) {
+    return PointwiseNode::Operand{argument.value()};
   }
   const std::optional<double> number = constant_number(argument);
   if (!number ||

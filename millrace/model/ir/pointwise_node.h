@@ -22,8 +22,8 @@ struct PointwiseNode {
   bool is_exact() const { return !op || kernels::is_exact(*op); }
 };
 
-// Nothing for any other node. All values that such a node reads are among its own arguments, not in
-// lists or Dimensions.
+// Returns nothing if the kernel cannot compute the node. All values that a pointwise node reads are
+// among its own arguments, not in lists or Dimensions.
 std::optional<PointwiseNode> pointwise_node(const GraphNode& node);
 
 }  // namespace millrace::internal

@@ -94,7 +94,7 @@ Tensors dropout_kernel(const KernelCall& call) { return {dropout_with_mask_kerne
 
 const InternalOperator kDropoutOperator(
     "millrace::dropout(Tensor self, float p, str site) -> Tensor", &dropout_kernel);
-// Replaces it on a device; see use_keyed_dropout().
+// Replaces it on a device; see the pass save_dropout_masks.
 const InternalOperator kDropoutWithMaskOperator(
     "millrace::dropout_with_mask(Tensor self, float p, str site) -> (Tensor, Tensor)",
     &dropout_with_mask_kernel);

@@ -13,7 +13,7 @@
 namespace millrace::internal {
 
 struct AttentionCall {
-  // Of millrace::attention. Its backward operator has the same, and those from kGradient on.
+  // The places of the arguments. Only the backward operator has those from kGradient on.
   enum Argument : std::size_t {
     kQuery,
     kKey,
@@ -62,7 +62,7 @@ struct AttentionCall {
   void check() const;  // throws c10::Error unless it is valid
   std::array<int64_t, 4> score_sizes() const;
   std::array<int64_t, 4> draw_sizes() const;  // with the heads of all parts
-  // Also gives the mask four dimensions, of which the last is not broadcast.
+  // This also gives the mask four dimensions, of which the last is not broadcast.
   void make_rows_contiguous();
 };
 

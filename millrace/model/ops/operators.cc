@@ -12,7 +12,6 @@
 #include <torch/library.h>
 
 #include <string>
-#include <vector>
 
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ir/operator_table.h"

@@ -10,10 +10,10 @@
 
 namespace millrace::internal {
 
-// What millrace::uniform draws for these arguments. Throws c10::Error if they are wrong.
+// Describes what millrace::uniform draws for these arguments. Throws c10::Error if they are wrong.
 kernels::UniformDraws uniform_draws(at::IntArrayRef size, int64_t batch_dim, int64_t site,
                                     const at::Tensor& key);
-// Its result on any device.
+// Computes millrace::uniform on any device.
 at::Tensor uniform_on(at::Device device, at::IntArrayRef size, int64_t batch_dim, int64_t site,
                       const at::Tensor& key);
 

@@ -26,7 +26,7 @@ class RandomWords {
   RandomWords(const kernels::UniformDraws& draws, at::Device device);
 
   at::Tensor at_least(uint32_t bound) const;
-  // What kernels::fill_uniform() makes of them.
+  // Converts the words to numbers in [0, 1), as kernels::fill_uniform() does.
   at::Tensor uniform() const;
   // uniform() < bound, in one operator.
   at::Tensor uniform_below(float bound) const;

@@ -9,31 +9,25 @@
 #include <ATen/ops/stack.h>
 
 #include <array>
-#include <map>
-#include <string>
 #include <tuple>
 #include <utility>
 
 #include "millrace/device/copies.h"
-#include "millrace/model/exec/compiled_graph.h"
 #include "millrace/model/internal/norm_kernels.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/ops/cpu/tensors.h"
 
 namespace millrace {
 namespace {
 
 thread_local SyncBatchNormGuard::AllGather gather_from_replicas;
 
-at::Tensor tensor_or_undefined(const KernelCall& call, std::size_t i) {
-  return call.arguments[i].isNone() ? at::Tensor() : call.tensor(i);
-}
-
 // 16-bit tensors are normalized in float32.
 at::Tensor in_math_dtype(const at::Tensor& tensor) {
   return tensor.defined() ? tensor.to(at::toOpMathType(tensor.scalar_type())) : tensor;
 }
 
-// In the input's dtype and on its device, without waiting for that.
+// Converts a tensor to the input's dtype and device, without waiting for the copy.
 at::Tensor beside_input(const at::Tensor& input, const at::Tensor& tensor) {
   return on_device(tensor.to(input.scalar_type()), input.device());
 }
@@ -43,7 +37,7 @@ Tensors tensors_of_tuple(const Tuple& results) {
   return std::apply([](const auto&... each) { return Tensors{each...}; }, results);
 }
 
-// Every replica's `first`, `second` and number of values per channel: float64 [replicas, channels].
+// Gathers `first`, `second` and the number of values per channel, as float64 [replicas, channels].
 std::array<at::Tensor, 3> gather_channels(const at::Tensor& input, const at::Tensor& first,
                                           const at::Tensor& second) {
   const at::Tensor own = at::empty({3, input.size(1)}, at::kDouble);
@@ -90,9 +84,10 @@ Tensors normalize_over_replicas(const KernelCall& call, double epsilon) {
   const at::Tensor mean = means.mul(counts).sum(0).div_(count);
   const at::Tensor squares = means.sub(mean).square_().add_(variances).mul_(counts).sum(0);
   const at::Tensor inverse = beside_input(input, squares.div(count).add_(epsilon).rsqrt_());
-  const at::Tensor weight = tensor_or_undefined(call, 1);
-  const at::Tensor output = affine_by_channel(
-      input, mean, weight.defined() ? inverse.mul(weight) : inverse, tensor_or_undefined(call, 2));
+  const at::Tensor weight = internal::tensor_or_undefined(call.arguments[1]);
+  const at::Tensor output =
+      affine_by_channel(input, mean, weight.defined() ? inverse.mul(weight) : inverse,
+                        internal::tensor_or_undefined(call.arguments[2]));
   return {output.type_as(call.tensor(0)), beside_input(input, mean), inverse,
           beside_input(input, squares.div(count.sub(1)))};
 }
@@ -102,8 +97,9 @@ Tensors sync_batch_norm_kernel(const KernelCall& call) {
   const double epsilon = call.arguments[7].toDouble();
   if (!batch_norm_spans_replicas(call.tensor(0))) {
     return tensors_of_tuple(at::_native_batch_norm_legit_functional(
-        call.tensor(0), tensor_or_undefined(call, 1), tensor_or_undefined(call, 2), call.tensor(3),
-        call.tensor(4), /*training=*/true, momentum, epsilon));
+        call.tensor(0), internal::tensor_or_undefined(call.arguments[1]),
+        internal::tensor_or_undefined(call.arguments[2]), call.tensor(3), call.tensor(4),
+        /*training=*/true, momentum, epsilon));
   }
   const auto updated = [momentum](const at::Tensor& running, const at::Tensor& current) {
     return current.mul(momentum).add_(running, 1 - momentum).type_as(running);
@@ -117,7 +113,8 @@ Tensors sync_batch_norm_no_stats_kernel(const KernelCall& call) {
   const double epsilon = call.arguments[5].toDouble();
   if (!batch_norm_spans_replicas(call.tensor(0))) {
     return tensors_of_tuple(at::_native_batch_norm_legit(
-        call.tensor(0), tensor_or_undefined(call, 1), tensor_or_undefined(call, 2),
+        call.tensor(0), internal::tensor_or_undefined(call.arguments[1]),
+        internal::tensor_or_undefined(call.arguments[2]),
         /*training=*/true, /*momentum=*/0, epsilon));
   }
   Tensors results = normalize_over_replicas(call, epsilon);
@@ -127,9 +124,9 @@ Tensors sync_batch_norm_no_stats_kernel(const KernelCall& call) {
 
 // The gradients of weight and bias stay this replica's sums, like those of any other layer.
 Tensors sync_batch_norm_backward_kernel(const KernelCall& call) {
-  const at::Tensor weight = tensor_or_undefined(call, 2);
-  const at::Tensor mean = tensor_or_undefined(call, 5);
-  const at::Tensor inverse = tensor_or_undefined(call, 6);
+  const at::Tensor weight = internal::tensor_or_undefined(call.arguments[2]);
+  const at::Tensor mean = internal::tensor_or_undefined(call.arguments[5]);
+  const at::Tensor inverse = internal::tensor_or_undefined(call.arguments[6]);
   const double epsilon = call.arguments[8].toDouble();
   const auto wanted = call.arguments[9].to<std::array<bool, 3>>();
   if (!batch_norm_spans_replicas(call.tensor(1))) {
@@ -187,24 +184,5 @@ bool batch_norm_spans_replicas(const at::Tensor& input) {
 }
 
 Tensors gather_batch_norm_sums(const at::Tensor& own) { return gather_from_replicas(own); }
-
-void use_sync_batch_norm(LayerGraphs& graphs) {
-  static const std::map<std::string, std::string> replacements = {
-      {"aten::_native_batch_norm_legit_functional", "millrace::sync_batch_norm"},
-      {"aten::_native_batch_norm_legit.no_stats", "millrace::sync_batch_norm_no_stats"},
-      {"aten::native_batch_norm_backward", "millrace::sync_batch_norm_backward"}};
-  for (Graph* graph : {&graphs.forward, &graphs.input_gradient, &graphs.weight_gradient}) {
-    for (GraphNode& node : graph->nodes) {
-      const auto found = replacements.find(node.op);
-      if (found == replacements.end()) {
-        continue;
-      }
-      const auto* training = node.arguments.at(node.arguments.size() - 3).as<c10::IValue>();
-      if (training != nullptr && training->isBool() && training->toBool()) {
-        node.op = found->second;
-      }
-    }
-  }
-}
 
 }  // namespace millrace

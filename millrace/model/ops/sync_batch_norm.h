@@ -8,7 +8,6 @@
 
 #include <functional>
 
-#include "millrace/model/ir/graph.h"
 #include "millrace/model/layer.h"
 
 namespace millrace {
@@ -28,12 +27,8 @@ class SyncBatchNormGuard {
 
 // Whether a guard applies to batch norm of this input.
 bool batch_norm_spans_replicas(const at::Tensor& input);
-// Its all-gather. `own` is float64 [3, channels]. The rows are mean and biased variance, or
-// backward the gradients of weight and bias, and then the number of values.
+// Calls the guard's all-gather. `own` is float64 [3, channels]. The rows are mean and biased
+// variance, or backward the gradients of weight and bias, and then the number of values.
 Tensors gather_batch_norm_sums(const at::Tensor& own);
-
-// Replaces batch norm in training mode by operators that obey the guard. Without a guard they call
-// the ones that they replace.
-void use_sync_batch_norm(LayerGraphs& graphs);
 
 }  // namespace millrace

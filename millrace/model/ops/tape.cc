@@ -12,7 +12,8 @@
 namespace millrace::internal {
 namespace {
 
-// Passes run below autograd. Its own device threads would serialize the ranks of one device.
+// Enables autograd, which layers run without, on this thread only. Autograd's own device threads
+// would serialize the ranks of one device.
 class AutogradOnThisThread {
  public:
   AutogradOnThisThread() {

@@ -13,7 +13,7 @@ class Tape {
   // Calls `function` with aliases of `inputs` that require gradients.
   Tape(at::TensorList inputs, const std::function<Tensors(at::TensorList)>& function);
 
-  // Without their history.
+  // Returns the function's results, detached from autograd.
   Tensors outputs() const;
   // Whether it has outputs to differentiate, and its first inputs are these views of this memory.
   bool was_recorded_on(at::TensorList inputs) const;
@@ -28,7 +28,7 @@ class Tape {
 // A host tensor without elements that owns the tape, so that a graph can save it as a value.
 // A stash may drop it to free memory: the backward operator then repeats the forward one.
 at::Tensor tape_as_tensor(Tape tape);
-// Null for any other tensor, including a copy of such a one.
+// Returns the tape that such a tensor owns. Null for any other tensor, including a copy of one.
 Tape* tape_in(const at::Tensor& tensor);
 
 }  // namespace millrace::internal

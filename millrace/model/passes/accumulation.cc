@@ -2,7 +2,6 @@
 
 #include <algorithm>
 #include <map>
-#include <set>
 #include <utility>
 #include <vector>
 
@@ -11,14 +10,16 @@
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ir/node_arguments.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/ir/use_def.h"
 #include "millrace/model/ops/cpu/matmul.h"
 #include "millrace/model/ops/cpu/tensors.h"
 #include "millrace/model/ops/cpu/widening.h"
+#include "millrace/model/passes/lowered_layer.h"
 
-namespace millrace {
+namespace millrace::internal {
 namespace {
 
-// In one pass over memory. libtorch would first make a float32 copy of the gradient.
+// Adds to a float32 sum in one pass. libtorch would first make a float32 copy of the gradient.
 void add_bfloat16(const at::Tensor& sum, const at::Tensor& gradient) {
   const auto* from = gradient.const_data_ptr<at::BFloat16>();
   auto* to = sum.data_ptr<float>();
@@ -37,8 +38,8 @@ Tensors accumulate_kernel(const KernelCall& call) {
     return {};
   }
   if (gradient.scalar_type() == at::kBFloat16 && gradient.is_cpu() && !gradient.is_neg() &&
-      internal::is_cpu_float(sum) && sum.is_non_overlapping_and_dense() &&
-      sum.is_same_size(gradient) && sum.strides() == gradient.strides()) {
+      is_cpu_float(sum) && sum.is_non_overlapping_and_dense() && sum.is_same_size(gradient) &&
+      sum.strides() == gradient.strides()) {
     add_bfloat16(sum, gradient);
   } else {
     sum.add_(gradient);
@@ -46,7 +47,7 @@ Tensors accumulate_kernel(const KernelCall& call) {
   return {};
 }
 
-// In the order of the indices, so that a row that is used twice always adds alike.
+// Adds rows to a table in the order of the indices, so that repeated indices give the same bits.
 template <typename T>
 void add_table_rows(const at::Tensor& sum, const at::Tensor& rows, const at::Tensor& indices,
                     int64_t padding) {
@@ -66,7 +67,7 @@ void add_table_rows(const at::Tensor& sum, const at::Tensor& rows, const at::Ten
   }
 }
 
-// Its arguments may come from a model folder, so it checks them.
+// Adds an embedding's gradient to its sum. The arguments may come from a model folder.
 Tensors accumulate_rows_kernel(const KernelCall& call) {
   const at::Tensor& sum = call.tensor(0);
   TORCH_CHECK(sum.dim() == 2, "expected a table of two dimensions");
@@ -76,7 +77,7 @@ Tensors accumulate_rows_kernel(const KernelCall& call) {
   const int64_t padding = call.integer(3);
   if (sum.is_cpu() && sum.is_contiguous() &&
       (sum.scalar_type() == at::kFloat || sum.scalar_type() == at::kDouble)) {
-    internal::with_float_type(sum.scalar_type(), [&](auto zero) {
+    with_float_type(sum.scalar_type(), [&](auto zero) {
       add_table_rows<decltype(zero)>(sum, rows, indices, padding);
     });
     return {};
@@ -97,22 +98,20 @@ Tensors accumulate_convolution_kernel(const KernelCall& call) {
   torch::jit::Stack stack(call.arguments.begin() + 1, call.arguments.end());
   const KernelCall inner{call.context, call.layer, stack, call.outputs, &sum};
   if (call.context.kernels != CpuKernels::kLibtorch && backward.cpu_accepts(inner) &&
-      internal::is_cpu_float(sum) && sum.is_contiguous() && sum.is_same_size(inner.tensor(2))) {
+      is_cpu_float(sum) && sum.is_contiguous() && sum.is_same_size(inner.tensor(2))) {
     return backward.run_cpu_kernel(inner);
   }
-  if (!internal::run_widened(backward, {call.context, call.layer, stack, call.outputs})) {
+  if (!run_widened(backward, {call.context, call.layer, stack, call.outputs})) {
     backward.dispatch(stack);
   }
-  if (const at::Tensor gradient = internal::tensor_or_undefined(stack[1]); gradient.defined()) {
+  if (const at::Tensor gradient = tensor_or_undefined(stack[1]); gradient.defined()) {
     sum.add_(gradient);
   }
-  return {internal::tensor_or_undefined(stack[0]), at::Tensor(),
-          internal::tensor_or_undefined(stack[2])};
+  return {tensor_or_undefined(stack[0]), at::Tensor(), tensor_or_undefined(stack[2])};
 }
 
 Tensors accumulate_groups_kernel(const KernelCall& call) {
-  internal::add_grouped_product(call.context, call.tensor(0), call.tensor(1), call.tensor(2),
-                                call.tensor(3));
+  add_grouped_product(call.context, call.tensor(0), call.tensor(1), call.tensor(2), call.tensor(3));
   return {};
 }
 
@@ -137,73 +136,58 @@ const InternalOperator kAccumulateGroupsOperator(
 const InternalOperator kScaleGradientOperator(
     "millrace::scale(Tensor self, Tensor factor) -> Tensor", &scale_gradient_kernel);
 
-bool is_constant_false(const GraphArgument& argument) {
-  const auto* constant = argument.as<c10::IValue>();
-  return constant != nullptr && constant->isBool() && !constant->toBool();
-}
-
 // Whether a node of aten::_grouped_mm has offsets, and neither a bias nor a dtype.
 bool has_only_offsets(const GraphNode& node) {
-  return !internal::is_none(node.arguments[2]) && internal::is_none(node.arguments[3]) &&
-         internal::is_none(node.arguments[4]);
+  return !is_none(node.arguments[2]) && is_none(node.arguments[3]) && is_none(node.arguments[4]);
 }
 
-class AccumulationPass {
- public:
-  explicit AccumulationPass(LayerGraphs& layer) : layer_(layer), graph_(layer.weight_gradient) {
-    for (const GraphNode& node : graph_.nodes) {
-      for (const GraphValue read : reads_of(node)) {
-        ++uses_[read];
-      }
-      for (const GraphValue output : node.outputs) {
-        producers_[output] = &node;
-      }
-    }
-    for (const GraphValue output : graph_.outputs) {
-      ++uses_[output];
+// Replaces each node that is a key by the nodes of its graph.
+void splice_nodes(Graph& graph, const std::map<const GraphNode*, Graph>& replacements) {
+  for (GraphNode& node : std::exchange(graph.nodes, {})) {
+    if (const auto found = replacements.find(&node); found != replacements.end()) {
+      graph.nodes.insert(graph.nodes.end(), found->second.nodes.begin(), found->second.nodes.end());
+    } else {
+      graph.nodes.push_back(std::move(node));
     }
   }
+}
 
-  Graph run() {
-    std::map<const GraphNode*, Graph> after;  // null: before all nodes
-    for (std::size_t w = 0; w < graph_.outputs.size(); ++w) {
-      const GraphValue gradient = graph_.outputs[w];
-      if (gradient.defined() && !add_in_convolution(layer_.sums.at(w), gradient)) {
-        add_to(layer_.sums.at(w), gradient, GraphBuilder(layer_, after[producers_[gradient]]));
+class AccumulationFusion {
+ public:
+  explicit AccumulationFusion(LayerGraphs& layer) : layer_(layer), index_(layer) {}
+
+  void run() {
+    for (const GraphNode& node : layer_.weight_gradient.nodes) {
+      if (node.op == "millrace::accumulate_") {
+        const GraphBuilder emit(layer_, replacements_[&node]);
+        if (!add_in_convolution(value_at(node, 0), value_at(node, 1))) {
+          add_to(value_at(node, 0), node.arguments[1], emit);
+        }
       }
     }
-    Graph result = std::move(after[nullptr]);
-    for (const GraphNode& node : graph_.nodes) {
-      if (const auto found = convolutions_.find(&node); found != convolutions_.end()) {
-        result.nodes.push_back(found->second);
-      } else if (!replaced_.contains(&node)) {
-        result.nodes.push_back(node);
-      }
-      const std::vector<GraphNode>& added = after[&node].nodes;
-      result.nodes.insert(result.nodes.end(), added.begin(), added.end());
-    }
-    return result;
+    splice_nodes(layer_.weight_gradient, replacements_);
   }
 
  private:
   // The node that computes `gradient` with the operator `op`, if nothing else reads its result.
-  const GraphNode* sole_producer(const GraphArgument& gradient, const char* op) {
-    const auto* value = gradient.as<GraphValue>();
-    const GraphNode* node = value == nullptr || uses_[*value] != 1 ? nullptr : producers_[*value];
-    return node != nullptr && node->op == op && node->outputs.size() == 1 ? node : nullptr;
+  const GraphNode* sole_producer(const GraphArgument& gradient, const char* op,
+                                 std::size_t num_outputs = 1) const {
+    const GraphNode* node = index_.producer(gradient, &layer_.weight_gradient);
+    const bool matches = node != nullptr && node->op == op && node->outputs.size() == num_outputs;
+    return matches && index_.has_one_use(gradient.value()) ? node : nullptr;
   }
 
   // Removes the node, and returns its arguments.
   const GraphList& replace(const GraphNode* node) {
-    replaced_.insert(node);
+    replacements_[node] = {};
     return node->arguments;
   }
 
   // Like sole_producer(), for a transpose of the last two dimensions.
   const GraphNode* matrix_transpose(const GraphArgument& gradient) {
     const GraphNode* node = sole_producer(gradient, "aten::transpose.int");
-    const bool matches = node != nullptr && internal::equals_integer(node->arguments[1], -2) &&
-                         internal::equals_integer(node->arguments[2], -1);
+    const bool matches = node != nullptr && equals_integer(node->arguments[1], -2) &&
+                         equals_integer(node->arguments[2], -1);
     return matches ? node : nullptr;
   }
 
@@ -232,12 +216,11 @@ class AccumulationPass {
 
   // The new node takes the old one's place, because it also yields the gradient of the bias.
   bool add_in_convolution(GraphValue sum, GraphValue gradient) {
-    const GraphNode* node = producers_[gradient];
-    if (node == nullptr || node->op != "aten::convolution_backward" || uses_[gradient] != 1 ||
-        node->outputs.size() != 3 || node->outputs[1] != gradient) {
+    const GraphNode* node = sole_producer(gradient, "aten::convolution_backward", 3);
+    if (node == nullptr || node->outputs[1] != gradient) {
       return false;
     }
-    GraphNode& adding = convolutions_[node];
+    GraphNode& adding = replacements_[node].nodes.emplace_back();
     adding = {"millrace::accumulate_convolution_", node->arguments, node->outputs};
     adding.arguments.emplace(adding.arguments.begin(), sum);
     adding.outputs[1] = GraphValue();
@@ -257,12 +240,12 @@ class AccumulationPass {
                grouped != nullptr && has_only_offsets(*grouped)) {
       const GraphList& given = replace(grouped);
       emit.call("millrace::accumulate_groups_", {sum, given[0], given[1], given[2]}, 0);
-    } else if (lookup != nullptr && is_constant_false(lookup->arguments[4])) {  // no scaling
+    } else if (lookup != nullptr && lookup->arguments[4] == false) {  // no scaling
       const GraphList& given = replace(lookup);
       emit.call("millrace::accumulate_rows_", {sum, given[0], given[1], given[3]}, 0);
     } else if (const GraphNode* cast = sole_producer(gradient, "aten::_to_copy");
                cast != nullptr &&
-               internal::equals_integer(cast->arguments[1], static_cast<int>(at::kFloat))) {
+               equals_integer(cast->arguments[1], static_cast<int>(at::kFloat))) {
       emit.call("millrace::accumulate_", {sum, replace(cast)[0]}, 0);  // which widens as it adds
     } else {
       emit.call("millrace::accumulate_", {sum, gradient}, 0);
@@ -270,11 +253,8 @@ class AccumulationPass {
   }
 
   LayerGraphs& layer_;
-  const Graph& graph_;
-  std::map<GraphValue, int> uses_;
-  std::map<GraphValue, const GraphNode*> producers_;
-  std::set<const GraphNode*> replaced_;
-  std::map<const GraphNode*, GraphNode> convolutions_;  // and what runs in their place
+  const UseDefIndex index_;
+  std::map<const GraphNode*, Graph> replacements_;
 };
 
 // Whether an accumulating graph's node adds to one of `targets`. A view of one joins them.
@@ -330,6 +310,31 @@ std::vector<Graph> interleaved_backward(const Graph& input_gradient, const Graph
   return graphs;
 }
 
-Graph accumulating_graph(LayerGraphs& layer) { return AccumulationPass(layer).run(); }
+// Makes the weight-gradient graph add each gradient to its sum as soon as it is known, instead of
+// returning it.
+void accumulate_gradients(LoweredLayer& layer) {
+  Graph& graph = layer.weight_gradient;
+  const UseDefIndex index(layer);
+  std::map<const GraphNode*, Graph> extended;  // null: for the gradients of earlier graphs
+  for (std::size_t w = 0; w < graph.outputs.size(); ++w) {
+    if (const GraphValue gradient = graph.outputs[w]; gradient.defined()) {
+      const GraphNode* producer = index.producer(gradient, &graph);
+      if (producer != nullptr && !extended.contains(producer)) {
+        extended[producer].nodes.push_back(*producer);
+      }
+      GraphBuilder(layer, extended[producer])
+          .call("millrace::accumulate_", {layer.sums.at(w), gradient}, 0);
+    }
+  }
+  splice_nodes(graph, extended);
+  const std::vector<GraphNode>& first = extended[nullptr].nodes;
+  graph.nodes.insert(graph.nodes.begin(), first.begin(), first.end());
+  graph.outputs.clear();
+}
 
-}  // namespace millrace
+// Lets matrix products, embedding gradients and millrace::scale(tensor, factor) add into the sum
+// directly, also through transposes and slices, so that they need no temporary of the weight's
+// size. So do convolutions that run on Millrace's kernels.
+void fuse_accumulation(LoweredLayer& layer) { AccumulationFusion(layer).run(); }
+
+}  // namespace millrace::internal

@@ -1,5 +1,5 @@
-#include "millrace/model/passes/buffer_updates.h"
-
+// Batch norm on the kernel that PyTorch would choose, such as cuDNN's, and without copies of its
+// buffers.
 #include <ATen/ops/_batch_norm_with_update.h>
 #include <ATen/ops/batch_norm_backward.h>
 
@@ -8,8 +8,9 @@
 
 #include "millrace/model/ir/node_arguments.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/ir/use_def.h"
 #include "millrace/model/ops/sync_batch_norm.h"
-#include "millrace/model/passes/data_flow.h"
+#include "millrace/model/passes/lowered_layer.h"
 
 namespace millrace::internal {
 namespace {
@@ -60,10 +61,10 @@ const InternalOperator kInPlaceBatchNormBackwardOperator(
     "float eps, bool[3] output_mask, Tensor reserve) -> (Tensor, Tensor, Tensor)",
     &in_place_batch_norm_backward_kernel);
 
-void use_in_place_batch_norm(GraphNode& node, const DataFlow& flow, GraphValue reserve) {
+void use_in_place_batch_norm(GraphNode& node, const UseDefIndex& index, GraphValue reserve) {
   node.op = "millrace::in_place_batch_norm";
   node.outputs.push_back(reserve);
-  for (const ValueUse& use : flow.uses(node.outputs[1])) {
+  for (const ValueUse& use : index.uses(node.outputs[1])) {
     if (use.is("millrace::sync_batch_norm_backward", 5)) {
       use.node->op = "millrace::in_place_batch_norm_backward";
       use.node->arguments.emplace_back(reserve);
@@ -73,32 +74,32 @@ void use_in_place_batch_norm(GraphNode& node, const DataFlow& flow, GraphValue r
 
 }  // namespace
 
-ValueSet update_buffers_in_place(LayerGraphs& layer) {
-  const DataFlow flow(layer);
+// Lets batch norm and counters overwrite the buffers that nothing else reads. Such a buffer's
+// update may then be the buffer itself.
+void update_buffers_in_place(LoweredLayer& layer) {
+  const UseDefIndex index(layer, Casts::kTransparent);
   std::map<GraphValue, GraphValue> updates;  // where neither value has another use
   for (std::size_t b = 0; b < layer.buffer_updates.size(); ++b) {
-    if (flow.uses(layer.buffers[b]).size() == 1 && flow.uses(layer.buffer_updates[b]).size() == 1) {
+    if (index.has_one_use(layer.buffers[b]) && index.has_one_use(layer.buffer_updates[b])) {
       updates[layer.buffers[b]] = layer.buffer_updates[b];
     }
   }
-  ValueSet overwritten;
   for (GraphNode& node : layer.forward.nodes) {
-    const auto buffer = [&](std::size_t i) { return flow.source(node.arguments[i]); };
+    const auto buffer = [&](std::size_t i) { return index.source(node.arguments[i]); };
     const auto updates_buffer = [&](std::size_t i) {
       return i < node.outputs.size() && updates.contains(buffer(i)) &&
              updates.at(buffer(i)) == node.outputs[i];
     };
     if (node.op == "aten::add.Tensor" && updates_buffer(0)) {
       node.op = "aten::add_.Tensor";
-      overwritten.insert(buffer(0));
+      layer.overwritten_buffers.insert(buffer(0));
     } else if (node.op == "millrace::sync_batch_norm" && updates_buffer(3) && updates_buffer(4) &&
                !is_none(node.arguments[1]) && !is_none(node.arguments[2])) {
-      use_in_place_batch_norm(node, flow, layer.new_value());
-      overwritten.insert(buffer(3));
-      overwritten.insert(buffer(4));
+      use_in_place_batch_norm(node, index, layer.new_value());
+      layer.overwritten_buffers.insert(buffer(3));
+      layer.overwritten_buffers.insert(buffer(4));
     }
   }
-  return overwritten;
 }
 
 }  // namespace millrace::internal

@@ -7,14 +7,13 @@
 #include <utility>
 
 #include "millrace/model/ir/node_arguments.h"
-#include "millrace/model/passes/image_fusion.h"
+#include "millrace/model/passes/lowered_layer.h"
 
 namespace millrace::internal {
 namespace {
 
 bool reads_strides(const GraphNode& node) {
-  // Some read strides, and PyTorch makes the operands of the others contiguous before it calls
-  // them.
+  // These operators read strides, or were traced on operands that PyTorch had made contiguous.
   static constexpr std::array<std::string_view, 10> kPrefixes = {
       "aten::as_strided",  "aten::view",   "aten::_unsafe_view", "aten::_reshape_alias",
       "aten::resize",      "aten::_cdist", "aten::_pdist",       "aten::_embedding_bag",
@@ -92,8 +91,7 @@ class ChannelsLastPass {
   bool differentiates_pooling(const GraphNode& node) const {
     const bool matches = node.op == "aten::max_pool2d_with_indices_backward" ||
                          node.op == "aten::avg_pool2d_backward";
-    const auto* input = matches ? node.arguments[1].as<GraphValue>() : nullptr;
-    return input != nullptr && images_.contains(*input);
+    return matches && node.arguments[1].value().defined() && images_.contains(value_at(node, 1));
   }
 
   void convert(GraphValue value) {
@@ -105,16 +103,11 @@ class ChannelsLastPass {
     }
   }
 
-  // So that the original is not saved too.
+  // Replaces values by their channels-last copies, so that the originals are not saved too.
   void read_converted(GraphList& arguments) const {
-    for (GraphArgument& argument : arguments) {
-      if (auto* items = std::get_if<GraphList>(&argument.content)) {
-        read_converted(*items);
-      } else if (auto* value = std::get_if<GraphValue>(&argument.content);
-                 value != nullptr && converted_.contains(*value)) {
-        *value = converted_.at(*value);
-      }
-    }
+    replace_values(arguments, [this](GraphValue value) {
+      return converted_.contains(value) ? converted_.at(value) : value;
+    });
   }
 
   LayerGraphs& layer_;
@@ -124,19 +117,6 @@ class ChannelsLastPass {
   ValueSet reshaped_;
   std::map<GraphValue, GraphValue> converted_;
 };
-
-// libtorch's group norm takes only some layouts, and the same for input and gradient.
-void guard_unfused_group_norms(LayerGraphs& layer, Graph& graph) {
-  for (GraphNode& node : std::exchange(graph.nodes, {})) {
-    const std::size_t images = node.op == "aten::native_group_norm"            ? 1
-                               : node.op == "aten::native_group_norm_backward" ? 2
-                                                                               : 0;
-    for (std::size_t i = 0; i < images; ++i) {
-      node.arguments[i] = GraphBuilder(layer, graph)("aten::contiguous", {node.arguments[i]});
-    }
-    graph.nodes.push_back(std::move(node));
-  }
-}
 
 }  // namespace
 
@@ -149,25 +129,45 @@ bool depends_on_strides(const LayerGraphs& layer, bool for_device) {
          std::ranges::any_of(layer.weight_gradient.nodes, depends);
 }
 
-ValueSet use_channels_last(LayerGraphs& layer, bool for_device) {
-  const ValueSet images = ChannelsLastPass(layer, for_device).run();
-  ValueSet gradients;
-  if (!for_device) {
-    fuse_image_norms(layer);
-    if (images.empty()) {
-      return gradients;
-    }
-    fuse_image_products(layer);
-  }
-  for (Graph* graph : {&layer.forward, &layer.input_gradient, &layer.weight_gradient}) {
-    guard_unfused_group_norms(layer, *graph);
-  }
+bool is_image_norm(const GraphNode& node) {
+  return node.op == "millrace::sync_batch_norm"
+             ? node.outputs.size() == 5
+             : node.outputs.size() == 3 &&
+                   (node.op == "millrace::sync_batch_norm_no_stats" ||
+                    node.op == "aten::_native_batch_norm_legit_no_training" ||
+                    node.op == "aten::native_group_norm");
+}
+
+// Marks a layer that must keep the layouts with which it was traced.
+void keep_traced_strides(LoweredLayer& layer) {
+  layer.depends_on_strides = depends_on_strides(layer, layer.target == Target::kDevice);
+}
+
+// Converts the inputs of convolutions to channels-last, and on the CPU also those of norms.
+void use_channels_last(LoweredLayer& layer) {
+  const ValueSet images = ChannelsLastPass(layer, layer.target == Target::kDevice).run();
+  layer.has_channels_last = !images.empty();
   for (std::size_t i = 0; i < layer.gradients.size(); ++i) {
     if (images.contains(layer.forward.outputs.at(i))) {
-      gradients.insert(layer.gradients[i]);
+      layer.image_gradients.insert(layer.gradients[i]);
     }
   }
-  return gradients;
+}
+
+// Makes the operands of libtorch's group norm contiguous. It takes only some layouts, and needs the
+// same for input and gradient.
+void guard_group_norms(LoweredLayer& layer) {
+  for (Graph* graph : layer.graphs()) {
+    for (GraphNode& node : std::exchange(graph->nodes, {})) {
+      const std::size_t images = node.op == "aten::native_group_norm"            ? 1
+                                 : node.op == "aten::native_group_norm_backward" ? 2
+                                                                                 : 0;
+      for (std::size_t i = 0; i < images; ++i) {
+        node.arguments[i] = GraphBuilder(layer, *graph)("aten::contiguous", {node.arguments[i]});
+      }
+      graph->nodes.push_back(std::move(node));
+    }
+  }
 }
 
 }  // namespace millrace::internal

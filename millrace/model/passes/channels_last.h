@@ -13,8 +13,8 @@ namespace millrace::internal {
 // precision.
 bool depends_on_strides(const LayerGraphs& layer, bool for_device);
 
-// Converts the inputs of convolutions. On the CPU it also converts those of norms, and applies
-// image_fusion.h. Returns those of `layer.gradients` that should be given channels-last.
-ValueSet use_channels_last(LayerGraphs& layer, bool for_device);
+// Whether the node is batch norm after use_sync_batch_norm, batch norm in evaluation mode, or group
+// norm.
+bool is_image_norm(const GraphNode& node);
 
 }  // namespace millrace::internal

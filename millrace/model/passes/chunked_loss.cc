@@ -1,11 +1,17 @@
-#include "millrace/model/passes/chunked_loss.h"
-
+// A vocabulary projection and its cross-entropy, computed for a chunk of rows at a time, so that
+// the logits never exist as a whole.
+//
+// The forward pass also computes the projection's gradients while it has a chunk's logits, and the
+// backward pass only scales them. No product is repeated. The input gradient therefore comes from
+// the forward pass's weights; see LayerContext::backward_follows.
 #include <ATen/core/Reduction.h>
 #include <ATen/ops/cat.h>
 #include <ATen/ops/scalar_tensor.h>
 
 #include <algorithm>
 #include <map>
+#include <memory>
+#include <optional>
 #include <utility>
 #include <vector>
 
@@ -13,9 +19,11 @@
 #include "millrace/model/ir/arguments.h"
 #include "millrace/model/ir/node_arguments.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/ir/use_def.h"
 #include "millrace/model/ops/cpu/matmul.h"
 #include "millrace/model/ops/cpu/tensors.h"
 #include "millrace/model/passes/cross_entropy.h"
+#include "millrace/model/passes/lowered_layer.h"
 
 namespace millrace::internal {
 namespace {
@@ -118,7 +126,7 @@ struct MatrixOperand {
   bool operator==(const MatrixOperand&) const = default;
 };
 
-// ChunkedLoss::applies.
+// Whether a forward pass should use the variant: it is in float32, and chunks save enough memory.
 struct ChunkingCondition {
   MatrixOperand weight;
   GraphValue bias;
@@ -134,10 +142,7 @@ struct ChunkingCondition {
         (bias.defined() && float_sizes(bias, values) != std::vector{classes})) {
       return false;
     }
-    const at::Tensor& given = values[symbols.index];
-    const SymbolValues numbers(given.const_data_ptr<int64_t>(),
-                               static_cast<std::size_t>(given.numel()));
-    const int64_t count = rows(values, numbers).toInt();
+    const int64_t count = rows(values, symbols_in(values[symbols.index])).toInt();
     // The weight gradient is as large as this many rows of logits.
     const int64_t held = holds_weight_gradient ? sizes[weight.transposed ? 1 : 0] : 0;
     return count >= held + 2 * kLossChunkRows && count * classes >= kLeastChunkedLogits;
@@ -157,22 +162,20 @@ struct ChunkingCondition {
 class LossChunkingPass {
  public:
   // `loss` is a millrace::cross_entropy of the layer.
-  LossChunkingPass(const LayerGraphs& layer, const GraphNode& loss)
-      : layer_(layer),
-        loss_(loss),
-        producers_({&layer.forward, &layer.input_gradient, &layer.weight_gradient}),
-        graphs_(layer) {}
+  LossChunkingPass(LayerGraphs& layer, const GraphNode& loss)
+      : layer_(layer), loss_(loss), index_(layer), graphs_(layer) {}
 
-  std::optional<ChunkedLoss> run() {
+  // Null if the layer does not have the pattern.
+  std::shared_ptr<LayerVariant> run() {
     const GraphList* shape = shape_of_logits();
     if (shape == nullptr || !find_projection()) {
-      return std::nullopt;
+      return nullptr;
     }
     rewrite_backward(layer_.input_gradient, graphs_.input_gradient);
     rewrite_backward(layer_.weight_gradient, graphs_.weight_gradient);
     rewrite_forward();
     if (!remove_logits()) {
-      return std::nullopt;
+      return nullptr;
     }
     ChunkingCondition condition{
         weight_,
@@ -182,25 +185,23 @@ class LossChunkingPass {
         results_[kWeightResult].defined(),
         layer_.symbols,
         layer_.constants};
-    return ChunkedLoss{std::move(graphs_), std::move(condition)};
+    LoweredLayer chunked{std::move(graphs_)};
+    chunked.has_chunked_loss = true;
+    return std::make_shared<LayerVariant>(
+        LayerVariant{std::move(chunked), {}, std::move(condition)});
   }
 
  private:
-  static GraphValue value_or_none(const GraphArgument& argument) {
-    const auto* value = argument.as<GraphValue>();
-    return value == nullptr ? GraphValue() : *value;
-  }
-
   GraphValue before_reshapes(const GraphArgument& argument) const {
-    const GraphNode* node = producers_.of(argument);
+    const GraphNode* node = index_.producer(argument);
     return node != nullptr && is_reshape(node->op) ? before_reshapes(node->arguments[0])
-                                                   : value_or_none(argument);
+                                                   : argument.value();
   }
 
   MatrixOperand operand_of(const GraphArgument& argument) const {
-    const GraphNode* node = producers_.of(argument);
+    const GraphNode* node = index_.producer(argument);
     return node != nullptr && node->op == "aten::t" ? operand_of(node->arguments[0]).t()
-                                                    : MatrixOperand{value_or_none(argument), false};
+                                                    : MatrixOperand{argument.value(), false};
   }
 
   bool is_known_in_advance(const GraphArgument& size) const {
@@ -209,9 +210,9 @@ class LossChunkingPass {
                            : read->product && std::ranges::count(layer_.inputs, read->of) > 0;
   }
 
-  // Such a size for the rows and a constant for the classes; otherwise null.
+  // The shape of the logits, if the rows are known in advance and the classes are constant.
   const GraphList* shape_of_logits() const {
-    const GraphNode* node = producers_.of(loss_.arguments[0]);
+    const GraphNode* node = index_.producer(loss_.arguments[0]);
     const GraphList* shape =
         node != nullptr && is_reshape(node->op) ? node->arguments[1].as<GraphList>() : nullptr;
     if (shape == nullptr || shape->size() != 2 || !is_known_in_advance(shape->front())) {
@@ -222,13 +223,13 @@ class LossChunkingPass {
   }
 
   bool find_projection() {
-    const GraphNode* node = producers_.of(before_reshapes(loss_.arguments[0]));
+    const GraphNode* node = index_.producer(before_reshapes(loss_.arguments[0]));
     if (node == nullptr) {
       return false;
     }
     if (node->op == "aten::addmm" && equals_integer(node->arguments[3], 1) &&
         equals_integer(node->arguments[4], 1)) {
-      bias_ = value_or_none(node->arguments[0]);
+      bias_ = node->arguments[0].value();
     }
     if (node->op != "aten::mm" && !bias_.defined()) {
       return false;
@@ -248,11 +249,10 @@ class LossChunkingPass {
   // Which gradient of the projection a backward node computes; kNumLossResults for none.
   LossResult result_of(const GraphNode& node) {
     if (node.op == "aten::sum.dim_IntList") {
-      const bool adds_rows = to_string(node.arguments[1]) == "[0]" &&
+      const bool adds_rows = node.arguments[1] == GraphList{0} &&
                              equals_integer(node.arguments[2], 1) && is_none(node.arguments[3]);
-      return adds_rows && gradient_matrices_.contains(value_or_none(node.arguments[0]))
-                 ? kBiasResult
-                 : kNumLossResults;
+      return adds_rows && gradient_matrices_.contains(node.arguments[0].value()) ? kBiasResult
+                                                                                 : kNumLossResults;
     }
     if (node.op != "aten::mm") {
       return kNumLossResults;
@@ -278,7 +278,7 @@ class LossChunkingPass {
     const GraphBuilder emit(graphs_, to);
     for (const GraphNode& node : from.nodes) {
       if (node.op == "millrace::cross_entropy_backward" && node.outputs.size() == 1 &&
-          value_or_none(node.arguments[0]) == loss_.outputs[2]) {
+          node.arguments[0].value() == loss_.outputs[2]) {
         gradient_ = node.outputs.front();
         // Without any target, a mean's factor is infinite, and the gradients must still be zero.
         const GraphValue is_empty = emit("aten::eq.Scalar", {node.arguments[7], 0});
@@ -304,15 +304,15 @@ class LossChunkingPass {
         results_);
   }
 
-  // False if something still needs the logits or their gradient.
+  // Removes the nodes of the logits and their gradient. Returns false if something needs them.
   bool remove_logits() {
     return !prune_layer(graphs_).contains(gradient_) &&
-           Producers({&graphs_.forward}).of(before_reshapes(loss_.arguments[0])) == nullptr;
+           UseDefIndex(graphs_).producer(before_reshapes(loss_.arguments[0])) == nullptr;
   }
 
   const LayerGraphs& layer_;
   const GraphNode& loss_;
-  const Producers producers_;
+  const UseDefIndex index_;
   LayerGraphs graphs_;  // the result
   GraphList factors_;   // of the projection, as it reads them
   MatrixOperand input_;
@@ -333,12 +333,13 @@ bool is_summed_cross_entropy(const GraphNode& node) {
 
 }  // namespace
 
-std::optional<ChunkedLoss> with_chunked_loss(const LayerGraphs& layer) {
+// Adds the chunked variant if a summed loss is the only reader of a product, and only that
+// product's backward reads the gradient of the logits.
+void chunk_loss(LoweredLayer& layer) {
   const auto loss = std::ranges::find_if(layer.forward.nodes, is_summed_cross_entropy);
-  if (loss == layer.forward.nodes.end() || !layer.symbols.defined()) {
-    return std::nullopt;
+  if (loss != layer.forward.nodes.end()) {
+    layer.chunked = LossChunkingPass(layer, *loss).run();
   }
-  return LossChunkingPass(layer, *loss).run();
 }
 
 }  // namespace millrace::internal

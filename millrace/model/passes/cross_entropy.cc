@@ -15,7 +15,9 @@
 
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/ir/use_def.h"
 #include "millrace/model/ops/cpu/tensors.h"
+#include "millrace/model/passes/lowered_layer.h"
 
 namespace millrace::internal {
 namespace {
@@ -123,46 +125,19 @@ const InternalOperator kCrossEntropyBackwardOperator(
     "int ignore_index, Tensor sums, Tensor gradient, Tensor total_weight) -> Tensor",
     &fused_cross_entropy_backward);
 
-struct PlacedNode {
-  Graph* graph;
-  GraphNode* node;  // null: the graph returns the value
-};
-
-// In the order in which they run, once per use.
-std::vector<PlacedNode> users_of(GraphValue value, LayerGraphs& layer) {
-  std::vector<PlacedNode> users;
-  for (Graph* graph : {&layer.forward, &layer.input_gradient, &layer.weight_gradient}) {
-    for (GraphNode& node : graph->nodes) {
-      users.insert(users.end(), std::ranges::count(reads_of(node), value),
-                   PlacedNode{graph, &node});
-    }
-    users.insert(users.end(), std::ranges::count(graph->outputs, value),
-                 PlacedNode{graph, nullptr});
-  }
-  users.insert(users.end(), std::ranges::count(layer.buffer_updates, value),
-               PlacedNode{&layer.forward, nullptr});
-  return users;
-}
-
 // Whether it is that operator, and its arguments from `first` on are these values and constants.
 bool is_call_of(const GraphNode* node, const char* op, std::size_t first,
                 const GraphList& arguments) {
-  if (node == nullptr || node->op != op) {
-    return false;
-  }
-  for (const GraphArgument& expected : arguments) {
-    if (expected.as<SizeExpression>() != nullptr ||
-        to_string(expected) != to_string(node->arguments.at(first++))) {
-      return false;
-    }
-  }
-  return true;
+  return node != nullptr && node->op == op && first + arguments.size() <= node->arguments.size() &&
+         std::equal(arguments.begin(), arguments.end(),
+                    node->arguments.begin() + static_cast<std::ptrdiff_t>(first));
 }
 
-// `users` are those of the log_softmax's result.
-bool is_plain_cross_entropy(const GraphNode& softmax, const std::vector<PlacedNode>& users,
-                            LayerGraphs& layer) {
+// Whether only the loss and the two backward nodes read the log_softmax's result.
+bool is_plain_cross_entropy(const GraphNode& softmax, const UseDefIndex& index,
+                            const LayerGraphs& layer) {
   const GraphValue log_p = softmax.outputs.front();
+  const std::vector<ValueUse>& users = index.uses(log_p);
   if (users.size() != 3 || users[0].graph != &layer.forward || users[1].graph == &layer.forward ||
       !is_call_of(users[0].node, "aten::nll_loss_forward", 0, {log_p})) {
     return false;
@@ -178,13 +153,13 @@ bool is_plain_cross_entropy(const GraphNode& softmax, const std::vector<PlacedNo
   }
   const GraphValues& of_log_p = users[1].node->outputs;
   return users[0].node->outputs.size() == 2 && of_log_p.size() == 1 &&
-         users_of(of_log_p[0], layer).size() == 1 &&
+         index.has_one_use(of_log_p[0]) &&
          is_call_of(users[2].node, "aten::_log_softmax_backward_data", 0,
                     {of_log_p[0], log_p, softmax.arguments[1]});
 }
 
-// Leaves the nodes that it has absorbed without an operator.
-void replace_cross_entropy(GraphNode& softmax, const std::vector<PlacedNode>& users,
+// Turns the four nodes into two, and empties the others.
+void replace_cross_entropy(GraphNode& softmax, const std::vector<ValueUse>& users,
                            LayerGraphs& layer) {
   GraphNode& loss = *users[0].node;
   GraphNode& loss_backward = *users[1].node;
@@ -216,20 +191,21 @@ std::optional<kernels::LogitRow> logit_row(const at::Tensor& logits, const at::T
   return kernels::LogitRow{logits.const_data_ptr<float>() + index * classes, classes, label};
 }
 
-void fuse_cross_entropy(LayerGraphs& layer) {
+// Replaces each log_softmax that only an unweighted, summed or averaged nll_loss reads, and their
+// backward nodes. The forward pass then saves the logits, and the backward pass overwrites them
+// with their gradient. For other tensors than float32 [rows, classes], libtorch's operators still
+// run.
+void fuse_cross_entropy(LoweredLayer& layer) {
   for (GraphNode& node : layer.forward.nodes) {
     if (!is_call_of(&node, "aten::_log_softmax", 2, {GraphArgument(false)}) ||
         node.outputs.size() != 1) {
       continue;
     }
-    const std::vector<PlacedNode> users = users_of(node.outputs.front(), layer);
-    if (is_plain_cross_entropy(node, users, layer)) {
-      replace_cross_entropy(node, users, layer);
+    if (const UseDefIndex index(layer); is_plain_cross_entropy(node, index, layer)) {
+      replace_cross_entropy(node, index.uses(node.outputs.front()), layer);
     }
   }
-  for (Graph* graph : {&layer.forward, &layer.input_gradient, &layer.weight_gradient}) {
-    std::erase_if(graph->nodes, [](const GraphNode& node) { return node.op.empty(); });
-  }
+  erase_emptied_nodes(layer);
 }
 
 }  // namespace millrace::internal

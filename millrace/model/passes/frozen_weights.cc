@@ -1,9 +1,7 @@
-#include "millrace/model/passes/frozen_weights.h"
-
+// Makes a layer read its frozen matrices in 16, 8 or 4 bits.
 #include <ATen/ops/embedding.h>
 #include <ATen/ops/empty.h>
 
-#include <algorithm>
 #include <map>
 #include <utility>
 #include <vector>
@@ -11,6 +9,7 @@
 #include "millrace/model/compact_tensor.h"
 #include "millrace/model/ir/node_arguments.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/passes/lowered_layer.h"
 
 namespace millrace::internal {
 namespace {
@@ -61,7 +60,7 @@ class CompactWeightsPass {
     if (views_.empty()) {
       return;
     }
-    for (Graph* graph : {&layer_.forward, &layer_.input_gradient, &layer_.weight_gradient}) {
+    for (Graph* graph : layer_.graphs()) {
       rewrite(*graph);
     }
     prune_layer(layer_);
@@ -102,12 +101,11 @@ class CompactWeightsPass {
   }
 
   const WeightView* view_of(const GraphArgument& argument) const {
-    const auto* value = argument.as<GraphValue>();
-    const auto found = value == nullptr ? views_.end() : views_.find(*value);
+    const auto found = views_.find(argument.value());
     return found == views_.end() ? nullptr : &found->second;
   }
 
-  // False if the node's result is not a WeightView.
+  // Records the node's result as a WeightView. Returns false if it is none.
   bool follow_view(const GraphNode& node) {
     if (node.arguments.empty() || view_of(node.arguments[0]) == nullptr ||
         node.outputs.size() != 1 || !node.outputs.front().defined()) {
@@ -115,7 +113,7 @@ class CompactWeightsPass {
     }
     WeightView view = *view_of(node.arguments[0]);
     if (node.op == "aten::t" ||
-        (node.op == "aten::permute" && to_string(node.arguments[1]) == "[1, 0]")) {
+        (node.op == "aten::permute" && node.arguments[1] == GraphList{1, 0})) {
       view.transposed = !view.transposed;
     } else if (node.op == "aten::_to_copy" && is_none(node.arguments.back()) &&
                equals_integer(node.arguments[1], static_cast<int>(at::kFloat))) {
@@ -136,7 +134,7 @@ class CompactWeightsPass {
       graph.nodes.push_back(std::move(node));
     }
     for (GraphValue& output : graph.outputs) {
-      decode(emit, output);
+      output = decoded(emit, output);
     }
   }
 
@@ -154,7 +152,7 @@ class CompactWeightsPass {
           is_right_factor(node, a)) {
         node.arguments[a] = oriented(emit, *view);
       } else {
-        decode_argument(emit, node.arguments[a]);
+        replace_values(node.arguments[a], [&](GraphValue value) { return decoded(emit, value); });
       }
     }
   }
@@ -163,20 +161,11 @@ class CompactWeightsPass {
     return view.transposed ? emit("aten::t", {view.compact}) : view.compact;
   }
 
-  void decode(const GraphBuilder& emit, GraphValue& value) const {
-    if (const WeightView* view = view_of(value); view != nullptr && view->quantized) {
-      value = emit("millrace::decode", {oriented(emit, *view), static_cast<int>(view->dtype)});
-    }
-  }
-
-  void decode_argument(const GraphBuilder& emit, GraphArgument& argument) const {
-    if (auto* value = std::get_if<GraphValue>(&argument.content)) {
-      decode(emit, *value);
-    } else if (auto* items = std::get_if<GraphList>(&argument.content)) {
-      for (GraphArgument& item : *items) {
-        decode_argument(emit, item);
-      }
-    }
+  GraphValue decoded(const GraphBuilder& emit, GraphValue value) const {
+    const WeightView* view = view_of(value);
+    return view != nullptr && view->quantized
+               ? emit("millrace::decode", {oriented(emit, *view), static_cast<int>(view->dtype)})
+               : value;
   }
 
   LayerGraphs& layer_;
@@ -186,8 +175,12 @@ class CompactWeightsPass {
 
 }  // namespace
 
-void use_compact_weights(LayerGraphs& layer, bool own_kernels) {
-  CompactWeightsPass(layer, own_kernels).run();
+// A matrix is quantized if the layer has a second constant of the same tensor with a quantized
+// dtype (model/compact_tensor.h). Embeddings decode their rows of it, products on Millrace's
+// kernels take it as it is, and any other operator gets a temporary decoded copy. On these kernels,
+// embeddings and products also read a 16-bit matrix in place of its float32 copy.
+void use_compact_weights(LoweredLayer& layer) {
+  CompactWeightsPass(layer, layer.target == Target::kCpu).run();
 }
 
 }  // namespace millrace::internal

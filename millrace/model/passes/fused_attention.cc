@@ -7,6 +7,7 @@
 #include <ATen/ops/scaled_dot_product_attention.h>
 #include <c10/util/ScopeExit.h>
 
+#include <algorithm>
 #include <functional>
 #include <limits>
 #include <mutex>
@@ -17,15 +18,17 @@
 #include "millrace/model/float32_mode.h"
 #include "millrace/model/ir/node_arguments.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/ir/use_def.h"
 #include "millrace/model/ops/attention.h"
 #include "millrace/model/ops/operators.h"
 #include "millrace/model/ops/tape.h"
-#include "millrace/model/passes/data_flow.h"
+#include "millrace/model/passes/lowered_layer.h"
 
 namespace millrace::internal {
 namespace {
 
-// The kernels take no generator, so ranks take turns with the device's own.
+// Calls `attend` with the device's generator seeded for this call, and restores it. The kernels
+// take no generator of their own, so ranks take turns.
 at::Tensor with_seeded_generator(const AttentionCall& call,
                                  const std::function<at::Tensor()>& attend) {
   const kernels::UniformDraws draws =
@@ -46,7 +49,7 @@ at::Tensor with_seeded_generator(const AttentionCall& call,
   return attend();
 }
 
-// libtorch takes either a mask or `is_causal`.
+// Returns the mask, merged with the causal one, because libtorch takes only one of the two.
 std::optional<at::Tensor> mask_for_fused_kernel(const AttentionCall& call) {
   if (!call.mask.defined()) {
     return std::nullopt;
@@ -191,22 +194,43 @@ void replace_cpu_flash_attention(GraphNode& node) {
   }
 }
 
-}  // namespace
-
-void use_fused_attention(LayerGraphs& layer) {
-  for (Graph* graph : {&layer.forward, &layer.input_gradient, &layer.weight_gradient}) {
-    for (GraphNode& node : graph->nodes) {
-      if (is_fused_attention(node.op) || is_fused_attention_backward(node.op)) {
-        replace_cpu_flash_attention(node);
+ValueSet values_used_only_as_masks(LayerGraphs& layer) {
+  const auto is_mask = [](const ValueUse& use) {
+    return use.is(kFusedAttention, AttentionCall::kMask) ||
+           use.is(kFusedAttentionBackward, AttentionCall::kMask);
+  };
+  const UseDefIndex index(layer, Casts::kTransparent);
+  ValueSet masks;
+  for (const GraphNode& node : layer.forward.nodes) {
+    if (node.outputs.size() == 1) {
+      const std::vector<ValueUse>& uses = index.uses(node.outputs[0]);
+      if (!uses.empty() && std::ranges::all_of(uses, is_mask)) {
+        masks.insert(node.outputs[0]);
       }
     }
   }
-  const DataFlow flow(layer);
-  for (GraphNode* node : flow.nodes()) {
+  return masks;
+}
+
+}  // namespace
+
+// Replaces libtorch's attention for the CPU, which no device has.
+void replace_cpu_attention(LoweredLayer& layer) {
+  for (GraphNode* node : all_nodes(layer)) {
+    if (is_fused_attention(node->op) || is_fused_attention_backward(node->op)) {
+      replace_cpu_flash_attention(*node);
+    }
+  }
+}
+
+// Fuses each attention whose log-sum-exp only its backward operator reads.
+void use_fused_attention(LoweredLayer& layer) {
+  const UseDefIndex index(layer, Casts::kTransparent);
+  for (GraphNode* node : all_nodes(layer)) {
     if (node->op != "millrace::attention" || node->outputs.size() != 2) {
       continue;
     }
-    const std::vector<ValueUse> uses = flow.uses(node->outputs[1]);
+    const std::vector<ValueUse>& uses = index.uses(node->outputs[1]);
     if (uses.empty()) {
       node->op = kFusedAttention;
       node->arguments.emplace_back(false);
@@ -215,6 +239,25 @@ void use_fused_attention(LayerGraphs& layer) {
       node->op = kFusedAttention;
       node->arguments.push_back(uses[0].node->arguments.back());
       uses[0].node->op = kFusedAttentionBackward;
+    }
+  }
+}
+
+// Moves each mask that depends only on the layer's inputs out of the forward graph, so that the
+// executor can replace a causal one by causal_mask_tag(); see exec/batch_mask.h.
+void take_batch_masks(LoweredLayer& layer) {
+  const ValueSet inputs(layer.inputs.begin(), layer.inputs.end());
+  const auto is_aten = [](const GraphNode& node) { return node.op.starts_with("aten::"); };
+  for (const GraphValue mask : values_used_only_as_masks(layer)) {
+    Graph graph{layer.forward.nodes, GraphValues(1, mask)};
+    std::erase_if(graph.nodes, [](const GraphNode& node) { return node.outputs.empty(); });
+    graph = without_unused_nodes(std::move(graph), {});
+    if (std::ranges::includes(inputs, free_values(graph)) &&
+        std::ranges::all_of(graph.nodes, is_aten)) {
+      layer.batch_masks.push_back(graph);
+      std::erase_if(layer.forward.nodes,
+                    [&graph](const GraphNode& node) { return node.outputs == graph.outputs; });
+      prune_layer(layer);
     }
   }
 }

@@ -6,7 +6,7 @@
 // fits, where tensor parallelism does not divide its heads, and with dropout under exact_kernels().
 #pragma once
 
-#include "millrace/model/ir/graph.h"
+#include <ATen/core/Tensor.h>
 
 namespace millrace::internal {
 
@@ -14,10 +14,7 @@ namespace millrace::internal {
 inline constexpr const char* kFusedAttention = "millrace::fused_attention";
 inline constexpr const char* kFusedAttentionBackward = "millrace::fused_attention_backward";
 
-// Replaces each attention whose log-sum-exp only its backward operator reads.
-void use_fused_attention(LayerGraphs& layer);
-
-// As the mask of these operators, it stands for `is_causal`.
+// Returns the tensor that stands for `is_causal` when these operators get it as their mask.
 const at::Tensor& causal_mask_tag();
 
 }  // namespace millrace::internal

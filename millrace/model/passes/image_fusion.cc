@@ -1,5 +1,5 @@
-#include "millrace/model/passes/image_fusion.h"
-
+// Fusions for convolutional networks. The new operators take every dtype and layout, and are fast
+// on channels-last float32.
 #include <algorithm>
 #include <map>
 #include <optional>
@@ -8,50 +8,15 @@
 #include <vector>
 
 #include "millrace/model/ir/node_arguments.h"
+#include "millrace/model/ir/use_def.h"
 #include "millrace/model/ops/cpu/image_norm.h"
+#include "millrace/model/passes/channels_last.h"
+#include "millrace/model/passes/lowered_layer.h"
 
 namespace millrace::internal {
 namespace {
 
 using kernels::NormActivationKind;
-
-GraphValue value_or_none(const GraphArgument& argument) {
-  const auto* value = argument.as<GraphValue>();
-  return value == nullptr ? GraphValue() : *value;
-}
-
-bool holds_node(const Graph& graph, const GraphNode* node) {
-  return std::ranges::any_of(graph.nodes, [node](const GraphNode& own) { return &own == node; });
-}
-
-// A pass empties the nodes that it has replaced, so that pointers to the others stay valid.
-void erase_emptied_nodes(LayerGraphs& layer) {
-  for (Graph* graph : {&layer.forward, &layer.input_gradient, &layer.weight_gradient}) {
-    std::erase_if(graph->nodes, [](const GraphNode& node) { return node.op.empty(); });
-  }
-}
-
-// The nodes that read each value, in their order, with null for a graph that returns it.
-using ValueReaders = std::map<GraphValue, std::vector<GraphNode*>>;
-
-ValueReaders find_value_readers(LayerGraphs& layer) {
-  ValueReaders readers;
-  for (Graph* graph : {&layer.forward, &layer.input_gradient, &layer.weight_gradient}) {
-    for (GraphNode& node : graph->nodes) {
-      for (const GraphValue read : reads_of(node)) {
-        readers[read].push_back(&node);
-      }
-    }
-    for (const GraphValue output : graph->outputs) {
-      readers[output].push_back(nullptr);
-    }
-  }
-  for (const GraphValue update : layer.buffer_updates) {
-    readers[update].push_back(nullptr);
-  }
-  readers.erase(GraphValue());
-  return readers;
-}
 
 bool is_single_call(const GraphNode* node, const std::string& op) {
   return node != nullptr && node->op == op && node->outputs.size() == 1;
@@ -73,8 +38,7 @@ NormActivationKind norm_activation_of(const GraphNode* node) {
       reads_of(*node).size() != 1) {
     return NormActivationKind::kNone;
   }
-  const auto* last = node->arguments.back().as<c10::IValue>();
-  const bool approximates = last != nullptr && last->isString() && last->toStringRef() != "none";
+  const bool approximates = node->op == "aten::gelu" && node->arguments.back() != "none";
   return approximates ? NormActivationKind::kNone : kinds.at(node->op);
 }
 
@@ -86,10 +50,7 @@ bool differentiates_activation(const GraphNode* node, const GraphNode& activatio
   }
   return is_single_call(node, activation.op + "_backward") &&
          std::equal(activation.arguments.begin(), activation.arguments.end(),
-                    node->arguments.begin() + 1,
-                    [](const GraphArgument& a, const GraphArgument& b) {
-                      return to_string(a) == to_string(b);
-                    });
+                    node->arguments.begin() + 1);
 }
 
 // Whether the node reads only sizes, strides and dtype of that argument.
@@ -110,7 +71,7 @@ class ImageNormFusion {
       : layer_(layer),
         norm_(norm),
         place_(&norm),
-        readers_(find_value_readers(layer)),
+        index_(layer),
         kind_(norm.op == "aten::native_group_norm" ? ImageNormKind::kGroup
               : norm.op.starts_with("millrace::")  ? ImageNormKind::kBatch
                                                    : ImageNormKind::kRunning),
@@ -140,28 +101,32 @@ class ImageNormFusion {
     const char* op = is_group()                       ? "aten::native_group_norm_backward"
                      : kind_ == ImageNormKind::kBatch ? "millrace::sync_batch_norm_backward"
                                                       : "aten::native_batch_norm_backward";
-    for (GraphNode* node : readers_[norm_.outputs[1]]) {
+    for (const auto& [graph, node, argument] : index_.uses(norm_.outputs[1])) {
       if (node != nullptr && node->op == op && node->outputs.size() == 3 &&
-          !holds_node(layer_.forward, node) &&
-          value_or_none(node->arguments[1]) == value_or_none(norm_.arguments[0])) {
+          graph != &layer_.forward && node->arguments[1].value() == norm_.arguments[0].value()) {
         backward_ = node;
       }
     }
   }
 
-  // The fused node takes the place of the addition.
+  // The first reader of `output_`, if it is a node of the forward graph.
+  GraphNode* next_forward_node() const {
+    const std::vector<ValueUse>& uses = index_.uses(output_);
+    return !uses.empty() && uses.front().graph == &layer_.forward ? uses.front().node : nullptr;
+  }
+
+  // Absorbs an addition that is the norm's only reader. The fused node takes its place.
   void find_residual() {
-    const std::vector<GraphNode*>& readers = readers_[output_];
-    GraphNode* add = readers.size() == 1 ? readers.front() : nullptr;
-    if (!is_unscaled_add(add) || !holds_node(layer_.forward, add)) {
+    GraphNode* add = next_forward_node();
+    if (!is_unscaled_add(add) || !index_.has_one_use(output_)) {
       return;
     }
     const auto must_follow = [this](const GraphNode& node) {
       const GraphValues reads = reads_of(node);
       return is_image_norm(node) || std::ranges::find_first_of(reads, norm_.outputs) != reads.end();
     };
-    const GraphValue first = value_or_none(add->arguments[0]);
-    const GraphValue second = value_or_none(add->arguments[1]);
+    const GraphValue first = add->arguments[0].value();
+    const GraphValue second = add->arguments[1].value();
     if (first.defined() && second.defined() && std::none_of(&norm_ + 1, add, must_follow)) {
       residual_ = first == output_ ? second : first;
       place_ = add;
@@ -170,17 +135,15 @@ class ImageNormFusion {
   }
 
   void find_activation() {
-    const std::vector<GraphNode*>& readers = readers_[output_];
-    GraphNode* activation = readers.empty() ? nullptr : readers.front();
+    GraphNode* activation = next_forward_node();
     const NormActivationKind kind = norm_activation_of(activation);
     const bool is_relu = kind == NormActivationKind::kRelu;
-    if (kind == NormActivationKind::kNone || !holds_node(layer_.forward, activation) ||
-        (residual_.defined() && !is_relu)) {
+    if (kind == NormActivationKind::kNone || (residual_.defined() && !is_relu)) {
       return;
     }
     GraphNode* derivative =
         find_derivative(*activation, is_relu ? activation->outputs[0] : output_);
-    if (readers.size() == (is_relu || derivative == nullptr ? 1U : 2U)) {
+    if (index_.uses(output_).size() == (is_relu || derivative == nullptr ? 1U : 2U)) {
       activation_ = activation;
       derivative_ = derivative;
       output_ = activation->outputs[0];
@@ -189,27 +152,28 @@ class ImageNormFusion {
 
   // The activation's backward node, if the norm's is the first to read its result.
   GraphNode* find_derivative(const GraphNode& activation, GraphValue operand) {
-    for (GraphNode* node : readers_[operand]) {
+    for (const auto& [graph, node, argument] : index_.uses(operand)) {
       if (backward_ != nullptr && differentiates_activation(node, activation) &&
-          value_or_none(node->arguments[1]) == operand && node->outputs[0].defined() &&
-          node->outputs[0] == value_or_none(backward_->arguments[0]) &&
-          readers_[node->outputs[0]].front() == backward_) {
+          node->arguments[1].value() == operand && node->outputs[0].defined() &&
+          node->outputs[0] == backward_->arguments[0].value() &&
+          index_.uses(node->outputs[0]).front().node == backward_) {
         return node;
       }
     }
     return nullptr;
   }
 
-  // The next layer usually saves an output anyway.
+  // Whether the backward pass should compute the output again instead of saving it. That gains
+  // nothing for an output of the layer, which the next layer usually saves.
   bool should_recompute() {
     const NormActivationKind kind = norm_activation_of(activation_);
     return derivative_ != nullptr && !residual_.defined() && kind != NormActivationKind::kSilu &&
            kind != NormActivationKind::kGelu &&
-           std::ranges::count(readers_[output_], nullptr) == 0 &&
-           std::ranges::count(layer_.weights, value_or_none(norm_.arguments[0])) == 0;
+           std::ranges::count(index_.uses(output_), nullptr, &ValueUse::node) == 0 &&
+           std::ranges::count(layer_.weights, norm_.arguments[0].value()) == 0;
   }
 
-  // Those of ImageNorm. `tensors` are weight, bias and running statistics.
+  // Returns the arguments that ImageNorm reads. `tensors` are weight, bias and running statistics.
   GraphList arguments(GraphList tensors, const GraphNode* activation) const {
     const NormActivationKind kind = norm_activation_of(activation);
     const bool clamps = kind == NormActivationKind::kHardtanh;
@@ -265,7 +229,7 @@ class ImageNormFusion {
     GraphValue copy;
     for (GraphNode& node : std::exchange(graph.nodes, {})) {
       for (std::size_t i = 0; i < node.arguments.size(); ++i) {
-        if (value_or_none(node.arguments[i]) != output_) {
+        if (node.arguments[i].value() != output_) {
           continue;
         }
         if (reads_only_shape(node, i)) {
@@ -283,7 +247,7 @@ class ImageNormFusion {
   LayerGraphs& layer_;
   GraphNode& norm_;
   GraphNode* place_;
-  ValueReaders readers_;
+  const UseDefIndex index_;
   ImageNormKind kind_;
   GraphValue output_;  // of the last node that is fused
   GraphValue saved_;
@@ -295,7 +259,7 @@ class ImageNormFusion {
 
 // The product and its only reader as one node.
 std::optional<GraphNode> fused_image_product(const GraphNode& product, const GraphNode& reader,
-                                             const Producers& producers) {
+                                             const Graph& graph, const UseDefIndex& index) {
   const GraphList& given = reader.arguments;
   GraphList arguments = product.arguments;
   if (reader.op == "aten::sum.dim_IntList" && given[1].as<GraphList>() != nullptr &&
@@ -303,7 +267,8 @@ std::optional<GraphNode> fused_image_product(const GraphNode& product, const Gra
     arguments.push_back(given[1]);
     return make_node("millrace::product_sum", std::move(arguments), reader.outputs);
   }
-  if (is_unscaled_add(&reader) && is_single_call(producers.of(given[1]), "aten::expand")) {
+  if (is_unscaled_add(&reader) &&
+      is_single_call(index.producer(given[1], &graph), "aten::expand")) {
     arguments.push_back(given[1]);
     return make_node("millrace::scale_shift", std::move(arguments), reader.outputs);
   }
@@ -312,16 +277,10 @@ std::optional<GraphNode> fused_image_product(const GraphNode& product, const Gra
 
 }  // namespace
 
-bool is_image_norm(const GraphNode& node) {
-  return node.op == "millrace::sync_batch_norm"
-             ? node.outputs.size() == 5
-             : node.outputs.size() == 3 &&
-                   (node.op == "millrace::sync_batch_norm_no_stats" ||
-                    node.op == "aten::_native_batch_norm_legit_no_training" ||
-                    node.op == "aten::native_group_norm");
-}
-
-void fuse_image_norms(LayerGraphs& layer) {
+// Replaces each image norm, with its residual and activation, by the operators of
+// ops/cpu/image_norm.h. The activation's operand is not saved, nor is its result if that is cheap
+// to compute again. The norms keep their order, in which replicas exchange their sums.
+void fuse_image_norms(LoweredLayer& layer) {
   std::vector<GraphNode>& nodes = layer.forward.nodes;
   for (auto norm = std::ranges::find_if(nodes, is_image_norm); norm != nodes.end();
        norm = std::ranges::find_if(nodes, is_image_norm)) {
@@ -329,19 +288,19 @@ void fuse_image_norms(LayerGraphs& layer) {
   }
 }
 
-void fuse_image_products(LayerGraphs& layer) {
-  ValueReaders readers = find_value_readers(layer);
+// Fuses the backward pass of scaling an image by channel, as squeeze-and-excitation does.
+void fuse_image_products(LoweredLayer& layer) {
+  const UseDefIndex index(layer);
   for (Graph* graph : {&layer.input_gradient, &layer.weight_gradient}) {
-    const Producers producers({graph});
     for (GraphNode& node : graph->nodes) {
-      if (!is_single_call(&node, "aten::mul.Tensor") || readers[node.outputs[0]].size() != 1) {
+      if (!is_single_call(&node, "aten::mul.Tensor") || !index.has_one_use(node.outputs[0])) {
         continue;
       }
-      GraphNode* reader = readers[node.outputs[0]].front();
-      if (std::optional<GraphNode> fused = holds_node(*graph, reader)
-                                               ? fused_image_product(node, *reader, producers)
+      const ValueUse& use = index.uses(node.outputs[0]).front();
+      if (std::optional<GraphNode> fused = use.graph == graph && use.node != nullptr
+                                               ? fused_image_product(node, *use.node, *graph, index)
                                                : std::nullopt) {
-        *reader = std::move(*fused);
+        *use.node = std::move(*fused);
         node = {};
       }
     }

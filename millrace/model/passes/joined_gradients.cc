@@ -1,5 +1,4 @@
-#include "millrace/model/passes/joined_gradients.h"
-
+// A converted layer's backward pass in fewer operator calls.
 #include <ATen/ops/_foreach_add.h>
 
 #include <map>
@@ -8,11 +7,13 @@
 #include <vector>
 
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/passes/lowered_layer.h"
 
 namespace millrace::internal {
 namespace {
 
-// One pair of unlike tensors would make libtorch add all of them one by one.
+// Adds each gradient to its sum. Pairs that differ in dtype or layout are added separately, because
+// one of them would make libtorch add all pairs one by one.
 Tensors accumulate_all_kernel(const KernelCall& call) {
   const c10::ArrayRef<c10::IValue> sums = call.arguments[0].toListRef();
   const c10::ArrayRef<c10::IValue> gradients = call.arguments[1].toListRef();
@@ -42,7 +43,8 @@ const InternalOperator kAccumulateAllOperator(
     "millrace::accumulate_all_(Tensor(a!)[] sums, Tensor[] gradients) -> ()",
     &accumulate_all_kernel);
 
-// By all arguments but the output mask and the weight, of which the second half has only the shape.
+// Groups the backward nodes of each convolution by all arguments but the output mask and the
+// weight, of which the weight gradient's node has only the shape.
 std::map<std::string, std::vector<GraphNode*>> convolution_halves(Graph& graph) {
   std::map<std::string, std::vector<GraphNode*>> halves;
   for (GraphNode& node : graph.nodes) {
@@ -56,7 +58,7 @@ std::map<std::string, std::vector<GraphNode*>> convolution_halves(Graph& graph) 
   return halves;
 }
 
-// `second` is left without results.
+// Moves the results of `second` to `first`.
 void join_convolution_halves(GraphNode& first, GraphNode& second) {
   if (!first.outputs[0].defined() || first.outputs[1].defined() || first.outputs[2].defined() ||
       second.outputs[0].defined()) {
@@ -67,8 +69,8 @@ void join_convolution_halves(GraphNode& first, GraphNode& second) {
   first.arguments.back() = GraphList{true, first.outputs[1].defined(), first.outputs[2].defined()};
 }
 
-}  // namespace
-
+// Replaces the separate additions of a weight-gradient graph by one multi-tensor addition at its
+// end.
 Graph with_joined_additions(Graph accumulating, LayerGraphs& layer) {
   GraphList sums;
   GraphList gradients;
@@ -93,6 +95,7 @@ Graph with_joined_additions(Graph accumulating, LayerGraphs& layer) {
   return accumulating;
 }
 
+// Returns both halves as one graph, in which one operator computes all gradients of a convolution.
 Graph joined_backward(Graph input_gradient, const Graph& weight_gradient) {
   Graph graph = std::move(input_gradient);
   ValueSet written;  // results of the operators that add in place
@@ -108,6 +111,14 @@ Graph joined_backward(Graph input_gradient, const Graph& weight_gradient) {
     }
   }
   return without_unused_nodes(std::move(graph), std::move(written));
+}
+
+}  // namespace
+
+// Leaves the three graphs as they are, for a backward pass that reports each sum as it completes.
+void join_gradients(LoweredLayer& layer) {
+  layer.joined_weight_gradient = with_joined_additions(layer.weight_gradient, layer);
+  layer.joined_backward = joined_backward(layer.input_gradient, *layer.joined_weight_gradient);
 }
 
 }  // namespace millrace::internal

@@ -16,9 +16,10 @@
 
 #include "millrace/model/float32_mode.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/ir/use_def.h"
 #include "millrace/model/ops/operators.h"
 #include "millrace/model/ops/random_words.h"
-#include "millrace/model/passes/data_flow.h"
+#include "millrace/model/passes/lowered_layer.h"
 
 namespace millrace::internal {
 namespace {
@@ -100,11 +101,11 @@ const InternalOperator kDrawAndScaleOperator(
 
 class DropoutRewrite {
  public:
-  explicit DropoutRewrite(LayerGraphs& layer) : layer_(layer), flow_(layer) {}
+  explicit DropoutRewrite(LayerGraphs& layer) : layer_(layer), index_(layer, Casts::kTransparent) {}
 
   void run() const {
     bool has_dropout = false;
-    for (GraphNode* draw : flow_.nodes()) {
+    for (GraphNode* draw : all_nodes(layer_)) {
       GraphNode* less = draw->op == "millrace::uniform" ? next(draw, "aten::lt.") : nullptr;
       if (const std::optional<double> keep = positive_operand(less)) {
         draw->op = "millrace::keep_mask";
@@ -144,9 +145,9 @@ class DropoutRewrite {
     draw_in_product(draw, *products.front().node);
   }
 
-  // The first product then supplies the mask, which leaves the nodes from `draw` on unused.
+  // Lets the first product draw and supply the mask, which leaves the nodes from `draw` on unused.
   void draw_in_product(GraphNode& draw, GraphNode& product) const {
-    const GraphValue mask = flow_.source(product.arguments[1]);
+    const GraphValue mask = index_.source(product.arguments[1]);
     if (mask != *product.arguments[1].as<GraphValue>()) {
       return;  // a cast reads it earlier
     }
@@ -156,7 +157,7 @@ class DropoutRewrite {
     product.outputs.push_back(mask);
     GraphNode* node = &draw;
     while (node->outputs[0] != mask) {
-      node = flow_.uses(node->outputs[0]).front().node;
+      node = index_.uses(node->outputs[0]).front().node;
       if (node->op == "aten::reshape") {
         product.arguments[1] = node->arguments[1];
       }
@@ -164,12 +165,12 @@ class DropoutRewrite {
     node->outputs[0] = layer_.new_value();
   }
 
-  // Of the node's result, past operators that only rearrange it.
+  // The uses of the node's result, past operators that only rearrange it.
   std::vector<ValueUse> uses_after_moves(const GraphNode& node) const {
     if (node.outputs.size() != 1) {
       return {ValueUse()};
     }
-    std::vector<ValueUse> uses = flow_.uses(node.outputs[0]);
+    std::vector<ValueUse> uses = index_.uses(node.outputs[0]);
     if (uses.size() == 1 && (uses[0].is("aten::reshape", 0) || uses[0].is("aten::clone", 0))) {
       return uses_after_moves(*uses[0].node);
     }
@@ -208,12 +209,30 @@ class DropoutRewrite {
   }
 
   LayerGraphs& layer_;
-  DataFlow flow_;
+  UseDefIndex index_;
 };
 
-// On the CPU, the backward pass draws again. A fused kernel's draws also depend on the dtype and
-// the alignment of its operand, so it could give the gradient another mask.
-void save_builtin_masks(LayerGraphs& layer) {
+}  // namespace
+
+bool can_fuse_dropout(const at::Tensor& input, const LayerContext& context) {
+  return !exact_kernels() && context.peers == nullptr && input.numel() > 0;
+}
+
+// at::native_dropout runs the same kernel, but on the default generator, from which the user's
+// thread may draw at the same time.
+Tensors fused_dropout(const at::Tensor& input, double keep, const RandomKey& key) {
+  const at::Device device = input.device();
+  at::Generator generator = at::globalContext()
+                                .getAcceleratorHooksInterface(device.type())
+                                .getNewGenerator(device.index());
+  generator.set_current_seed(key.value());
+  const auto [output, mask] = at::_fused_dropout(input, keep, std::move(generator));
+  return {output, mask.view(at::kBool)};
+}
+
+// Makes builtin dropout save its mask, which the CPU draws again in the backward pass. A fused
+// kernel's draws also depend on its operand's dtype and alignment, so a second mask could differ.
+void save_dropout_masks(LoweredLayer& layer) {
   const auto site = [](const GraphNode& node) {
     return node.arguments[2].as<c10::IValue>()->toStringRef();
   };
@@ -235,27 +254,8 @@ void save_builtin_masks(LayerGraphs& layer) {
   }
 }
 
-}  // namespace
-
-bool can_fuse_dropout(const at::Tensor& input, const LayerContext& context) {
-  return !exact_kernels() && context.peers == nullptr && input.numel() > 0;
-}
-
-// at::native_dropout runs the same kernel, but on the default generator, from which the user's
-// thread may draw at the same time.
-Tensors fused_dropout(const at::Tensor& input, double keep, const RandomKey& key) {
-  const at::Device device = input.device();
-  at::Generator generator = at::globalContext()
-                                .getAcceleratorHooksInterface(device.type())
-                                .getNewGenerator(device.index());
-  generator.set_current_seed(key.value());
-  const auto [output, mask] = at::_fused_dropout(input, keep, std::move(generator));
-  return {output, mask.view(at::kBool)};
-}
-
-void use_keyed_dropout(LayerGraphs& layer) {
-  save_builtin_masks(layer);
-  DropoutRewrite(layer).run();
-}
+// Fuses the dropout of converted layers, which is traced as x * (cast(uniform < keep) / keep). The
+// layer then saves a boolean mask for its backward pass.
+void fuse_dropout(LoweredLayer& layer) { DropoutRewrite(layer).run(); }
 
 }  // namespace millrace::internal

@@ -1,5 +1,4 @@
-#include "millrace/model/passes/layout_copies.h"
-
+// Removes copies that autograd records around views.
 #include <c10/core/MemoryFormat.h>
 
 #include <algorithm>
@@ -8,6 +7,8 @@
 #include <utility>
 
 #include "millrace/model/ir/node_arguments.h"
+#include "millrace/model/ir/use_def.h"
+#include "millrace/model/passes/lowered_layer.h"
 
 namespace millrace::internal {
 namespace {
@@ -15,7 +16,8 @@ namespace {
 // The terms of a sum of select_backward nodes.
 class SelectedParts {
  public:
-  SelectedParts(const GraphNode& sum, const Producers& producers) : producers_(producers) {
+  SelectedParts(const GraphNode& sum, const Graph& graph, const UseDefIndex& index)
+      : graph_(graph), index_(index) {
     try {
       complete_ = sum.op == "aten::add.Tensor" && collect(&sum) && parts_.size() == count_;
     } catch (const std::out_of_range&) {  // a size or an index is no constant
@@ -37,8 +39,9 @@ class SelectedParts {
  private:
   bool collect(const GraphNode* node) {
     if (node != nullptr && node->op == "aten::add.Tensor") {
-      return equals_integer(node->arguments[2], 1) && collect(producers_.of(node->arguments[1])) &&
-             collect(producers_.of(node->arguments[0]));
+      return equals_integer(node->arguments[2], 1) &&
+             collect(index_.producer(node->arguments[1], &graph_)) &&
+             collect(index_.producer(node->arguments[0], &graph_));
     }
     return node != nullptr && node->op == "aten::select_backward" && add_part(*node);
   }
@@ -59,20 +62,21 @@ class SelectedParts {
                .second;
   }
 
-  const Producers& producers_;
+  const Graph& graph_;
+  const UseDefIndex& index_;
   std::map<std::size_t, GraphArgument> parts_;  // by index
   std::size_t dim_ = 0;
   std::size_t count_ = 0;
   bool complete_ = false;
 };
 
-// Later graphs read `needed`.
+// Replaces each complete sum of SelectedParts by a stack. Later graphs read `needed`.
 void stack_selected_parts(LayerGraphs& layer, Graph& graph, ValueSet needed) {
-  const Producers producers({&graph});
+  const UseDefIndex index(layer);
   Graph result{{}, graph.outputs};
   const GraphBuilder emit(layer, result);
   for (const GraphNode& node : graph.nodes) {
-    if (const SelectedParts parts(node, producers); parts.complete()) {
+    if (const SelectedParts parts(node, graph, index); parts.complete()) {
       const GraphValue stacked = emit("aten::stack", parts.stack_arguments());
       // A stack may be channels-last, and the sum was contiguous.
       result.nodes.push_back(make_node("aten::contiguous", {stacked}, node.outputs));
@@ -90,20 +94,21 @@ bool is_contiguous_clone(const GraphNode& node) {
          equals_integer(node.arguments[1], static_cast<int64_t>(c10::MemoryFormat::Contiguous));
 }
 
-// Unlike aten::view, these take any strides.
+// Whether the node only rearranges its operand, whatever its strides. aten::view needs certain
+// ones.
 bool only_rearranges(const GraphNode& node) {
   return node.op == "aten::reshape" || node.op == "aten::transpose.int" ||
          node.op == "aten::permute" || node.op == "aten::t" || node.op == "aten::clone";
 }
 
-void drop_repeated_clones(Graph& graph, const UseCounts& uses) {
+void drop_repeated_clones(Graph& graph, const UseDefIndex& index) {
   ValueSet copied_later;  // nothing else reads them, so their strides do not matter
   for (auto node = graph.nodes.rbegin(); node != graph.nodes.rend(); ++node) {
     const bool passes_on = only_rearranges(*node) && node->outputs.size() == 1 &&
                            copied_later.contains(node->outputs.front());
     if (passes_on || is_contiguous_clone(*node) || node->op == "aten::stack") {
       for (const GraphValue value : values_in(node->arguments[0])) {
-        if (uses.at(value) == 1) {
+        if (index.has_one_use(value)) {
           copied_later.insert(value);
         }
       }
@@ -119,7 +124,7 @@ bool reads_storage(const GraphNode& node) {
          node.op == "aten::view_as_complex";
 }
 
-// The kernels often return the layout that a traced clone asks for.
+// Replaces contiguous clones by aten::contiguous, because kernels often return that layout anyway.
 void copy_only_if_needed(Graph& graph) {
   if (std::ranges::any_of(graph.nodes, reads_storage)) {
     return;  // a clone also resets the storage offset
@@ -133,12 +138,17 @@ void copy_only_if_needed(Graph& graph) {
 
 }  // namespace
 
-void remove_layout_copies(LayerGraphs& layer) {
+// Three rewrites that change no value:
+// - In the backward pass, a sum of select_backward over every index of a dimension becomes a stack.
+// - A clone that only reaches another contiguous copy, through reshapes and transposes, is dropped.
+//   A reshape still copies where the strides require it.
+// - Any other contiguous clone copies only a tensor that is not contiguous.
+void remove_layout_copies(LoweredLayer& layer) {
   stack_selected_parts(layer, layer.weight_gradient, {});
   stack_selected_parts(layer, layer.input_gradient, free_values(layer.weight_gradient));
-  const UseCounts uses = count_uses(layer);
-  for (Graph* graph : {&layer.forward, &layer.input_gradient, &layer.weight_gradient}) {
-    drop_repeated_clones(*graph, uses);
+  const UseDefIndex index(layer);
+  for (Graph* graph : layer.graphs()) {
+    drop_repeated_clones(*graph, index);
     copy_only_if_needed(*graph);
   }
 }

@@ -2,7 +2,10 @@
 
 #include <algorithm>
 #include <map>
+#include <memory>
 #include <utility>
+
+#include "millrace/model/passes/lowered_layer.h"
 
 namespace millrace::internal {
 namespace {
@@ -60,8 +63,7 @@ class PackingRemoval {
   }
 
   std::map<GraphValue, GraphValue> replaced_;
-  std::map<GraphValue, GraphList>
-      sizes_;  // by rows: the mask, samples, positions and their product
+  std::map<GraphValue, GraphList> sizes_;  // by rows: the arguments of their live_rows
 };
 
 }  // namespace
@@ -69,7 +71,7 @@ class PackingRemoval {
 LayerGraphs on_all_rows(LayerGraphs layer) {
   if (std::ranges::any_of(layer.forward.nodes, finds_live_rows)) {
     PackingRemoval removal;
-    for (Graph* graph : {&layer.forward, &layer.input_gradient, &layer.weight_gradient}) {
+    for (Graph* graph : layer.graphs()) {
       removal.rewrite(*graph);
     }
     prune_layer(layer);
@@ -77,34 +79,32 @@ LayerGraphs on_all_rows(LayerGraphs layer) {
   return layer;
 }
 
-std::optional<PackedRows> with_packed_rows(const LayerGraphs& layer) {
+void remove_row_packing(LoweredLayer& layer) {
+  LayerGraphs& graphs = layer;
+  graphs = on_all_rows(std::move(graphs));
+}
+
+// Adds the variant that runs on the live rows only, and takes them as further inputs.
+void pack_rows(LoweredLayer& layer) {
   if (std::ranges::none_of(layer.forward.nodes, finds_live_rows)) {
-    return std::nullopt;
+    return;
   }
-  PackedRows result{{layer.forward.nodes, {}}, layer};
-  std::erase_if(result.finder.nodes, [](const GraphNode& node) { return node.outputs.empty(); });
-  for (GraphNode& node : result.finder.nodes) {
+  LoweredLayer packed = layer;
+  Graph finder{layer.forward.nodes, {}};
+  std::erase_if(finder.nodes, [](const GraphNode& node) { return node.outputs.empty(); });
+  for (GraphNode& node : finder.nodes) {
     if (finds_live_rows(node)) {
       for (GraphValue& output : node.outputs) {
-        output = output.defined() ? output : result.graphs.new_value();
-        result.finder.outputs.push_back(output);
-        result.graphs.inputs.push_back(output);
+        output = output.defined() ? output : packed.new_value();
+        finder.outputs.push_back(output);
+        packed.inputs.push_back(output);
       }
     }
   }
-  result.finder = without_unused_nodes(std::move(result.finder), {});
-  std::erase_if(result.graphs.forward.nodes, finds_live_rows);
-  prune_layer(result.graphs);
-  return result;
-}
-
-bool has_dead_rows(const std::vector<at::Tensor>& found) {
-  for (std::size_t i = 0; i + 1 < found.size(); i += 2) {
-    if (found[i].numel() < found[i + 1].numel()) {
-      return true;
-    }
-  }
-  return false;
+  std::erase_if(packed.forward.nodes, finds_live_rows);
+  prune_layer(packed);
+  layer.packed = std::make_shared<LayerVariant>(
+      LayerVariant{std::move(packed), without_unused_nodes(std::move(finder), {})});
 }
 
 }  // namespace millrace::internal

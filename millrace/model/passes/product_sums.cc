@@ -1,16 +1,16 @@
-#include "millrace/model/passes/product_sums.h"
-
+// Adds matrix products to other tensors as they are computed.
 #include <ATen/InferSize.h>
 #include <c10/util/accumulate.h>
 
-#include <set>
 #include <utility>
 #include <vector>
 
 #include "millrace/model/ir/node_arguments.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/ir/use_def.h"
 #include "millrace/model/ops/cpu/tensors.h"
 #include "millrace/model/ops/cpu/widening.h"
+#include "millrace/model/passes/lowered_layer.h"
 
 namespace millrace::internal {
 namespace {
@@ -59,13 +59,14 @@ const InternalOperator kAddProductOperator(
     "bool product_first) -> Tensor",
     &add_product_kernel);
 
-// The reshapes that lead to a term, from the last, and then its product. Empty if there is none.
-std::vector<const GraphNode*> product_behind(const GraphArgument& term, const Producers& producers,
-                                             const UseCounts& uses) {
-  std::vector<const GraphNode*> path;
-  for (const GraphNode* node = producers.of(term);
-       node != nullptr && node->outputs.size() == 1 && uses.at(node->outputs.front()) == 1;
-       node = producers.of(node->arguments[0])) {
+// Returns the reshapes that lead to a term, from the last, and then its product. Empty if the term
+// is no product, or if one of these nodes has another reader.
+std::vector<GraphNode*> product_behind(const GraphArgument& term, const Graph& graph,
+                                       const UseDefIndex& index) {
+  std::vector<GraphNode*> path;
+  for (GraphNode* node = index.producer(term, &graph);
+       node != nullptr && node->outputs.size() == 1 && index.has_one_use(node->outputs.front());
+       node = index.producer(node->arguments[0], &graph)) {
     path.push_back(node);
     if (node->op == "aten::mm") {
       return path;
@@ -77,16 +78,13 @@ std::vector<const GraphNode*> product_behind(const GraphArgument& term, const Pr
   return {};
 }
 
-void fuse_sums_of(Graph& graph, const UseCounts& uses) {
-  const Producers producers({&graph});
-  std::vector<GraphNode> nodes = graph.nodes;
-  std::set<GraphValues> absorbed;
-  for (GraphNode& node : nodes) {
+void fuse_sums_of(Graph& graph, const UseDefIndex& index) {
+  for (GraphNode& node : graph.nodes) {
     if (node.op != "aten::add.Tensor" || !equals_integer(node.arguments[2], 1)) {
       continue;
     }
     for (const std::size_t term : {1U, 0U}) {
-      const auto path = product_behind(node.arguments[term], producers, uses);
+      const auto path = product_behind(node.arguments[term], graph, index);
       if (path.empty() || node.arguments[1 - term].as<GraphValue>() == nullptr) {
         continue;
       }
@@ -95,22 +93,23 @@ void fuse_sums_of(Graph& graph, const UseCounts& uses) {
       node = make_node("millrace::add_mm",
                        {node.arguments[1 - term], factors[0], factors[1], sizes, term == 0},
                        node.outputs);
-      for (const GraphNode* step : path) {
-        absorbed.insert(step->outputs);
+      for (GraphNode* step : path) {
+        *step = {};
       }
       break;
     }
   }
-  std::erase_if(nodes, [&](const GraphNode& node) { return absorbed.contains(node.outputs); });
-  graph.nodes = std::move(nodes);
 }
 
 }  // namespace
 
-void fuse_product_sums(LayerGraphs& layer) {
-  const UseCounts uses = count_uses(layer);
-  fuse_sums_of(layer.forward, uses);
-  fuse_sums_of(layer.input_gradient, uses);
+// Fuses each aten::mm with an addition that is its only reader, through any reshapes: a residual
+// connection, a low-rank adapter, or a sum of input gradients.
+void fuse_product_sums(LoweredLayer& layer) {
+  const UseDefIndex index(layer);
+  fuse_sums_of(layer.forward, index);
+  fuse_sums_of(layer.input_gradient, index);
+  erase_emptied_nodes(layer);
 }
 
 }  // namespace millrace::internal

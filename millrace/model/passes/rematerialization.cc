@@ -1,19 +1,19 @@
-#include "millrace/model/passes/rematerialization.h"
-
+// Trades saved activations for pointwise work in the backward pass.
 #include <algorithm>
 #include <map>
 #include <optional>
 #include <ranges>
 #include <utility>
-#include <vector>
 
 #include "millrace/model/ir/node_arguments.h"
 #include "millrace/model/ir/pointwise_node.h"
+#include "millrace/model/passes/lowered_layer.h"
 
 namespace millrace::internal {
 namespace {
 
-// Per value. It also bounds the work for a recurrence, whose states all derive from the first.
+// The limit per value. It also bounds the work for a recurrence, whose states all derive from the
+// first.
 constexpr int kMostRematerializedNodes = 12;
 
 // Rewrites one backward graph.
@@ -73,12 +73,9 @@ class RematerializationPass {
   }
 
   void replace_operands(GraphNode& node) {
-    for (GraphArgument& argument : node.arguments) {
-      auto* value = std::get_if<GraphValue>(&argument.content);
-      if (value != nullptr && recipes_.contains(*value) && !available_.contains(*value)) {
-        *value = copy_of(*value);
-      }
-    }
+    replace_values(node.arguments, [this](GraphValue value) {
+      return recipes_.contains(value) && !available_.contains(value) ? copy_of(value) : value;
+    });
   }
 
   GraphValue copy_of(GraphValue value) {
@@ -98,7 +95,8 @@ class RematerializationPass {
   std::map<GraphValue, GraphValue> copies_;
 };
 
-// The next layer usually saves the outputs.
+// What other operators than pointwise ones read, and the outputs, which the next layer usually
+// saves.
 ValueSet values_saved_anyway(const LayerGraphs& layer) {
   ValueSet saved(layer.forward.outputs.begin(), layer.forward.outputs.end());
   for (const Graph* graph : {&layer.input_gradient, &layer.weight_gradient}) {
@@ -179,9 +177,8 @@ class LinearInputPass {
 
   void append(GraphNode node) {
     for (GraphArgument& argument : node.arguments) {
-      if (auto* value = std::get_if<GraphValue>(&argument.content);
-          value != nullptr && recipes_.contains(*value)) {
-        *value = copy_of(*value);
+      if (recipes_.contains(argument.value())) {
+        argument = copy_of(argument.value());
       }
     }
     layer_.weight_gradient.nodes.push_back(std::move(node));
@@ -190,12 +187,10 @@ class LinearInputPass {
   GraphValue copy_of(GraphValue value) {
     if (!copies_.contains(value)) {
       GraphNode node = recipes_.at(value).node;
-      for (GraphArgument& argument : node.arguments) {
-        // An update may change a norm's weight before the backward pass.
-        if (const auto* read = argument.as<GraphValue>(); read != nullptr && is_weight(*read)) {
-          argument = GraphBuilder(layer_, layer_.forward)("aten::clone", {*read});
-        }
-      }
+      // An update may change a norm's weight before the backward pass.
+      replace_values(node.arguments, [this](GraphValue read) {
+        return is_weight(read) ? GraphBuilder(layer_, layer_.forward)("aten::clone", {read}) : read;
+      });
       std::ranges::fill(node.outputs, GraphValue());
       node.outputs.front() = copies_[value] = layer_.new_value();
       append(std::move(node));
@@ -211,9 +206,15 @@ class LinearInputPass {
 
 }  // namespace
 
-void rematerialize_linear_inputs(LayerGraphs& layer) { LinearInputPass(layer).run(); }
+// Recomputes a value that only the weight gradient reads, such as a linear layer's input, if it is
+// an activation, a layer norm or an RMSNorm of what the input gradient reads. Each costs a pass
+// over memory; together they are about a third of what a transformer block saves.
+void rematerialize_linear_inputs(LoweredLayer& layer) { LinearInputPass(layer).run(); }
 
-void rematerialize_pointwise(LayerGraphs& layer) {
+// Recomputes a forward value instead of saving it, if only pointwise nodes of the backward pass
+// read it, and a few pointwise nodes derive it from what that pass reads anyway. Examples are a
+// dropout mask and the intermediates of a written-out GELU.
+void rematerialize_pointwise(LoweredLayer& layer) {
   ValueSet pinned = values_saved_anyway(layer);
   for (Graph* graph : {&layer.weight_gradient, &layer.input_gradient}) {
     RematerializationPass(layer, *graph, pinned).run();

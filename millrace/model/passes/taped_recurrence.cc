@@ -1,11 +1,11 @@
-#include "millrace/model/passes/taped_recurrence.h"
-
+// Spares recurrent layers the second forward pass in millrace::rnn_backward.
 #include <utility>
 
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/ir/use_def.h"
 #include "millrace/model/ops/operators.h"
 #include "millrace/model/ops/tape.h"
-#include "millrace/model/passes/data_flow.h"
+#include "millrace/model/passes/lowered_layer.h"
 
 namespace millrace::internal {
 namespace {
@@ -53,16 +53,16 @@ const InternalOperator kTapedRnnBackwardOperator(
 
 }  // namespace
 
-void use_taped_recurrence(LayerGraphs& layer) {
-  const DataFlow flow(layer);
+// Makes the forward operator save a Tape, if the backward pass follows with the same weights.
+void use_taped_recurrence(LoweredLayer& layer) {
+  const UseDefIndex index(layer, Casts::kTransparent);
   for (GraphNode& node : layer.forward.nodes) {
     if (node.op != "millrace::rnn") {
       continue;
     }
     GraphNode* backward = nullptr;  // the last: backward operators come in reverse order
-    for (const ValueUse& use : flow.uses(flow.source(node.arguments[1]))) {
-      if (use.is("millrace::rnn_backward", 1) &&
-          millrace::to_string(use.node->arguments[0]) == millrace::to_string(node.arguments[0])) {
+    for (const ValueUse& use : index.uses(index.source(node.arguments[1]))) {
+      if (use.is("millrace::rnn_backward", 1) && use.node->arguments[0] == node.arguments[0]) {
         backward = use.node;
       }
     }

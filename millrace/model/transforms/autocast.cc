@@ -37,13 +37,13 @@ enum class CastPolicy {
   kLikeValue,  // the first argument is the gradient of the second
 };
 
-// Without namespace and overload.
+// The operator's name without namespace and overload.
 std::string base_name(const std::string& op) {
   const std::size_t begin = op.find("::") + 2;
   return op.substr(begin, op.find('.') - begin);
 }
 
-// Such as the lowest float32 in a mask.
+// Whether it is a constant that float16 cannot hold, such as the lowest float32 in a mask.
 bool exceeds_float16(const GraphArgument& argument) {
   constexpr double kLargestFloat16 = 65504;
   const auto* constant = argument.as<c10::IValue>();
@@ -99,7 +99,7 @@ bool takes_float32(const GraphNode& node, std::size_t argument) {
          (is_fused_attention_backward(node.op) && argument > 4);
 }
 
-// Of batch norm and pooling: the place of the image. A backward operator's gradient comes first.
+// Returns which argument of batch norm or pooling is the image. A backward's gradient comes first.
 std::optional<std::size_t> image_argument(const GraphNode& node) {
   static const std::map<std::string, std::size_t> places = {
       {"aten::_native_batch_norm_legit.no_stats", 0},
@@ -196,7 +196,7 @@ class AutocastPass {
       from_weights_.insert(node.outputs.begin(), node.outputs.end());
     }
     if (graph_ == &graphs_.weight_gradient && node.op == "aten::mm") {
-      // Keeps accumulating_graph() from multiplying into the float32 sum.
+      // Keeps the pass fuse_accumulation from multiplying into the float32 sum.
       GraphValues results = std::move(node.outputs);
       node = {"aten::alias", {emit("aten::mm", std::move(node.arguments))}, std::move(results)};
     }
@@ -218,13 +218,7 @@ class AutocastPass {
   }
 
   void cast_argument(GraphArgument& argument, at::ScalarType dtype) {
-    if (auto* value = std::get_if<GraphValue>(&argument.content)) {
-      *value = cast(*value, dtype);
-    } else if (auto* items = std::get_if<GraphList>(&argument.content)) {
-      for (GraphArgument& item : *items) {
-        cast_argument(item, dtype);
-      }
-    }
+    replace_values(argument, [&](GraphValue value) { return cast(value, dtype); });
   }
 
   // A transposed or reshaped tensor shares the low copy of its base. Float32 copies are not shared,

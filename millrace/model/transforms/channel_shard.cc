@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "millrace/model/ir/node_arguments.h"
+#include "millrace/model/ir/use_def.h"
 #include "millrace/model/passes/packed_rows.h"
 
 namespace millrace::internal {
@@ -21,7 +22,7 @@ struct ChannelProduct {
   int64_t output_dim = 0;
 };
 
-// Neither transposed nor grouped.
+// Whether the convolution is neither transposed nor grouped. `transposed` is that argument's place.
 bool is_dense_convolution(const GraphNode& node, std::size_t transposed) {
   return equals_integer(node.arguments.at(transposed), 0) &&
          equals_integer(node.arguments.at(transposed + 2), 1);
@@ -80,8 +81,7 @@ class ParameterViews {
   }
 
   const View* find(const GraphArgument& argument) const {
-    const auto* value = argument.as<GraphValue>();
-    const auto found = value == nullptr ? views_.end() : views_.find(*value);
+    const auto found = views_.find(argument.value());
     return found == views_.end() ? nullptr : &found->second;
   }
 
@@ -111,12 +111,13 @@ class ChannelRewriter {
     }
     rewrite(graphs_.input_gradient);
     rewrite(graphs_.weight_gradient);
-    const Graph of_whole = graphs_.weight_gradient;
-    const Producers producers({&of_whole});
-    for (std::size_t p = 0; p < std::min(ranges_.size(), of_whole.outputs.size()); ++p) {
-      if (ranges_[p].dim >= 0 && of_whole.outputs[p].defined()) {
-        graphs_.weight_gradient.outputs[p] =
-            compute_part(of_whole.outputs[p], ranges_[p], producers);
+    LayerGraphs of_whole;  // a copy, because compute_part() adds nodes
+    of_whole.weight_gradient = graphs_.weight_gradient;
+    const UseDefIndex index(of_whole);
+    const GraphValues& gradients = of_whole.weight_gradient.outputs;
+    for (std::size_t p = 0; p < std::min(ranges_.size(), gradients.size()); ++p) {
+      if (ranges_[p].dim >= 0 && gradients[p].defined()) {
+        graphs_.weight_gradient.outputs[p] = compute_part(gradients[p], ranges_[p], index);
       }
     }
     prune_layer(graphs_);
@@ -145,22 +146,12 @@ class ChannelRewriter {
     return dim < 0 ? value : emit("millrace::all_gather", {value, dim});
   }
 
-  void make_whole(GraphArgument& argument) {
-    if (auto* value = std::get_if<GraphValue>(&argument.content)) {
-      *value = whole(*value);
-    } else if (auto* sizes = std::get_if<Dimensions>(&argument.content)) {
-      sizes->of = whole(sizes->of);
-    } else if (auto* items = std::get_if<GraphList>(&argument.content)) {
-      for (GraphArgument& item : *items) {
-        make_whole(item);
-      }
-    }
-  }
-
   void make_arguments_whole(GraphNode& node, const std::vector<std::size_t>& except) {
     for (std::size_t a = 0; a < node.arguments.size(); ++a) {
       if (std::ranges::count(except, a) == 0) {
-        make_whole(node.arguments[a]);
+        replace_values(
+            node.arguments[a], [this](GraphValue value) { return whole(value); },
+            /*with_sizes=*/true);
       }
     }
   }
@@ -195,7 +186,7 @@ class ChannelRewriter {
     return true;
   }
 
-  // A product that sums over the sharded dimension.
+  // Rewrites a product that sums over the sharded dimension. Returns false for any other node.
   bool add_input_gradient(GraphNode node) {
     const bool convolves = is_dense_convolution_backward(node) && !node.outputs[1].defined() &&
                            !node.outputs[2].defined();
@@ -220,10 +211,10 @@ class ChannelRewriter {
         .call("aten::convolution_backward", std::move(arguments), 3);
   }
 
-  // A range of a value of the weight-gradient graph. Products compute only that range.
+  // Returns a range of a value of the weight-gradient graph. Products compute only that range.
   GraphValue compute_part(const GraphArgument& value, const ChannelRange& range,
-                          const Producers& producers) {
-    const GraphNode* node = producers.of(value);
+                          const UseDefIndex& index) {
+    const GraphNode* node = index.producer(value);
     if (node == nullptr) {
       return narrow(value, range.dim, range);
     }
@@ -231,7 +222,7 @@ class ChannelRewriter {
     if (node->op == "aten::t") {
       // Counted from the end, so that it is right for a vector too.
       const int64_t dim = range.dim == 0 ? -1 : 0;
-      arguments[0] = compute_part(arguments[0], {dim, range.own}, producers);
+      arguments[0] = compute_part(arguments[0], {dim, range.own}, index);
     } else if (node->op == "aten::mm") {
       GraphArgument& factor = arguments[range.dim == 0 ? 0 : 1];
       factor = narrow(factor, range.dim, range);
@@ -254,9 +245,8 @@ class ChannelRewriter {
   LayerGraphs graphs_;
   ParameterViews views_;
   std::vector<ChannelRange> ranges_;
-  Graph* graph_ = nullptr;  // that is being written
-  std::map<const GraphNode*, GraphValues>
-      convolutions_;  // each yields a weight's and a bias's gradient
+  Graph* graph_ = nullptr;                                // that is being written
+  std::map<const GraphNode*, GraphValues> convolutions_;  // their gradients of weight and bias
 };
 
 }  // namespace
@@ -306,9 +296,7 @@ LayerPtr channel_shard(LayerDefinition layer, const ChannelWeights& weights, int
     }
     ranges[index] = range;
   }
-  const auto graphs =
-      std::make_shared<LayerGraphs>(ChannelRewriter(layer, std::move(ranges)).run());
-  layer.graphs = [graphs](std::size_t) { return *graphs; };
+  layer.graphs = fixed_graphs(ChannelRewriter(layer, std::move(ranges)).run());
   return make_graph_layer(std::move(layer));
 }
 

@@ -107,7 +107,7 @@ std::optional<std::size_t> buffer_updated_at(const LayerGraphs& graphs, const Gr
   return std::nullopt;
 }
 
-// Leaves the running statistics that it defers as their own updates.
+// Makes each batch norm accumulate its moments. Its running statistics become their own updates.
 std::vector<DeferredNorm> defer_running_statistics(LayerGraphs& graphs) {
   std::vector<DeferredNorm> norms;
   for (GraphNode& node : std::exchange(graphs.forward.nodes, {})) {
@@ -157,9 +157,7 @@ void defer_buffer_updates(LayerDefinition& layer) {
   LayerGraphs graphs = layer.graphs(layer.num_inputs);
   const std::vector<DeferredNorm> norms = defer_running_statistics(graphs);
   const std::vector<std::size_t> counters = defer_batch_counters(graphs, layer.buffers);
-  layer.graphs = [all = std::make_shared<LayerGraphs>(std::move(graphs))](std::size_t) {
-    return *all;
-  };
+  layer.graphs = fixed_graphs(std::move(graphs));
   layer.commit = [norms, counters](at::TensorList accumulators, at::TensorList buffers) {
     for (const DeferredNorm& norm : norms) {
       norm.commit(accumulators, buffers);

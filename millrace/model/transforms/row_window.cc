@@ -1,12 +1,10 @@
-#include "millrace/model/transforms/row_window.h"
-
 #include <algorithm>
 #include <map>
 #include <stdexcept>
-#include <string>
 #include <vector>
 
 #include "millrace/model/ir/node_arguments.h"
+#include "millrace/model/transforms/tiled_layer.h"
 
 namespace millrace::internal {
 namespace {
@@ -86,7 +84,7 @@ class RowWindowFinder {
   std::map<GraphValue, std::vector<int64_t>> shapes_;  // of weights
 };
 
-// Of a node in a backward graph. The empty tensor stands for a weight.
+// Whether a backward node runs on images of any height. The empty tensor stands for a weight.
 bool takes_any_height(const GraphNode& node) {
   return node.op.ends_with("_backward") || node.op == "aten::empty.memory_format" ||
          node.op == "aten::scalar_tensor" || is_elementwise(node.op);

@@ -3,7 +3,6 @@
 #include <c10/util/accumulate.h>
 
 #include <algorithm>
-#include <string>
 
 #include "millrace/model/convert/converted.h"
 #include "millrace/model/ir/node_arguments.h"
@@ -152,15 +151,15 @@ std::vector<std::pair<std::size_t, Sharding>> ShardableModel::openings(int layer
     if (node.op != "aten::mm" && node.op != "aten::addmm") {
       continue;
     }
-    const auto* right = node.arguments.at(node.op == "aten::mm" ? 1 : 2).as<GraphValue>();
-    const auto shape = shardable.shapes[0].find(right == nullptr ? GraphValue() : *right);
+    const GraphValue right = node.arguments.at(node.op == "aten::mm" ? 1 : 2).value();
+    const auto shape = shardable.shapes[0].find(right);
     if (shape == shardable.shapes[0].end() || shape->second.size() != 2) {
       continue;
     }
     for (int64_t fused = 1; fused <= kMostFusedProjections; ++fused) {
       const int64_t features = shape->second.back();
       const auto weight = features % (fused * parts) == 0
-                              ? shardable.weight_behind(*right, {-1, features / fused / parts})
+                              ? shardable.weight_behind(right, {-1, features / fused / parts})
                               : std::nullopt;
       if (weight && can_shard(layer, weight->first, weight->second, parts)) {
         found.push_back(*weight);
@@ -258,9 +257,7 @@ LayerPtr ShardableModel::make_shard(int layer, const BlockWeights& weights, Shar
   definition.flops = [flops = whole.forward_flops(layer_inputs(model_, specs_, layer)) /
                               parts](const TensorSpecs&) { return flops; };
   definition.split = nullptr;
-  definition.graphs = [all = std::make_shared<LayerGraphs>(std::move(graphs.graphs))](std::size_t) {
-    return *all;
-  };
+  definition.graphs = fixed_graphs(std::move(graphs.graphs));
   return make_graph_layer(std::move(definition));
 }
 

@@ -1,13 +1,13 @@
 #include "millrace/model/transforms/sharded_graphs.h"
 
 #include <algorithm>
-#include <set>
 #include <string>
 #include <tuple>
 #include <utility>
 
 #include "millrace/model/ir/node_arguments.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/ir/use_def.h"
 
 namespace millrace::internal {
 namespace {
@@ -40,7 +40,7 @@ const InternalOperator kTakeShardOperator(
 const InternalOperator kGatherShardsOperator(
     "millrace::gather_shards(Tensor self, int dim, int chunk) -> Tensor", &gather_shards_kernel);
 
-// These read only the dtype and the device of their first argument.
+// Whether the operator reads only the dtype and the device of its first argument.
 bool makes_new_tensor(const std::string& op) {
   return op == "aten::new_full" || op == "aten::new_empty" || op == "aten::new_zeros" ||
          op == "aten::new_ones";
@@ -168,7 +168,7 @@ class ShardRewriter {
     }
   }
 
-  // The first sharded operand decides.
+  // Returns the node as it runs on shards. Its first sharded operand decides how.
   ShardedNode sharded(const GraphNode& node) const {
     ShardedNode on_whole{node, Placements(node.arguments.size()), {}};
     for (std::size_t a = 0; a < node.arguments.size(); ++a) {
@@ -228,7 +228,8 @@ class ShardRewriter {
     }
   }
 
-  // A partial sum with one use is reduced there, so that several may be added first.
+  // Adds a node whose result is a partial sum. One with a single use is all-reduced only there, so
+  // that several may be added first.
   void add_partial(GraphNode node) {
     const GraphValue result = node.outputs.at(0);
     if (!layer_.only_user(result).empty()) {
@@ -255,8 +256,7 @@ class ShardRewriter {
     }
     GraphNode node = whole_node;
     const auto is_partial = [&](std::size_t a) {
-      const auto* value = node.arguments[a].as<GraphValue>();
-      return value != nullptr && partial_.contains(*value);
+      return partial_.contains(node.arguments[a].value());
     };
     if (!adds && is_partial(0)) {
       place_argument(node.arguments[1], {}, 0);
@@ -305,19 +305,13 @@ ShardableGraphs::ShardableGraphs(LayerGraphs layer_graphs, ShapePair value_shape
       weight_views_[node.outputs[0]] = {weight, is_transposed != transposes};
     }
   }
-  const auto use = [this](const GraphValues& values, const std::string& op) {
-    for (const GraphValue value : values) {
-      if (const auto [place, is_first] = only_users_.emplace(value, op); !is_first) {
-        place->second.clear();
+  const UseDefIndex index(graphs);
+  for (const GraphNode* node : all_nodes(graphs)) {
+    for (const GraphValue value : reads_of(*node)) {
+      if (index.has_one_use(value)) {
+        only_users_[value] = node->op;
       }
     }
-  };
-  use(graphs.buffer_updates, "");
-  for (const Graph* graph : {&graphs.forward, &graphs.input_gradient, &graphs.weight_gradient}) {
-    for (const GraphNode& node : graph->nodes) {
-      use(reads_of(node), node.op);
-    }
-    use(graph->outputs, "");
   }
 }
 

@@ -1,7 +1,7 @@
 // Rewrites a layer's graphs for one rank of a tensor-parallel group. Private to `model`.
 //
 // Shardings spread from the weights and inputs through the operators (sharding_rules.h). An operand
-// that lies otherwise than its operator needs is all-gathered, all-reduced or sliced first. The
+// with another placement than its operator needs is all-gathered, all-reduced or sliced first. The
 // result is therefore right for any placement; a good one needs no all-gather. The method is that
 // of Xu et al., "GSPMD: General and Scalable Parallelization for ML Computation Graphs", 2021.
 #pragma once
@@ -52,7 +52,7 @@ struct ShardedGraphs {
   std::map<std::size_t, Sharding> sliced_weights;
 };
 
-// A gradient has the placement of its value.
+// Rewrites the graphs for one rank. A gradient gets the placement of its value.
 ShardedGraphs shard_graphs(const ShardableGraphs& layer, const ShardRequest& request);
 
 }  // namespace millrace::internal

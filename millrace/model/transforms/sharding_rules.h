@@ -34,8 +34,8 @@ struct ShardedNode {
   int64_t key_repeats = 1;
 };
 
-// For a node that has a value with `sharding` in argument `argument`, on rank `part` of `parts`.
-// Nothing if it needs that value whole.
+// Rewrites a node whose argument `argument` has `sharding`, for rank `part` of `parts`. Returns
+// nothing if it needs that value whole.
 std::optional<ShardedNode> shard_node(const GraphNode& node, std::size_t argument,
                                       Sharding sharding, const ShapePair& shapes, int part,
                                       int parts);

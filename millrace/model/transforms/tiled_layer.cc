@@ -3,18 +3,72 @@
 // output rows near an inner edge are wrong. These lie outside the tile, and are cut off.
 #include "millrace/model/transforms/tiled_layer.h"
 
+#include <ATen/ops/cat.h>
 #include <ATen/ops/zeros.h>
 
 #include <algorithm>
 #include <memory>
 #include <utility>
 
-#include "millrace/model/transforms/subgroup.h"
 #include "millrace/model/transforms/tiles.h"
 #include "millrace/model/whole_parameter.h"
 
 namespace millrace::internal {
 namespace {
+
+// Collectives over some ranks of a tensor-parallel group, made of the group's messages. The other
+// ranks take no part. Used from the rank's thread.
+class SubgroupPeers final : public LayerPeers {
+ public:
+  // `members` are parts of `group`, which outlives the object. Only a member may call the methods.
+  SubgroupPeers(LayerPeers& group, std::vector<int> members)
+      : group_(group), members_(std::move(members)) {}
+
+  int parts() const override { return static_cast<int>(members_.size()); }
+  int part() const override {
+    return static_cast<int>(std::ranges::find(members_, group_.part()) - members_.begin());
+  }
+
+  at::Tensor gather(const at::Tensor& own, int64_t dim) override {
+    return at::cat(exchange(Tensors(members_.size(), own.contiguous()),
+                            std::vector<bool>(members_.size(), true), own.device()),
+                   dim);
+  }
+
+  // A reduce-scatter and an all-gather.
+  at::Tensor sum(at::Tensor own) override {
+    if (parts() == group_.parts()) {
+      return group_.sum(std::move(own));
+    }
+    const Tensors pieces = exchange(own.view({-1}).tensor_split(int64_t{parts()}),
+                                    std::vector<bool>(members_.size(), true), own.device());
+    at::Tensor total = pieces.front().to(at::promoteTypes(own.scalar_type(), at::kFloat));
+    for (std::size_t i = 1; i < pieces.size(); ++i) {
+      total = total.add(pieces[i]);
+    }
+    return gather(total.to(own.scalar_type()), 0).view(own.sizes());
+  }
+
+  Tensors exchange(const Tensors& outgoing, const std::vector<bool>& incoming,
+                   at::Device device) override {
+    Tensors sent(static_cast<std::size_t>(group_.parts()));
+    std::vector<bool> expected(sent.size());
+    for (std::size_t i = 0; i < members_.size(); ++i) {
+      sent[members_[i]] = outgoing[i];
+      expected[members_[i]] = incoming[i];
+    }
+    const Tensors received = group_.exchange(sent, expected, device);
+    Tensors of_members;
+    for (const int member : members_) {
+      of_members.push_back(received[member]);
+    }
+    return of_members;
+  }
+
+ private:
+  LayerPeers& group_;
+  std::vector<int> members_;
+};
 
 // Zeros of the sums' shapes, as views of `flat` that start on cache lines.
 Tensors zeros_in_one_buffer(const Tensors& sums, at::Tensor& flat) {

@@ -2,6 +2,7 @@
 // weight-gradient pass all-reduces among the ranks that hold the same weights.
 #pragma once
 
+#include <optional>
 #include <vector>
 
 #include "millrace/core/layer_split.h"
@@ -28,6 +29,11 @@ struct TiledLayout {
   bool all_hold_weights = true;
   bool holds_weights = true;  // this rank
 };
+
+// Finds the input rows that each output row of a converted layer reads. Nothing unless it computes
+// one image from its first input by convolutions, pooling and elementwise operators. Its graphs
+// then run unchanged on an image of another height.
+std::optional<RowWindow> find_row_window(const LayerDefinition& layer);
 
 // `inner` is the whole layer, or this rank's shard of its channels.
 LayerPtr tiled_layer(LayerDefinition inner, TiledLayout layout);

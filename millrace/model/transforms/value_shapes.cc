@@ -11,7 +11,7 @@
 namespace millrace::internal {
 namespace {
 
-// Bounded, so that callers need not fear an overflow.
+// Multiplies the sizes. Throws if one is not positive, or well before the product overflows.
 int64_t checked_product(std::span<const int64_t> sizes) {
   constexpr int64_t kMostElements = int64_t{1} << 50;
   int64_t product = 1;
@@ -29,7 +29,7 @@ class NodeShapes {
   NodeShapes(const GraphNode& node, SymbolValues symbols, const ValueShapes& known)
       : node_(node), symbols_(symbols), known_(known) {}
 
-  // Of the node's first outputs; none if they are unknown.
+  // Returns the shapes of the node's first outputs; none if they are unknown.
   std::vector<ValueShape> results() const {
     try {
       std::vector<ValueShape> shapes = several();

@@ -48,7 +48,7 @@ class PartCollectives {
       return ring_s(bytes);
     }
     if (members_ < problem_.num_devices) {
-      return 2 * gather_s(bytes);  // see model/transforms/subgroup
+      return 2 * gather_s(bytes);  // see model/transforms/tiled_layer
     }
     std::vector<int> devices(static_cast<std::size_t>(members_));
     std::iota(devices.begin(), devices.end(), 0);

@@ -5,12 +5,15 @@
 #include <ATen/ops/tensor.h>
 #include <gmock/gmock.h>
 
+#include <set>
 #include <string>
+#include <utility>
+#include <vector>
 
 #include "millrace/model/exec/compiled_graph.h"
 #include "millrace/model/layers.h"
-#include "millrace/model/passes/accumulation.h"
-#include "millrace/model/passes/layout_copies.h"
+#include "millrace/model/passes/lowered_layer.h"
+#include "millrace/model/passes/pipeline.h"
 #include "tests/model/reference.h"
 
 namespace millrace::testing {
@@ -29,6 +32,22 @@ std::vector<std::string> operators_of(const Graph& graph) {
     names.push_back(node.op);
   }
   return names;
+}
+
+// The graphs after these passes of the CPU.
+LayerGraphs after_passes(LayerGraphs graphs, const std::set<std::string>& names) {
+  std::vector<internal::GraphPass> passes =
+      internal::pass_lists().at(internal::Target::kCpu).passes;
+  std::erase_if(passes,
+                [&](const internal::GraphPass& pass) { return !names.contains(pass.name); });
+  internal::LoweredLayer layer{std::move(graphs)};
+  run_passes(passes, layer, "test");
+  return layer;
+}
+
+Graph accumulating_graph(LayerGraphs& graphs) {
+  graphs = after_passes(graphs, {"accumulate_gradients", "fuse_accumulation"});
+  return graphs.weight_gradient;
 }
 
 TEST(GraphLayer, ARewrittenDefinitionMakesALayer) {
@@ -181,7 +200,7 @@ std::vector<std::string> without_layout_copies(LayerGraphs graphs) {
     return CompiledGraph(graphs.input_gradient).run(values, {}).front();
   };
   const at::Tensor expected = run();
-  internal::remove_layout_copies(graphs);
+  graphs = after_passes(graphs, {"remove_layout_copies"});
   EXPECT_TRUE(same_bits(run(), expected));
   return operators_of(graphs.input_gradient);
 }

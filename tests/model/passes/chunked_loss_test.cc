@@ -38,6 +38,7 @@ LayerGraphs projection_graphs(const ProjectionCase& given, at::ScalarType dtype)
   LayerGraphs graphs = new_layer_graphs(3, given.frozen ? 1 : 2);
   const GraphValue x = graphs.inputs[0];
   const GraphValue labels = graphs.inputs[1];
+  graphs.is_converted = true;
   graphs.symbols = graphs.inputs[2];
   const GraphValue weight = given.frozen ? graphs.new_value() : graphs.weights[1];
   if (given.frozen) {

@@ -37,6 +37,7 @@ at::Tensor wave_of(at::IntArrayRef shape, double frequency) {
 // Like a converted layer's: the last of its inputs holds the symbols.
 LayerGraphs graphs_with_symbols(std::size_t num_tensors) {
   LayerGraphs graphs = new_layer_graphs(num_tensors + 1, 0);
+  graphs.is_converted = true;
   graphs.symbols = graphs.inputs.back();
   graphs.key = graphs.new_value();
   return graphs;

@@ -164,6 +164,7 @@ LayerGraphs head_graphs(at::ScalarType dtype, int64_t reduction) {
   LayerGraphs graphs = new_layer_graphs(3, 1);
   const GraphValue x = graphs.inputs[0];
   const GraphValue labels = graphs.inputs[1];
+  graphs.is_converted = true;
   graphs.symbols = graphs.inputs[2];
   graphs.key = graphs.new_value();
   const GraphBuilder f(graphs, graphs.forward);

@@ -8,6 +8,7 @@
 #include "millrace/methods/fusion/torch/wavefront_graphs.h"
 #include "millrace/model/ir/node_arguments.h"
 #include "millrace/model/ir/pointwise_node.h"
+#include "millrace/model/ir/use_def.h"
 #include "millrace/model/passes/channels_last.h"
 
 namespace millrace {
@@ -42,25 +43,14 @@ class MemberCopy {
   GraphValues append(Graph LayerGraphs::*pass) {
     for (const GraphNode& node : (own_.*pass).nodes) {
       GraphNode copy{node.op, node.arguments, renamed(node.outputs)};
-      rename_arguments(copy.arguments);
+      replace_values(
+          copy.arguments, [this](GraphValue own) { return renamed(own); }, /*with_sizes=*/true);
       (merged_->*pass).nodes.push_back(std::move(copy));
     }
     return renamed((own_.*pass).outputs);
   }
 
  private:
-  void rename_arguments(GraphList& arguments) {
-    for (GraphArgument& argument : arguments) {
-      if (auto* value = std::get_if<GraphValue>(&argument.content)) {
-        *value = renamed(*value);
-      } else if (auto* sizes = std::get_if<Dimensions>(&argument.content)) {
-        sizes->of = renamed(sizes->of);
-      } else if (auto* items = std::get_if<GraphList>(&argument.content)) {
-        rename_arguments(*items);
-      }
-    }
-  }
-
   LayerGraphs own_;
   LayerGraphs* merged_;
   std::map<GraphValue, GraphValue> values_;
@@ -116,7 +106,7 @@ class GraphMerger {
     MemberCopy& copy = copies_.emplace_back(std::move(graphs), merged_);
     const LayerGraphs& own = copy.graphs();
     const bool needs_contiguous =
-        own.symbols.defined() && internal::depends_on_strides(own, /*for_device=*/false);
+        own.is_converted && internal::depends_on_strides(own, /*for_device=*/false);
     const GraphBuilder op(merged_, merged_.forward);
     for (std::size_t k = 0; k < member.inputs.size(); ++k) {
       const GraphValue input = tensors_.at(member.inputs[k]);
@@ -127,6 +117,7 @@ class GraphMerger {
       copy.bind(own.weights.at(w), merged_.weights.at(member.weights[w]));
       copy.bind(own.sums.at(w), merged_.sums.at(member.weights[w]));
     }
+    merged_.is_converted = merged_.is_converted || own.is_converted;
     share_constants(copy);
     merged_.forward.outputs = copy.append(&LayerGraphs::forward);
     tensors_.insert(tensors_.end(), merged_.forward.outputs.begin(), merged_.forward.outputs.end());
@@ -186,16 +177,15 @@ class GraphMerger {
 void use_in_place_relu(LayerGraphs& layer) {
   static const std::set<std::string> allocating = {"aten::mm", "aten::addmm", "aten::convolution",
                                                    "millrace::batch_norm"};
-  const internal::UseCounts uses = internal::count_uses(layer);
+  const internal::UseDefIndex index(layer);
   ValueSet writable;
   for (GraphNode& node : layer.forward.nodes) {
     const auto overwrites = [&] { return writable.contains(internal::value_at(node, 0)); };
     if (node.op == "aten::relu" && overwrites()) {
       node.op = "aten::relu_";
     } else if (allocating.contains(node.op) || (node.op == "aten::view" && overwrites())) {
-      if (const auto found = uses.find(node.outputs.front());
-          found != uses.end() && found->second == 1) {
-        writable.insert(found->first);
+      if (index.has_one_use(node.outputs.front())) {
+        writable.insert(node.outputs.front());
       }
     }
   }
@@ -207,7 +197,7 @@ LayerGraphs merged_graphs(const GraphMerge& merge) {
   LayerGraphs merged = GraphMerger(merge).run();
   join_wavefronts(merged);
   prune_layer(merged);
-  if (!merged.symbols.defined()) {  // the passes for converted layers look for aten::relu
+  if (!merged.is_converted) {  // the passes for converted layers look for aten::relu
     use_in_place_relu(merged);
   }
   return merged;

@@ -9,6 +9,7 @@
 
 #include "millrace/methods/fusion/torch/wavefront_operators.h"
 #include "millrace/model/ir/node_arguments.h"
+#include "millrace/model/ir/use_def.h"
 #include "millrace/model/layers/builtin_layer.h"
 
 namespace millrace {
@@ -134,12 +135,13 @@ struct StackLink {
   const GraphNode* masking = nullptr;  // builtin dropout, a product, or null
 };
 
-std::optional<StackLink> find_stack_link(const Graph& graph, const GraphNode& stack) {
-  const internal::Producers producers({&graph});
+std::optional<StackLink> find_stack_link(LayerGraphs& layer, const Graph& graph,
+                                         const GraphNode& stack) {
+  const internal::UseDefIndex index(layer);
   const GraphNode* masking = nullptr;
   bool batch_first = false;
   const GraphNode* reader = &stack;
-  while (const GraphNode* node = producers.of(reader->arguments[0])) {
+  while (const GraphNode* node = index.producer(reader->arguments[0], &graph)) {
     if (node->op == stack.op) {
       const GraphValue signal = node->outputs[node->outputs.size() - kNumResults];
       if (batch_first || internal::value_at(*reader, 0) != signal) {
@@ -187,7 +189,7 @@ GraphValue link_mask(const GraphBuilder& op, const StackLink& link, const GraphN
 // is none, or if an operand needs its results.
 std::optional<Graph> with_joined_stack(LayerGraphs& layer, const Graph& graph,
                                        const GraphNode& stack) {
-  const std::optional<StackLink> link = find_stack_link(graph, stack);
+  const std::optional<StackLink> link = find_stack_link(layer, graph, stack);
   if (!link) {
     return std::nullopt;
   }

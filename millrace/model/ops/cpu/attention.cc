@@ -11,14 +11,13 @@
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ir/operator_table.h"
 #include "millrace/model/ops/attention.h"
-#include "millrace/model/ops/cpu/heads.h"
 #include "millrace/model/ops/cpu/tensors.h"
 #include "millrace/model/ops/operators.h"
 
 namespace millrace::internal {
 namespace {
 
-// With the heads of a position side by side, as the linear layers around attention have them.
+// Allocates a result with the heads of a position side by side, as linear layers have them.
 // Positions come before samples if they do in `like`, as under nn.MultiheadAttention.
 at::Tensor new_heads_like(const at::Tensor& like, int64_t width) {
   if (like.stride(2) > like.stride(0) && like.stride(0) > like.stride(1)) {

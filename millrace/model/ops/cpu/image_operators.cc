@@ -125,7 +125,7 @@ struct PixelGrid {
   }
 };
 
-// Empty unless they are one contiguous column of valid indices.
+// Reads indices. The result is empty unless they are one contiguous column of valid ones.
 at::IntArrayRef pixel_indices(const c10::IValue& given, int64_t dims, int64_t size) {
   const at::Tensor index = tensor_or_undefined(given);
   if (!index.defined() || !index.is_cpu() || index.scalar_type() != at::kLong ||

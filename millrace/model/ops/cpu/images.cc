@@ -87,13 +87,6 @@ at::Tensor empty_channels_last(at::IntArrayRef sizes) {
   return at::empty_strided(sizes, channels_last_strides(sizes), at::kFloat);
 }
 
-bool is_exclusive_dense(const at::Tensor& tensor) {
-  // Storage that is not resizable wraps memory that someone else owns.
-  return tensor.defined() && tensor.use_count() == 1 && tensor.has_storage() &&
-         tensor.storage().use_count() == 1 && tensor.storage().resizable() &&
-         tensor.is_non_overlapping_and_dense();
-}
-
 PixelBlocks::PixelBlocks(const at::Tensor& image, bool per_sample)
     : channels(image.size(1)),
       sets(per_sample ? image.size(0) : 1),

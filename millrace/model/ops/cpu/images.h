@@ -13,7 +13,7 @@ namespace millrace::internal {
 
 // Whether it is an image of float32 on the CPU.
 bool is_float_image(const at::Tensor& tensor);
-// Whether it also is dense and channels-last.
+// Whether it is a dense channels-last image of float32 on the CPU.
 bool is_channels_last(const at::Tensor& tensor);
 // Whether it has four dimensions and is on a device, in any dtype.
 bool is_device_image(const at::Tensor& tensor);
@@ -22,9 +22,6 @@ at::Tensor to_channels_last(const at::Tensor& tensor);
 // Like contiguous(), but faster for channels-last images. The tensor may be undefined.
 at::Tensor to_channels_first(const at::Tensor& tensor);
 at::Tensor empty_channels_last(at::IntArrayRef sizes);
-
-// Like is_exclusive(), for any dense layout.
-bool is_exclusive_dense(const at::Tensor& tensor);
 
 struct PixelBlock {
   int64_t index;

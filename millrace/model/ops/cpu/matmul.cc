@@ -15,7 +15,6 @@
 #include "millrace/kernels/parallel.h"
 #include "millrace/kernels/tuned.h"
 #include "millrace/model/compact_tensor.h"
-#include "millrace/model/exec/compiled_graph.h"
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ir/operator_table.h"
 #include "millrace/model/kernel_settings.h"

@@ -8,7 +8,6 @@
 
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ir/operator_table.h"
-#include "millrace/model/ops/cpu/heads.h"
 #include "millrace/model/ops/cpu/tensors.h"
 
 namespace millrace::internal {

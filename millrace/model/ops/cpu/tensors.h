@@ -4,6 +4,9 @@
 #include <ATen/core/Tensor.h>
 #include <ATen/core/ivalue.h>
 
+#include <type_traits>
+
+#include "millrace/kernels/attention.h"
 #include "millrace/kernels/matmul.h"
 
 namespace millrace::internal {
@@ -17,7 +20,7 @@ inline bool is_cpu_float(const at::Tensor& tensor, int64_t dims) {
   return is_cpu_float(tensor) && tensor.dim() == dims;
 }
 
-// Of an optional argument; undefined for None.
+// Reads an optional argument. None becomes an undefined tensor.
 inline at::Tensor tensor_or_undefined(const c10::IValue& argument) {
   return argument.isTensor() ? argument.toTensor() : at::Tensor();
 }
@@ -26,10 +29,20 @@ inline const float* floats_or_null(const at::Tensor& tensor) {
   return tensor.defined() ? tensor.const_data_ptr<float>() : nullptr;
 }
 
-// The last two dimensions.
+// Views the last two dimensions as a matrix.
 inline kernels::MatrixView matrix_of(const at::Tensor& tensor) {
   return {tensor.const_data_ptr<float>(), tensor.stride(-2),
           tensor.size(-1) == 1 ? 1 : tensor.stride(-1)};
+}
+
+// Views a tensor of four dimensions. The result has no data if it is undefined.
+template <typename Element>
+kernels::Heads<Element> heads_of(const at::Tensor& tensor) {
+  if (!tensor.defined()) {
+    return {};
+  }
+  return {tensor.data_ptr<std::remove_const_t<Element>>(), tensor.stride(0), tensor.stride(1),
+          tensor.stride(2)};
 }
 
 }  // namespace millrace::internal

@@ -8,7 +8,6 @@
 
 #include "millrace/model/compact_tensor.h"
 #include "millrace/model/device.h"
-#include "millrace/model/exec/compiled_graph.h"
 #include "millrace/model/parameter_store.h"
 
 namespace millrace::internal {
@@ -39,7 +38,7 @@ bool is_emulated_dtype(at::ScalarType dtype) {
          !(dtype == at::kHalf ? has_float16 : has_bfloat16);
 }
 
-// The leading results that have the operands' dtype; 0 for an operator that is not widened.
+// Counts the leading results that have the operands' dtype; 0 for an operator that is not widened.
 std::size_t num_rounded_results(const GraphOperator& op) {
   static const std::map<std::string, std::size_t> counts = {
       {"aten::mm", 1},
@@ -57,7 +56,7 @@ std::size_t num_rounded_results(const GraphOperator& op) {
   return found == counts.end() || !op.schema().overload_name().empty() ? 0 : found->second;
 }
 
-// Of aten::mm and aten::addmm; null for other operators.
+// Returns the right factor of aten::mm or aten::addmm; null for other operators.
 c10::IValue* right_factor(const GraphOperator& op, torch::jit::Stack& stack) {
   const c10::FunctionSchema& schema = op.schema();
   if (!schema.overload_name().empty()) {
