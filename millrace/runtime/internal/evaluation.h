@@ -7,11 +7,12 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/runtime/stage_passes.h"
 #include "millrace/runtime/worker.h"
 
 namespace millrace {
 
-class Worker::Evaluation final : public ActionHandler {
+class Worker::Evaluation final : public ActionHandler, public RankMicrobatches {
  public:
   Evaluation(Worker& worker, const LoweredSchedule& lowered, const Feed& feed, const Model& model,
              std::vector<Tensors>* outputs, FailureLog* failures);
@@ -21,8 +22,8 @@ class Worker::Evaluation final : public ActionHandler {
 
   bool enter_step(int64_t /*step*/) override { return true; }
   void forward(const Action& action) override;
-  void send(const Action& action) override;
-  void receive(const Action& action) override;
+  void send(const Action& action) override { lane(action).passes.send(action); }
+  void receive(const Action& action) override { lane(action).passes.receive(action); }
   void send_halo(const Action& action) override;
   void receive_halo(const Action& action) override;
 
@@ -35,31 +36,39 @@ class Worker::Evaluation final : public ActionHandler {
   void gather(const Action& action) override { refuse(action); }
   void free(const Action& action) override { refuse(action); }
 
+  bool runs(int stage, int64_t microbatch) const override {
+    return runs_.contains({stage, microbatch});
+  }
+  int64_t samples(int /*stage*/, int64_t microbatch) const override {
+    return feed_.part_samples(microbatch);
+  }
+  void log_failure(int64_t microbatch) override;
+  void abandon(int64_t /*microbatch*/) override { failed_ = true; }
+  bool is_abandoned(int64_t /*microbatch*/) const override { return failed_; }
+
  private:
   struct Lane {
-    Lane(const Worker& worker, HeldStage& own, const Model& model);
+    Lane(Evaluation& rank, const LoweredSchedule& lowered, HeldStage& own, const Model& model);
 
     HeldStage* held;
     Stage stage;  // the held one's layers of the model that is evaluated
     StageBorders borders;
-    Neighbours neighbours;
-    std::unique_ptr<Halo> halo;  // of a halo stage
-    Tensors outputs;             // of the forward that ran last
-    int64_t passes_left = 0;     // of as many as the stage's busiest replica runs
+    StagePasses passes;
+    std::unique_ptr<Halo> halo;        // of a halo stage
+    internal::Slot* latest = nullptr;  // of the forward that ran last
+    int64_t passes_left = 0;           // of as many as the stage's busiest replica runs
   };
   [[noreturn]] static void refuse(const Action& action);
   Lane& lane(const Action& action);
-  void run_layers(Lane& own, int64_t microbatch, Tensors& taken, PassParameters& parameters);
+  Batch load(Lane& own, int64_t microbatch, LayerContext& context);
   void finish_stages_before(int stage);
-  // What a forward to come takes.
-  Tensors& inputs(int stage, int64_t microbatch);
 
   Worker& worker_;
   const Feed& feed_;
-  std::vector<Tensors>* model_outputs_;                // by microbatch; null unless predicting
-  std::map<int, Lane> lanes_;                          // by stage
-  std::set<std::pair<int, int64_t>> runs_;             // stages and microbatches of this rank
-  std::map<std::pair<int, int64_t>, Tensors> inputs_;  // by stage and microbatch
+  std::vector<Tensors>* model_outputs_;     // by microbatch; null unless predicting
+  std::map<int, Lane> lanes_;               // by stage
+  std::set<std::pair<int, int64_t>> runs_;  // stages and microbatches of this rank
+  Action forward_{};                        // the latest
   LossSums sums_;
   FailureLog* failures_;
   bool failed_ = false;  // here or in an earlier stage: nothing more is computed

@@ -12,12 +12,13 @@
 
 #include "millrace/runtime/internal/device_reads.h"
 #include "millrace/runtime/loader.h"
+#include "millrace/runtime/stage_passes.h"
 #include "millrace/runtime/worker.h"
 #include "millrace/schedule/policy.h"
 
 namespace millrace::internal {
 
-class SegmentContext {
+class SegmentContext final : public RankMicrobatches {
  public:
   // `stages` are those of `rank`. The setup and the segment must outlive the context.
   SegmentContext(const WorkerSetup& setup, const TrainSegment& segment, int rank,
@@ -56,10 +57,13 @@ class SegmentContext {
   bool recovers() const { return segment_.failures != nullptr; }
   // In a catch block: the step has failed. See log_current_exception().
   void fail(int64_t step);
+  void log_failure(int64_t microbatch) override { fail(step_of(microbatch)); }
   bool has_failed(int64_t step) const { return failed_.contains(step); }
   // A pass has failed, here or in a neighbour. The other passes of its step compute nothing.
-  void abandon(int64_t microbatch);
-  bool is_abandoned(int64_t microbatch) const { return abandoned_.contains(step_of(microbatch)); }
+  void abandon(int64_t microbatch) override;
+  bool is_abandoned(int64_t microbatch) const override {
+    return abandoned_.contains(step_of(microbatch));
+  }
   // In an atomic segment, a rank has failed: all skip the current update and stop.
   void reject() { rejected_ = skips_ = true; }
   bool rejected() const { return rejected_; }
@@ -80,14 +84,13 @@ class SegmentContext {
                                     segment_.schedule->steady.microbatches.shift(microbatch));
   }
   std::size_t num_list_indices() const { return num_list_indices_; }
-  // True if this rank runs `microbatch` on `stage`.
-  bool runs(int stage, int64_t microbatch) const {
+  bool runs(int stage, int64_t microbatch) const override {
     const std::vector<bool>& flags = microbatches_[static_cast<std::size_t>(stage)].runs;
     return !flags.empty() && flags[list_index(microbatch)];
   }
   // The feed's number for a microbatch. The two differ only under dynamic load balancing.
   int64_t feed_index(int stage, int64_t microbatch) const;
-  int64_t samples(int stage, int64_t microbatch) const {
+  int64_t samples(int stage, int64_t microbatch) const override {
     return segment_.feed->part_samples(feed_index(stage, microbatch));
   }
   int64_t feed_step(int64_t step) const {

@@ -25,7 +25,6 @@ struct Slot {
   std::vector<BorderGradient> gradients;  // received for the backward
   Tensors input_gradients;                // by inputs(), to be sent back
   Stash stash;
-  Batch batch;  // kept while the stash has a loss that is still to be read
   std::vector<OperationCleanup> cleanups;  // to run before its next pass
 };
 
@@ -51,13 +50,6 @@ class SlotRing {
       if (slot.microbatch != kNone) {
         visit(slot);
       }
-    }
-  }
-
-  // Frees the slot once nothing of its microbatch is to come: gradients go to `num_sources` stages.
-  static void release_when_done(Slot& slot, int num_sources) {
-    if (slot.computed && slot.num_sent_back == num_sources) {
-      slot = Slot{};
     }
   }
 

@@ -32,16 +32,20 @@ Worker::Training::Training(Worker& worker, const TrainSegment& segment)
       held->peers->take_transfer();  // of an evaluation, which is not part of the next pass
     }
     auto update = internal::make_update_strategy(*held, context_);
-    BatchNormGroup batch_norm(
-        *worker.communicator_,
-        synchronizes ? worker.setup_.stage_replicas.at(held->index) : std::vector<int>(),
-        held->index, held->batch_norm_rounds.get());
-    Neighbours neighbours(held->stage, held->borders, *worker.communicator_, &worker.recorder_,
-                          &worker.setup_.link_codecs);
-    neighbours.set_routes(send_routes(segment.schedule->lowered, worker.communicator_->rank()));
-    internal::StageExecutor executor(*held, context_, *update, std::move(neighbours),
-                                     internal::TiedRelay(*held, context_, *worker.communicator_),
-                                     std::move(batch_norm), [this] { measure_stash(); });
+    const StagePassesSetup passes{
+        .index = held->index,
+        .stage = held->stage,
+        .borders = held->borders,
+        .schedule = segment.schedule->lowered,
+        .window = internal::flight_window(context_.actions()),
+        .recompute = worker.setup_.recompute,
+        .batch_norm_ranks =
+            synchronizes ? worker.setup_.stage_replicas.at(held->index) : std::vector<int>(),
+        .batch_norm_rounds = held->batch_norm_rounds.get(),
+        .codecs = &worker.setup_.link_codecs,
+        .recorder = &worker.recorder_};
+    internal::StageExecutor executor(*held, context_, *update, passes, *worker.communicator_,
+                                     [this] { measure_stash(); });
     const bool is_mixed = held->stage.store().precision() != Precision::kFull;
     WeightCasts casts([is_mixed, versions = &held->versions](const at::Tensor& tensor) {
       return is_mixed && !tensor.is_cpu() && versions->holds(tensor);
@@ -66,7 +70,7 @@ void Worker::Training::begin() {
 void Worker::Training::finish() {
   context_.finish_reads();
   for (const std::unique_ptr<LocalStage>& stage : stages_) {
-    stage->executor.end_segment();
+    stage->executor.passes().drain();
     stage->update->end_segment();
     stage->executor.ties().end_segment();
   }
@@ -315,7 +319,7 @@ void Worker::Training::measure_stash() {
   }
   std::unordered_map<const void*, int64_t> bytes_by_storage;
   for (const std::unique_ptr<LocalStage>& stage : stages_) {
-    stage->executor.count_stash(bytes_by_storage);
+    stage->executor.passes().count_stash(bytes_by_storage);
   }
   int64_t sum = 0;
   // NOLINTNEXTLINE(bugprone-nondeterministic-pointer-iteration-order): a sum of integers

@@ -37,7 +37,7 @@ class Worker::Training final : public ActionHandler {
   }
   void receive(const Action& action) override {
     notify(action);
-    stage_of(action).executor.receive(action);
+    stage_of(action).executor.passes().receive(action);
   }
   void post(const Action* sent, const ActionList& receives) override;
   void send_halo(const Action& action) override;
