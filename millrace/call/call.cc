@@ -2,38 +2,82 @@
 
 #include <algorithm>
 #include <numeric>
+#include <string>
 
+#include "millrace/call/internal/rank_pass.h"
+#include "millrace/comm/device_tensors.h"
+#include "millrace/comm/inproc/sum.h"
 #include "millrace/model/convert/converted.h"
+#include "millrace/model/convert/row_balance.h"
+#include "millrace/runtime/feed.h"
 
 namespace millrace {
 
 Call::Call(std::shared_ptr<const CallProgram> called, StateDict model_tensors,
-           const Tensors& inputs, const std::vector<int64_t>& sizes, uint64_t draw_seed)
+           const Tensors& inputs, std::vector<int64_t> sizes, uint64_t draw_seed,
+           std::optional<int64_t> max_filled)
     : program(std::move(called)), tensors(std::move(model_tensors)), seed(draw_seed) {
   const Batch whole = batch_of(inputs);
-  program->model().converted->signature.check(whole);
-  if (std::ssize(sizes) != program->num_microbatches() || std::ranges::min(sizes) < 0 ||
+  const Model& model = program->model();
+  const int64_t parts = program->num_microbatches();
+  model.converted->signature.check(whole);
+  const CallProgram::Binding binding(*program, tensors);
+  if (sizes.empty()) {
+    const int64_t filled =
+        model.converted->whole_batch.empty() ? std::min(parts, max_filled.value_or(parts)) : 1;
+    sizes = balanced_sizes(model, whole, program->skips_rows() ? filled : 1);
+    if (sizes.empty()) {
+      sizes = microbatch_sizes(model, whole.samples(), filled);
+    }
+    sizes.resize(parts);
+  }
+  if (std::ssize(sizes) != parts || std::ranges::min(sizes) < 0 ||
       std::reduce(sizes.begin(), sizes.end()) != whole.samples()) {
     throw Error(ErrorCode::kInvalidArgument, "the microbatches do not add up to the batch");
   }
-  const CallProgram::Binding binding(*program, tensors);
   int64_t first = 0;
   for (const int64_t samples : sizes) {
     microbatches.push_back(
-        {first, samples,
-         samples > 0 ? microbatch_of(program->model(), whole, first, samples) : Batch{}});
+        {first, samples, samples > 0 ? microbatch_of(model, whole, first, samples) : Batch{}});
     first += samples;
   }
-  for (const int rank : program->ranks()) {
-    for (const auto& [index, own] : program->stages_of(rank)) {
-      for (const int64_t microbatch : own.microbatches) {
-        CallSlot& slot = slots[{index, microbatch}];
-        slot.inputs.resize(own.stage.inputs().size());
-        slot.input_gradients.resize(own.stage.inputs().size());
-        slot.outputs.resize(own.stage.outputs().size());
+}
+
+Call::~Call() = default;
+
+CallResult join_results(std::vector<CallResult> parts, const RunShares& run_shares) {
+  CallResult joined = parts.empty() ? CallResult() : std::move(parts.front());
+  std::map<std::string, Tensors> later_terms;
+  for (std::size_t k = 1; k < parts.size(); ++k) {
+    joined.outputs.merge(parts[k].outputs);
+    for (const auto& [name, term] : parts[k].weight_gradients) {
+      if (!joined.weight_gradients.try_emplace(name, term).second) {
+        later_terms[name].push_back(term);
+      }
+    }
+    for (const auto& [key, term] : parts[k].input_gradients) {
+      if (const auto [sum, is_first] = joined.input_gradients.try_emplace(key, term); !is_first) {
+        sum->second = sum->second.clone();  // it may be the gradient of an output, too
+        add_in_order(sum->second, term);
       }
     }
   }
+  const ShareWork add_share = [&](int share, int num_shares) {
+    for (const auto& [name, terms] : later_terms) {
+      const at::Tensor& sum = joined.weight_gradients.at(name);
+      const Share own = share_of(share, num_shares, sum.numel(), sum.element_size());
+      const auto elements = [&own](const at::Tensor& tensor) {
+        return tensor.view({tensor.numel()}).slice(0, own.begin, own.end);
+      };
+      Tensors shares(terms.size());
+      std::ranges::transform(terms, shares.begin(), elements);
+      add_in_order(elements(sum), shares);
+    }
+  };
+  if (!later_terms.empty()) {
+    run_shares ? run_shares(add_share) : add_share(0, 1);
+  }
+  return joined;
 }
 
 }  // namespace millrace

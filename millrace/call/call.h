@@ -3,8 +3,10 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <map>
 #include <memory>
+#include <optional>
 #include <utility>
 #include <vector>
 
@@ -12,20 +14,25 @@
 
 namespace millrace {
 
-// What one microbatch holds in one stage.
-struct CallSlot {
-  Tensors inputs;
-  Tensors outputs;
-  Stash stash;
-  std::vector<BorderGradient> gradients;
-  Tensors input_gradients;
+namespace internal {
+class RankPass;
+}
+
+enum class CallPhase {
+  kForward,
+  kBackward,  // once, after kForward
+  kBoth,      // interleaved as the schedule says
 };
 
 struct Call {
-  // `sizes` has the samples of each of the program's microbatches, which may be 0. Throws
-  // Error(kInvalidArgument) if they or the inputs do not fit the program.
+  // `sizes` has the samples of each of the program's microbatches, which may be 0. If it is empty,
+  // the batch is divided as in training, and at most `max_filled` microbatches get samples. Throws
+  // Error(kInvalidArgument) if the sizes or the inputs do not fit the program.
   Call(std::shared_ptr<const CallProgram> called, StateDict model_tensors, const Tensors& inputs,
-       const std::vector<int64_t>& sizes, uint64_t draw_seed);
+       std::vector<int64_t> sizes, uint64_t draw_seed, std::optional<int64_t> max_filled = {});
+  ~Call();
+  Call(const Call&) = delete;
+  Call& operator=(const Call&) = delete;
 
   struct Microbatch {
     int64_t first = 0;
@@ -37,20 +44,24 @@ struct Call {
   StateDict tensors;  // weights and constants; only read
   uint64_t seed;
   std::vector<Microbatch> microbatches;
-  std::map<std::pair<int, int64_t>, CallSlot> slots;  // by stage and microbatch; the local ones
+  std::optional<CallPhase> last_phase;
+  // By local rank. CallRunner makes them for the first phase, and must run the second one too.
+  std::map<int, std::unique_ptr<internal::RankPass>> ranks;
 };
 
-enum class CallPhase {
-  kForward,
-  kBackward,  // once, after kForward
-  kBoth,      // interleaved as the schedule says
-};
-
-// What the ranks of one process computed.
+// What a phase has computed: in one stage of a rank, in a process, or in all of them.
 struct CallResult {
   std::map<int64_t, Tensors> outputs;  // by microbatch; they may share memory with the call
   StateDict weight_gradients;          // summed over microbatches, replicas and tied uses
   std::map<std::pair<int, int64_t>, at::Tensor> input_gradients;  // by input and microbatch
 };
+
+// Work that `num_shares` threads can divide, and a function that runs every share of it.
+using ShareWork = std::function<void(int share, int num_shares)>;
+using RunShares = std::function<void(const ShareWork&)>;
+
+// Adds the gradients of `parts` in order, in their own dtype. A weight's first term receives its
+// sum. Without `run_shares`, the calling thread adds all elements.
+CallResult join_results(std::vector<CallResult> parts, const RunShares& run_shares = {});
 
 }  // namespace millrace

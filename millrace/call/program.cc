@@ -27,13 +27,12 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
     device_ = own.value.is_cpu() ? device_ : own.value.device();
   }
   MILLRACE_CHECK(device_.is_cpu() || plan_.num_used_ranks() == 1);
+  skips_rows_ = device_.is_cpu() &&
+                model_.converted->manifest.find(R"("millrace::live_rows")") != std::string::npos;
   schedule_ = lower(schedule, plan_, 1);
 
   const std::vector<std::vector<int>> layers = stage_layers(plan_, model_);
-  std::vector<int> stage_of_layer;
-  for (int stage = 0; stage < plan_.num_stages(); ++stage) {
-    stage_of_layer.insert(stage_of_layer.end(), layers[stage].size(), stage);
-  }
+  const std::vector<int> stage_of_layer = stages_of_layers(plan_, model_);
   for (const int rank : local_ranks) {
     for (const int stage : plan_.stages_of_rank(rank)) {
       const ActionList& actions = schedule_.ranks[rank];

@@ -39,6 +39,8 @@ class CallProgram {
   const Plan& plan() const { return plan_; }
   const LoweredSchedule& schedule() const { return schedule_; }
   int64_t num_microbatches() const { return schedule_.microbatches_per_step; }  // of all replicas
+  // Whether the time of a pass depends on the data, because its graphs skip dead rows on the CPU.
+  bool skips_rows() const { return skips_rows_; }
   const std::vector<int>& ranks() const { return ranks_; }  // local ones that hold a stage
   const std::map<int, CallStage>& stages_of(int rank) const { return stages_.at(rank); }
 
@@ -62,6 +64,7 @@ class CallProgram {
   Model model_;
   Plan plan_;
   at::Device device_ = at::kCPU;
+  bool skips_rows_ = false;
   LoweredSchedule schedule_;
   std::vector<int> ranks_;
   std::map<int, std::map<int, CallStage>> stages_;  // by rank and stage

@@ -4,10 +4,10 @@
 
 #include <c10/core/Stream.h>
 
+#include <functional>
 #include <map>
 #include <memory>
 #include <optional>
-#include <string>
 #include <vector>
 
 #include "millrace/call/call.h"
@@ -20,8 +20,10 @@ class CallRunner {
  public:
   explicit CallRunner(World& world);  // which outlives it
 
+  // Returns what this process's ranks have computed.
   // `gradients` has, per microbatch, one tensor for each output of the model: undefined where the
-  // program takes none. kForward ignores it.
+  // program takes none. kForward ignores it. Throws Error(kInvalidArgument) for a phase out of
+  // order.
   //
   // A failed computation throws in its own process, leaves the results of the others incomplete,
   // and keeps the runner usable. After kTimeout or kPeerLost the world is not.
@@ -29,7 +31,6 @@ class CallRunner {
 
  private:
   void run_on(const std::vector<int>& ranks, const std::function<void(int)>& work);
-  StateDict add_copies(const std::vector<int>& ranks, const std::map<std::string, Tensors>& copies);
 
   World& world_;
   std::map<int, std::unique_ptr<Communicator>> communicators_;  // by rank

@@ -12,12 +12,16 @@ bool is_summable(at::ScalarType dtype) {
   return accumulation_dtype(dtype) == at::kFloat || dtype == at::kDouble;
 }
 
+void add_in_order(const at::Tensor& sum, at::TensorList terms) {
+  for (const at::Tensor& term : terms) {
+    sum.add_(on_device(term, sum.device()));
+  }
+}
+
 at::Tensor sum_in_order(const std::vector<at::Tensor>& terms, at::Device device) {
   at::Tensor sum = terms.at(0).to(device, accumulation_dtype(terms[0].scalar_type()),
                                   /*non_blocking=*/false, /*copy=*/true);
-  for (std::size_t i = 1; i < terms.size(); ++i) {
-    sum.add_(on_device(terms[i], device));
-  }
+  add_in_order(sum, at::TensorList(terms).slice(1));
   return sum;
 }
 

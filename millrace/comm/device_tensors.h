@@ -18,8 +18,10 @@ at::Tensor staged_on_host(const at::Tensor& tensor);
 at::ScalarType accumulation_dtype(at::ScalarType dtype);
 bool is_summable(at::ScalarType dtype);  // float16, bfloat16, float32 or float64
 
+// Adds the terms to `sum` from the left, rounding to its dtype each time. They may be on any
+// devices.
+void add_in_order(const at::Tensor& sum, at::TensorList terms);
 // terms[0] + terms[1] + ... from the left, as a new tensor of their accumulation dtype on `device`.
-// The terms may be on any devices.
 at::Tensor sum_in_order(const std::vector<at::Tensor>& terms, at::Device device);
 
 }  // namespace millrace

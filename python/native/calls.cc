@@ -1,6 +1,7 @@
 // _native.Runner: the workers behind millrace.parallelize. Its calls do not hold the GIL.
 #include <ATen/ops/from_blob.h>
 
+#include <algorithm>
 #include <memory>
 #include <optional>
 #include <string>
@@ -15,7 +16,6 @@
 #include "millrace/call/snapshot.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/model/convert/called_model.h"
-#include "millrace/model/convert/row_balance.h"
 #include "millrace/model/convert/signature.h"
 #include "millrace/train/membership.h"
 #include "python/native/arguments.h"
@@ -27,7 +27,7 @@ namespace {
 // A manifest, and the inputs that get gradients.
 using CallGraphs = std::pair<std::string, std::vector<std::size_t>>;
 
-// Needs the GIL.
+// Returns the tensors with their own storages. Needs the GIL.
 StateDict originals(const py::dict& tensors) {
   StateDict result;
   for (const auto& [name, tensor] : tensors) {
@@ -36,7 +36,8 @@ StateDict originals(const py::dict& tensors) {
   return result;
 }
 
-// For the workers, which only read them. A Snapshot would take an export by DLPack for a write.
+// Returns views of the tensors for the workers, which only read them. It avoids DLPack, because a
+// Snapshot would count that export as a write.
 StateDict read_only_views(const py::dict& tensors) {
   const py::gil_scoped_acquire gil;
   StateDict views = originals(tensors);
@@ -53,7 +54,7 @@ Model model_of(const CallGraphs& graphs, const py::dict& tensors) {
                       graphs.second);
 }
 
-// Profiles in this process alone, whatever launcher started it.
+// Returns a plan as JSON. It profiles in this process alone, whatever launcher started it.
 std::string plan_calls(const std::string& config, const CallGraphs& graphs, const py::dict& tensors,
                        const Tensors& example) {
   constexpr double kProfileS = 0.1;
@@ -62,6 +63,19 @@ std::string plan_calls(const std::string& config, const CallGraphs& graphs, cons
   return to_json(to_value(trainer.plan()), -1);
 }
 
+// Joins the results of all processes, this one's first. The tensors of the others lie in messages
+// that will be overwritten, so it copies the weight gradients that only they have.
+CallResult join_processes(const std::vector<CallResult>& results) {
+  CallResult joined = join_results(results);
+  for (auto& [name, sum] : joined.weight_gradients) {
+    if (!results.front().weight_gradients.contains(name)) {
+      sum = sum.clone();
+    }
+  }
+  return joined;
+}
+
+// A CallRunner with its world: threads of this process, or local processes that join at `place`.
 class BoundRunner {
  public:
   BoundRunner(const std::string& config, const std::optional<LocalPlace>& place)
@@ -75,7 +89,7 @@ class BoundRunner {
     runner_.emplace(*world_);
   }
 
-  // Without a plan, one rank runs two microbatches.
+  // Builds the program of this process's ranks. Without a plan, one rank runs two microbatches.
   std::shared_ptr<CallProgram> load(const CallGraphs& graphs, const py::dict& tensors,
                                     const std::optional<std::string>& document) const {
     Model model = model_of(graphs, tensors);
@@ -93,7 +107,7 @@ class BoundRunner {
     return std::make_shared<CallProgram>(std::move(model), std::move(plan), world_->local_ranks());
   }
 
-  auto run(Call& call, CallPhase phase, const std::vector<std::vector<py::object>>& given) {
+  CallResult run(Call& call, CallPhase phase, const std::vector<std::vector<py::object>>& given) {
     std::vector<Tensors> gradients;  // they stay on their device
     for (const std::vector<py::object>& of_microbatch : given) {
       Tensors& own = gradients.emplace_back();
@@ -102,9 +116,7 @@ class BoundRunner {
       }
     }
     const py::gil_scoped_release released;
-    CallResult result = runner_->run(call, phase, gradients);
-    return std::tuple(std::move(result.outputs), std::move(result.weight_gradients),
-                      std::move(result.input_gradients));
+    return runner_->run(call, phase, gradients);
   }
 
  private:
@@ -129,20 +141,31 @@ void bind_calls(py::module_& module) {
       .value("FORWARD", CallPhase::kForward)
       .value("BACKWARD", CallPhase::kBackward)
       .value("BOTH", CallPhase::kBoth);
-  py::class_<CallProgram, std::shared_ptr<CallProgram>>(module, "Program")
-      .def("num_microbatches", &CallProgram::num_microbatches)
-      .def("balanced_sizes",
-           [](const CallProgram& program, const py::dict& tensors, const Tensors& inputs) {
-             const StateDict views = read_only_views(tensors);
-             const CallProgram::Binding binding(program, views);
-             return balanced_sizes(program.model(), batch_of(inputs), program.num_microbatches());
-           });
+  const py::class_<CallProgram, std::shared_ptr<CallProgram>> program_class(module, "Program");
   py::class_<Call>(module, "Call")
       .def(py::init([](std::shared_ptr<CallProgram> program, const py::dict& tensors,
-                       const Batch& batch, const std::vector<int64_t>& sizes, uint64_t seed) {
+                       const Batch& batch, std::vector<int64_t> sizes, uint64_t seed,
+                       std::optional<int64_t> max_filled) {
         return std::make_unique<Call>(std::move(program), read_only_views(tensors),
-                                      tensors_of(batch), sizes, seed);
-      }));
+                                      tensors_of(batch), std::move(sizes), seed, max_filled);
+      }))
+      .def_property_readonly("sizes", [](const Call& call) {
+        std::vector<int64_t> sizes(call.microbatches.size());
+        std::ranges::transform(call.microbatches, sizes.begin(), &Call::Microbatch::samples);
+        return sizes;
+      });
+  using ResultFields =
+      std::tuple<decltype(CallResult::outputs), StateDict, decltype(CallResult::input_gradients)>;
+  py::class_<CallResult>(module, "Result")
+      .def_readonly("outputs", &CallResult::outputs)
+      .def_readonly("weight_gradients", &CallResult::weight_gradients)
+      .def_readonly("input_gradients", &CallResult::input_gradients)
+      .def(py::pickle(
+          [](const CallResult& result) {
+            return ResultFields(result.outputs, result.weight_gradients, result.input_gradients);
+          },
+          [](ResultFields fields) { return std::make_from_tuple<CallResult>(std::move(fields)); }));
+  module.def("join_results", &join_processes, without_gil);
   py::class_<Snapshot>(module, "Snapshot")
       .def(py::init(
           [](const py::dict& tensors) { return std::make_unique<Snapshot>(originals(tensors)); }))

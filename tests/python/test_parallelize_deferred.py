@@ -12,7 +12,7 @@ from torch.nn import functional as F
 
 import millrace
 from millrace import _native
-from millrace._parallel import deferred
+from millrace._parallel import deferred, workers
 from millrace._parallel.deferred import DeferredTensor
 
 needs_hook = pytest.mark.skipif(
@@ -97,6 +97,19 @@ def test_collecting_outputs_does_not_collect_copies_of_the_weights(kept):
         descend(model, output[0])
         collected.append(output[kept])
     assert isinstance(output[1], DeferredTensor) == (kept == 0)
+
+
+def test_microbatches_get_similar_numbers_of_labelled_rows(monkeypatch):
+    sizes, run = [], workers.Pending.run
+    monkeypatch.setattr(
+        workers.Pending, "run", lambda self, *args: sizes.append(self.sizes) or run(self, *args)
+    )
+    model, (x, labels) = tagger()
+    labels[1:, 1:] = -100
+    expected = model(x, labels)[0]
+    loss = millrace.parallelize(model, parallel=REPLICAS, train=STRICT)(x, labels)[0]
+    torch.testing.assert_close(loss, expected)
+    assert sizes == [[1, 3]]
 
 
 @needs_hook

@@ -1,8 +1,10 @@
 #include "millrace/call/internal/rank_pass.h"
 
 #include <algorithm>
+#include <utility>
 
 #include "millrace/model/weight_casts.h"
+#include "millrace/runtime/failure.h"
 
 namespace millrace::internal {
 namespace {
@@ -12,43 +14,76 @@ constexpr int64_t kMaxNarrowTerms = 4;
 
 }  // namespace
 
-RankPass::RankPass(Call& call, CallPhase phase, const std::vector<Tensors>& gradients,
-                   Communicator& communicator)
-    : call_(call),
-      phase_(phase),
-      gradients_(gradients),
-      communicator_(communicator),
-      stages_(call.program->stages_of(communicator.rank())),
-      recompute_(call.program->plan().recompute) {
+RankPass::RankPass(const Call& call, Communicator& communicator)
+    : call_(call), rank_(communicator.rank()) {
   const CallProgram& program = *call.program;
-  const bool synchronizes =
-      synchronizes_batch_norm(program.model(), program.schedule(), program.plan().rule);
-  for (const auto& [index, own] : stages_) {
-    batch_norm_.try_emplace(
-        index, communicator,
-        synchronizes ? program.schedule().stage_ranks[index] : std::vector<int>(), index);
+  const LoweredSchedule& schedule = program.schedule();
+  const bool synchronizes = synchronizes_batch_norm(program.model(), schedule, program.plan().rule);
+  for (const auto& [index, planned] : program.stages_of(rank_)) {
+    const StagePassesSetup setup{
+        .index = index,
+        .stage = planned.stage,
+        .borders = planned.borders,
+        .schedule = schedule,
+        .window = program.num_microbatches(),
+        .recompute = program.plan().recompute,
+        .batch_norm_ranks = synchronizes ? schedule.stage_ranks[index] : std::vector<int>()};
+    LocalStage& own =
+        stages_.emplace(index, LocalStage{planned, {setup, *this, communicator}}).first->second;
+    for (auto& [earlier, producer] : stages_) {
+      producer.passes.connect(own.passes);
+    }
   }
 }
 
-void RankPass::run() {
+void RankPass::run(CallPhase phase, const std::vector<Tensors>& gradients) {
+  phase_ = phase;
+  gradients_ = &gradients;
   WeightCasts casts([this](const at::Tensor& tensor) { return is_reused_weight(tensor); });
   const WeightCasts::Scope scope(casts);
-  unless_failed([this] {
-    for (const auto& [index, own] : stages_) {
-      prepare_stage(index, own);
-    }
-  });
-  interpret(call_.program->schedule(), communicator_.rank(), 1, *this);
-  for (auto& [index, group] : batch_norm_) {
-    group.drain();
+  for_stages([this](LocalStage& own) { prepare_stage(own); });
+  interpret(call_.program->schedule(), rank_, 1, *this);
+  for (auto& [index, own] : stages_) {
+    own.passes.drain();
+    own.weights.clear();
+    own.sums.clear();
   }
   casts.clear();
-  sums_.clear();
-  unless_failed([this] {
-    for (auto& [name, sum] : named_sums_) {
+  for_stages([this](LocalStage& own) {
+    for (auto& [name, sum] : own.result.weight_gradients) {
       sum = sum.to(call_.tensors.at(name).scalar_type());
     }
   });
+}
+
+void RankPass::take_results(std::vector<CallResult>& results) {
+  if (failure_) {
+    std::rethrow_exception(failure_);
+  }
+  for (auto& [index, own] : stages_) {
+    results.push_back(std::exchange(own.result, {}));
+  }
+}
+
+void RankPass::log_failure(int64_t /*microbatch*/) {
+  const ErrorCode code = error_of(std::current_exception()).code();
+  if (code == ErrorCode::kPeerLost || code == ErrorCode::kTimeout) {
+    throw;
+  }
+  failure_ = std::current_exception();
+  stopped_ = true;
+}
+
+void RankPass::for_stages(const std::function<void(LocalStage&)>& work) {
+  try {
+    for (auto& [index, own] : stages_) {
+      if (!stopped_) {
+        work(own);
+      }
+    }
+  } catch (...) {
+    log_failure(kNone);
+  }
 }
 
 bool RankPass::is_reused_weight(const at::Tensor& tensor) const {
@@ -58,28 +93,30 @@ bool RankPass::is_reused_weight(const at::Tensor& tensor) const {
   return repeats_weights_ && tensor.has_storage() && std::ranges::any_of(call_.tensors, holds_it);
 }
 
-void RankPass::prepare_stage(int index, const CallStage& own) {
+// Finds the stage's weights among the call's tensors, and allocates their gradient sums.
+void RankPass::prepare_stage(LocalStage& own) {
+  const Stage& stage = own.planned.stage;
   const int64_t microbatches = std::ranges::count_if(
-      own.microbatches, [this](int64_t m) { return call_.microbatches[m].samples > 0; });
+      own.planned.microbatches, [this](int64_t m) { return call_.microbatches[m].samples > 0; });
   if (microbatches == 0) {
     return;
   }
   repeats_weights_ = repeats_weights_ || microbatches > 1 || phase_ == CallPhase::kBoth;
-  weights_[index].resize(own.stage.num_layers());
-  sums_[index].resize(own.stage.num_layers());
+  own.weights.resize(stage.num_layers());
+  own.sums.resize(stage.num_layers());
   int layer = 0;
-  for (const ParameterSlot& slot : own.stage.slots()) {
-    while (own.stage.layer(layer).name() != slot.layer) {
+  for (const ParameterSlot& slot : stage.slots()) {
+    while (stage.layer(layer).name() != slot.layer) {
       ++layer;
     }
     const at::Tensor& weight = call_.tensors.at(slot.name);
-    weights_[index][layer].push_back(weight);
+    own.weights[layer].push_back(weight);
     if (phase_ != CallPhase::kForward) {
       const at::ScalarType dtype = microbatches > kMaxNarrowTerms
                                        ? c10::promoteTypes(weight.scalar_type(), at::kFloat)
                                        : weight.scalar_type();
-      named_sums_.emplace_back(slot.name, weight.new_zeros(weight.sizes(), dtype));
-      sums_[index][layer].push_back(named_sums_.back().second);
+      own.sums[layer].push_back(weight.new_zeros(weight.sizes(), dtype));
+      own.result.weight_gradients[slot.name] = own.sums[layer].back();
     }
   }
 }
@@ -92,132 +129,76 @@ bool RankPass::is_in_phase(const Action& action) const {
   return phase_ != (is_forward ? CallPhase::kBackward : CallPhase::kForward);
 }
 
-void RankPass::unless_failed(const std::function<void()>& work) {
-  try {
-    if (!stopped_) {
-      work();
-    }
-  } catch (...) {
-    stopped_ = true;
-    failure_ = std::current_exception();
-  }
-}
-
-void RankPass::for_microbatches(const Action& action,
-                                const std::function<void(int64_t, CallSlot&)>& work) {
-  for (int64_t m = action.first; is_in_phase(action) && m <= action.last; ++m) {
-    batch_norm_.at(action.stage).run([&] {
-      if (call_.microbatches[m].samples > 0) {
-        unless_failed([&] { work(m, call_.slots.at({action.stage, m})); });
-      }
-    });
-  }
-}
-
-CallSlot* RankPass::local_slot(int stage, int64_t microbatch) {
-  const auto found = stages_.find(stage);
-  return found != stages_.end() && found->second.microbatches.contains(microbatch)
-             ? &call_.slots.at({stage, microbatch})
-             : nullptr;
-}
-
-Tensors RankPass::run_layers(int stage, int64_t microbatch, CallSlot& slot, bool backward_follows) {
-  const Stage& layers = stages_.at(stage).stage;
+Batch RankPass::load(int64_t microbatch, bool backward_follows, LayerContext& context) const {
   const Call::Microbatch& part = call_.microbatches[microbatch];
-  layers.set_data(part.batch, slot.inputs);
-  slot.stash.keeps_inputs_only = recompute_ == Recompute::kLayer;
-  LossSums unused;
-  return layers.forward(
-      {.seed = call_.seed, .first_place = part.first, .backward_follows = backward_follows},
-      slot.inputs, weights_.at(stage), part.batch.target, slot.stash, unused);
+  context = {.seed = call_.seed, .first_place = part.first, .backward_follows = backward_follows};
+  return part.batch;
 }
 
 void RankPass::forward(const Action& action) {
-  const CallStage& own = stages_.at(action.stage);
-  const bool repeats = recompute_ == Recompute::kStage && own.stage.has_backward();
-  for_microbatches(action, [&](int64_t m, CallSlot& slot) {
-    slot.outputs = run_layers(action.stage, m, slot,
-                              phase_ == CallPhase::kBoth && own.backward_follows && !repeats);
-    if (repeats) {
-      slot.stash = {};
-    } else {
-      slot.inputs.clear();
-    }
-    if (CallSlot* next = local_slot(action.stage + 1, m)) {
-      const std::vector<int>& places = stages_.at(action.stage + 1).borders.from(action.stage);
-      for (std::size_t k = 0; k < places.size(); ++k) {
-        next->inputs[places[k]] = std::move(slot.outputs[k]);
+  LocalStage& own = stages_.at(action.stage);
+  WholeParameters parameters(&own.weights, &own.sums);
+  const bool follows = phase_ == CallPhase::kBoth && own.planned.backward_follows;
+  for (int64_t m = action.first; is_in_phase(action) && m <= action.last; ++m) {
+    StagePasses::Slot& slot = own.passes.begin(action.kind, m);
+    const auto load_own = [&](LayerContext& context) { return load(m, follows, context); };
+    own.passes.forward(slot, parameters, load_own, [&](const Batch&, const LossSums&) {
+      for (const at::Tensor& output : slot.outputs) {
+        if (own.planned.stage.is_last() && output.defined()) {
+          // It may be a constant itself, which is unbound after the phase.
+          own.result.outputs[m].push_back(output.detach());
+        }
       }
-    }
-  });
+    });
+    own.passes.pass_outputs(slot);
+  }
 }
 
 void RankPass::backward(const Action& action) {
-  const CallStage& own = stages_.at(action.stage);
-  if (!own.stage.has_backward()) {
-    return;
-  }
+  LocalStage& own = stages_.at(action.stage);
+  const Stage& stage = own.planned.stage;
+  WholeParameters parameters(&own.weights, &own.sums);
   const bool is_whole = action.kind == ActionKind::kBackward;
-  for_microbatches(action, [&](int64_t m, CallSlot& slot) {
-    if (recompute_ == Recompute::kStage) {
-      run_layers(action.stage, m, slot, is_whole);
-      slot.inputs.clear();
-    }
-    if (own.stage.is_last()) {
-      slot.stash.loss_gradients = gradients_.at(m);
-    }
-    const WeightViews& weights = weights_.at(action.stage);
-    slot.input_gradients =
-        is_whole ? own.stage.backward(slot.stash, weights, slot.gradients, sums_.at(action.stage))
-                 : own.stage.backward_input(slot.stash, weights, slot.gradients);
-    slot.gradients.clear();
-    if (CallSlot* previous = local_slot(action.stage - 1, m)) {
-      const std::vector<int>& places = own.borders.from(action.stage - 1);
-      for (int k = 0; k < std::ssize(places); ++k) {
-        if (at::Tensor& gradient = slot.input_gradients[places[k]]; gradient.defined()) {
-          previous->gradients.push_back({k, action.stage, std::move(gradient)});
-        }
+  for (int64_t m = action.first; is_in_phase(action) && m <= action.last; ++m) {
+    StagePasses::Slot& slot = own.passes.begin(action.kind, m);
+    const auto reload = [&](LayerContext& context) { return load(m, is_whole, context); };
+    own.passes.backward(action.kind, slot, parameters, reload, [&] {
+      if (stage.is_last()) {
+        slot.stash.loss_gradients = gradients_->at(m);
+      }
+      return LayerDone();
+    });
+    for (std::size_t i = 0; i < slot.input_gradients.size(); ++i) {
+      const Border& input = stage.inputs()[i];
+      if (input.producer == kModelInput && slot.input_gradients[i].defined()) {
+        own.result.input_gradients[{input.output, m}] = std::move(slot.input_gradients[i]);
       }
     }
-  });
+    own.passes.pass_gradients(slot);
+    own.passes.end(action.kind, slot);
+  }
 }
 
 void RankPass::weight_gradient(const Action& action) {
-  const Stage& stage = stages_.at(action.stage).stage;
-  for_microbatches(action, [&](int64_t /*microbatch*/, CallSlot& slot) {
-    if (stage.has_backward()) {
-      stage.backward_weight({&slot.stash}, sums_.at(action.stage));
-    }
-  });
-}
-
-Neighbours RankPass::neighbours(int stage) {
-  const CallStage& own = stages_.at(stage);
-  return {own.stage, own.borders, communicator_, nullptr};
+  LocalStage& own = stages_.at(action.stage);
+  WholeParameters parameters(nullptr, &own.sums);
+  for (int64_t m = action.first; is_in_phase(action) && m <= action.last; ++m) {
+    StagePasses::Slot& slot = own.passes.begin(action.kind, m);
+    own.passes.weight_gradient({&slot}, parameters, [] { return LayerDone(); });
+    own.passes.end(action.kind, slot);
+  }
 }
 
 void RankPass::send(const Action& action) {
-  if (is_in_phase(action) && stopped_) {
-    neighbours(action.stage).send_failure(action);
-  } else if (is_in_phase(action)) {
-    CallSlot& slot = call_.slots.at({action.stage, action.first});
-    neighbours(action.stage)
-        .send(action,
-              action.kind == ActionKind::kSendForward ? slot.outputs : slot.input_gradients);
+  if (is_in_phase(action)) {
+    stages_.at(action.stage).passes.send(action);
   }
 }
 
 void RankPass::receive(const Action& action) {
-  if (!is_in_phase(action)) {
-    return;
+  if (is_in_phase(action)) {
+    stages_.at(action.stage).passes.receive(action);
   }
-  CallSlot& slot = call_.slots.at({action.stage, action.first});
-  const int64_t samples = call_.microbatches[action.first].samples;
-  const bool arrived =
-      action.kind == ActionKind::kReceiveForward
-          ? neighbours(action.stage).receive_inputs(action, samples, slot.inputs)
-          : neighbours(action.stage).receive_gradients(action, samples, slot.gradients);
-  stopped_ = stopped_ || !arrived;
 }
 
 }  // namespace millrace::internal

@@ -1,33 +1,30 @@
-// RankPass: one rank's actions in one phase of a call.
+// RankPass: one rank's part of a call. It runs its stages through StagePasses, on the caller's
+// weights, and keeps them from the forward phase to the backward phase.
 //
-// After a failed computation it still sends and receives every message, so that
-// no rank waits and the world stays usable.
+// After a failure it computes nothing more, but still sends and receives every message, so that no
+// rank waits and the world stays usable.
 #pragma once
 
 #include <exception>
 #include <functional>
 #include <map>
-#include <string>
-#include <utility>
 #include <vector>
 
 #include "millrace/call/call.h"
-#include "millrace/runtime/batch_norm_group.h"
+#include "millrace/runtime/stage_passes.h"
 #include "millrace/schedule/interpret.h"
 
 namespace millrace::internal {
 
-class RankPass final : public ActionHandler {
+class RankPass final : public ActionHandler, public RankMicrobatches {
  public:
-  // `gradients`: as for CallRunner::run(). All arguments outlive the object.
-  RankPass(Call& call, CallPhase phase, const std::vector<Tensors>& gradients,
-           Communicator& communicator);
+  // `call` outlives the object, and `communicator` its last run().
+  RankPass(const Call& call, Communicator& communicator);
 
-  void run();  // on the rank's thread; throws only if communication fails
-
-  std::exception_ptr failure() const { return failure_; }
-  // Each local stage's gradient sums, with the names of their weights.
-  const std::vector<std::pair<std::string, at::Tensor>>& sums() const { return named_sums_; }
+  // As CallRunner::run(), on the rank's thread. Throws only if communication fails.
+  void run(CallPhase phase, const std::vector<Tensors>& gradients);
+  // Appends the result of each stage, ascending. Throws instead what a failed computation threw.
+  void take_results(std::vector<CallResult>& results);
 
   void forward(const Action& action) override;
   void backward(const Action& action) override;
@@ -43,28 +40,40 @@ class RankPass final : public ActionHandler {
   void free(const Action& /*action*/) override {}
   bool enter_step(int64_t /*step*/) override { return true; }
 
- private:
-  bool is_in_phase(const Action& action) const;
-  bool is_reused_weight(const at::Tensor& tensor) const;  // or a view of one
-  void unless_failed(const std::function<void()>& work);
-  void for_microbatches(const Action& action, const std::function<void(int64_t, CallSlot&)>& work);
-  void prepare_stage(int index, const CallStage& own);
-  Tensors run_layers(int stage, int64_t microbatch, CallSlot& slot, bool backward_follows);
-  CallSlot* local_slot(int stage, int64_t microbatch);  // null if another rank runs it
-  Neighbours neighbours(int stage);
+  bool runs(int stage, int64_t microbatch) const override {
+    const auto found = stages_.find(stage);
+    return found != stages_.end() && found->second.planned.microbatches.contains(microbatch);
+  }
+  int64_t samples(int /*stage*/, int64_t microbatch) const override {
+    return call_.microbatches[microbatch].samples;
+  }
+  void log_failure(int64_t microbatch) override;
+  void abandon(int64_t /*microbatch*/) override { stopped_ = true; }
+  bool is_abandoned(int64_t /*microbatch*/) const override { return stopped_; }
 
-  Call& call_;
-  CallPhase phase_;
-  const std::vector<Tensors>& gradients_;
-  Communicator& communicator_;
-  const std::map<int, CallStage>& stages_;
-  Recompute recompute_;
-  std::map<int, WeightViews> weights_;  // by stage
-  std::map<int, WeightViews> sums_;
-  std::map<int, BatchNormGroup> batch_norm_;
-  std::vector<std::pair<std::string, at::Tensor>> named_sums_;
-  bool repeats_weights_ = false;  // several passes read each weight
-  bool stopped_ = false;          // by a failure here or on another rank
+ private:
+  struct LocalStage {
+    const CallStage& planned;
+    StagePasses passes;
+    // These three are filled during a phase. `sums` are the result's weight gradients, by layer.
+    WeightViews weights{};
+    WeightViews sums{};
+    CallResult result{};
+  };
+
+  bool is_in_phase(const Action& action) const;
+  bool is_reused_weight(const at::Tensor& tensor) const;          // or a view of one
+  void for_stages(const std::function<void(LocalStage&)>& work);  // unless the rank has stopped
+  void prepare_stage(LocalStage& own);
+  Batch load(int64_t microbatch, bool backward_follows, LayerContext& context) const;
+
+  const Call& call_;
+  const int rank_;
+  std::map<int, LocalStage> stages_;  // by index
+  CallPhase phase_ = CallPhase::kForward;
+  const std::vector<Tensors>* gradients_ = nullptr;  // during a phase
+  bool repeats_weights_ = false;                     // several passes read each weight
+  bool stopped_ = false;                             // by a failure here or on another rank
   std::exception_ptr failure_;
 };
 

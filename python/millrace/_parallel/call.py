@@ -27,7 +27,10 @@ _LONG_PASS_FLOPS = 1 << 30
 
 
 class Call:
-    """Keeps its inputs, its seed and the buffers' old values, so that it can run again with equal results."""
+    """Runs one call forward and backward on the workers.
+
+    It keeps its inputs, its seed and the buffers' old values, so that it can run again with equal results.
+    """
 
     plan: CallPlan
 
@@ -60,18 +63,18 @@ class Call:
             if name not in trace.updates and not tensor.is_inference()
         }
         self._seeded = variant.seeded
-        self._parts: list[int] = []
-        self._normalized: list[int] = []  # the parts that have their own batch norm statistics
+        self._parts: list[int] = []  # the samples of each microbatch
+        self._normalized: list[int] = []  # the samples of each group that batch norm normalizes
         self._saved: tuple[Program, Pending] | None = None  # until the backward pass
-        self._unscaled: Values | None = None  # the gradients of the model's own loss
-        self._assumed_scale = 1.0  # the loss's gradient in those
+        self._unscaled: Values | None = None  # gradients that were computed with the model's own loss
+        self._assumed_scale = 1.0  # the loss's gradient that _unscaled assumes
         self._differentiated: set[Value] = set()  # outputs whose graph the script has not retained
-        self._sums: dict[str, str] = {}  # of the module's tensors, while a repetition is likely
-        self._unreachable: set[Value] = set()  # outputs whose node is gone
+        self._sums: dict[str, str] = {}  # checksums of the module's tensors, if a repetition is likely
+        self._unreachable: set[Value] = set()  # outputs whose autograd node has been freed
         self._native_flops = sizes.evaluate(variant.computation.flops, symbols)
 
     def run(self, finish: Callable[[Values], Values]) -> Values:
-        """The outputs and the buffers' new values. They pass through ``finish`` before they get a history."""
+        """Returns the outputs and the buffers' new values, after ``finish`` and with autograd nodes."""
         with autocast.disabled():
             return self._run(finish)
 
@@ -88,12 +91,12 @@ class Call:
             (loss,) = self._seeded
             seeds = {loss: torch.full((), self._assumed_scale, dtype=loss.dtype, device=self._device)}
             result = pending.run(Phase.BOTH, graphs.split(seeds, self._parts, self._symbols))
-            found, self._unscaled = result[0], graphs.gradients(*result[1:])
+            self._unscaled = graphs.gradients(result)
         else:
-            found = pending.run(Phase.FORWARD, [])[0]
+            result = pending.run(Phase.FORWARD, [])
             self._saved = (program, pending)
         variant.expects_backward = False
-        values = moved(graphs.join(found, self._parts, self._symbols), self._device)
+        values = moved(graphs.join(result.outputs, self._parts, self._symbols), self._device)
         if variant.is_guessing:
             self._sums = self._checksums()
         if deferred:
@@ -104,11 +107,12 @@ class Call:
         return values
 
     def _free_cores(self) -> None:
+        """Ends this thread's OpenMP team before a long pass, so that it does not spin beside the workers."""
         if self._native_flops > _LONG_PASS_FLOPS and self.plan.fields.get("threads", 1) > 1:
             end_own_team()
 
     def _forward(self, wanted: Sequence[Value]) -> Forward:
-        """Needs neither this call nor the workers."""
+        """Returns a function that computes ``wanted`` in Python, without keeping this call alive."""
         trace, inputs, seed, symbols, parts = (
             self._trace,
             self._inputs,
@@ -121,27 +125,24 @@ class Call:
         )
 
     def _start(self, seeded: frozenset[Value], deferred: tuple[Value, ...]) -> tuple[Program, Pending]:
+        """Creates the call on the workers. A repetition must keep the microbatches that affect its values."""
         program = self.variant.program(seeded, deferred, self._inputs, self._tensors)
-        count, samples = program.loaded.native.num_microbatches(), self._symbols["B"]
-        used = 1 if program.graphs.manifest["whole_batch"] else count
-        if program.graphs.mixes_samples:  # batch normalization needs two, and the same ones when repeated
-            earlier = len(self._normalized) if program.plan.normalizes_parts else 0
-            used = min(used, earlier or max(1, samples // 2))
-        if self._parts and self._trace.draws and self._device.type != "cpu":  # its masks depend on the parts
-            if (filled := sum(map(bool, self._parts))) > used:
-                raise Error("its repetition would have fewer microbatches", code="unsupported")
-            used = filled
-        parts = [samples // used + (index < samples % used) for index in range(used)]
-        if used > 1 and program.graphs.skips_rows and self._device.type == "cpu":
-            parts = program.loaded.native.balanced_sizes(self._tensors, self._inputs) or parts
-        normalized = parts if program.plan.normalizes_parts else [samples]
-        if program.graphs.mixes_samples and self._normalized not in ([], normalized):
+        mixes, normalizes_parts = program.graphs.mixes_samples, program.plan.normalizes_parts
+        # A GPU draws its random numbers per microbatch.
+        drawn = sum(map(bool, self._parts)) if self._trace.draws and self._device.type != "cpu" else 0
+        earlier = drawn or (len(self._normalized) if mixes and normalizes_parts else 0)
+        pending = Pending(program.loaded, self._tensors, self._inputs, self._seed, earlier or None)
+        filled = [samples for samples in pending.sizes if samples]
+        if len(filled) < drawn:
+            raise Error("its repetition would have fewer microbatches", code="unsupported")
+        normalized = filled if normalizes_parts else [self._symbols["B"]]
+        if mixes and self._normalized not in ([], normalized):
             raise Error("its repetition would normalize other microbatches", code="unsupported")
-        self._parts, self._normalized = parts + [0] * (count - used), normalized
-        return program, Pending(program.loaded, self._tensors, self._inputs, self._parts, self._seed)
+        self._parts, self._normalized = pending.sizes, normalized
+        return program, pending
 
     def backward(self, seeds: Values, keeps_graph: bool) -> Values:
-        """The gradients of the leaves that ``seeds``, the gradients of some outputs, reach."""
+        """Returns the leaves' gradients, given ``seeds``, the gradients of some outputs."""
         variant = self.variant
         if torch.is_grad_enabled():
             gradients = self.repeat_in_python(seeds, [], "create_graph=True differentiates its backward pass")
@@ -166,7 +167,7 @@ class Call:
         return gradients
 
     def free(self, *unreachable: Value) -> None:
-        """Lets go of the batch once no output can be differentiated any more."""
+        """Frees the batch and the weights once no output can be differentiated any more."""
         self._unreachable.update(unreachable)
         left = set(self.variant.differentiable) - self._unreachable
         if all(self.variant.share_activations([value], self._differentiated) for value in left):
@@ -201,7 +202,7 @@ class Call:
         variant.seeded = seeded
         self._free_cores()
         result = pending.run(phase, program.graphs.split(seeds, self._parts, self._symbols))
-        return program.graphs.gradients(*result[1:])
+        return program.graphs.gradients(result)
 
     def _checksums(self) -> dict[str, str]:
         return {name: str(tensor.sum().item()) for name, tensor in self._tensors.items()}
@@ -225,12 +226,15 @@ class Call:
                 )
 
     def _evaluate(self, wanted: Sequence[Value], given: Values, parts: Sequence[int]) -> list[Tensor]:
-        """A trace holds the CPU's operators."""
+        """Computes ``wanted`` on the CPU, whose operators the trace holds, and moves it to the device."""
         found = reference.evaluate(self._trace, wanted, moved(given, "cpu"), self._symbols, parts)
         return moved(found, self._device)
 
     def repeat_in_python(self, seeds: Values, stops: Sequence[Value], reason: str) -> Values:
-        """Gradients end at the outputs in ``stops``, and the result holds those too."""
+        """Repeats the forward pass in PyTorch, and returns the gradients of the leaves and of ``stops``.
+
+        ``stops`` are outputs through which no gradient flows further. ``reason`` is for the report.
+        """
         self._check(seeds, repeats=True)
         if self._trace.draws and self._device.type != "cpu":
             raise Error(

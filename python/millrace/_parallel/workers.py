@@ -24,7 +24,6 @@ _numbers = itertools.count()
 
 _Graphs = tuple[str, list[int]]
 _Start = tuple[int, dict[str, Tensor], list[Tensor], list[int], int]  # a program's number; see _native.Call
-_Result = tuple[dict[int, list[Tensor]], dict[str, Tensor], dict[tuple[int, int], Tensor]]
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
@@ -47,9 +46,9 @@ class RunnerFollower(Follower):
 
     def run(
         self, number: int, start: _Start | None, phase: _native.Phase, gradients: list[list[Tensor | None]]
-    ) -> _Result:
+    ) -> _native.Result:
         if start is not None:
-            self._calls[number] = _native.Call(self._programs[start[0]], *start[1:])
+            self._calls[number] = _native.Call(self._programs[start[0]], *start[1:], None)
         return self._runner.run(self._calls[number], phase, gradients)
 
     def forget(self, numbers: list[int]) -> None:
@@ -174,20 +173,28 @@ class Loaded:
 
 
 class Pending:
-    """A call on the workers, which keep its activations while this lives."""
+    """A call on the workers, which keep its activations while this lives.
+
+    ``sizes`` has the samples of each microbatch. At most ``max_filled`` of them get any.
+    """
 
     def __init__(
-        self, program: Loaded, tensors: dict[str, Tensor], inputs: list[Tensor], parts: list[int], seed: int
+        self,
+        program: Loaded,
+        tensors: dict[str, Tensor],
+        inputs: list[Tensor],
+        seed: int,
+        max_filled: int | None,
     ) -> None:
         self._workers = program.workers
-        self._native = _native.Call(program.native, tensors, inputs, parts, seed)
-        self._number = self._workers.number_for(self)
-        self._start: _Start | None = (program.number, tensors, inputs, parts, seed)
+        self._native = _native.Call(program.native, tensors, inputs, [], seed, max_filled)
+        self.sizes, self._number = self._native.sizes, self._workers.number_for(self)
+        self._start: _Start | None = (program.number, tensors, inputs, self.sizes, seed)
 
-    def run(self, phase: _native.Phase, gradients: list[list[Tensor | None]]) -> _Result:
-        """As ``Runner.run``, of all processes. Only the weights' gradients outlast the next call."""
+    def run(self, phase: _native.Phase, gradients: list[list[Tensor | None]]) -> _native.Result:
+        """Runs a phase in all processes. Of its result, only the weights' gradients outlast the next one."""
         start, self._start = self._start, None
-        (outputs, of_weights, of_inputs), *others = self._workers.everywhere(
+        results = self._workers.everywhere(
             lambda runner: runner.run(self._native, phase, gradients),
             RunnerFollower.run,
             self._number,
@@ -195,10 +202,4 @@ class Pending:
             phase,
             gradients,
         )
-        for their_outputs, their_weights, their_inputs in others:
-            outputs |= their_outputs
-            for name, term in their_weights.items():
-                of_weights[name] = of_weights[name].add_(term) if name in of_weights else term.clone()
-            for key, term in their_inputs.items():
-                of_inputs[key] = of_inputs[key] + term if key in of_inputs else term
-        return outputs, of_weights, of_inputs
+        return _native.join_results(results) if len(results) > 1 else results[0]

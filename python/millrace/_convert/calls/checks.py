@@ -171,10 +171,10 @@ def check_graphs(
     with check.running_graphs():
         runner = _native.Runner(json.dumps({"parallel": {"workers": 1}}), None)
         program = runner.load(graphs.native, expected.tensors, None)
-        call = _native.Call(program, expected.tensors, expected.inputs, parts, 0)
-        actual = graphs.join(runner.run(call, _native.Phase.FORWARD, [])[0], parts, symbols)
+        call = _native.Call(program, expected.tensors, expected.inputs, parts, 0, None)
+        actual = graphs.join(runner.run(call, _native.Phase.FORWARD, []).outputs, parts, symbols)
         if seeded:
             seeds = graphs.split(expected.seeds(actual), parts, symbols)
-            actual |= graphs.gradients(*runner.run(call, _native.Phase.BACKWARD, seeds)[1:])
+            actual |= graphs.gradients(runner.run(call, _native.Phase.BACKWARD, seeds))
     layers = parameter_layers(graphs.manifest)
     expected.compare(expected.result(actual), lambda name: f"layer {layers.get(name, name)}")

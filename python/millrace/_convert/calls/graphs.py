@@ -1,6 +1,5 @@
 """The layers that compute some of a trace's values, and how their microbatches are joined."""
 
-import functools
 import json
 import math
 from collections.abc import Collection, Mapping, Sequence
@@ -9,6 +8,7 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
+from ... import _native
 from ..ir import half, sizes
 from ..ir.graph import Value, dependents, map_leaves, to_json
 from ..ir.model_format import GraphEntry, Header, JsonArgument, Manifest, has_batch_norm, value_name
@@ -40,11 +40,6 @@ class CallGraphs:
     @property
     def mixes_samples(self) -> bool:
         return has_batch_norm(self.manifest)
-
-    @functools.cached_property
-    def skips_rows(self) -> bool:
-        nodes = (node for layer in self.manifest["layers"] for node in layer["forward"]["nodes"])
-        return any(node["op"] == "millrace::live_rows" for node in nodes)
 
     def join(
         self, found: Mapping[int, Sequence[Tensor]], parts: Sequence[int], symbols: Mapping[str, int]
@@ -87,9 +82,8 @@ class CallGraphs:
                 first += part
         return result
 
-    def gradients(
-        self, of_weights: Mapping[str, Tensor], of_inputs: Mapping[tuple[int, int], Tensor]
-    ) -> dict[Value, Tensor]:
+    def gradients(self, result: _native.Result) -> dict[Value, Tensor]:
+        of_weights, of_inputs = result.weight_gradients, result.input_gradients
         found = {self.trace.sources[name]: gradient for name, gradient in of_weights.items()}
         for index in {index for index, _ in of_inputs}:
             value = self.trace.inputs[index]
