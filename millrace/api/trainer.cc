@@ -45,6 +45,9 @@ void check_model_takes(const Model& model, const char* what) {
 }
 
 Batch training_batch(const Batch& batch, const Model& model) {
+  if (model.layers.empty()) {  // nothing reads the batch
+    return batch;
+  }
   check_model_takes(model, "single batches");
   if (!batch.target.defined() && model.converted == nullptr) {
     throw Error(ErrorCode::kInvalidArgument, "step() needs a batch with targets");
@@ -67,6 +70,15 @@ std::shared_ptr<Workload> streamed_workload(RunConfig& config, Model model, cons
   set_up_model(model, config);
   DataSplits data{internal::dataset_of(example, model), nullptr};
   return std::make_shared<Workload>(Workload{std::move(data), std::move(model), true});
+}
+
+// The model has only a name. Also makes `config` that of this model.
+std::shared_ptr<Workload> external_workload(RunConfig& config, const ExternalModel& external) {
+  auto workload = std::make_shared<Workload>();
+  workload->model.name = external.name;
+  workload->streamed = true;
+  config = config_of_given(config, workload->model);
+  return workload;
 }
 
 StateDict cloned(StateDict state) {
@@ -128,6 +140,13 @@ Trainer::Trainer(const RunConfig& config, Model model, const Batch& example,
   RunConfig own = config;
   std::shared_ptr<Workload> workload = streamed_workload(own, std::move(model), example);
   impl_ = std::make_unique<Impl>(std::move(own), std::move(workload), std::move(options));
+}
+
+Trainer::Trainer(const RunConfig& config, ExternalModel model, TrainerOptions options) {
+  RunConfig own = config;
+  std::shared_ptr<Workload> workload = external_workload(own, model);
+  impl_ = std::make_unique<Impl>(std::move(own), std::move(workload), std::move(options));
+  set_external_model(std::move(model));
 }
 
 Trainer::~Trainer() = default;
@@ -373,6 +392,13 @@ void Trainer::replace_model(const RunConfig& config, Model model, const Batch& e
   impl_->guarded([&] { impl_->replace_model(own, workload, optimizer_state); });
 }
 
+void Trainer::replace_model(const RunConfig& config, ExternalModel model) {
+  RunConfig own = config;
+  const std::shared_ptr<Workload> workload = external_workload(own, model);
+  set_external_model(std::move(model));
+  impl_->guarded([&] { impl_->replace_model(own, workload, {}); });
+}
+
 void Trainer::set_graphs(const std::string& manifest, const StateDict& tensors) {
   const auto lock = impl_->lock();
   impl_->check_allowed("set_graphs");
@@ -403,6 +429,7 @@ void Trainer::set_external_model(ExternalModel model) {
         "set_external_model() needs both functions, and a trainer that was given an example batch");
   }
   impl_->control().external = std::move(model);
+  impl_->control().update = nullptr;
 }
 
 void Trainer::set_user_state(std::function<std::string()> text,

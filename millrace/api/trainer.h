@@ -89,6 +89,9 @@ class Trainer {
   Trainer(const RunConfig& config, Model model, DataSplits data, TrainerOptions options = {});
   // Trains on the batches and streams that later calls pass. `example` is what is profiled.
   Trainer(const RunConfig& config, Model model, const Batch& example, TrainerOptions options = {});
+  // The caller makes the steps, in a single process. Nothing is profiled or planned, and batches
+  // may be empty. load_state() only marks the caller's state as changed.
+  Trainer(const RunConfig& config, ExternalModel model, TrainerOptions options);
   ~Trainer();  // calls close() and ignores its errors
   Trainer(Trainer&&) noexcept;
   Trainer& operator=(Trainer&&) noexcept;
@@ -192,17 +195,20 @@ class Trainer {
   // trainer that was given an example. The number of workers stays.
   void replace_model(const RunConfig& config, Model model, const Batch& example,
                      const StateDict& optimizer_state = {});
+  // Continues at the same position, with steps that the caller makes. Process 0 calls this, and
+  // the others call close().
+  void replace_model(const RunConfig& config, ExternalModel model);
   // Gives a converted model its graphs for evaluation or prediction (docs/model-folder.md).
   void set_graphs(const std::string& manifest, const StateDict& tensors);
   // Later steps run these graphs, on the same weights and plan. Their layers must have the names,
   // parameters and buffers of the model's. Not from a callback of fit(), which has read ahead.
   void set_training_graphs(const std::string& manifest, const StateDict& tensors);
-  // The caller makes the steps; the trainer's own model is a placeholder without weights, and
-  // load_state() only marks the caller's as changed. Call it before planning, in a single process,
-  // or before replace_model() in process 0, while the others call close().
+  // Has the effect of the constructor that takes an ExternalModel, if it is called before planning.
+  // Otherwise the next replace_model() acts as its overload. The trainer's own model does not run.
   void set_external_model(ExternalModel model);
 
-  // Process 0 calls these for every checkpoint, and `text` again after the callbacks of that step.
+  // Process 0 calls `tensors` and then `text` for every checkpoint, and `text` again after the
+  // callbacks of that step.
   void set_user_state(std::function<std::string()> text, std::function<StateDict()> tensors = {});
   // That of the resumed checkpoint: once, and before training.
   UserState take_user_state();

@@ -188,7 +188,7 @@ std::string measured_step_text(const Trace& measured) {
   return has_too_few_steps(measured) ? kTooFewSteps : format_seconds(measured.step_s);
 }
 
-// The plan of such a run is that of a placeholder.
+// Such a run is neither planned nor timed.
 bool trained_in_python(const RunReport& report) {
   return !report.explanation.empty() && !has_events(report.measured);
 }

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <functional>
+#include <string>
 
 #include "millrace/core/events.h"
 #include "millrace/model/model.h"
@@ -16,6 +17,7 @@ struct ExternalModel {
   std::function<StepEvent(double lr_scale)> step;
   // The tensors for a checkpoint. When it resumes, the caller loads them itself.
   std::function<StateDict()> state;
+  std::string name{};  // in checkpoints; set_external_model() keeps that of the trainer's model
 };
 
 }  // namespace millrace

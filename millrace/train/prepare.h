@@ -85,6 +85,7 @@ struct ResolvedRun {
   int threads = 1;  // of each rank; decided before the profile and the plan, which record it
   bool pins_threads = false;
   std::vector<std::string> important_notes{};  // those of `notes` that brief output shows too
+  bool is_planned = true;  // false for an ExternalModel: no cluster, profile or prediction
 
   void add_important_note(const std::string& note) {
     notes.push_back(note);

@@ -1,4 +1,8 @@
 // Reading, writing, updating and saving a Trainer's state from outside.
+#include <ATen/ops/scalar_tensor.h>
+
+#include <filesystem>
+
 #include "tests/api/layouts.h"
 
 namespace millrace::testing {
@@ -29,6 +33,33 @@ TEST_F(TrainerState, ACustomUpdateEqualsTheBuiltinOne) {
     });
     expect_state(found, after_steps(layout, 5));
   }
+}
+
+TEST_F(TrainerState, AnExternalModelTrainsAndResumesWithoutAProfile) {
+  const TemporaryFolder folder;
+  const RunConfig config = config_of({"workers=1"});
+  const at::Tensor calls = at::scalar_tensor(0, at::kLong);
+  const auto step = [&calls](double /*lr_scale*/) {
+    calls.add_(1);
+    return StepEvent();
+  };
+  const ExternalModel external{step,
+                               [&calls] {
+                                 return StateDict{{"calls", calls}};
+                               },
+                               "classifier"};
+
+  Trainer adapted(config, classifier(), labelled(0), {.run_dir = folder.path("run")});
+  adapted.set_external_model(external);
+  EXPECT_EQ(fit_steps(adapted, 3).steps, 3);
+  adapted.close();
+  EXPECT_FALSE(std::filesystem::exists(folder.path("run/profile.json")));
+
+  Trainer resumed(config, external, {.resume = folder.path("run")});
+  EXPECT_EQ(caught([&] { resumed.aliases(); }).code(), ErrorCode::kUnsupported);
+  resumed.step({});
+  EXPECT_EQ(resumed.steps_done(), 4);
+  EXPECT_EQ(resumed.read_state({"calls"}).at("calls").item<int64_t>(), 4);
 }
 
 TEST_F(TrainerState, AnUpdateMayComputeItsGradientsAgain) {

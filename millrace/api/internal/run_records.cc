@@ -84,11 +84,11 @@ std::string resume_advice(const ResolvedRun& run, const std::string& run_dir) {
 
 // `page`: the report; empty if it was not written.
 std::string describe_result(const ResolvedRun& run, const TrainResult& result,
-                            const std::string& page, bool has_prediction) {
+                            const std::string& page) {
   const DoneEvent& done = result.done;
   std::string text =
       fmt::format("trained   {} in {}", counted(done.steps, "step"), format_seconds(done.train_s));
-  if (has_prediction && run.predicted.step_s > 0 && has_steady_time(result)) {
+  if (run.predicted.step_s > 0 && has_steady_time(result)) {
     text += fmt::format("; {} per step, {:+.0f}% against the prediction",
                         format_seconds(result.measured.step_s),
                         100 * (result.measured.step_s / run.predicted.step_s - 1));
@@ -104,6 +104,9 @@ std::string describe_result(const ResolvedRun& run, const TrainResult& result,
 }  // namespace
 
 void announce_plan(const ResolvedRun& run, int num_processes, const Callback& callback) {
+  if (!run.is_planned) {
+    return;
+  }
   callback.on_summary(describe(run));
   std::string text;
   for (const std::string& note : run.important_notes) {
@@ -117,9 +120,16 @@ void write_run_inputs(const std::string& dir, const ResolvedRun& run) {
     write_file_atomically(dir + "/" + file, to_json(value) + "\n");
   };
   write_file_atomically(dir + "/" + kConfigFile, to_toml(to_value(run.config)));
+  write(kPlanFile, to_value(run.plan));
+  if (!run.is_planned) {
+    for (const char* outdated : {kPredictionFile, kPlanTextFile}) {
+      std::error_code ignored;
+      fs::remove(dir + "/" + outdated, ignored);
+    }
+    return;
+  }
   write(kProfileFile, to_value(run.profile));
   write(kClusterFile, to_value(run.cluster));
-  write(kPlanFile, to_value(run.plan));
   write_file_atomically(dir + "/" + kPlanTextFile, describe(run));
   write_prediction(dir, run.predicted.trace);
 }
@@ -135,8 +145,7 @@ void write_counters(World& world, const std::string& dir, const Callback& callba
   }
 }
 
-void finish_run(const ResolvedRun& run, const TrainResult& result, const Callback& callback,
-                bool has_external_model) {
+void finish_run(const ResolvedRun& run, const TrainResult& result, const Callback& callback) {
   const DoneEvent& done = result.done;
   // The checkpoint is complete, so what fails from here on does not fail the run.
   const auto attempt = [&callback](const char* what, const auto& write) {
@@ -151,22 +160,17 @@ void finish_run(const ResolvedRun& run, const TrainResult& result, const Callbac
     attempt("trace",
             [&] { write_file_atomically(trace_file, to_json(to_value(result.measured)) + "\n"); });
   }
-  if (has_external_model) {  // they describe the placeholder
-    std::error_code ignored;
-    fs::remove(done.run_dir + "/" + kPredictionFile, ignored);
-    fs::remove(done.run_dir + "/" + kPlanTextFile, ignored);
-  } else if (const std::string advice = prediction_advice(run, result); !advice.empty()) {
+  if (const std::string advice = prediction_advice(run, result); !advice.empty()) {
     callback.on_detail(advice);
   }
   callback.on_done(done);
   std::string page;  // reads the line that on_done logged
   attempt("report", [&] { page = write_report(done.run_dir); });
 
-  const std::string text = describe_result(run, result, page, !has_external_model);
-  callback.on_summary(has_external_model
-                          ? text
-                          : stage_table(run.plan, run.predicted.trace, result.measured) + "\n" +
-                                text);
+  const std::string text = describe_result(run, result, page);
+  callback.on_summary(run.is_planned ? stage_table(run.plan, run.predicted.trace, result.measured) +
+                                           "\n" + text
+                                     : text);
   callback.on_brief(text);
 }
 

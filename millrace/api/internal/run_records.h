@@ -9,7 +9,7 @@
 
 namespace millrace::internal {
 
-// Passes the plan to `callback`, in full and in brief.
+// Passes the plan to `callback`, in full and in brief, if the run was planned.
 void announce_plan(const ResolvedRun& run, int num_processes, const Callback& callback);
 
 // Writes configuration, profile, cluster, plan and prediction.
@@ -20,8 +20,7 @@ void write_counters(World& world, const std::string& dir, const Callback& callba
 
 // Writes the trace and the report, and passes the end of the run to `callback`. A failure to
 // write either is only a note.
-void finish_run(const ResolvedRun& run, const TrainResult& result, const Callback& callback,
-                bool has_external_model);
+void finish_run(const ResolvedRun& run, const TrainResult& result, const Callback& callback);
 
 // Passes the measured and predicted times of steps `first` to `last` to `callback`.
 void compare_first_steps(const ResolvedRun& run, const Trace& measured, int64_t first, int64_t last,

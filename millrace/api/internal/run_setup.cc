@@ -86,13 +86,8 @@ int64_t model_memory_of(const RunSetup& setup, const std::optional<ResumePoint>&
 
 void report_changes(const ResumePoint& point, const RunSetup& setup, const RunIdentity& identity) {
   const Workload& workload = *setup.workload;
-  CheckpointManifest compared = point.manifest;
-  if (setup.has_external_model) {  // its owner compares them
-    compared.tensors.clear();
-    compared.optimizer = setup.config.train.optimizer;
-  }
   const std::vector<IdentityDifference> changes =
-      check_resume(compared, workload.model, setup.config.train,
+      check_resume(point.manifest, workload.model, setup.config.train,
                    workload.streamed ? std::nullopt : std::optional(workload.data.train->size()),
                    point.path, identity);
   if (point.manifest.version == 1) {
@@ -102,6 +97,17 @@ void report_changes(const ResumePoint& point, const RunSetup& setup, const RunId
   } else if (!changes.empty()) {
     setup.options.callback.on_note("changed since the checkpoint: " + describe(changes));
   }
+}
+
+// Collective. Finds the checkpoint to resume. From here on, notes are also added to `notes`.
+std::optional<ResumePoint> begin_set_up(RunSetup& setup, std::vector<std::string>& notes) {
+  World* world = setup.options.world;
+  setup.options.callback.on_note.append(
+      [&notes](const std::string& note) { notes.push_back(note); });
+  const bool repeats =
+      broadcast(world, setup.directory != nullptr && setup.directory->repeats(), kPatienceS);
+  const std::string where = setup.directory != nullptr ? setup.directory->resume() : setup.resume;
+  return find_resume_point(world, where, !repeats);
 }
 
 }  // namespace
@@ -120,12 +126,7 @@ PreparedRun set_up_run(RunSetup setup) {
   World* world = setup.options.world;
   const Callback callback = setup.options.callback;
   std::vector<std::string> notes;
-  setup.options.callback.on_note.append(
-      [&notes](const std::string& note) { notes.push_back(note); });
-  const bool repeats =
-      broadcast(world, setup.directory != nullptr && setup.directory->repeats(), kPatienceS);
-  const std::string where = setup.directory != nullptr ? setup.directory->resume() : setup.resume;
-  std::optional<ResumePoint> point = find_resume_point(world, where, !repeats);
+  std::optional<ResumePoint> point = begin_set_up(setup, notes);
   if (point) {
     inherit_data_options(point->manifest, setup.config);
   }
@@ -184,6 +185,35 @@ PreparedRun set_up_run(RunSetup setup) {
         "this process made another plan than process 0; use one version of Millrace on all hosts");
   }
   return {std::move(run), setup.workload, std::move(point), std::move(notes)};
+}
+
+PreparedRun set_up_unplanned_run(RunSetup setup) {
+  if (setup.options.world != nullptr && setup.options.world->spans_processes()) {
+    throw Error(ErrorCode::kUnsupported, "an external model trains in a single process");
+  }
+  PreparedRun prepared{.run = {}, .workload = setup.workload, .resume = {}, .notes = {}};
+  prepared.resume = begin_set_up(setup, prepared.notes);
+  ResolvedRun& run = prepared.run;
+  // The caller compares its model and optimizer with the checkpoint's.
+  const auto is_of_model = [](const auto& entry) { return entry.first.starts_with("graph."); };
+  run.identity = run_identity(setup.config, *setup.workload);
+  std::erase_if(run.identity.values, is_of_model);
+  if (std::optional<ResumePoint> compared = prepared.resume) {
+    std::erase_if(compared->manifest.identity.values, is_of_model);
+    compared->manifest.tensors.clear();
+    compared->manifest.optimizer = setup.config.train.optimizer;
+    report_changes(*compared, setup, run.identity);
+  }
+  run.is_planned = false;
+  run.workload = setup.workload;
+  run.plan.stages = {{.layers = {"python"}, .ranks = {0}}};
+  run.config = setup.config;
+  run.config.parallel.replan = "never";
+  TrainConfig& train = run.config.train;
+  train.precision = Precision::kFull;
+  // Memory is not predicted, so only the user can say that a copy of the state fits.
+  train.checkpoint_in_background = train.checkpoint_in_background.value_or(false);
+  return prepared;
 }
 
 ResolvedRun replan_for_survivors(const ResolvedRun& before, std::shared_ptr<Workload> workload,

@@ -20,7 +20,6 @@ struct RunSetup {
   PrepareOptions options;
   const RunDirectory* directory = nullptr;  // in process 0
   std::string resume;                       // as the user gave it
-  bool has_external_model = false;
 };
 
 struct PreparedRun {
@@ -32,6 +31,8 @@ struct PreparedRun {
 
 // Rejects a checkpoint or a process that does not fit before anything is measured.
 PreparedRun set_up_run(RunSetup setup);
+// The same for an ExternalModel. Nothing is measured, and the plan is one stage on one rank.
+PreparedRun set_up_unplanned_run(RunSetup setup);
 
 // For RunStart::settings.
 std::string settings_digest(const RunIdentity& identity);

@@ -46,9 +46,9 @@ void Trainer::Impl::serve(const ForwardedCall& call) {
 
 StateDict Trainer::Impl::read_state(const std::vector<std::string>& names) {
   const std::set<std::string> wanted(names.begin(), names.end());
-  Session& session = loop().session();
+  const StepBackend& backend = loop().active().backend();
   StateDict state;
-  StateTransfer(session.world(), session.state().pieces())
+  StateTransfer(backend.world(), backend.read_state(/*divides=*/false))
       .run([&](const std::string& name) { return wanted.contains(name); },
            [&](const TensorEntry& entry, const at::Tensor& tensor) { state[entry.name] = tensor; });
   return state;

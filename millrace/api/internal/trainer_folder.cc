@@ -6,7 +6,6 @@
 #include <utility>
 
 #include "millrace/api/internal/run_records.h"
-#include "millrace/api/internal/run_setup.h"
 #include "millrace/api/internal/trainer_impl.h"
 #include "millrace/base/file.h"
 #include "millrace/report/run_folder.h"
@@ -39,7 +38,7 @@ void Trainer::Impl::start(const std::function<bool()>& is_finished) {
   loop();
   int64_t last_logged = 0;
   if (has_weights) {  // which an unusable folder must not cost
-    in_process_0(loop_->session().world(), [&] { last_logged = open_folder(is_finished); });
+    in_process_0(loop_->active().world(), [&] { last_logged = open_folder(is_finished); });
   } else if (directory_) {
     last_logged = open_folder(is_finished);
   }
@@ -117,7 +116,7 @@ void Trainer::Impl::save(const std::string& run_dir) {
   }
   std::optional<internal::FolderLock> lock;
   std::error_code ignored;
-  in_process_0(loop().session().world(), [&] {
+  in_process_0(loop().active().world(), [&] {
     if (run_dir.empty() || std::filesystem::equivalent(run_dir, run_dir_, ignored)) {
       return;
     }

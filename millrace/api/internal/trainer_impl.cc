@@ -6,7 +6,6 @@
 #include <utility>
 
 #include "millrace/api/internal/run_records.h"
-#include "millrace/api/internal/run_setup.h"
 #include "millrace/base/heap.h"
 #include "millrace/comm/world_collectives.h"
 #include "millrace/config/load.h"
@@ -19,8 +18,6 @@
 
 namespace millrace {
 namespace {
-
-constexpr double kPlaceholderProfileS = 0.001;
 
 JobPhase job_phase(RunPhase phase) {
   if (phase == RunPhase::kTraining) {
@@ -154,7 +151,7 @@ void Trainer::Impl::run_guarded(const std::function<void()>& work) {
 void Trainer::Impl::handle_failure(const Error& error) {
   if (depth_ > 0) {  // the outer call still uses the loop
     if (loop_) {
-      loop_->session().world().abort(error);
+      loop_->active().world().abort(error);
     }
     events_.set_fatal(std::current_exception());
     return;
@@ -194,7 +191,7 @@ TrainingLoop& Trainer::Impl::loop() {
     }
     membership_.planned(prepared_->plan, prepared_->reductions);
     loop_.emplace(*prepared_, membership_.world(), callback_, recovery_hooks(), &control_);
-    release_unused_data(*prepared_, *prepared_workload_, loop_->session().world());
+    release_unused_data(*prepared_, *prepared_workload_, loop_->active().world());
     if (resume_) {
       for (const std::string& note : loop_->resume(*std::exchange(resume_, std::nullopt))) {
         callback_.on_note(start_notes_.emplace_back(note));
@@ -268,8 +265,7 @@ void Trainer::Impl::finish(const TrainResult& result) {
     if (World* world = membership_.world(); world != nullptr && result.done.steps > 0) {
       internal::write_counters(*world, run_dir_, callback_);
     }
-    loop().relay().run_callbacks(
-        [&] { internal::finish_run(run(), result, callback_, control_.has_external_model()); });
+    loop().relay().run_callbacks([&] { internal::finish_run(run(), result, callback_); });
   } catch (const Error& error) {
     // The work is done, and such a run does not end for a lost process.
     if (!config_.parallel.replicates() ||
@@ -279,41 +275,42 @@ void Trainer::Impl::finish(const TrainResult& result) {
   }
 }
 
-void Trainer::Impl::replace_model(RunConfig config, std::shared_ptr<Workload> workload,
-                                  const StateDict& optimizer_state) {
-  if (!control_.has_external_model()) {
-    config = with_process_workers(std::move(config), place_.num_processes);
-  }
+// Adapts the configuration of a new model to the processes and workers that the run has now.
+RunConfig Trainer::Impl::for_same_workers(RunConfig config) {
+  config = with_process_workers(std::move(config), place_.num_processes);
   if (regrouped_) {
     config_ = with_fewer_workers(config_, run().config.parallel.workers);
     config = with_fewer_workers(config, config_.parallel.workers);
   }
-  if (!streamed() || (membership_.world() != nullptr && !control_.has_external_model() &&
-                      config.parallel.workers != config_.parallel.workers)) {
+  if (!streamed() ||
+      (membership_.world() != nullptr && config.parallel.workers != config_.parallel.workers)) {
     throw RecoverableError(Error(ErrorCode::kInvalidArgument,
                                  "replace_model() needs a trainer that was given an example batch, "
                                  "and the same number of workers"));
   }
-  caller_recovers_ = false;
   config.train.init_weights.clear();
   if (!config.parallel.boundary_ratio &&
       config.parallel.boundary_codec == config_.parallel.boundary_codec) {
     config.parallel.boundary_ratio = run().config.parallel.boundary_ratio;  // may be a checkpoint's
   }
+  return config;
+}
+
+void Trainer::Impl::replace_model(RunConfig config, std::shared_ptr<Workload> workload,
+                                  const StateDict& optimizer_state) {
+  if (control_.external) {  // the other processes are closing
+    loop().active().end_session();
+    membership_.continue_alone();
+    loop_->active().set_processes(nullptr);
+  } else {
+    config = for_same_workers(std::move(config));
+  }
+  caller_recovers_ = false;
   loop().replace_run([&] {
-    if (control_.has_external_model()) {
-      membership_.continue_alone();
-    }
     config_ = std::move(config);
     agree_on_batch();
     prepared_workload_ = workload_ = std::move(workload);
-    prepared_ = internal::set_up_run({.config = config_,
-                                      .workload = workload_,
-                                      .optimizer_state = optimizer_state,
-                                      .options = prepare_options(),
-                                      .directory = nullptr,
-                                      .resume = ""})
-                    .run;
+    prepared_ = set_up(optimizer_state, /*continues=*/true).run;
     membership_.planned(prepared_->plan, prepared_->reductions);
     return *prepared_;
   });
@@ -382,13 +379,20 @@ void Trainer::Impl::agree_on_batch() {
   }
 }
 
-PrepareOptions Trainer::Impl::prepare_options() {
-  return {.cache_dir = default_cache_dir(),
-          .fresh = options_.fresh,
-          .profile_s = control_.has_external_model() ? kPlaceholderProfileS : options_.profile_s,
-          .callback = callback_,
-          .world = membership_.joined(),
-          .profile_file = options_.profile};
+// `continues`: the run is under way, so neither its folder nor a checkpoint is read.
+internal::PreparedRun Trainer::Impl::set_up(const StateDict& optimizer_state, bool continues) {
+  return (control_.external ? internal::set_up_unplanned_run : internal::set_up_run)(
+      {.config = config_,
+       .workload = workload_,
+       .optimizer_state = optimizer_state,
+       .options = {.cache_dir = default_cache_dir(),
+                   .fresh = options_.fresh,
+                   .profile_s = options_.profile_s,
+                   .callback = callback_,
+                   .world = membership_.joined(),
+                   .profile_file = options_.profile},
+       .directory = directory_ && !continues ? &*directory_ : nullptr,
+       .resume = continues ? "" : options_.resume});
 }
 
 void Trainer::Impl::prepare_run() {
@@ -405,14 +409,7 @@ void Trainer::Impl::prepare_run() {
   if (const std::string note = membership_.network_note(); !note.empty()) {
     callback_.on_detail(note);
   }
-  internal::PreparedRun prepared =
-      internal::set_up_run({.config = config_,
-                            .workload = workload_,
-                            .optimizer_state = options_.optimizer_state,
-                            .options = prepare_options(),
-                            .directory = directory_ ? &*directory_ : nullptr,
-                            .resume = options_.resume,
-                            .has_external_model = control_.has_external_model()});
+  internal::PreparedRun prepared = set_up(options_.optimizer_state, /*continues=*/false);
   prepared_workload_ = std::move(prepared.workload);
   resume_ = std::move(prepared.resume);
   start_notes_ = std::move(prepared.notes);

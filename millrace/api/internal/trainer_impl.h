@@ -14,6 +14,7 @@
 
 #include "millrace/api/internal/event_dispatch.h"
 #include "millrace/api/internal/run_directory.h"
+#include "millrace/api/internal/run_setup.h"
 #include "millrace/api/trainer.h"
 #include "millrace/report/output.h"
 #include "millrace/train/loop/training_loop.h"
@@ -103,7 +104,8 @@ class Trainer::Impl {
   void finish(const TrainResult& result);
   void check_not_preparing() const;
   void serve(const ForwardedCall& call);
-  PrepareOptions prepare_options();
+  internal::PreparedRun set_up(const StateDict& optimizer_state, bool continues);
+  RunConfig for_same_workers(RunConfig config);
   void leave();
   void check_threads() const;
   void join();

@@ -25,6 +25,9 @@ constexpr int kLastBatchLane = std::numeric_limits<uint16_t>::max();
 constexpr std::size_t kMostShardErrorBytes = 1 << 16;
 
 void check_streamed_batch(const Batch& batch, const Model& model) {
+  if (model.layers.empty()) {  // nothing reads the batch
+    return;
+  }
   if (model.converted != nullptr) {
     model.converted->signature.check(batch);
   } else if (!batch.input.defined() || batch.input.dim() == 0 || batch.samples() == 0) {

@@ -47,7 +47,9 @@ class SharedEpoch final : public StepSource {
   bool is_sharded() const { return shards_ != nullptr && shards_->epoch_state.has_value(); }
   bool is_copied() const { return shards_ != nullptr && shards_->copies.is_active; }
   bool all_read() const { return is_sharded() || is_copied(); }
-  bool is_asynchronous() const { return active_.session().has_flush() && !active_.can_pause(); }
+  bool is_asynchronous() const {
+    return active_.session().has_flush() && !active_.session().can_pause();
+  }
   const Model& model() const;
   bool needs_whole_batches() const;
   bool reads_by_index(int64_t epoch);

@@ -10,6 +10,8 @@
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/train/coordination.h"
 #include "millrace/train/state/checkpointing.h"
+#include "millrace/train/steps/caller_steps.h"
+#include "millrace/train/steps/session_steps.h"
 
 namespace millrace {
 namespace {
@@ -36,6 +38,13 @@ ActiveRun::ActiveRun(ResolvedRun run, World* processes, const RunControl& contro
   start_run();
 }
 
+Session& ActiveRun::session() const {
+  if (session_ == nullptr) {
+    throw RecoverableError(Error(ErrorCode::kUnsupported, "this needs a model on the workers"));
+  }
+  return *session_;
+}
+
 bool ActiveRun::in_any_process(bool flag) const { return any_process(world(), flag, kPatienceS); }
 
 void ActiveRun::set_training_graphs(const std::string& manifest, const StateDict& tensors) {
@@ -43,7 +52,7 @@ void ActiveRun::set_training_graphs(const std::string& manifest, const StateDict
   Variant variant = known != variants_.end()
                         ? *known
                         : Variant{manifest, read_variant(run_.model(), manifest, tensors)};
-  session_->use_model(*variant.model);
+  session().use_model(*variant.model);
   if (known != variants_.end()) {
     variants_.erase(known);
   } else if (variants_.size() == kMaxVariants) {
@@ -53,40 +62,48 @@ void ActiveRun::set_training_graphs(const std::string& manifest, const StateDict
 }
 
 void ActiveRun::replace(const std::function<ResolvedRun()>& prepare) {
-  const LossScale loss_scale = session_->loss_scale();
+  const LossScale loss_scale = session_ != nullptr ? session_->loss_scale() : LossScale();
   const RunPosition reached = position();
   RunIdentity before = run_.identity;
-  session_.reset();
+  end_session();
   variants_.clear();
   run_ = prepare();
-  if (control_.has_external_model()) {
-    world_ = nullptr;
-  }
   std::erase_if(before.values, [](const auto& entry) {
     return !entry.first.starts_with("stream.") && !entry.first.starts_with("run.");
   });
   run_.identity.values.merge(before.values);
   start_run();
-  session_->set_loss_scale(loss_scale);
+  if (session_ != nullptr) {
+    session_->set_loss_scale(loss_scale);
+  }
   progress_.move_to(reached);
 }
 
 void ActiveRun::start_run() {
-  start_session(session_setup(run_, world_));
-  run_.prepared_data.reset();  // the session keeps what it needs
-  session_->state().load(run_.workload->initial);
-  release_mapped_memory();  // frozen weights of other ranks' layers, which the profiler has read
+  if (control_.external) {
+    backend_ = std::make_unique<CallerSteps>(*control_.external, run_);
+  } else {
+    start_session(session_setup(run_, world_));
+    run_.prepared_data.reset();  // the session keeps what it needs
+    session_->state().load(run_.workload->initial);
+    release_mapped_memory();  // frozen weights of other ranks' layers, which the profiler has read
+  }
   progress_.set_steps_per_epoch(streamed() ? 0 : source_->steps_per_epoch());
+}
+
+void ActiveRun::end_session() {
+  backend_.reset();
+  session_.reset();
 }
 
 void ActiveRun::start_session(SessionSetup setup) {
   setup.recovers = control_.recovers;
   source_.reset();  // it may hold data of the previous session
   session_ = std::make_unique<Session>(setup);
+  backend_ = std::make_unique<SessionSteps>(*session_);
   if (!variants_.empty()) {
     session_->use_model(model());
   }
-  can_pause_ = session_->can_pause();
   if (!streamed()) {
     source_ = session_->data_mode().source(*run_.data().train);
   }
@@ -95,7 +112,7 @@ void ActiveRun::start_session(SessionSetup setup) {
 void ActiveRun::restart_session(const SessionSetup& setup, std::vector<StatePiece> state) {
   const TransientMemory transient;
   const LossScale loss_scale = session_->loss_scale();
-  session_.reset();
+  end_session();
   release_cached_memory(compute_device(setup.train.device, 0));  // of all devices
   start_session(setup);
   session_->set_loss_scale(loss_scale);

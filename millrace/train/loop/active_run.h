@@ -1,5 +1,5 @@
-// ActiveRun: a resolved run, its progress, and the session that executes it. Replanning and
-// recovery replace the plan and the session, so look them up at each use.
+// ActiveRun: a resolved run, its progress, and the backend that executes it. Replanning and
+// recovery replace the plan and the backend, so look them up at each use.
 #pragma once
 
 #include <cstdint>
@@ -12,6 +12,7 @@
 #include "millrace/train/loop/run_control.h"
 #include "millrace/train/loop/run_progress.h"
 #include "millrace/train/prepare.h"
+#include "millrace/train/steps/step_backend.h"
 
 namespace millrace {
 
@@ -30,11 +31,12 @@ class ActiveRun {
   const RunPosition& position() const { return progress_.position(); }
   int64_t step() const { return position().step; }
 
-  Session& session() const { return *session_; }
+  StepBackend& backend() const { return *backend_; }
+  // For what only Millrace's workers can do. Throws RecoverableError if the run has none.
+  Session& session() const;
   const BatchSource& source() const { return *source_; }  // unless streamed()
-  bool can_pause() const { return can_pause_; }
   bool is_computing() const { return session_ != nullptr && session_->is_computing(); }
-  World& world() const { return session_->world(); }
+  World& world() const { return backend_->world(); }
   // The same world, also while there is no session; null for one process.
   World* processes() const { return world_; }
   // Collective.
@@ -51,7 +53,7 @@ class ActiveRun {
   void set_run(ResolvedRun run) { run_ = std::move(run); }
   void set_processes(World* processes) { world_ = processes; }
   // Only one session may listen to the other processes, so the old one must end first.
-  void end_session() { session_.reset(); }
+  void end_session();
   void start_session(SessionSetup setup);
   // Does both. The new session gets `state` and the old one's loss scale.
   void restart_session(const SessionSetup& setup, std::vector<StatePiece> state);
@@ -71,7 +73,7 @@ class ActiveRun {
   std::vector<Variant> variants_;  // the most recently used last
   std::unique_ptr<Session> session_;
   std::unique_ptr<BatchSource> source_;  // of the session
-  bool can_pause_ = false;
+  std::unique_ptr<StepBackend> backend_;
 };
 
 }  // namespace millrace

@@ -48,7 +48,7 @@ void CallRelay::finish_callbacks() {
 }
 
 void CallRelay::forward(const ForwardedCall& call) {
-  active_.session().end_paused_segment();
+  active_.backend().end_paused_segment();
   if (active_.processes() != nullptr) {
     broadcast_call(*active_.processes(), call);
     broadcast_tensors(*active_.processes(), call.tensors);

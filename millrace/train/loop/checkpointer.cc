@@ -2,7 +2,6 @@
 
 #include <fmt/format.h>
 
-#include <algorithm>
 #include <filesystem>
 #include <utility>
 
@@ -20,21 +19,7 @@ std::string checkpoints_of(const std::string& run_dir) { return run_dir + "/chec
 
 std::vector<std::string> Checkpointer::resume(const ResumePoint& point) {
   const CheckpointManifest& manifest = point.manifest;
-  std::vector<std::string> notes;
-  const bool fits = control_.has_external_model() || load_session(active_.session(), point);
-  const std::optional<StaleHalos> stale = active_.session().data_mode().traits().stale_halos;
-  if (stale && (!fits || manifest.replica_tensors.empty())) {
-    notes.push_back(stale->note_if_lost);
-  } else if (!fits) {
-    notes.emplace_back(
-        "the checkpoint's per-replica state is of another rule or layout: all replicas start from "
-        "the consensus weights");
-  }
-  if (manifest.loss_scale) {
-    active_.session().set_loss_scale(
-        {std::clamp(manifest.loss_scale->scale, LossScale::kLeast, LossScale::kMost),
-         manifest.loss_scale->finite_steps});
-  }
+  std::vector<std::string> notes = active_.backend().resume(point);
   active_.progress().move_to(
       {manifest.step, manifest.epoch, manifest.step_in_epoch, active_.position().steps_per_epoch});
   saved_at_ = active_.position();
@@ -78,10 +63,9 @@ CheckpointManifest Checkpointer::manifest_with(const CheckpointManifest& recorde
   return manifest;
 }
 
-// Collective. An external model's memory is not predicted, so only the user can say that a copy
-// fits.
+// Collective.
 bool Checkpointer::allows_background() const {
-  return active_.config().train.checkpoint_in_background.value_or(!control_.has_external_model()) &&
+  return active_.config().train.checkpoint_in_background.value_or(true) &&
          active_.in_any_process(active_.world().leads() && control_.saves_in_background);
 }
 
@@ -92,9 +76,8 @@ void Checkpointer::write(const std::string& run_dir, SaveKind kind) {
   SaveRequest request;
   caller_state_.gather_positions();
   in_process_0(active_.world(), [&] {
-    request.external = control_.has_external_model() ? control_.external.state() : StateDict();
-    caller_state_.record(recorded);
     request.user_tensors = control_.user_tensors ? control_.user_tensors() : StateDict();
+    caller_state_.record(recorded);
   });
   request.dir = checkpoints_of(run_dir);
   request.manifest = manifest_with(recorded);
@@ -104,7 +87,7 @@ void Checkpointer::write(const std::string& run_dir, SaveKind kind) {
       return should_copy_state(active_.run(), active_.world(), bytes, copies_->capacity_bytes());
     };
   }
-  auto saving = std::make_unique<SessionSave>(active_.session(), active_.run().model(),
+  auto saving = std::make_unique<SessionSave>(active_.backend(), active_.run().model(),
                                               active_.config().train, std::move(request));
   const CheckpointEvent event{saving->path(), saving->step()};
   const std::string note = saving->note();

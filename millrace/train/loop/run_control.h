@@ -4,6 +4,7 @@
 
 #include <atomic>
 #include <functional>
+#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
@@ -36,8 +37,7 @@ struct RunControl {
   Handlers<int64_t, int64_t> on_epoch{};
   std::function<std::string()> user_text{};
   std::function<StateDict()> user_tensors{};
-  ExternalModel external{};
-  bool has_external_model() const { return external.step != nullptr; }
+  std::optional<ExternalModel> external{};  // takes effect when a run starts or is replaced
 
   // Makes process 0's call in another process.
   std::function<void(const ForwardedCall&)> serve{};

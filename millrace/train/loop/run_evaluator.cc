@@ -4,7 +4,6 @@
 #include <cmath>
 #include <string_view>
 
-#include "millrace/model/convert/converted.h"
 #include "millrace/train/batches/shared_epoch.h"
 #include "millrace/train/loop/pausing_stream.h"
 
@@ -77,8 +76,7 @@ std::optional<EvalEvent> RunEvaluator::evaluate(BatchStream& stream) {
 std::vector<Tensors> RunEvaluator::predict(BatchStream& stream) {
   // A request that has ended fit() may still stand. Only a new one interrupts.
   const bool was_stopped = is_interrupted();
-  return active_.session().data_mode().predict(stream,
-                                               [&] { return !was_stopped && is_interrupted(); });
+  return active_.backend().predict(stream, [&] { return !was_stopped && is_interrupted(); });
 }
 
 LossSums RunEvaluator::evaluate_until_pause(BatchStream& stream, bool begins) {
@@ -86,15 +84,9 @@ LossSums RunEvaluator::evaluate_until_pause(BatchStream& stream, bool begins) {
   if (begins) {
     shared.begin(0, 0);
   }
-  const ConvertedParts* converted = active_.run().model().converted.get();
   LossSums sums;
-  shared.read([&] {
-    if (converted != nullptr && converted->evaluation == nullptr) {
-      shared.next();  // fails its check, unless the stream pauses
-    } else {
-      sums = active_.session().evaluator().evaluate(shared, [this] { return is_interrupted(); });
-    }
-  });
+  shared.read(
+      [&] { sums = active_.backend().evaluate(shared, [this] { return is_interrupted(); }); });
   return sums;
 }
 

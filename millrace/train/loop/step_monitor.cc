@@ -30,7 +30,7 @@ void StepMonitor::continue_here(int64_t lost_samples) {
 
 void StepMonitor::end_segment() {
   if (!reported_first_steps_ && active_.step() - plan_step_ >= Recorder::kFirstSteps) {
-    report_first_steps(active_.session().tracer().all_recent_steps());
+    report_first_steps(active_.backend().recent_steps(/*of_all_processes=*/true));
   }
 }
 
@@ -49,14 +49,14 @@ void StepMonitor::report_step(StepEvent event) {
   callback_.on_step(event);
   check_finite(event);
   if (!reported_first_steps_ && !active_.world().spans_processes()) {
-    report_first_steps(active_.session().tracer().recent_steps());
+    report_first_steps(active_.backend().recent_steps(/*of_all_processes=*/false));
   }
 }
 
 void StepMonitor::check_finite(const StepEvent& event) {
   const bool finite =
       std::isfinite(event.loss_sum) && std::isfinite(event.gradient_norm.value_or(0));
-  const bool ranks_stop = active_.session().recovers() &&
+  const bool ranks_stop = active_.backend().recovers() &&
                           active_.config().train.on_nonfinite == "stop" && !event.loss_scale;
   // An overflow is ordinary while the loss scale can still fall.
   if ((event.skipped || !finite) && !ranks_stop &&
@@ -70,7 +70,7 @@ void StepMonitor::check_finite(const StepEvent& event) {
                 what +
                     ": training has diverged. Earlier checkpoints are intact; try a smaller "
                     "lr, clip_norm, or on_nonfinite = \"skip\"");
-      if (!active_.session().recovers()) {
+      if (!active_.backend().recovers()) {
         throw Error(*divergence_);
       }
     } else if (!std::exchange(reported_divergence_, true)) {
@@ -83,7 +83,7 @@ void StepMonitor::check_finite(const StepEvent& event) {
 // Under fp16 the ranks skip a step that is not finite, and check_finite() decides
 // whether that is divergence.
 void StepMonitor::throw_failure() {
-  if (const std::optional<Error> failure = active_.session().take_failure()) {
+  if (const std::optional<Error> failure = active_.backend().take_failure()) {
     throw RecoverableError(*failure);
   }
   if (active_.config().train.scales_loss()) {

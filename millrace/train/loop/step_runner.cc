@@ -1,6 +1,5 @@
 #include "millrace/train/loop/step_runner.h"
 
-#include <cmath>
 #include <exception>
 #include <string>
 #include <tuple>
@@ -11,7 +10,6 @@
 #include "millrace/train/batches/shared_epoch.h"
 #include "millrace/train/between_processes.h"
 #include "millrace/train/coordination.h"
-#include "millrace/train/state/load_state.h"
 
 namespace millrace {
 
@@ -34,7 +32,7 @@ void StepRunner::check_custom_update() const {
   refuse_if(!active_.session().has_flush(), "schedule " + active_.run().plan.schedule,
             "parallel.schedule");
   refuse_if(active_.session().has_rule(), "rule " + active_.run().plan.rule, "parallel.rule");
-  refuse_if(!active_.can_pause(), "dynamic load balancing", "parallel.deal");
+  refuse_if(!active_.session().can_pause(), "dynamic load balancing", "parallel.deal");
   refuse_if(active_.run().plan.shard != Shard::kNothing && active_.run().plan.max_replicas() > 1,
             "ZeRO", "parallel.shard");
   refuse_if(train.lr_schedule != "constant", "lr_schedule", "train.lr_schedule");
@@ -43,8 +41,7 @@ void StepRunner::check_custom_update() const {
 }
 
 void StepRunner::load(const StateDict& values) {
-  if (control_.has_external_model() ||
-      load_state(active_.session(), active_.run().model(), active_.config().train, values)) {
+  if (active_.backend().load_state(values)) {
     checkpointer_.forget_last();
     caller_state_.seal_checkpoints();
   }
@@ -53,11 +50,10 @@ void StepRunner::load(const StateDict& values) {
 // Runs a segment of one step. Outside process 0 the event has only the loss and `skipped`.
 StepEvent StepRunner::run_unreported(const TrainSteps& train, const SegmentOptions& options) {
   StepEvent event;
-  active_.session().set_options(options);
-  train(active_.position(), {.on_step = [&event](const StepEvent& own) { event = own; },
-                             .on_stall = callback_.on_stall,
-                             .on_heartbeat = callback_.on_heartbeat});
-  active_.session().set_options({});
+  train(active_.position(), options,
+        {.on_step = [&event](const StepEvent& own) { event = own; },
+         .on_stall = callback_.on_stall,
+         .on_heartbeat = callback_.on_heartbeat});
   monitor_.throw_failure();
   std::tie(event.loss, event.skipped) =
       broadcast(active_.processes(), std::pair(event.loss, event.skipped), kPatienceS);
@@ -123,8 +119,8 @@ StepEvent StepRunner::run_loaded_step(StreamFeed& feed,
   }
   const LrSchedule lr = active_.progress().lr_schedule();
   return run_unreported(
-      [&](const RunPosition& start, const Callback& callback) {
-        return active_.session().train(feed, start, 1, lr, callback, observer);
+      [&](const RunPosition& start, const SegmentOptions& options, const Callback& callback) {
+        return active_.backend().train(feed, start, 1, lr, options, callback, observer);
       },
       {.overrides = &overrides, .keeps_gradients = keeps_gradients});
 }
@@ -164,21 +160,6 @@ StepEvent StepRunner::with_update(const std::function<StepEvent()>& run) {
   return event;
 }
 
-StepEvent StepRunner::run_external_step() {
-  caller_state_.seal_checkpoints();
-  const double lr_scale =
-      active_.progress().lr_schedule().at(active_.step()) / active_.config().train.lr;
-  StepEvent event;
-  in_process_0(active_.world(), [&] { event = control_.external.step(lr_scale); });
-  event.step = active_.step() + 1;
-  event.epoch = active_.position().epoch;
-  event.step_in_epoch = active_.position().step_in_epoch + 1;
-  event.steps_in_epoch = active_.position().steps_per_epoch;
-  // The mean over no targets is NaN, which is no divergence.
-  event.loss_sum = std::isnan(event.loss) ? 0 : event.loss * static_cast<double>(event.samples);
-  return event;
-}
-
 double StepRunner::step(const StepInput& input) {
   return single_step(
       [&](bool keeps_gradients) { return run_step(input, keeps_gradients, nullptr); });
@@ -191,9 +172,7 @@ double StepRunner::step_on(BatchStream& stream) {
 
 double StepRunner::single_step(const std::function<StepEvent(bool keeps_gradients)>& run) {
   caller_state_.discard_user_state();
-  const StepEvent event = control_.has_external_model() ? run_external_step()
-                          : control_.update             ? with_update([&] { return run(true); })
-                                                        : run(false);
+  const StepEvent event = control_.update ? with_update([&] { return run(true); }) : run(false);
   active_.progress().count_single_step();
   relay_.run_callbacks([&] { monitor_.report_step(event); });
   monitor_.throw_failure();
@@ -208,8 +187,8 @@ std::pair<double, StateDict> StepRunner::compute_gradients(const Batch& batch) {
 
 void StepRunner::run_segment(const TrainSteps& train) {
   caller_state_.seal_checkpoints();
-  if (control_.update || control_.has_external_model()) {
-    const StepEvent event = control_.has_external_model() ? run_external_step() : with_update([&] {
+  if (control_.update) {
+    const StepEvent event = with_update([&] {
       return run_unreported(train, {.overrides = &control_.overrides, .keeps_gradients = true});
     });
     active_.progress().advance(1);
@@ -228,7 +207,7 @@ void StepRunner::run_segment(const TrainSteps& train) {
   Callback callback = callback_;
   callback.on_step = [&](const StepEvent& event) {
     move_to_step(event.step);
-    const ScopedValue allowed(control_.allows_calls, !active_.session().is_computing());
+    const ScopedValue allowed(control_.allows_calls, !active_.is_computing());
     monitor_.report_step(event);
     checkpointer_.report_saved();
   };
@@ -236,8 +215,8 @@ void StepRunner::run_segment(const TrainSteps& train) {
     return callback_.should_stop() || control_.stops_early || monitor_.has_diverged() ||
            (monitor_.reported_step() > start.step && checkpointer_.save_time_has_come());
   };
-  active_.session().set_options({.overrides = &control_.overrides, .pauses = control_.pauses});
-  move_to_step(start.step + train(start, callback));
+  const SegmentOptions options{.overrides = &control_.overrides, .pauses = control_.pauses};
+  move_to_step(start.step + train(start, options, callback));
   relay_.finish_callbacks();
   monitor_.throw_failure();
 }

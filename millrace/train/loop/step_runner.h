@@ -16,8 +16,9 @@
 
 namespace millrace {
 
-// Calls Session::train(), and returns the number of steps done.
-using TrainSteps = std::function<int64_t(const RunPosition& start, const Callback& callback)>;
+// Trains a segment from the run's position, and returns the number of steps done.
+using TrainSteps = std::function<int64_t(const RunPosition& start, const SegmentOptions& options,
+                                         const Callback& callback)>;
 
 class StepRunner {
  public:
@@ -33,10 +34,7 @@ class StepRunner {
         monitor_(monitor) {}
 
   // Whether the ranks wait while on_step runs.
-  bool pauses() const {
-    return control_.update || control_.has_external_model() ||
-           (control_.pauses && active_.can_pause());
-  }
+  bool pauses() const { return control_.update || active_.backend().pauses(control_.pauses); }
   // These throw if the optimizer rejects the settings, or if the plan must own the update.
   void check_settings(const std::vector<OptimizerSettings>& groups) const;
   void check_custom_update() const;
@@ -63,7 +61,6 @@ class StepRunner {
                             bool keeps_gradients, UpdateObserver* observer);
   double single_step(const std::function<StepEvent(bool keeps_gradients)>& run);
   StepEvent with_update(const std::function<StepEvent()>& run);
-  StepEvent run_external_step();
 
   ActiveRun& active_;
   RunControl& control_;

@@ -39,9 +39,7 @@ std::vector<std::string> TrainingLoop::resume(const ResumePoint& point) {
 
 void TrainingLoop::replace_run(const std::function<ResolvedRun()>& prepare) {
   active_.replace(prepare);
-  if (control_.has_external_model()) {
-    replanner_.cancel();
-  }
+  replanner_.cancel();
   monitor_.begin_model();
   checkpointer_.forget_last();
   control_.overrides = {};
@@ -83,7 +81,7 @@ TrainResult TrainingLoop::fit(const std::string& run_dir, const EpochStreams* st
     callback_.on_detail(fmt::format("replication sent {} between processes",
                                     format_bytes(static_cast<double>(recovery_.bytes_sent()))));
   }
-  for (const std::string& note : session().data_mode().notes()) {
+  for (const std::string& note : active_.backend().notes()) {
     callback_.on_detail(note);
   }
   result.done.run_dir = run_dir;
@@ -135,7 +133,7 @@ void TrainingLoop::run_epochs(const std::string& run_dir, const EpochStreams* st
   if (streams == nullptr || active_.position().epoch <= progress_.target().last_epoch()) {
     evaluate_test_set(streams, result);
   }
-  result.measured = session().tracer().trace();
+  result.measured = active_.backend().trace();
   if (progress_.is_finished(streams)) {
     progress_.target().finish(active_.position());
   }
@@ -227,9 +225,11 @@ void TrainingLoop::train_source_segment() {
     }
   }
   steps = limit_segment(steps);
-  run_segment([&](const RunPosition& start, const Callback& callback) {
-    return session().train(active_.source(), start.step, steps, callback);
-  });
+  run_segment(
+      [&](const RunPosition& start, const SegmentOptions& options, const Callback& callback) {
+        session().set_options(options);
+        return session().train(active_.source(), start.step, steps, callback);
+      });
 }
 
 // Trains until the stream pauses or ends, or the run does. Returns whether a batch is left.
@@ -252,12 +252,11 @@ bool TrainingLoop::train_until_pause(BatchStream& stream, const std::string& run
                                ? length - position.step_in_epoch
                                : in_whole_rounds(run().plan, kStreamSegmentSteps);
       const int64_t steps = limit_segment(std::min(left, max_steps - position.step));
-      run_segment([&](const RunPosition& start, const Callback& callback) {
-        return session().train(feed, start, steps, progress_.lr_schedule(), callback);
-      });
-      if (control_.has_external_model()) {
-        feed.advance(1);
-      }
+      run_segment(
+          [&](const RunPosition& start, const SegmentOptions& options, const Callback& callback) {
+            return active_.backend().train(feed, start, steps, progress_.lr_schedule(), options,
+                                           callback, nullptr);
+          });
       has_more = feed.load(1) > 0;
       if (has_more && checkpointer_.is_due()) {
         checkpointer_.start_save(run_dir);

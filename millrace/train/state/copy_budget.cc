@@ -84,7 +84,7 @@ bool should_copy_state(const ResolvedRun& run, World& world, int64_t bytes, int6
     return false;
   }
   double free_bytes = free_host_share_bytes(world, static_cast<double>(kept_bytes));
-  if (run.config.train.device == "cpu") {
+  if (run.is_planned && run.config.train.device == "cpu") {
     free_bytes = std::min(free_bytes, unplanned_rank_bytes(run, world));
   }
   return does_copy_fit(bytes, free_bytes);

@@ -89,18 +89,17 @@ void set_slice_checksums(const TensorChecksums& checksums, std::vector<TensorEnt
 
 }  // namespace
 
-SessionSave::SessionSave(Session& session, const Model& model, const TrainConfig& config,
+SessionSave::SessionSave(const StepBackend& backend, const Model& model, const TrainConfig& config,
                          SaveRequest request)
     : step_(request.manifest.step),
-      recovers_(session.recovers()),
+      recovers_(backend.recovers()),
       requires_finite_(config.on_nonfinite != "continue"),
       memory_(request.memory) {
   const TransientMemory transient;
-  World& world = session.world();
+  World& world = backend.world();
   const std::vector<std::string> names = parameter_names(model);
   parameters_.insert(names.begin(), names.end());
   if (world.leads()) {
-    request.manifest.replica_layout = session.replicas().layout();
     request.manifest.aliases = tied_aliases(model);
     user_tensors_ = request.user_tensors;
     data_tensors_ = model.data_tensors;  // constant, so they need no copy
@@ -110,14 +109,11 @@ SessionSave::SessionSave(Session& session, const Model& model, const TrainConfig
   path_ = broadcast(world, writer_ ? writer_->path() : std::string(), kPatienceS);
   find_shared_folder(world);
 
-  std::vector<StatePiece> pieces = session.state().pieces(/*divides=*/parts_.has_value());
-  for (const auto& each : request.external) {
-    pieces.push_back({entry_of({each.first, model.layers.front()->name(), each.second}),
-                      std::ssize(pieces),
-                      {},
-                      [&each] { return each.second.contiguous(); }});
+  std::vector<StatePiece> pieces = backend.read_state(/*divides=*/parts_.has_value());
+  const ReplicaState replicas = backend.replica_state();
+  if (writer_) {
+    writer_->edit([&](CheckpointManifest& manifest) { manifest.replica_layout = replicas.layout; });
   }
-  const ReplicaState replicas = session.replicas().save();
   for (const NamedTensor& each : replicas.tensors) {
     pieces.push_back({entry_of(each), kReplicaOrder, {}, [&each] { return each.tensor; }});
   }

@@ -1,4 +1,4 @@
-// SessionSave: one checkpoint on its way from a session to the disk.
+// SessionSave: one checkpoint on its way from a StepBackend to the disk.
 //
 // If all processes can write to process 0's folder, each writes its share of the state there.
 // Otherwise process 0 receives the tensors, a few at a time, and writes them. Either way a writer
@@ -14,13 +14,14 @@
 #include <set>
 #include <string>
 #include <thread>
+#include <utility>
 #include <vector>
 
 #include "millrace/checkpoint/host_copies.h"
 #include "millrace/checkpoint/part_files.h"
 #include "millrace/checkpoint/writer.h"
 #include "millrace/runtime/failure.h"
-#include "millrace/train/session.h"
+#include "millrace/train/steps/session_steps.h"
 
 namespace millrace {
 
@@ -29,7 +30,6 @@ struct SaveRequest {
   std::string dir;
   CheckpointManifest manifest;  // without tensors and aliases
   StateDict user_tensors{};
-  StateDict external{};  // the state of an ExternalModel
   // Called by all processes at once, with the size of their copies. The save runs in the background
   // if it returns true in all. Unset: it does not.
   std::function<bool(int64_t bytes)> may_copy{};
@@ -40,7 +40,10 @@ struct SaveRequest {
 class SessionSave {
  public:
   // Collective, between segments. Afterwards the session may change or end. Throws as finish().
-  SessionSave(Session& session, const Model& model, const TrainConfig& config, SaveRequest request);
+  SessionSave(const StepBackend& backend, const Model& model, const TrainConfig& config,
+              SaveRequest request);
+  SessionSave(Session& session, const Model& model, const TrainConfig& config, SaveRequest request)
+      : SessionSave(SessionSteps(session), model, config, std::move(request)) {}
   // Without finish(), as when the run fails, a background save still writes its file. Process 0
   // commits if the others are done soon after, and otherwise removes the files.
   ~SessionSave();
