@@ -28,6 +28,7 @@ class PlanFile(TypedDict, total=False):
 class ParallelTable(TypedDict, total=False):
     workers: int
     threads: int
+    pin_threads: bool
     schedule: str
     microbatches: int
     recompute: str

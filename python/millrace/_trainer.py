@@ -21,19 +21,22 @@ from ._events import Event, Listener
 from ._optimizer import OptimizerReader, Optimizers
 from ._placement import place_trainer
 from ._plan import Plan
+from ._training import closing
+from ._training.agreement import agree_on, fail_between_calls
+from ._training.backends.attached_weights import copy_of_module
 from ._training.backends.fallback import split_fallback
 from ._training.data.data import Batches, Collate, Reading, test_batching, undistributed
 from ._training.evaluation import Evaluation
-from ._training.export import copy_of_module, current_state, export
+from ._training.export import current_state, export
 from ._training.fit import Fit, FitOptions
 from ._training.metrics import Metrics
-from ._training.recovery.recovery import resume_for_restarts
+from ._training.recovery.recovery import Recovery, resume_for_restarts
 from ._training.recovery.replay import ReplayingEngine
 from ._training.run import Run
+from ._training.single_steps import SingleSteps
 from ._training.state.schedulers import Schedulers
 from ._training.state.updates import Updates
-from ._verify import Verification, verify
-from ._verify_attached import verify_attached
+from ._verify import Verification
 
 
 class Trainer:
@@ -104,7 +107,7 @@ class Trainer:
         weights: str | os.PathLike[str] | None = None,
         quantize: str | None = None,
         live: bool = False,
-        lr_scheduler: Any = None,
+        lr_scheduler: object = None,
         lr_interval: str | Sequence[str] = "step",
         parallel: Table | None = None,
         rule: Table | None = None,
@@ -113,7 +116,7 @@ class Trainer:
         batches: str = "global",
         run_dir: str | os.PathLike[str] | None = None,
         resume: str | os.PathLike[str] | None = None,
-        callbacks: Sequence[Any] = (),
+        callbacks: Sequence[object] = (),
         backend: str = "",
         verbose: bool | int = True,
     ) -> None:
@@ -145,11 +148,14 @@ class Trainer:
         run_dir = os.fspath(run_dir or "")
         resume = resume_for_restarts(config.parallel, run_dir, os.fspath(resume or ""), processes, launched)
         engine = ReplayingEngine(max(launched, processes), launched > 1, listener, run_dir, resume, backend)
+        closing.hand_over(model, run_dir)
         self._run = Run(
             model, loss, source, updates, config, engine, listener, live, process == 0, forbids_fallback
         )
         self._run.shards = self._reading.shards
-        self._finalizer = weakref.finalize(self, self._run.drop)
+        self._recovery = Recovery(self._run, engine)
+        self._single_steps = SingleSteps(self._run, self._recovery)
+        self._finalizer = weakref.finalize(self, closing.drop, self._run)
         self._lock = threading.RLock()
         self._has_failed_call = False  # the last call raised
         self._fit: Fit | None = None
@@ -171,7 +177,7 @@ class Trainer:
                 engine.abort(message)
             else:
                 with contextlib.suppress(Error):
-                    self._run.fail_between_calls(message)
+                    fail_between_calls(self._run, message)
         with contextlib.suppress(Error):
             if isinstance(error, KeyboardInterrupt):
                 self._run.save_if_changed()
@@ -186,7 +192,7 @@ class Trainer:
     @property
     def global_step(self) -> int:
         """The steps made so far, including those before ``resume``."""
-        self._run.single_steps.knows_position = True
+        self._single_steps.knows_position = True
         return self._run.position.step
 
     @property
@@ -200,26 +206,27 @@ class Trainer:
         best = self._run.state.monitor.best
         return None if best is None else Event(best)
 
-    def plan(self, batch: Any) -> Plan:
+    def plan(self, batch: object) -> Plan:
         """Converts, profiles and plans for batches like this one, without training."""
         with self._calling("plan") as run:
-            return run.plan_for(batch)
+            run.start(batch)
+            return run.backend.plan_for(batch)
 
-    def step(self, batch: Any) -> float:
+    def step(self, batch: object) -> float:
         """One optimizer step; returns the global batch's loss. Needs a schedule with a flush."""
-        with self._calling("step", in_callbacks=False) as run:
-            return run.single_steps.step(batch, self._reading)
+        with self._calling("step", in_callbacks=False):
+            return self._single_steps.step(batch, self._reading)
 
     def fit(
         self,
-        train_data: Any,
-        test_data: Any = None,
+        train_data: object,
+        test_data: object = None,
         *,
         epochs: int | None = None,
         batch_size: int | None = None,
         collate_fn: Collate | None = None,
         data_id: str = "",
-        metrics: Mapping[str, Any] | None = None,
+        metrics: Mapping[str, object] | None = None,
         monitor: str = "loss",
         mode: str | None = None,
         patience: int | None = None,
@@ -268,7 +275,7 @@ class Trainer:
                     run.start(example)
             if test_data is not None:
                 test = self._batches(test_data, *test_batching(train_data, test_data, batch_size, collate_fn))
-            fit = self._fit = Fit(run, train, test, options)
+            fit = self._fit = Fit(run, self._recovery, train, test, options)
             try:
                 return fit.run(self._last_fit)
             finally:
@@ -283,11 +290,11 @@ class Trainer:
 
     def evaluate(
         self,
-        data: Any,
+        data: object,
         *,
         batch_size: int | None = None,
         collate_fn: Collate | None = None,
-        metrics: Mapping[str, Any] | None = None,
+        metrics: Mapping[str, object] | None = None,
     ) -> dict[str, float]:
         """``{"loss": ...}``, with ``"accuracy"`` for a classification loss. Every sample counts once.
 
@@ -301,14 +308,14 @@ class Trainer:
         with self._calling("evaluate") as run, torch.random.fork_rng(devices=[], enabled=in_epoch):
             return Evaluation(run, self._batches(data, batch_size, collate_fn), Metrics(metrics)).run()
 
-    def predict(self, inputs: Any) -> Any:
+    def predict(self, inputs: object) -> Any:
         """The model's output in evaluation mode, in its own structure. Needs an earlier batch or ``plan``."""
         with self._calling("predict") as run:
             if not run.started:
                 raise invalid("predict() needs a plan; call plan(batch), step() or fit() first")
             return run.predict(inputs)
 
-    def verify(self, batch: Any) -> Verification:
+    def verify(self, batch: object) -> Verification:
         """Compares one step of this configuration with the eager module. The weights stay unchanged.
 
         It compares the loss, every gradient and the update, with the same dropout masks and batch norm
@@ -317,10 +324,17 @@ class Trainer:
         is repeated in float64, because its float32 sum over a large vocabulary is less exact than Millrace's.
         """
         with self._calling("verify", in_callbacks=False) as run:
-            result = verify(run, batch)
-            if result is None:
-                assert run.attached is not None
-                result = verify_attached(run.attached, run.eager, batch, run.position.step)
+            if "local" in run.config.train:
+                raise Error(
+                    "verify() compares with backpropagation, whose gradients are not those of local "
+                    "learning; verify the model without this key",
+                    code="unsupported",
+                    key="train.local",
+                )
+            run.start(batch)
+            with run.workers(follows=False):
+                tensors = run.training_tensors(batch)  # which may change the backend
+                result = run.backend.verify(batch, tensors)
             run.listener.console.say(str(result))
             return result
 
@@ -334,9 +348,6 @@ class Trainer:
         with self._calling("state_dict") as run:
             if not run.started and not run.live:
                 run.load_checkpoint_weights()
-            if run.attached is not None:
-                with run.workers():
-                    return copy_of_module(run.model, run.weights)
             return current_state(run) if run.started else copy_of_module(run.model, run.weights)
 
     def export_weights(self, folder: str | os.PathLike[str], *, max_shard_bytes: int = 5 * 10**9) -> None:
@@ -372,7 +383,7 @@ class Trainer:
         with self._calling("close", in_callbacks=False) as run:
             self._finalizer.detach()
             self._last_fit = None
-            run.close()
+            closing.close(run)
 
     @contextlib.contextmanager
     def _calling(self, method: str, in_callbacks: bool = True) -> Iterator[Run]:
@@ -385,8 +396,8 @@ class Trainer:
             if method != "close" and (run.closed or (run.started and not run.engine.running)):
                 raise invalid("the trainer is closed, or an earlier call failed")
             with torch.inference_mode(False):
-                if method != "close":  # Run.close agrees, because dropping a trainer also closes it
-                    run.agree_on(method)
+                if method != "close":  # closing agrees itself, because dropping a trainer also closes it
+                    agree_on(run, method)
                 self._has_failed_call = True
                 yield run
                 self._has_failed_call = False
@@ -394,7 +405,7 @@ class Trainer:
             self._lock.release()
 
     def _batches(
-        self, data: Any, size: int | None, collate_fn: Collate | None, training: bool = False
+        self, data: object, size: int | None, collate_fn: Collate | None, training: bool = False
     ) -> Batches:
         train = self._run.settings.get("train", self._run.config.train)
         seed, drop_last = (self._run.seed(), train.get("drop_last", False)) if training else (None, False)

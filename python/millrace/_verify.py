@@ -1,36 +1,13 @@
-"""Compares one step of the configured run with the eager module and PyTorch's optimizer."""
+"""The result of ``Trainer.verify``."""
 
-import contextlib
-import functools
-import json
 import math
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
-from typing import Any
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
-from torch.overrides import TorchFunctionMode
-
-from . import _native
-from ._config import normalizes_parts
-from ._convert import Conversion, eager_step
-from ._convert.check.eager import ExactSoftmax
-from ._convert.ir import half
-from ._convert.module.state import substituted
-from ._convert.weights import quantization
-from ._convert.weights.weights import FileWeights
-from ._devices import device_of
-from ._errors import Error
-from ._formats import PlanFile, RunConfig
-from ._training.engine import Engine
-from ._training.run import Run
-from ._training.state.updates import Updates
 
 TOLERANCES = {"float32": 1e-4, "float64": 1e-9}
-# In units of the dtype's epsilon. Each of Muon's five iterations multiplies the rounding errors in the null
-# space of a gradient by 3.4445.
-MUON_ROUNDING = 8 * 3.4445**5
 
 
 @dataclass
@@ -73,263 +50,16 @@ class Verification:
         if relative > self.tolerance and self.equal:
             self.first_difference = f"{what} differs by {relative:.3g}"
 
-
-class WithoutBfloat16(TorchFunctionMode):
-    """Keeps ``torch.optim.Muon`` in the weights' dtype, in which Millrace orthogonalizes."""
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if func is Tensor.to and (kwargs or {}).get("dtype") == torch.bfloat16:
-            return args[0].clone()
-        return func(*args, **(kwargs or {}))
-
-
-def verify(run: Run, batch: Any) -> Verification | None:
-    """None if Python calls the model."""
-    if "local" in run.config.train:
-        raise Error(
-            "verify() compares with backpropagation, whose gradients are not those of local learning; "
-            "verify the model without this key",
-            code="unsupported",
-            key="train.local",
-        )
-    run.start(batch)
-    with run.workers(follows=False):
-        tensors = run.training_tensors(batch)
-        if run.attached is not None:
-            return None
-        verifier = Verifier(
-            run.model, run.loss, run.updates, run.graphs.current("train"), run.engine, run.settings
-        )
-        run.link.advanced |= run.link.is_live  # the trial step gives the workers new memory
-        return verifier.run(run.columns.adapt(batch), tensors, run.plan._file, run.position.step)
-
-
-@dataclass
-class Verifier:
-    model: torch.nn.Module
-    loss: Any
-    updates: Updates
-    training: Conversion
-    engine: Engine
-    config: RunConfig
-
-    def run(self, batch: Any, tensors: list[Tensor], plan: PlanFile, step: int) -> Verification:
-        state = self.engine.call(_native.Trainer.state_dict)
-        optimizer_state = self.engine.call(_native.Trainer.optimizer_state)
-        loss, gradients, updated, lr_scale, part_sizes = self.engine.call(
-            _native.Trainer.try_step, tensors, self.updates.groups(step)
-        )
-        seed = self.config["train"].get("seed", 1)
-        normalized = part_sizes if normalizes_parts({**plan, "rule": "bsp"}) else [sum(part_sizes)]
-        with self._module_with(state) as current:
-            slack = self._codec_error(current, tensors, part_sizes, seed, step) if self._encodes(plan) else {}
-            keys = {entry["name"]: entry["state_names"] for entry in self.training.manifest["tensors"]}
-            before = {
-                name: state[keys[name][0]] if keys[name] else current.tensors[name].clone()
-                for name in gradients
-            }
-            eager = functools.partial(
-                eager_step,
-                self.model,
-                batch,
-                self.loss,
-                self.training,
-                seed=seed,
-                step=step,
-                part_sizes=normalized,
-            )
-            loss_slack = self._allow_rounding(eager, slack)
-            # A run's softmax rounds like PyTorch's, unless it is part of a fused cross-entropy.
-            for softmax in (contextlib.nullcontext(), ExactSoftmax()):
-                with softmax, half.Float32Sums():
-                    expected_loss, expected = eager()
-                result = Verification(self._tolerance)
-                result._note("the loss", max(abs(loss - expected_loss) - loss_slack, 0), abs(expected_loss))
-                self._compare(result, "gradient", gradients, expected, slack)
-                if result.equal:
-                    break
-        self._describe(result, plan, len(part_sizes))
-        if self.updates.optimizer.why_not_native():
-            return result
-        after = self._updated_by_pytorch(before, gradients, optimizer_state, step, lr_scale)
-        # Each side rounds the new weight, which may be far larger than its change.
-        rounding = {name: 2 * torch.finfo(value.dtype).eps * value.abs() for name, value in after.items()}
-        changes = [{name: side[name] - before[name] for name in before} for side in (updated, after)]
-        for name, change in changes[1].items():
-            if isinstance(self.updates.optimizer.owners[name], torch.optim.Muon) and change.numel():
-                rounding[name] += MUON_ROUNDING * torch.finfo(change.dtype).eps * change.abs().max()
-        self._compare(result, "update", changes[0], changes[1], rounding)
-        return result
-
-    @property
-    def _tolerance(self) -> float:
-        dtypes = {each.dtype for each in self.model.parameters() if each.is_floating_point()}
-        return TOLERANCES["float64" if dtypes == {torch.float64} else "float32"]
-
-    @property
-    def _half(self) -> torch.dtype | None:
-        return half.manifest_dtype(self.training.manifest)
-
-    def _allow_rounding(
-        self, eager: Callable[..., tuple[float, dict[str, Tensor]]], slack: dict[str, Tensor]
-    ) -> float:
-        """Adds to ``slack`` what other roundings to 16 bits do to the gradients. Returns that of the loss."""
-        if self._half is None:
-            return 0.0
-        with half.Float32Sums():
-            loss, gradients = eager(jitter=1)
-        with half.Float32Sums(gradients=True):
-            other_loss, others = eager(jitter=-1)
-        eps = torch.finfo(self._half).eps
-        for name, gradient in gradients.items():
-            if gradient.numel():
-                noise = (gradient.float() - others[name]).abs().max().nan_to_num(0, 0)
-                slack[name] = slack.get(name, 0) + 4 * noise + 2 * eps * gradient.abs().max()
-        return 4 * abs(loss - other_loss) + 2 * eps * abs(loss)
-
-    @contextlib.contextmanager
-    def _module_with(self, state: Mapping[str, Tensor]) -> Iterator[Conversion]:
-        """The module, and the conversion that this yields, temporarily hold the trainer's weights."""
-        if isinstance(self.training.weights, FileWeights):
-            entries = [entry for entry in self.training.manifest["tensors"] if entry["state_names"]]
-            manifest, values = quantization.dequantized(
-                self.training.manifest, {entry["name"]: state[entry["state_names"][0]] for entry in entries}
-            )
-            tensors = self.training.tensors | {
-                entry["name"]: values[entry["name"]].to(getattr(torch, entry["dtype"])) for entry in entries
-            }
-            with substituted(self.model, tensors):
-                native = _native.Model(json.dumps(manifest), tensors)
-                yield replace(self.training, tensors=tensors, native=native)
-            return
-        changing = [
-            t for t in self.training.manifest["tensors"] if t["kind"] != "constant" and t["state_names"]
-        ]
-        saved = {entry["name"]: self.training.tensors[entry["name"]].clone() for entry in changing}
-        try:
-            for entry in changing:
-                self.training.tensors[entry["name"]].copy_(state[entry["state_names"][0]])
-            with contextlib.ExitStack() as stack:
-                if (device := device_of(self.model)).type != "cpu":  # the conversion holds copies
-                    values = {name: self.training.tensors[name].to(device) for name in saved}
-                    stack.enter_context(substituted(self.model, values))
-                yield self.training
-        finally:
-            for name, value in saved.items():
-                self.training.tensors[name].copy_(value)
-
     def _compare(
         self,
-        result: Verification,
         what: str,
         found: Mapping[str, Tensor],
         expected: Mapping[str, Tensor],
+        scales: Mapping[str, float],
         slack: Mapping[str, Tensor],
     ) -> None:
-        for layer in self.training.manifest["layers"]:
-            names = [name for name in layer["parameters"] if found[name].numel()]
-            scale = max(
-                (float(expected[name].abs().max()) for name in names if name in expected), default=0.0
-            )
-            for name in names:
-                excess = (found[name] - expected.get(name, 0)).abs() - slack.get(name, 0)
-                result._note(f"the {what} of {name}", float(excess.clamp(min=0).max()), scale)
-
-    def _updated_by_pytorch(
-        self,
-        before: Mapping[str, Tensor],
-        gradients: Mapping[str, Tensor],
-        state: Mapping[str, Tensor],
-        step: int,
-        lr_scale: float,
-    ) -> dict[str, Tensor]:
-        """Starts from the run's own gradients: Adam would magnify their rounding errors."""
-        weights = {name: value.clone() for name, value in before.items()}
-        norm = math.hypot(*(float(gradient.double().norm()) for gradient in gradients.values()))
-        clip = min(1.0, self.config["train"].get("clip_norm", math.inf) / norm) if norm else 1.0
-        for name, weight in weights.items():
-            weight.grad = gradients[name] * clip
-        for optimizer in self.updates.optimizer.copies_for(weights, state, self.updates.groups(step)):
-            optimizer.param_groups[0]["lr"] *= lr_scale
-            with WithoutBfloat16():
-                optimizer.step()
-        return weights
-
-    def _encodes(self, plan: PlanFile) -> bool:
-        replicated = any(len(stage["ranks"]) > 1 for stage in plan["stages"])
-        return (
-            self.config["parallel"].get("codec", "none") != "none"
-            and self.engine.processes > 1
-            and replicated
-        )
-
-    def _codec_error(
-        self, current: Conversion, tensors: list[Tensor], part_sizes: list[int], seed: int, step: int
-    ) -> dict[str, Tensor]:
-        """The codec's bound for each element, which an all-reduce encodes once per process."""
-        relative, of_largest, absolute = _native.codec_bound(json.dumps(self.config))
-        native, layers = current.native, range(len(self.training.manifest["layers"]))
-        buffers = [name for layer in self.training.manifest["layers"] for name in layer["buffers"]]
-        magnitude: dict[str, Tensor] = {}
-        for index, count in enumerate(part_sizes):
-            microbatch = native.microbatch(tensors, sum(part_sizes[:index]), count)
-            scratch = {name: current.tensors[name].clone() for name in buffers}
-            values: list[Tensor] = []
-            passes = []
-            for layer in layers:
-                values, saved = native.forward(layer, microbatch, values, scratch, seed, step)
-                passes.append(saved)
-            back: list[Tensor | None] = [torch.ones_like(values[0])]
-            for layer in reversed(layers):
-                back, terms = native.backward(layer, passes.pop(), back)
-                for name, term in terms.items():
-                    magnitude[name] = term.abs() + magnitude.get(name, 0)
-        error = {name: torch.zeros_like(value) for name, value in magnitude.items()}
-        for _ in range(self.engine.processes):
-            largest = max(float((value + error[name]).max()) for name, value in magnitude.items())
-            for name, value in magnitude.items():
-                error[name] += relative * (value + error[name]) + of_largest * largest + absolute
-        return error
-
-    def _describe(self, result: Verification, plan: PlanFile, num_parts: int) -> None:
-        manifest, parallel = self.training.manifest, self.config["parallel"]
-        layout = "-".join(str(len(stage["ranks"])) for stage in plan["stages"])
-        native = [] if self.updates.optimizer.why_not_native() else self.updates.optimizer.optimizers
-        classes = sorted({f"torch.optim.{type(each).__name__}" for each in native})
-        if not native:
-            result.not_covered.append("the update, which the optimizer's own step() makes")
-        result.covered += [
-            f"one step in {manifest['dtype']}: the loss and all gradients against the eager module"
-            + (f", and the update against {' and '.join(classes)}" if native else ""),
-            f"schedule {plan['schedule']}, replicas per stage {layout}, "
-            + (
-                f"{self.engine.processes} processes"
-                if self.engine.processes > 1
-                else "threads of one process"
-            ),
-        ]
-        if "quantized" in manifest:
-            result.not_covered.append("the error of quantization: the module got the dequantized weights")
-        if self._half is not None:
-            result.not_covered.append(f"differences within the measured rounding error of {self._half}")
-        if self._encodes(plan):
-            result.covered.append(f"codec {parallel['codec']}: differences within its error bound")
-        if (boundary_codec := parallel.get("boundary_codec", "none")) != "none":
-            result.not_covered.append(f"boundary_codec {boundary_codec}: this step sent uncompressed tensors")
-        if parallel.get("assignment") == "balanced":
-            result.not_covered.append("assignment balanced: this step kept the order and the padding")
-        is_divided = num_parts > 1 and normalizes_parts({**plan, "rule": "bsp"})
-        if is_divided and any(layer["mixes_samples"] for layer in manifest["layers"]):
-            result.not_covered.append(
-                f"batch norm over the whole batch: both sides normalize each of its {num_parts} parts"
-            )
-        if "torch.optim.Muon" in classes:
-            result.not_covered.append("Muon's rounding to bfloat16: both sides used the weights' dtype")
-        if (precision := self.config["train"].get("precision", "full")) != "full":
-            result.not_covered.append(f"precision {precision}: this step ran in full precision")
-        advice = "run `millrace verify` on a folder from millrace.convert"
-        if plan["rule"] != "bsp":
-            result.not_covered.append(f"rule {plan['rule']}: this step ran under bsp; {advice}")
-        if not _native.has_flush(plan["schedule"]):
-            result.not_covered.append(f"the stale weights of later steps; {advice}")
-        result.not_covered.append("buffer updates and evaluation mode, which conversion checks")
+        """Notes how far each tensor in ``scales`` differs beyond its slack. A missing one counts as zero."""
+        for name, scale in scales.items():
+            excess = torch.as_tensor(found.get(name, 0) - expected.get(name, 0)).abs() - slack.get(name, 0)
+            if excess.numel():
+                self._note(f"the {what} of {name}", float(excess.clamp(min=0).max()), scale)

@@ -7,7 +7,6 @@
 #include <map>
 #include <optional>
 #include <tuple>
-#include <type_traits>
 #include <utility>
 
 #include "millrace/checkpoint/checkpoint.h"
@@ -42,21 +41,31 @@ std::vector<OptimizerSettings> group_settings(const GroupValues& groups) {
   return all;
 }
 
+// Calls a method of a Python object with the GIL.
+template <typename Result = void, typename... Arguments>
+Result call_method(py::handle object, const char* method, const Arguments&... arguments) {
+  const py::gil_scoped_acquire gil;
+  return object.attr(method)(arguments...).template cast<Result>();
+}
+
 // Calls the methods of a Python stream that reads shards; see _native.pyi.
 class PythonShards final : public ShardReader {
  public:
   explicit PythonShards(py::handle stream) : stream_(stream) {}
 
-  bool is_local() const override { return call<bool>("is_local"); }
-  std::string digest(int64_t epoch) override { return call<std::string>("digest", epoch); }
+  bool is_local() const override { return call_method<bool>(stream_, "is_local"); }
+  std::string digest(int64_t epoch) override {
+    return call_method<std::string>(stream_, "digest", epoch);
+  }
   std::vector<std::string> lead(int64_t epoch, int64_t skipped, int num_processes) override {
-    return call<std::vector<std::string>>("lead", epoch, skipped, num_processes);
+    return call_method<std::vector<std::string>>(stream_, "lead", epoch, skipped, num_processes);
   }
   void follow(int64_t epoch, int64_t skipped, const std::string& start) override {
-    call<void>("follow", epoch, skipped, start);
+    call_method(stream_, "follow", epoch, skipped, start);
   }
   std::optional<BatchShard> peek() override {
-    const auto item = call<std::optional<std::tuple<int64_t, Batch, std::string>>>("peek");
+    const auto item =
+        call_method<std::optional<std::tuple<int64_t, Batch, std::string>>>(stream_, "peek");
     if (!item) {
       return std::nullopt;
     }
@@ -65,30 +74,21 @@ class PythonShards final : public ShardReader {
                       structure};
   }
   std::optional<std::vector<OptimizerSettings>> take() override {
-    const auto groups = call<std::optional<GroupValues>>("take");
+    const auto groups = call_method<std::optional<GroupValues>>(stream_, "take");
     return groups ? std::optional(group_settings(*groups)) : std::nullopt;
   }
-  std::string example() override { return call<std::string>("example"); }
+  std::string example() override { return call_method<std::string>(stream_, "example"); }
   bool convert(const std::string& rows, int64_t samples) override {
-    return call<bool>("convert", rows, samples);
+    return call_method<bool>(stream_, "convert", rows, samples);
   }
   void keep_positions(const std::vector<std::string>& states) override {
-    call<void>("keep_positions", states);
+    call_method(stream_, "keep_positions", states);
   }
   void report_reading_alone(bool copy_differs) override {
-    call<void>("report_reading_alone", copy_differs);
+    call_method(stream_, "report_reading_alone", copy_differs);
   }
 
  private:
-  template <typename Result, typename... Arguments>
-  Result call(const char* method, const Arguments&... arguments) const {
-    const py::gil_scoped_acquire gil;
-    const py::object result = stream_.attr(method)(arguments...);
-    if constexpr (!std::is_void_v<Result>) {
-      return result.cast<Result>();
-    }
-  }
-
   py::handle stream_;
 };
 
@@ -97,36 +97,21 @@ class PythonStream final : public PausingStream {
  public:
   explicit PythonStream(py::handle source) : source_(source) {}
 
-  int64_t length() const override {
-    const py::gil_scoped_acquire gil;
-    return source_.attr("length")().cast<int64_t>();
-  }
+  int64_t length() const override { return call_method<int64_t>(source_, "length"); }
   void begin(int64_t epoch, int64_t skipped) override {
-    const py::gil_scoped_acquire gil;
-    source_.attr("begin")(epoch, skipped);
+    call_method(source_, "begin", epoch, skipped);
   }
   std::optional<StepInput> next() override {
-    const py::gil_scoped_acquire gil;
-    const auto item = source_.attr("next")().cast<std::optional<std::pair<Batch, GroupValues>>>();
+    const auto item = call_method<std::optional<std::pair<Batch, GroupValues>>>(source_, "next");
     return item ? std::optional(StepInput{item->first, group_settings(item->second)})
                 : std::nullopt;
   }
-  std::string id() const override {
-    const py::gil_scoped_acquire gil;
-    return source_.attr("id")().cast<std::string>();
-  }
+  std::string id() const override { return call_method<std::string>(source_, "id"); }
   std::string state(int64_t epoch, int64_t batches) override {
-    const py::gil_scoped_acquire gil;
-    return source_.attr("state")(epoch, batches).cast<std::string>();
+    return call_method<std::string>(source_, "state", epoch, batches);
   }
-  void restore(const std::string& state) override {
-    const py::gil_scoped_acquire gil;
-    source_.attr("restore")(state);
-  }
-  bool proceed() override {
-    const py::gil_scoped_acquire gil;
-    return source_.attr("proceed")().cast<bool>();
-  }
+  void restore(const std::string& state) override { call_method(source_, "restore", state); }
+  bool proceed() override { return call_method<bool>(source_, "proceed"); }
   LossSums own_sums() const override {
     const py::gil_scoped_acquire gil;
     const py::object sums = source_.attr("own_sums");
@@ -148,18 +133,14 @@ class PythonStream final : public PausingStream {
 
 template <typename Result>
 std::function<Result()> python_getter(py::handle listener, const char* method) {
-  return [listener, method] {
-    const py::gil_scoped_acquire gil;
-    return listener.attr(method)().template cast<Result>();
-  };
+  return [listener, method] { return call_method<Result>(listener, method); };
 }
 
 // Passes each event to `listener.event(kind, fields as JSON, text, its short form)`.
 Callback python_callback(py::handle listener) {
   const auto tell = [listener](const char* kind, const Value& fields, const std::string& text,
                                const std::string& brief = "") {
-    const py::gil_scoped_acquire gil;
-    listener.attr("event")(kind, to_json(fields, -1), text, brief);
+    call_method(listener, "event", kind, to_json(fields, -1), text, brief);
   };
   const auto text_event = [tell](const char* kind) {
     return [tell, kind](const std::string& text) { tell(kind, note_value(text), text); };
@@ -198,6 +179,20 @@ Model model_from_json(const std::string& manifest, const StateDict& tensors) {
   return converted_model(parse_json(manifest, "the converted model"), tensors);
 }
 
+BoundTrainer with_listener(Trainer trainer, py::handle listener) {
+  BoundTrainer bound{std::move(trainer), listener};
+  bound.add_observer(python_callback(listener));
+  bound.add_epoch_callback([listener](int64_t epoch, int64_t step) {
+    call_method(listener, "event", "epoch",
+                fmt::format(R"({{"epoch": {}, "step": {}}})", epoch, step), "");
+  });
+  if (py::hasattr(listener, "user_text")) {
+    bound.set_user_state(python_getter<std::string>(listener, "user_text"),
+                         python_getter<StateDict>(listener, "user_tensors"));
+  }
+  return bound;
+}
+
 BoundTrainer make_trainer(const std::string& config, const std::string& manifest,
                           const StateDict& tensors, const Tensors& example,
                           const StateDict& optimizer_state, const std::string& run_dir,
@@ -212,19 +207,9 @@ BoundTrainer make_trainer(const std::string& config, const std::string& manifest
   if (place) {
     options.place = world_place(*place);
   }
-  BoundTrainer bound{Trainer(config_from_json(config), model_from_json(manifest, tensors),
-                             batch_of(example), options),
-                     listener};
-  bound.add_observer(python_callback(listener));
-  bound.add_epoch_callback([listener](int64_t epoch, int64_t step) {
-    const py::gil_scoped_acquire gil;
-    listener.attr("event")("epoch", fmt::format(R"({{"epoch": {}, "step": {}}})", epoch, step), "");
-  });
-  if (py::hasattr(listener, "user_text")) {
-    bound.set_user_state(python_getter<std::string>(listener, "user_text"),
-                         python_getter<StateDict>(listener, "user_tensors"));
-  }
-  return bound;
+  return with_listener(Trainer(config_from_json(config), model_from_json(manifest, tensors),
+                               batch_of(example), options),
+                       listener);
 }
 
 void use_own_update(BoundTrainer& self, bool own) {
@@ -233,28 +218,40 @@ void use_own_update(BoundTrainer& self, bool own) {
     return;
   }
   self.set_update([listener = self.listener](const StepGradients& step) {
-    const py::gil_scoped_acquire gil;
-    const py::object weights = listener.attr("update")(step.gradients, step.loss);
-    if (weights.is_none()) {
+    auto weights =
+        call_method<std::optional<StateDict>>(listener, "update", step.gradients, step.loss);
+    if (!weights) {
       throw Error(ErrorCode::kInterrupted, "the optimizer's step failed in process 0");
     }
-    return weights.cast<StateDict>();
+    return *std::move(weights);
   });
 }
 
-void use_external_model(BoundTrainer& self) {
-  const auto step = [listener = self.listener](double lr_scale) {
-    const py::gil_scoped_acquire gil;
-    const py::object result = listener.attr("external_step")(lr_scale);
-    if (result.is_none()) {
+// The listener makes the steps and supplies the state.
+ExternalModel python_model(const std::string& name, py::handle listener) {
+  const auto step = [listener](double lr_scale) {
+    using Result = std::tuple<double, int64_t, double, std::optional<double>, bool>;
+    const auto result = call_method<std::optional<Result>>(listener, "external_step", lr_scale);
+    if (!result) {
       throw Error(ErrorCode::kInterrupted, "the step failed in Python");
     }
     StepEvent event;
-    std::tie(event.loss, event.samples, event.lr, event.gradient_norm, event.skipped) =
-        result.cast<std::tuple<double, int64_t, double, std::optional<double>, bool>>();
+    std::tie(event.loss, event.samples, event.lr, event.gradient_norm, event.skipped) = *result;
     return event;
   };
-  self.set_external_model({step, python_getter<StateDict>(self.listener, "external_state")});
+  return {step, python_getter<StateDict>(listener, "external_state"), name};
+}
+
+BoundTrainer make_external_trainer(const std::string& config, const std::string& name,
+                                   const std::string& run_dir, const std::string& resume,
+                                   py::handle listener) {
+  return with_listener(Trainer(config_from_json(config), python_model(name, listener),
+                               {.run_dir = run_dir, .resume = resume}),
+                       listener);
+}
+
+void use_external_model(BoundTrainer& self, const std::string& config, const std::string& name) {
+  self.replace_model(config_from_json(config), python_model(name, self.listener));
 }
 
 void replace_model(BoundTrainer& self, const std::string& config, const std::string& manifest,
@@ -267,7 +264,7 @@ void replace_model(BoundTrainer& self, const std::string& config, const std::str
 std::tuple<std::string, double, double, std::string> describe_plan(BoundTrainer& self) {
   const Trace predicted = self.prediction();
   return {to_json(to_value(self.plan()), -1), predicted.step_s, predicted.slow_step_s,
-          timeline_svg(predicted, "Predicted steps")};
+          predicted.ranks.empty() ? "" : timeline_svg(predicted, "Predicted steps")};
 }
 
 std::string fit_streams(BoundTrainer& self, py::handle train, py::handle test, int64_t epochs,
@@ -304,6 +301,7 @@ void bind_trainer(py::module_& module) {
   constexpr int kListener = 11;  // counted from `self` as 1
   py::class_<BoundTrainer>(module, "Trainer")
       .def(py::init(&make_trainer), py::keep_alive<1, kListener>())
+      .def_static("external", &make_external_trainer, py::keep_alive<0, 5>())
       .def("set_graphs", &Trainer::set_graphs, without_gil)
       .def("set_training_graphs", &Trainer::set_training_graphs, without_gil)
       .def("use_external_model", &use_external_model, without_gil)

@@ -10,7 +10,7 @@ from torch.optim import SGD, AdamW, Muon, lr_scheduler
 from training import DATA_PARALLEL, TWO_BY_TWO, TWO_STAGES, assert_same_weights, points
 
 import millrace
-from millrace._verify import WithoutBfloat16
+from millrace._training.backends.converted_check import WithoutBfloat16
 
 LOSS = nn.functional.cross_entropy
 BATCHES = [points(32, seed) for seed in range(4)]

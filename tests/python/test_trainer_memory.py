@@ -13,6 +13,7 @@ from training import assert_same_weights, train_eagerly
 
 import millrace
 from millrace._training import run, single_steps
+from millrace._training.backends import backend
 
 ONE = {"parallel": {"workers": 1, "microbatches": 1}, "verbose": False}
 BATCHES = [(torch.arange(4) + 1000 * step, torch.arange(4) % 3) for step in range(3)]
@@ -119,9 +120,9 @@ def test_a_block_saves_neither_its_norm_nor_its_activation(norm):
 
 def test_the_scripts_threads_end_after_they_have_copied_the_batch(monkeypatch):
     events, model, copy_batch = [], nn.Linear(4, 3), single_steps.copy_batch
-    monkeypatch.setattr(run, "_LONG_STEP_S", 0)
+    monkeypatch.setattr(backend, "_LONG_STEP_S", 0)
     monkeypatch.setattr(single_steps, "copy_batch", lambda batch: events.append("copy") or copy_batch(batch))
     with millrace.Trainer(model, optimizer_of(model), loss=F.cross_entropy, **ONE) as trainer:
-        monkeypatch.setattr(run, "end_own_team", lambda: events.append(run.run_of(model).position.step))
+        monkeypatch.setattr(backend, "end_own_team", lambda: events.append(run.run_of(model).position.step))
         trainer.step((torch.randn(4, 4), torch.arange(4) % 3))
     assert events == ["copy", 0, 1]

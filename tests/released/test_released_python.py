@@ -6,10 +6,12 @@ Each release computed the results in its python/offered.json with the model, dat
 import inspect
 import json
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import nn
 
 import millrace
@@ -100,6 +102,40 @@ def test_a_trainer_gives_the_recorded_losses(recorded, name, epochs, arguments, 
         after = trainer.evaluate(data, batch_size=8)["loss"]
     closed = LOSS(model.eval()(IMAGES), LABELS).item()
     assert [before, after, closed] == pytest.approx(recorded["results"][name], rel=TOLERANCE)
+
+
+class Branching(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.head = network()[5]
+        self.head.bias.requires_grad_(False)
+        self.register_buffer("calls", torch.tensor(0))
+
+    def forward(self, x):
+        self.calls += self.training
+        return self.head(x.flatten(1)[:, :24]) * (1 + (x[0, 0, 0, 1].item() > 0))
+
+
+def fit_in_python(epochs, **arguments):
+    model, data = Branching(), torch.utils.data.TensorDataset(IMAGES, LABELS)
+    optimizer = torch.optim.AdamW([model.head.weight], lr=0.01)
+    with (
+        pytest.warns(UserWarning, match="trains in Python"),
+        millrace.Trainer(model, optimizer, loss=LOSS, train={"seed": 1}, **arguments) as trainer,
+    ):
+        trainer.fit(data, epochs=epochs, batch_size=8, data_id="images")
+    return model.state_dict()
+
+
+def test_a_run_that_fell_back_to_python_opens_and_resumes(tmp_path, monkeypatch, capsys):
+    shutil.copytree(Path(__file__).parent / "fallback_run_1", tmp_path / "run")
+    monkeypatch.chdir(tmp_path)
+    for command in (["report", "run"], ["export", "run", "--out", "w.safetensors"]):
+        subprocess.run(["millrace", *command], check=True, timeout=60)
+    torch.testing.assert_close(load_file("w.safetensors"), dict(fit_in_python(1)))
+    torch.testing.assert_close(fit_in_python(2, resume="run"), fit_in_python(2))
+    notes = [line for line in capsys.readouterr().out.splitlines() if line.startswith("note")]
+    assert notes == ["note: resumed from run/checkpoints/step-00000004 at step 4"]
 
 
 @pytest.mark.parametrize("recorded", with_result("own_loop"), indirect=True, ids=release_name)

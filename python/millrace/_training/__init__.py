@@ -1,12 +1,11 @@
 """The parts of ``millrace.Trainer``; see docs/python.md.
 
-- _training/run owns the workers, and converts a changed model again. `run_state` and `position` put Python's
-  state into checkpoints.
+- A `run` holds one of two backends (`backends/backend`). `converted` gives the model to the workers, and
+  converts it again when it changes. `attached` calls it in Python as `parallelize` does. The native loop
+  drives both, so epochs, callbacks and checkpoints have one implementation.
+- `run_state` and `position` put Python's state into checkpoints.
 - _training/backends/graphs keeps a conversion per kind of batch. All have the first one's layers and
   parameters, so Session swaps them between segments.
-- _training/backends/attached_model attaches a model that does not convert whole as `parallelize` does, and
-  makes its steps. TrainingLoop runs it as an ExternalModel, so epochs, callbacks and checkpoints have one
-  implementation.
 - The state is either with the user or with the workers. _training/state/model_link hands it over around every
   call and callback, through `live_state` (aliases, else copies) or `private_state` (warnings, and a
   write-back on closing). Under a launcher that is collective outside callbacks, so it may not depend on what

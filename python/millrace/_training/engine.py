@@ -9,7 +9,6 @@ from torch import Tensor
 
 from .. import _native
 from .._convert import Conversion
-from .._convert.ir.graph import Json
 from .._errors import Error, is_process_loss
 from .._events import Listener
 from .._formats import RunConfig
@@ -90,21 +89,18 @@ class Engine:
         self._model, self._graphs = (json.dumps(config), training, example), {}
         self.call(_native.Trainer.steps_done)
 
-    def start_external(self, config: RunConfig, placeholder: Json, example: list[Tensor]) -> None:
+    def start_external(self, config: RunConfig, name: str) -> None:
         """Starts or continues the run in this process alone, with steps that the listener makes."""
         self._tensors, self._model, self._graphs = {}, None, {}
-        arguments = (json.dumps(config), json.dumps(placeholder), self._tensors, example, self._tensors)
         self._send(TrainerFollower.repeat, "close")
         others, self._others, self.processes = self._others, None, 1
         try:
             if self.running:
-                self.native.use_external_model()
-                self.call(_native.Trainer.replace_model, *arguments)
+                self.call(_native.Trainer.use_external_model, json.dumps(config), name)
             else:
-                self._native = _native.Trainer(
-                    *arguments, self.run_dir, self.resume, "", None, self._listener
+                self._native = _native.Trainer.external(
+                    json.dumps(config), name, self.run_dir, self.resume, self._listener
                 )
-                self.native.use_external_model()
         finally:
             if others is not None:
                 others.stop()

@@ -9,9 +9,9 @@ from .._devices import device_of, moved
 from .._errors import Error
 from .._events import Event, parse_event
 from .data.data import Batches
-from .data.shards import compare_first_batches, open_stream, warn_of_unread_data
 from .metrics import Metrics
 from .run import Run
+from .shards import compare_first_batches, open_stream, warn_of_unread_data
 
 
 class Evaluation:
@@ -40,11 +40,9 @@ class Evaluation:
                 if self._metrics.names and self._run.leads and not self._batches.starts_alike:
                     warn_of_unread_data(self._run, self._batches, "evaluate")
                 if self._batches.is_local:  # the processes agree on the graphs while they read
-                    self._run.graphs.drop_changed("evaluate")
+                    self._run.converted.graphs.drop_changed("evaluate")
                 else:
-                    self._run.select("evaluate", self._example)
-                if self._run.attached is not None:  # so that fit fails before it has trained an epoch
-                    self._run.eager.prepare_evaluation(self._example)
+                    self._run.backend.prepare_evaluation(self._example)
 
     def add_metrics(self, event: Event) -> None:
         """Adds the user's metrics. This reads the data a second time, with the same random numbers."""
@@ -64,18 +62,14 @@ class Evaluation:
         return {"loss": event.loss} | accuracy | (self._values or {})
 
     def _on_pause(self, batch: object) -> bool:
-        if self._run.select("evaluate", batch):
-            return True
-        with self._run.current_model():
-            self._run.eager.evaluate(batch, self.stream.own_sums)
-        return False
+        return self._run.backend.evaluate(batch, self.stream.own_sums)
 
     def _predictions(self) -> Iterator[tuple[object, object, int]]:
-        for batch in map(self._run.columns.adapt, self._batches.epoch(0, 0)):
+        for batch in map(self._run.backend.columns.adapt, self._batches.epoch(0, 0)):
             inputs = without_targets(batch, self._run.loss)
             if self._run.loss is not None:
                 target = split_batch(batch, has_target=True)[1]
             else:
                 target = batch.get("labels", batch) if isinstance(batch, Mapping) else batch
-            output = self._run.predict(inputs if self._run.columns.suffice(inputs) else batch)
+            output = self._run.predict(inputs if self._run.backend.columns.suffice(inputs) else batch)
             yield output, moved(target, device_of(self._run.model)), self._run.eager.samples(batch)

@@ -2,47 +2,32 @@
 
 import copy
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-import torch
 from torch import Tensor
 
-from .. import _native
-from .._convert.module.state import substituted, uncompiled, uncompiled_name
+from .._convert.module.state import uncompiled
 from .._convert.weights.weight_names import is_pretrained, uses_peft
-from .._convert.weights.weights import FileWeights, Weights
 from .._errors import Error
-
-if TYPE_CHECKING:
-    from .run import Run
+from .run import Run
 
 
-def current_state(run: "Run") -> dict[str, Any]:
+def current_state(run: Run) -> dict[str, Tensor]:
     with run.workers():
-        state = run.model.state_dict()
-        keys = {uncompiled_name(key): key for key in state}
-        for name, tensor in run.engine.call(_native.Trainer.state_dict).items():
-            state[keys[name]] = tensor.to(state[keys[name]].dtype)
+        state = run.backend.state_dict()
     run.taken_steps = run.position.step
     return state
 
 
-def copy_of_module(model: torch.nn.Module, weights: Weights) -> dict[str, Any]:
-    with substituted(model, weights.read_all(model) if isinstance(weights, FileWeights) else {}):
-        state = model.state_dict()
-    state.update({key: value.clone() for key, value in state.items() if isinstance(value, Tensor)})
-    return state
-
-
-def export(run: "Run", folder: Path, max_shard_bytes: int) -> None:
+def export(run: Run, folder: Path, max_shard_bytes: int) -> None:
     """Writes the weights and the libraries' files. A folder with other weights gets only adapters."""
     model: Any = uncompiled(run.model)
     has_adapters = uses_peft(model)
     with run.workers():
-        state = _state_for_peft(run) if has_adapters else None
+        state = run.backend.state_dict(copies_frozen=False) if has_adapters else None
         refusal = None
         try:
-            run.export(f"{folder}/", max_shard_bytes)
+            run.backend.export(f"{folder}/", max_shard_bytes)
         except Error as error:
             if not (has_adapters and error.code == "invalid-argument" and run.engine.running):
                 raise
@@ -68,21 +53,3 @@ def _write_configurations(model: Any, folder: Path) -> None:
         (folder / "generation_config.json").unlink(missing_ok=True)
         # Its save_pretrained rejects settings that loading only warns about.
         model.generation_config.to_json_file(folder / "generation_config.json")
-
-
-def _state_for_peft(run: "Run") -> dict[str, Any]:
-    """A state dict in which only the trained tensors are copies. Frozen ones may be mapped files."""
-    state: dict[str, Any] = uncompiled(run.model).state_dict()
-    if run.attached is None:
-        training = run.graphs.training
-        entries = training.manifest["tensors"]
-        trained = run.engine.call(
-            _native.Trainer.read_state, [each["name"] for each in entries if each["kind"] != "constant"]
-        )
-        for entry in entries:
-            for key in state.keys() & entry["state_names"]:
-                if entry["name"] in trained:
-                    state[key] = trained[entry["name"]].to(state[key].dtype)
-                elif state[key].is_meta:
-                    state[key] = training.tensors[entry["name"]]
-    return state

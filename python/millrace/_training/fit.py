@@ -11,10 +11,11 @@ from .._events import Event, parse_event
 from .._optimizer import Settings
 from .._wording import counted
 from .data.data import Batches
-from .data.shards import compare_first_batches, open_stream
 from .evaluation import Evaluation
 from .metrics import Metrics
+from .recovery.recovery import Recovery
 from .run import Run
+from .shards import compare_first_batches, open_stream
 from .state.checkpoint import Progress
 
 _MODES = {"loss": "min", "accuracy": "max"}
@@ -46,8 +47,10 @@ class FitOptions:
 class Fit:
     """Runs the native ``fit``. If the model changes, it stops the workers, converts, and goes on."""
 
-    def __init__(self, run: Run, train: Batches, test: Batches | None, options: FitOptions) -> None:
-        self._run, self._train, self._options = run, train, options
+    def __init__(
+        self, run: Run, recovery: Recovery, train: Batches, test: Batches | None, options: FitOptions
+    ) -> None:
+        self._run, self._recovery, self._train, self._options = run, recovery, train, options
         needs = {
             "metrics": options.metrics.names,
             "patience": options.patience,
@@ -60,7 +63,7 @@ class Fit:
         run.updates.schedulers.check_mode(options.mode)
         self._test = None if test is None else Evaluation(run, test, options.metrics)
         self._stream = open_stream(run, train, "train", self._on_pause)
-        run.recovery.check_data(train, test)
+        recovery.check_data(train, test)
         self._stream.data_id, self._stream.groups_for = options.data_id, self._groups_for
         self._next_step = self._last_epoch = 0
         self._pauses = self._stopped = self._converts_again = self._only_evaluates = False
@@ -73,7 +76,7 @@ class Fit:
     def run(self, previous: "Fit | None") -> Event:
         run = self._run
         with run.workers():
-            run.engine.end_log()
+            self._recovery.engine.end_log()
             if previous is not None and previous._train.data is self._train.data:
                 self._train.starts_alike = previous._train.starts_alike
             compare_first_batches(run, self._train)
@@ -111,14 +114,14 @@ class Fit:
             ahead = [batch for step, batch in run.batches.items() if step >= end.step and batch is not None]
             self._untrained = [*ahead, *self._stream.waiting]
             if run.engine.launched:  # process 0 may have converted alone, and all must choose alike
-                run.graphs.forget_variants()
+                run.converted.graphs.forget_variants()
             self._stream.release()
         if done.interrupted:
             raise Error("another process stopped the run; a checkpoint was saved", code="interrupted")
         run.state.end_fit(self._last_epoch, end, self._stopped)
         with run.workers(follows=False):
-            if run.listener.run_dir is not None and run.attached is None:
-                run.graphs.write(run.listener.run_dir, with_prediction=True)
+            if run.listener.run_dir is not None:
+                run.backend.write_model(run.listener.run_dir, ends_fit=True)
         return done
 
     @property
@@ -194,14 +197,12 @@ class Fit:
         with run.workers(trains=True), run.handling(**handlers):
             if self._test is not None:
                 self._test.convert()
-            if run.attached is None:
-                _ = run.plan
-                run.listener.show_plan()
+            run.backend.show_plan()
             self._begin_here()
             test = self._test.stream if self._test is not None and evaluates else None
             with (
                 run.listener.fitting(self._around_callbacks, self._after_event),
-                run.recovery.fitting(self._stream, self._after_recovery),
+                self._recovery.fitting(self._stream, self._after_recovery),
             ):
                 try:
                     done = parse_event(
@@ -227,13 +228,13 @@ class Fit:
         native.set_background_saves(not run.listener.has_callbacks("checkpoint"))
         native.set_pausing(run.listener.has_callbacks("step") or bool(run.updates.schedulers.names("step")))
         self._pauses, self._converts_again, self._next_step = native.pauses(), False, at.step
-        native.set_groups(run.groups(at.step) if self._pauses else [])
+        native.set_groups(run.backend.groups(at.step) if self._pauses else [])
         run.batches = {}
         last = run.config.train.get("max_steps")
         self._stream.limit = None if last is None else last - at.step
 
     def _after_recovery(self) -> None:
-        _ = self._run.plan
+        self._run.read_plan()
         self._stopped = False
         self._begin_here()
 
@@ -241,7 +242,7 @@ class Fit:
         return self._only_evaluates or (self._converts_again and not self._stopped and not done.interrupted)
 
     def _on_pause(self, batch: object) -> bool:
-        if not self._run.select("train", batch):
+        if not self._run.converted.select("train", batch):
             self._converts_again = True
             self._run.engine.native.request_stop()
         return True
@@ -252,7 +253,7 @@ class Fit:
         if not self._run.leads:  # no event tells it which steps are done
             self._run.batches.pop(step - self._steps_to_keep(), None)
             return []
-        return self._run.groups(step) if self._pauses else self._run.updates.read_ahead(step)
+        return self._run.backend.groups(step) if self._pauses else self._run.updates.read_ahead(step)
 
     def _steps_to_keep(self) -> int:
         """How many of an iterator's batches to keep: more than are read ahead, since it cannot repeat."""
@@ -289,18 +290,16 @@ class Fit:
         if kind == "done" or not run.engine.running:
             return
         run.reject_changes_of_one_process()
-        if not self._converts_again and run.change() and run.position.epoch < self._last_epoch:
+        if not self._converts_again and run.backend.change() and run.position.epoch < self._last_epoch:
             self._converts_again = True
             run.engine.native.request_stop()
         if self._converts_again:
             return
-        run.follow_optimizer()
+        run.backend.follow_optimizer()
         self._pauses = run.engine.native.pauses()
         if self._pauses:
-            run.engine.native.set_groups(run.groups(run.position.step))
-        run.follow_frozen()
-        if self._test is not None and run.attached is None and run.listener.has_callbacks(kind):
-            run.graphs.drop_changed("evaluate")
+            run.engine.native.set_groups(run.backend.groups(run.position.step))
+        run.backend.follow_edits(self._test is not None and run.listener.has_callbacks(kind))
 
     def _after_evaluation(self, event: Event) -> None:
         run, options = self._run, self._options
@@ -322,7 +321,7 @@ class Fit:
         if is_best and options.keep_best:
             folder = f"{run.listener.run_dir}/best"
             run.engine.call(_native.Trainer.save_checkpoint, folder)
-            run.export(f"{folder}/model.safetensors", 0)
+            run.backend.export(f"{folder}/model.safetensors", 0)
         if options.patience is not None and monitor.since_best >= options.patience:
             run.listener.console.say(
                 f"stopping early: no better {options.monitor} for patience={options.patience}"
@@ -344,6 +343,6 @@ class Fit:
 
     def _add_totals(self, done: Event) -> bool:
         """Adds what came before the last conversion. Returns True to hide the event from the callbacks."""
-        self._run.recovery.correct_totals(done)
+        self._recovery.correct_totals(done)
         done.update({key: done[key] + earlier for key, earlier in self._totals.items()})
         return self._goes_on(done)

@@ -1,41 +1,38 @@
 """Calls of ``Trainer.step``."""
 
-from typing import TYPE_CHECKING, Any
-
 from .. import _native
 from .._convert.module.batch import copy_batch
 from .._errors import Error
 from .data.data import Batches, Reading
-from .data.shards import open_stream
-
-if TYPE_CHECKING:
-    from .run import Run
+from .recovery.recovery import Recovery
+from .run import Run
+from .shards import open_stream
 
 
 class SingleSteps:
-    def __init__(self, run: "Run", resumed_at: int | None) -> None:
-        self._run, self._resumed_at = run, resumed_at
+    def __init__(self, run: Run, recovery: Recovery) -> None:
+        self._run, self._recovery = run, recovery
         self.knows_position = False  # the script has read global_step
 
-    def step(self, batch: Any, reading: Reading) -> float:
+    def step(self, batch: object, reading: Reading) -> float:
         run = self._run
         run.shards = reading.shards
         run.start(batch)
         self._check_schedules()
         with run.workers(trains=True):
             step = run.position.step
-            if step == self._resumed_at:
+            if run.unused_checkpoint:
                 self._note_resume(step)
-            run.recovery.before_single_step()
+            self._recovery.before_single_step()
             if run.shards > 1:
                 own = Batches([batch], None, None, None, None, reading=reading)
                 stream = open_stream(run, own, "train", lambda batch: False)
-                stream.groups_for = lambda batch: run.groups(step)
+                stream.groups_for = lambda batch: run.backend.groups(step)
                 loss = run.engine.call(_native.Trainer.step_on, stream)
             else:
                 run.batches = {step: copy_batch(batch)}
                 tensors = run.training_tensors(run.batches[step])
-                loss = run.engine.call(_native.Trainer.step, tensors, run.groups(step))
+                loss = run.engine.call(_native.Trainer.step, tensors, run.backend.groups(step))
             run.updates.after_step(step + 1)  # only process 0 has had the event
             if run.listener.has_callbacks("step"):
                 run.reject_changes_of_one_process()

@@ -1,7 +1,7 @@
 """The weights of a model that Python calls. Checkpoints and exports read them in the module."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,13 +12,21 @@ from torch import Tensor
 
 from ... import _native, _torch
 from ..._convert import write_folder
-from ..._convert.ir.graph import Json
-from ..._convert.module.state import named_tensors
+from ..._convert.ir.graph import Json, torch_name
+from ..._convert.module.state import named_tensors, substituted, uncompiled
+from ..._convert.passes.manifest import state_names
+from ..._convert.weights.weights import FileWeights, Weights
 from ..._errors import invalid
 from ..._optimizer import OptimizerReader
 from ..state.masters import Masters, convert_state
 from ..state.writes import Writes
-from .placeholder import placeholder_manifest
+
+
+def copy_of_module(model: torch.nn.Module, weights: Weights) -> dict[str, Tensor]:
+    with substituted(model, weights.read_all(model) if isinstance(weights, FileWeights) else {}):
+        state = model.state_dict()
+    state.update({key: value.clone() for key, value in state.items() if isinstance(value, Tensor)})
+    return state
 
 
 class AttachedWeights:
@@ -32,24 +40,24 @@ class AttachedWeights:
         self._folder: Json | None = None  # the manifest that was last written
 
     def follow_optimizer(self) -> None:
-        """Before each step."""
+        """Adopts parameters that were added to the optimizer. Called before each step."""
         self._saved = None
         if self._optimizer.change():
             self._adopt()
 
     def for_optimizer(self) -> AbstractContextManager[None]:
-        """Inside, trained parameters of 16 bits are their float32 masters."""
+        """Temporarily replaces trained 16-bit parameters with their float32 masters."""
         return self._masters.in_place(self._optimizer.optimizers)
 
     def release(self) -> None:
-        """The optimizer can then step on the model's own weights."""
+        """Converts the optimizer's state, so that it can step on the model's own weights."""
         for name in self._masters.values:
             convert_state(self._optimizer.optimizers, self._optimizer.named_parameters()[name])
 
     def load(self, values: Mapping[str, Tensor], is_complete: bool) -> None:
         """Takes weights, and the state of Millrace's optimizers, by their names in checkpoints.
 
-        A whole conversion's are not complete: it leaves out the parameters that it does not use.
+        A whole conversion's checkpoint is not complete: it leaves out the parameters that it does not use.
         """
         weights = {name: value for name, value in values.items() if name.rpartition("/")[0] not in values}
         own = self._tensors()
@@ -74,14 +82,14 @@ class AttachedWeights:
             self._optimizer.set_state(name, values[name].clone())
 
     def continue_from(self, values: Mapping[str, Tensor]) -> None:
-        """The run has already changed these tensors. The model holds them, perhaps rounded."""
+        """Marks these tensors as changed, and takes their masters. The model holds them, perhaps rounded."""
         self._changing.update(values)
         for name, master in self._masters.values.items():
             if name in values and values[name].shape == master.shape:
                 master.copy_(values[name])
 
     def for_checkpoint(self) -> dict[str, Tensor]:
-        """All that a restarted script does not have."""
+        """Returns the tensors that this run has changed, which a restarted script would not have."""
         tensors, unchanged = self._tensors(), self._unchanged.tensors
         self._changing.update(self._unchanged.take(unchanged))
         kept = unchanged.keys() | self._model.state_dict().keys()  # a new non-persistent buffer is a cache
@@ -98,19 +106,67 @@ class AttachedWeights:
 
     def export(self, path: str, max_shard_bytes: int, sources: list[str]) -> None:
         tensors = self._tensors()
-        manifest = placeholder_manifest(self._model, tensors)
-        _native.Model(json.dumps(manifest), tensors).export_weights(path, max_shard_bytes, sources)
+        _native.Model(json.dumps(self._manifest(tensors)), tensors).export_weights(
+            path, max_shard_bytes, sources
+        )
 
     def write(self, run_dir: Path) -> None:
         """After a checkpoint: writes a model folder with which ``millrace export`` reads it."""
         tensors = self._tensors() | self._masters.values
-        manifest = placeholder_manifest(self._model, tensors, sorted(self._changing & tensors.keys()))
+        manifest = self._manifest(tensors, sorted(self._changing & tensors.keys()))
         if manifest != self._folder:
             folder: Any = SimpleNamespace(
                 manifest=manifest, tensors={n: t.data.cpu() for n, t in tensors.items()}
             )
             write_folder(run_dir / "model", folder)
             self._folder = manifest
+
+    def _manifest(self, tensors: Mapping[str, Tensor], in_checkpoints: Collection[str] = ()) -> Json:
+        """Lists the tensors in the format of a model folder, which needs one layer. It accepts no batch."""
+        keys, empty = (
+            state_names(self._model, named_tensors(self._model)),
+            {"nodes": list[Json](), "outputs": []},
+        )
+        refusal = {
+            "holds": ["lt", "N", 0],
+            "text": "a model that converts whole; this folder holds only weights",
+        }
+        return {
+            "artifact": "model",
+            "version": 1,
+            "name": type(uncompiled(self._model)).__name__,
+            "dtype": "float32",
+            "purpose": "train",
+            "inputs": [{"name": "input", "dtype": "float32", "shape": ["B"]}],
+            "example": {"B": 1},
+            "guards": [refusal],
+            "tensors": [
+                {
+                    "name": name,
+                    "kind": "buffer" if name in in_checkpoints else "constant",
+                    "dtype": torch_name(tensor.dtype),
+                    "shape": list(tensor.shape),
+                    "state_names": keys.get(name, []),
+                }
+                for name, tensor in tensors.items()
+            ],
+            "whole_batch": "",
+            "statistics": empty,
+            "layers": [
+                {
+                    "name": "python",
+                    "parameters": [],
+                    "buffers": list(in_checkpoints),
+                    "outputs": [{"dtype": "float32", "shape": [], "gradient": False}],
+                    "forward": {
+                        "nodes": [{"op": "aten::sum", "args": [{"value": "input.0"}], "outputs": ["loss"]}],
+                        "outputs": ["loss", *(f"tensor.{name}" for name in in_checkpoints)],
+                    },
+                    "input_gradient": empty,
+                    "weight_gradient": empty,
+                }
+            ],
+        }
 
     def _adopt(self) -> None:
         self._optimizer.adopt({name for group in self._optimizer.find_parameters() for name in group})

@@ -35,7 +35,7 @@ class EagerModel:
     def has_values(self) -> bool:
         return not any(tensor.is_meta for tensor in (*self.model.parameters(), *self.model.buffers()))
 
-    def samples(self, batch: Any) -> int:
+    def samples(self, batch: object) -> int:
         return count_samples(*split_batch(self.columns.adapt(batch), self.loss is not None))
 
     def note_modes(self) -> None:
@@ -44,7 +44,7 @@ class EagerModel:
 
     @contextlib.contextmanager
     def training_modes(self) -> Iterator[None]:
-        """A model in ``eval()`` gets the modes that it last trained with."""
+        """Temporarily gives a model in ``eval()`` the modes that it last trained with."""
         self.note_modes()
         with contextlib.ExitStack() as stack:
             if not self.model.training:
@@ -61,7 +61,7 @@ class EagerModel:
     def in_evaluation_mode(
         self, modules: Collection[torch.nn.Module]
     ) -> contextlib.AbstractContextManager[None]:
-        """Inside, ``training_modes`` leaves these modules in ``eval()``, but not their submodules."""
+        """Makes ``training_modes`` leave these modules in ``eval()``, but not their submodules."""
         return state.patched(self, "_not_training", modules)
 
     def restoring_buffers(self) -> contextlib.ExitStack:
@@ -69,7 +69,7 @@ class EagerModel:
 
     @contextlib.contextmanager
     def restoring_all(self) -> Iterator[None]:
-        """For a trial. A forward pass may write into attributes and weights, as a momentum encoder does."""
+        """Undoes a trial pass, which may write into attributes and weights, as a momentum encoder does."""
         with self.restoring_buffers() as stack:
             stack.enter_context(effects.undone({"model": self.model, "loss": self.loss}))
             for root in self._roots():
@@ -80,8 +80,8 @@ class EagerModel:
                 )
             yield
 
-    def unsaved_state(self) -> dict[str, Any]:
-        """Copies of the numbers and tensors that checkpoints omit: attributes, and the loss's buffers."""
+    def unsaved_state(self) -> dict[str, object]:
+        """Copies the numbers and tensors that checkpoints omit: attributes, and the loss's buffers."""
         return {
             f"{path}.{key}": pack(value)
             for root in self._roots()
@@ -94,22 +94,22 @@ class EagerModel:
     def _roots(self) -> list[torch.nn.Module]:
         return [each for each in (self.model, self.loss) if isinstance(each, torch.nn.Module)]
 
-    def _adapted(self, batch: Any) -> Any:
-        """A batch that is partly on the GPU stays so: the model may need lengths on the host."""
+    def _adapted(self, batch: object) -> object:
+        """Moves a host batch to the model's device. One that is partly there stays so, as for its lengths."""
         batch, device = self.columns.adapt(batch), device_of(self.model)
         if device.type == "cpu":
             return batch
         tensors = (leaf for leaf in _torch.tree_leaves(batch) if isinstance(leaf, Tensor))
         return moved(batch, device) if all(each.is_cpu for each in tensors) else batch
 
-    def output_on(self, batch: Any) -> tuple[Any, Any]:
-        """With the target."""
+    def output_on(self, batch: object) -> tuple[object, object]:
+        """Returns the model's output and the batch's target."""
         inputs, target = split_batch(self._adapted(batch), self.loss is not None)
         if count_samples(inputs, target) == 0:
             raise invalid("a batch must hold at least one sample")
         return call_model(state.uncompiled(self.model), inputs), target
 
-    def loss_on(self, batch: Any) -> Tensor:
+    def loss_on(self, batch: object) -> Tensor:
         with reporting_failures():
             output, target = self.output_on(batch)
             loss = loss_of(output, self.loss, target)
@@ -119,12 +119,12 @@ class EagerModel:
             raise unsupported("", reason, "check requires_grad and the optimizer's parameters")
         return loss
 
-    def initialize(self, batch: Any) -> None:
+    def initialize(self, batch: object) -> None:
         """Gives lazy modules their weights."""
         with self.training_modes():
             lazy.initialize(self.model, lambda: self.loss_on(independent_copy(batch)), (), {})
 
-    def try_batch(self, purpose: str, batch: Any, gradients: bool) -> None:
+    def try_batch(self, purpose: str, batch: object, gradients: bool) -> None:
         """Raises if PyTorch cannot run it. The model, the batch and the generators stay as they are."""
         if purpose == "train":
             self.initialize(batch)
@@ -136,11 +136,11 @@ class EagerModel:
         ):
             (self.predict if purpose == "predict" else self.loss_on)(independent_copy(batch))
 
-    def predict(self, inputs: Any) -> Any:
+    def predict(self, inputs: object) -> object:
         with state.borrowed(self.model, training=False), reporting_failures():
             return call_model(state.uncompiled(self.model), self._adapted(inputs))
 
-    def prepare_evaluation(self, batch: Any) -> None:
+    def prepare_evaluation(self, batch: object) -> None:
         """Raises for a bad batch. A detector may return its losses in training mode only."""
         if not self._has_loss_in_eval:
             return
@@ -165,7 +165,7 @@ class EagerModel:
                     )
             yield
 
-    def evaluate(self, batch: Any, sums: LossSums) -> None:
+    def evaluate(self, batch: object, sums: LossSums) -> None:
         """Adds a batch. As in a conversion, a cross-entropy counts by its valid targets."""
         with self._modes_for_loss(), _Classifications() as found:
             loss = self.loss_on(batch).item()
@@ -209,7 +209,7 @@ def reporting_failures() -> Iterator[None]:
 
 
 def _restore_attributes(model: torch.nn.Module, before: state.ModuleSnapshot) -> None:
-    """Except the interceptors that an attached model has gained, which hold its conversions."""
+    """Restores a snapshot, but keeps the interceptors of an attached model, which hold its conversions."""
     interceptors = {module: getattr(module, _torch.COMPILED_CALL) for module in model.modules()}
     before.restore()
     for module, interceptor in interceptors.items():
@@ -235,8 +235,8 @@ def _restoring(holders: list[dict[str, Any]]) -> contextlib.ExitStack:
     return stack
 
 
-def independent_copy(batch: Any) -> Any:
-    """For a trial: the model may write into objects of the batch too, such as a graph."""
+def independent_copy(batch: object) -> object:
+    """Copies a batch for a trial. The model may write into its objects too, such as a graph."""
     batch = copy_batch(batch)
     with contextlib.suppress(TypeError, RuntimeError):
         return copy.deepcopy(batch)

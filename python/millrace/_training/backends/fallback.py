@@ -2,7 +2,6 @@
 
 import contextlib
 from collections.abc import Iterator, Mapping
-from typing import Any
 
 from ..._config import Config, Table
 from ..._devices import device_of
@@ -91,7 +90,7 @@ class Fallback:
         if whole_batch and divides and self.is_possible("train"):
             raise Error(f"this layout divides the batch, but {whole_batch}", code="unsupported")
 
-    def check_batch(self, purpose: str, batch: Any, objection: Error, gradients: bool = False) -> None:
+    def check_batch(self, purpose: str, batch: object, objection: Error, gradients: bool = False) -> None:
         """Raises if PyTorch cannot run the batch either."""
         if not self._eager.has_values():
             return
@@ -105,7 +104,7 @@ class Fallback:
             raise objection from failure.__cause__
 
     @contextlib.contextmanager
-    def on_failure(self, purpose: str, batch: Any) -> Iterator[None]:
+    def on_failure(self, purpose: str, batch: object) -> Iterator[None]:
         """Turns the failure of a conversion into a reason, or raises it."""
         try:
             yield

@@ -3,7 +3,6 @@
 import contextlib
 from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -39,7 +38,7 @@ class Graphs:
     def __init__(
         self,
         eager: EagerModel,
-        batch: Any,
+        batch: object,
         trained: Collection[str],
         weights: Weights,
         engine: Engine,
@@ -79,7 +78,7 @@ class Graphs:
         return tensors
 
     def change(self) -> str | None:
-        """What has changed in the model since it was converted for training."""
+        """Names what has changed in the model since it was converted for training."""
         current = self._variants["train"].current or self._first
         return self.changes.of_training(self.training) or (
             None if current is self._first else changed_value(current.conversion)
@@ -100,7 +99,7 @@ class Graphs:
         return True
 
     def drop_changed(self, purpose: str) -> None:
-        """The next batch selects its graphs again if the model has changed."""
+        """Makes the next batch select its graphs again if the model has changed."""
         variants = self._variants[purpose]
         if variants.current is not None and changed_value(variants.current.conversion):
             variants.current = None
@@ -117,8 +116,8 @@ class Graphs:
             caches["train"].clear()
             caches["train"].use(self._first)
 
-    def tensors(self, purpose: str, batch: Any) -> list[Tensor] | None:
-        """The batch's tensors, if the graphs that the workers have accept it."""
+    def tensors(self, purpose: str, batch: object) -> list[Tensor] | None:
+        """Returns the batch's tensors, if the graphs that the workers have accept it."""
         variants, batch = self._variants[purpose], self.columns.adapt(batch)
         if variants.current is None:
             return None
@@ -131,7 +130,7 @@ class Graphs:
         variants.calls += 1
         return tensors if self._still_agrees(purpose, batch, tensors) else None
 
-    def _still_agrees(self, purpose: str, batch: Any, tensors: list[Tensor]) -> bool:
+    def _still_agrees(self, purpose: str, batch: object, tensors: list[Tensor]) -> bool:
         """Compares the graphs with the module again, if that is due. Raises if nothing can take over."""
         conversion, eager = self.current(purpose), self._eager
         wanted = conversion.count_call(tensors, self._fallback.config.train.get("device", "cpu") == "cpu")
@@ -149,8 +148,8 @@ class Graphs:
                 caches[purpose].clear()
         return not reason
 
-    def unchecked_tensors(self, purpose: str, shard: Any) -> list[Tensor]:
-        """Guards on sizes concern the whole batch, not a shard. Empty if it lacks ``structure``."""
+    def unchecked_tensors(self, purpose: str, shard: object) -> list[Tensor]:
+        """Flattens a shard without the size guards of whole batches. Empty if it lacks ``structure``."""
         if (variant := self._variants[purpose].current) is not None:
             with contextlib.suppress(Error):
                 return variant.flatten(self.columns.adapt(shard))
@@ -160,7 +159,7 @@ class Graphs:
         variant = self._variants[purpose].current
         return "" if variant is None else variant.structure
 
-    def select(self, purpose: str, batch: Any, plan: Plan, sets_graphs: bool = True) -> bool:
+    def select(self, purpose: str, batch: object, plan: Plan, sets_graphs: bool = True) -> bool:
         """Gives the workers graphs that accept the batch. Returns False if it has to run in Python.
 
         Without ``sets_graphs``, process 0 gives them its own conversion of the same batch.
@@ -181,7 +180,7 @@ class Graphs:
     def _cache(self, purpose: str) -> Variants:
         return (self._own if self._engine.launched and self._engine.in_call else self._variants)[purpose]
 
-    def _add(self, purpose: str, batch: Any, objection: Error | None, plan: Plan) -> Variant | None:
+    def _add(self, purpose: str, batch: object, objection: Error | None, plan: Plan) -> Variant | None:
         variants, fallback, adapted = self._cache(purpose), self._fallback, self.columns.adapt(batch)
         if purpose in fallback.reasons:
             return None
@@ -206,7 +205,7 @@ class Graphs:
 
     @contextlib.contextmanager
     def _reading_initial_weights(self) -> Iterator[None]:
-        """Between steps, they take the place of the workers' activations in memory."""
+        """Frees the workers' spare memory for reading the initial weights, and pages those out afterwards."""
         _native.return_freed_memory()
         try:
             yield
@@ -218,7 +217,7 @@ class Graphs:
         if self._engine.processes > 1 and not self._engine.launched:
             reject_in_other_processes(conversion.manifest)
 
-    def _convert(self, purpose: str, batch: Any, earlier: Shapes, plan: Plan) -> Conversion:
+    def _convert(self, purpose: str, batch: object, earlier: Shapes, plan: Plan) -> Conversion:
         model, loss, first = self._eager.model, self._eager.loss, self.training
         can_fall_back = self._fallback.is_possible(purpose)
         if purpose == "evaluate":
@@ -265,7 +264,7 @@ def _weights_by_layer(manifest: Manifest) -> list[tuple[str, set[str], list[str]
 
 
 def _order_like(first: Manifest, manifest: Manifest) -> None:
-    """The order of a layer's parameters decides their places in the workers' flat buffers."""
+    """Orders each layer's parameters as in ``first``, which has fixed their places in the flat buffers."""
     for original, layer in zip(first["layers"], manifest["layers"], strict=True):
         gradients = dict(zip(layer["parameters"], layer["weight_gradient"]["outputs"], strict=True))
         layer["parameters"] = list(original["parameters"])

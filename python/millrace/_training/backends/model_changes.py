@@ -27,7 +27,7 @@ class ModelChanges:
         self._global_hooks = _global_hooks()
 
     def replaced(self) -> str | None:
-        """A parameter, buffer or submodule that is now another object."""
+        """Names a parameter, buffer or submodule that is now another object."""
         for name, holder, key, tensor in self._tensors:
             if holder.get(key) is not tensor:
                 return name
@@ -58,12 +58,12 @@ class ModelChanges:
 
 
 def changed_value(conversion: Conversion) -> str | None:
-    """The name of something that the conversion has read, other than a mode, and that has changed."""
+    """Names something that the conversion has read, other than a mode, and that has changed."""
     return next((name for name in conversion.guards.changes() if not name.endswith(".training")), None)
 
 
 def read_flags(model: torch.nn.Module) -> dict[str, bool]:
-    """What decides which tensors the workers train: ``requires_grad`` and the submodules' modes."""
+    """Reads what decides which tensors the workers train: ``requires_grad`` and the submodules' modes."""
     flags = {name: each.training or not model.training for name, each in model.named_modules()}
     return flags | {name: parameter.requires_grad for name, parameter in model.named_parameters()}
 

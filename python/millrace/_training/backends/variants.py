@@ -5,7 +5,6 @@ import functools
 import json
 import zlib
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import torch
 from torch import Tensor
@@ -19,8 +18,8 @@ from .model_changes import changed_value
 Shapes = Sequence[Sequence[int]]
 
 
-def _outline(part: Any) -> Any:
-    """A batch without its tensors."""
+def _outline(part: object) -> object:
+    """Returns the structure of a batch without its tensors."""
     if isinstance(part, Mapping):
         return {key: _outline(part[key]) for key in sorted(part, key=str)}
     if isinstance(part, list | tuple):
@@ -31,7 +30,7 @@ def _outline(part: Any) -> Any:
 class Variant:
     """A conversion, and the shapes of the batch that it was made for."""
 
-    def __init__(self, conversion: Conversion, batch: Any) -> None:
+    def __init__(self, conversion: Conversion, batch: object) -> None:
         self.conversion = conversion
         self.shapes: Shapes = [tuple(tensor.shape) for tensor in conversion.flatten(batch)]
         self.structure = f"{zlib.crc32(repr(_outline(batch)).encode()):08x}"
@@ -41,14 +40,14 @@ class Variant:
     def manifest_text(self) -> str:
         return json.dumps(self.conversion.manifest)
 
-    def flatten(self, batch: Any) -> list[Tensor]:
+    def flatten(self, batch: object) -> list[Tensor]:
         """Raises if the batch has another structure."""
         tensors = self.conversion.flatten(batch)
         if any(tensor.is_meta or tensor.layout != torch.strided for tensor in tensors):
             raise invalid("a batch must hold dense tensors on the CPU or a GPU")
         return tensors
 
-    def tensors(self, batch: Any) -> list[Tensor]:
+    def tensors(self, batch: object) -> list[Tensor]:
         """Raises if a guard on the batch's structure, dtypes or sizes fails."""
         tensors = self.flatten(batch)
         for name, dim, size, shape in self.other_fixed_sizes([tensor.shape for tensor in tensors]):
@@ -60,7 +59,7 @@ class Variant:
         return tensors
 
     def other_fixed_sizes(self, shapes: Shapes) -> list[tuple[str, int, int, list[int]]]:
-        """The input, dimension and value of each fixed size that ``shapes`` lack, and their shape."""
+        """Lists the fixed sizes that ``shapes`` violate: the input, dimension, size and found shape."""
         return [
             (entry["name"], dim, size, list(shape))
             for entry, shape in zip(self.conversion.manifest["inputs"], shapes, strict=False)
@@ -77,8 +76,8 @@ class Variants(ConversionCache[Variant]):
         self.current = None
         super().clear()
 
-    def find(self, batch: Any) -> Variant | Error | None:
-        """A variant that accepts the batch, or else the objection of the most recent one."""
+    def find(self, batch: object) -> Variant | Error | None:
+        """Returns a variant that accepts the batch, or else the objection of the most recent one."""
         objection = None
         for variant in self:
             try:
@@ -92,8 +91,8 @@ class Variants(ConversionCache[Variant]):
             self.drop(variant)
         return objection
 
-    def earlier_shapes(self, batch: Any) -> Shapes:
-        """Of the least recently used variant with the batch's structure."""
+    def earlier_shapes(self, batch: object) -> Shapes:
+        """Returns the shapes of the least recently used variant with the batch's structure."""
         for variant in reversed(list(self)):
             with contextlib.suppress(Error):
                 variant.conversion.flatten(batch)

@@ -9,18 +9,15 @@ import contextlib
 import time
 from array import array
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
 
 from ... import _native
 from ..._config import Table
 from ..._errors import Error, invalid, warn
 from ..._events import Event
 from ..data.data import Batches, Stream
+from ..run import Run
 from ..state.checkpoint import find_checkpoint
-from .replay import ReplayOptions
-
-if TYPE_CHECKING:
-    from ..run import Run
+from .replay import ReplayingEngine, ReplayOptions
 
 _REPLICATION_KEYS = ("chain_replication_steps", "global_replication_steps")
 _LOST_SHARD = "no survivor could read a lost process's shard; pass global data, or use torchrun"
@@ -49,8 +46,8 @@ def resume_for_restarts(parallel: Table, run_dir: str, resume: str, processes: i
 
 
 class Recovery:
-    def __init__(self, run: "Run") -> None:
-        self._run = run
+    def __init__(self, run: Run, engine: ReplayingEngine) -> None:
+        self._run, self.engine = run, engine
         self._max_restarts = int(run.config.parallel.get("max_restarts", 0))
         self._keeps_state = False  # after a restart between calls, Python's side is newer than the checkpoint
         # Of the current native fit:
@@ -74,7 +71,7 @@ class Recovery:
             raise Error(reason, code="unsupported", key=f"parallel.{key}")
 
     def before_single_step(self) -> None:
-        run, engine = self._run, self._run.engine
+        run, engine = self._run, self.engine
         if not (key := self._key_in_effect()):
             if self._max_restarts:
                 self._save_for_launcher()
@@ -100,12 +97,11 @@ class Recovery:
 
     def _after_replay(self, recoveries: list[Event]) -> None:
         self._keeps_state |= any(event.method == "restart" for event in recoveries)
-        self._run.forget_plan()
-        _ = self._run.plan
+        self._run.read_plan()
 
     @contextlib.contextmanager
     def fitting(self, stream: Stream, continue_here: Callable[[], None]) -> Iterator[None]:
-        """Around a native fit. ``continue_here`` follows each recovery."""
+        """Handles recoveries during a native fit, and calls ``continue_here`` after each."""
         run = self._run
 
         def after_step(event: Event) -> None:
@@ -129,8 +125,7 @@ class Recovery:
             with run.handling(**handlers):
                 yield
             if handlers and not run.leads:  # no event tells it of the survivors' plan
-                run.forget_plan()
-                _ = run.plan
+                run.read_plan()
         finally:
             self._stream, self._has_checkpoint, self._keeps_state = None, False, False
 
@@ -141,7 +136,7 @@ class Recovery:
             done.update(steps=len(self._samples), samples=sum(self._samples), train_s=seconds)
 
     def _key_in_effect(self) -> str | None:
-        """A key under which this process may outlive another."""
+        """Returns a configured key that lets this process continue after another is lost."""
         parallel, engine = self._run.config.parallel, self._run.engine
         restarts_here = not engine.launched or (
             "min_workers" in parallel and _native.torchrun_restarts() is None
@@ -163,7 +158,7 @@ class Recovery:
             if self._stream is not None:
                 self._stream.restores = False
         run.link.advanced |= run.live  # the model shares the old workers' memory
-        run.forget_plan()
+        run.known_plan = None
         return True
 
     def _loses_nothing(self, method: str) -> bool:
@@ -175,9 +170,9 @@ class Recovery:
 
     def _go_back(self, event: Event) -> None:
         run = self._run
-        run.forget_plan()
+        run.known_plan = None
         if run.listener.forget_loss():  # in a call that may have given some processes other graphs
-            run.graphs.forget_variants()
+            run.converted.graphs.forget_variants()
         if "lost_processes" in event:
             run.engine.continue_without(event.lost_processes)
             run.engine.restarts += event.method == "restart"

@@ -45,7 +45,7 @@ class _Call:
 
 
 class ReplayingEngine(Engine):
-    """Differs from its base only between ``begin_log`` and ``end_log``."""
+    """Logs the steps between ``begin_log`` and ``end_log``, and repeats them after a lost process."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -64,7 +64,7 @@ class ReplayingEngine(Engine):
         self._tolerate_losses()
 
     def shorten_log(self) -> None:
-        """Before a step: takes the recovery points that are due."""
+        """Takes the recovery points that are due before a step, and forgets the steps that they cover."""
         renews = self.log.is_full or bool(self.log.gap)
         self.log.forget_before(self.call(_native.Trainer.keep_recovery_point, renews))
         if renews:
@@ -164,7 +164,7 @@ class ReplayingEngine(Engine):
         return patched(self._listener, "handlers", handlers | {"step": after_step})
 
     def _survive(self, error: Error) -> None:
-        """A failure closes the trainer, whose weights may be older than the user's loop."""
+        """Recovers from a loss. A failure closes the trainer, whose weights may be older than the loop."""
         assert self._options is not None
         events: list[Event] = []
         try:

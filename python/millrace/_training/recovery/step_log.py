@@ -21,7 +21,7 @@ class LoggedStep:
 
 
 class StepLog:
-    """Both tables are by the number of earlier steps. Edits precede the step of their number."""
+    """Holds steps and edits by the number of earlier steps. An edit precedes the step of its number."""
 
     def __init__(self) -> None:
         self.steps: dict[int, LoggedStep] = {}

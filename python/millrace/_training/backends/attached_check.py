@@ -2,17 +2,19 @@
 
 import traceback
 from collections import defaultdict
+from collections.abc import Callable
 from typing import Any
 
 import torch
 
-from . import _native, _torch
-from ._convert.ir import half
-from ._convert.module import state
-from ._training.backends.attached_model import AttachedModel
-from ._training.backends.eager_model import EagerModel
-from ._verify import TOLERANCES, Verification
+from ... import _native, _torch
+from ..._convert.ir import half
+from ..._convert.module import state
+from ..._parallel.report import Report
+from ..._verify import TOLERANCES, Verification
+from .eager_model import EagerModel
 
+TryStep = Callable[[], tuple[float, dict[str, torch.Tensor]]]  # returns the loss and the gradients
 _HALF_ROUNDING = 16  # the tolerance of 16-bit weights, in units of their epsilon
 _LEAST_SCALE = 1e-2  # of the model's largest gradient; a module's own may be rounding errors alone
 
@@ -40,28 +42,28 @@ class _Draws(_torch.TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
-def verify_attached(attached: AttachedModel, eager: EagerModel, batch: Any, step: int) -> Verification:
+def verify_attached(try_step: TryStep, eager: EagerModel, report: Report) -> Verification:
     backends: Any = torch.backends
     before = _torch.get_fp32_precision_state()
     try:
         # The model may read these older flags, which raises if they disagree with the newer ones.
         backends.cuda.matmul.allow_tf32 = backends.cudnn.allow_tf32 = False
-        result: Verification = _native.call_exactly(lambda: _compare(attached, eager, batch, step))
+        result: Verification = _native.call_exactly(lambda: _compare(try_step, eager, report))
     finally:
         _torch.set_fp32_precision_state(before)
     return result
 
 
-def _compare(attached: AttachedModel, eager: EagerModel, batch: Any, step: int) -> Verification:
+def _compare(try_step: TryStep, eager: EagerModel, report: Report) -> Verification:
     draws, turned_off = _Draws(), set[torch.nn.Module]()
     with eager.in_evaluation_mode(turned_off):
         while True:  # without these draws, LayerDrop skips other layers
             with state.patched(state.this_thread, "is_converting", True), draws:
-                expected_loss, expected = attached.try_step(batch, step)
+                expected_loss, expected = try_step()
             if draws.dropping <= turned_off:
                 break
             turned_off.update(draws.dropping)
-        loss, gradients = attached.try_step(batch, step)
+        loss, gradients = try_step()
     dtypes = {each.dtype for each in eager.model.parameters() if each.is_floating_point()} | draws.casts
     coarsest = max(map(torch.finfo, dtypes or {torch.float32}), key=lambda info: info.eps)
     result = Verification(TOLERANCES.get(coarsest.dtype, _HALF_ROUNDING * coarsest.eps))
@@ -70,12 +72,9 @@ def _compare(attached: AttachedModel, eager: EagerModel, batch: Any, step: int) 
     scales = defaultdict[str, float](lambda: _LEAST_SCALE * max(largest.values(), default=0.0))
     for name, value in largest.items():
         scales[name.rpartition(".")[0]] = max(value, scales[name.rpartition(".")[0]])
-    for name in expected | gradients:
-        if (difference := torch.as_tensor(gradients.get(name, 0) - expected.get(name, 0))).numel():
-            result._note(
-                f"the gradient of {name}", float(difference.abs().max()), scales[name.rpartition(".")[0]]
-            )
-    ran = attached.report.explanation()
+    by_name = {name: scales[name.rpartition(".")[0]] for name in expected | gradients}
+    result._compare("gradient", gradients, expected, by_name, {})
+    ran = report.explanation()
     result.covered += [
         f"one step in {coarsest.dtype}: the loss and all gradients against the eager module",
         f"Python around converted submodules: {ran.native_share:.0%} of the forward FLOPs on the workers",

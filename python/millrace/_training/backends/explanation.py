@@ -1,32 +1,38 @@
 """What ``millrace.explain`` and the report say about a trainer's run."""
 
-from .._parallel.report import Explanation
-from .._plan import Plan, stage_replicas
-from .backends.attached_model import AttachedModel
-from .backends.fallback import Fallback
+from dataclasses import replace
+
+from ..._parallel.report import Explanation
+from ..._plan import Plan, stage_replicas
+from .fallback import Fallback
 
 _NAMES = {"train": "training", "evaluate": "evaluation", "predict": "prediction"}
 
 
-def explain_run(
-    name: str, plan: Plan | None, steps: int, fallback: Fallback, attached: AttachedModel | None
-) -> Explanation:
-    """Describes a run. ``plan`` is the whole conversion's, and ``steps`` counts from the last resume."""
-    parts = _whole(name, plan, steps) if attached is None else attached.report.explanation()
-    rows, share = [], parts.native_share
-    if attached is not None and (earlier := steps - attached.steps) > 0:
-        share = (earlier + share * attached.steps) / steps
-        rows.append(("before", f"{earlier} of the {steps} steps ran as a whole conversion"))
+def with_earlier_steps(parts: Explanation, steps: int, in_python: int) -> Explanation:
+    """Accounts for the steps that a whole conversion made before the model fell back."""
+    if (earlier := steps - in_python) <= 0:
+        return parts
+    row = _table([("before", f"{earlier} of the {steps} steps ran as a whole conversion")])
+    return replace(
+        parts, native_share=(earlier + parts.native_share * in_python) / steps, _table=f"{parts}\n{row}"
+    )
+
+
+def with_fallbacks(parts: Explanation, steps: int, fallback: Fallback) -> Explanation:
+    """Completes a backend's explanation with the run's fallbacks and conversions."""
     reasons = [f"{_NAMES[purpose]}: {reason}" for purpose, reason in fallback.reasons.items()]
     conversions = fallback.conversions + parts.conversions
-    rows += [("fallback", reason) for reason in reasons]
+    rows = [("fallback", reason) for reason in reasons]
     rows.append(("converted", f"{conversions} time{'s' * (conversions != 1)} in all"))
     fallbacks = parts.fallbacks | ({"": "\n".join(reasons)} if reasons else {})
-    layout = (parts.stages, parts.replicas, parts.microbatches)
-    return Explanation(*layout, steps, conversions, share, fallbacks, f"{parts}\n{_table(rows)}")
+    return replace(
+        parts, calls=steps, conversions=conversions, fallbacks=fallbacks, _table=f"{parts}\n{_table(rows)}"
+    )
 
 
-def _whole(name: str, plan: Plan | None, steps: int) -> Explanation:
+def explain_plan(name: str, plan: Plan | None, steps: int) -> Explanation:
+    """Describes a whole conversion."""
     rows, layout = [("model", name)], (0, 0, 0)
     if plan is not None:
         layout = (len(plan.stages), max(stage_replicas(plan._file)), plan.microbatches)

@@ -9,36 +9,34 @@ import itertools
 import json
 import math
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from ... import _native
-from ..._convert.module.batch import copy_batch
-from ..._errors import invalid
-from ..._optimizer import Settings
-from ..serialization import decode, encode
-from .copies import can_copy, read_copies
-from .data import Batches, Stream
-from .indexed import IndexedReader, Order
-
-if TYPE_CHECKING:
-    from ..run import Run
+from .. import _native
+from .._convert.module.batch import copy_batch
+from .._errors import invalid
+from .._optimizer import Settings
+from .data.copies import can_copy, read_copies
+from .data.data import Batches, Stream
+from .data.indexed import IndexedReader, Order
+from .run import Run
+from .serialization import decode, encode
 
 _EXAMPLE_SAMPLES = 8
 
 
 def open_stream(
-    run: "Run", batches: Batches, purpose: str, on_pause: Callable[[Any], bool], alone: bool = False
+    run: Run, batches: Batches, purpose: str, on_pause: Callable[[object], bool], alone: bool = False
 ) -> Stream:
-    """With ``alone``, only process 0 reads."""
+    """Makes the stream that the native trainer reads. With ``alone``, only process 0 reads the data."""
     if batches.reading.processes > 1 and not alone:
         return ShardedStream(run, batches, purpose, on_pause)
-    return Stream(batches, lambda batch: run.tensors(purpose, batch), on_pause, run.listener)
+    return Stream(batches, lambda batch: run.backend.tensors(purpose, batch), on_pause, run.listener)
 
 
-def compare_first_batches(run: "Run", batches: Batches) -> None:
+def compare_first_batches(run: Run, batches: Batches) -> None:
     """Sets ``batches.starts_alike``, if every process has peeked at its data. All must call this."""
     if batches.reading.processes > 1:
         digest = batches.first_digest
@@ -50,8 +48,8 @@ def compare_first_batches(run: "Run", batches: Batches) -> None:
         batches.starts_alike |= lowest == highest < math.inf
 
 
-def warn_of_unread_data(run: "Run", batches: Batches, purpose: str) -> None:
-    """For data that only process 0 reads, although the others may hold different samples."""
+def warn_of_unread_data(run: Run, batches: Batches, purpose: str) -> None:
+    """Warns that only process 0 reads the data, although the others may hold different samples."""
     if batches.reading.processes > 1 and batches.reading.mode == "global":
         run.warn_once(
             f"the processes may have different batches to {purpose} on, and only process 0's are used. "
@@ -63,8 +61,8 @@ def warn_of_unread_data(run: "Run", batches: Batches, purpose: str) -> None:
 class ShardedStream(Stream):
     """``groups_for`` gets None for a step to which this process adds no samples."""
 
-    def __init__(self, run: "Run", batches: Batches, purpose: str, on_pause: Callable[[Any], bool]) -> None:
-        super().__init__(batches, lambda batch: run.tensors(purpose, batch), on_pause, run.listener)
+    def __init__(self, run: Run, batches: Batches, purpose: str, on_pause: Callable[[object], bool]) -> None:
+        super().__init__(batches, lambda batch: run.backend.tensors(purpose, batch), on_pause, run.listener)
         self._run, self._purpose = run, purpose
         self._indexed = IndexedReader(batches, divides=purpose == "train")
         self._can_read = False
@@ -81,7 +79,7 @@ class ShardedStream(Stream):
             self._leading_position = state
 
     def begin(self, epoch: int, skipped: int) -> None:
-        """An epoch without shards. The other processes read copies of process 0's batches."""
+        """Begins an epoch without shards. The other processes read copies of process 0's batches."""
         if not self._run.leads:
             self._iterator = read_copies(self._batches, epoch, skipped, self._leading_position)
             return
@@ -97,7 +95,7 @@ class ShardedStream(Stream):
         # Without a copy, process 0 sends its batch. It raises the exception if it meets it too.
         with self._listener.keeping_errors(may_hang=True), contextlib.suppress(Exception):
             for batch in self._iterator if can_copy(self._batches) else ():
-                return self._run.graphs.training.flatten(self._run.columns.adapt(batch)), []
+                return self._run.converted.graphs.training.flatten(self._run.backend.columns.adapt(batch)), []
         return None
 
     def is_local(self) -> bool:
@@ -113,7 +111,7 @@ class ShardedStream(Stream):
     def lead(self, epoch: int, skipped: int, processes: int) -> list[str]:
         starts: list[str] = []
 
-        def read(epoch: int, first: int) -> Iterator[Any]:
+        def read(epoch: int, first: int) -> Iterator[object]:
             order = self._indexed.decide(epoch, first, processes)
             starts.extend(json.dumps([each, *dataclasses.astuple(order)]) for each in range(processes))
             return self._indexed.read(order, 0)
@@ -124,12 +122,12 @@ class ShardedStream(Stream):
         return starts
 
     def follow(self, epoch: int, skipped: int, start: str) -> None:
-        def read_local() -> Iterator[Any]:
+        def read_local() -> Iterator[object]:
             if start:
                 self._batches.position.restore(start)
             return self._batches.epoch(epoch, skipped)
 
-        def read_indices() -> Iterator[Any]:
+        def read_indices() -> Iterator[object]:
             self._batches.drop_peek()
             if not start:  # process 0 has failed
                 return iter(())
@@ -142,12 +140,14 @@ class ShardedStream(Stream):
         with self._listener.keeping_errors(may_hang=True):
             if not self._can_read or (self._run.leads and self.limit is not None and self.limit <= 0):
                 return None
-            structure = self._run.graphs.structure(self._purpose)
+            structure = self._run.converted.graphs.structure(self._purpose)
             self.waiting = self.waiting or list(itertools.islice(self._iterator, 1))
             if not self.waiting:
                 return 0, [], structure
             batch = self.waiting[0]
-            tensors = self._prepare(batch) or self._run.graphs.unchecked_tensors(self._purpose, batch)
+            tensors = self._prepare(batch) or self._run.converted.graphs.unchecked_tensors(
+                self._purpose, batch
+            )
             samples = len(tensors[0]) if tensors and tensors[0].dim() else self._run.eager.samples(batch)
             if samples == 0:
                 raise invalid("the data has a batch without samples")
@@ -162,7 +162,7 @@ class ShardedStream(Stream):
 
     def example(self) -> str:
         with self._listener.keeping_errors():
-            batch = self._run.columns.adapt(self.waiting[0])
+            batch = self._run.backend.columns.adapt(self.waiting[0])
             samples = self._run.eager.samples(batch)
             return encode(_first_rows(batch, samples))
         return ""
@@ -170,9 +170,9 @@ class ShardedStream(Stream):
     def convert(self, example: str, samples: int) -> bool:
         run = self._run
         with self._listener.keeping_errors():
-            like = self.waiting[0] if self.waiting else run.graphs.example
+            like = self.waiting[0] if self.waiting else run.converted.graphs.example
             batch = _with_samples(decode(example, "batch"), samples, like)
-            return run.graphs.select(self._purpose, batch, run.plan, sets_graphs=run.leads)
+            return run.converted.graphs.select(self._purpose, batch, run.plan, sets_graphs=run.leads)
         return False
 
     def keep_positions(self, states: list[str]) -> None:
@@ -194,7 +194,7 @@ class ShardedStream(Stream):
             f'with DistributedSampler(dataset, {processes}, rank), or sharded data with batches="local"'
         )
 
-    def _open(self, epoch: int, read: Callable[[], Iterator[Any]]) -> None:
+    def _open(self, epoch: int, read: Callable[[], Iterator[object]]) -> None:
         self._has_restored_early = False
         if self.has_begun:  # an epoch that was cut short
             self.waiting = []
@@ -203,8 +203,8 @@ class ShardedStream(Stream):
             self._iterator, self._can_read = map(copy_batch, read()), True
 
 
-def _first_rows(part: Any, samples: int) -> tuple[str, Any]:
-    """A batch as nested pairs of a kind and plain values, which load without running code."""
+def _first_rows(part: object, samples: int) -> tuple[str, object]:
+    """Encodes a batch's first rows as nested pairs of a kind and plain values, which load safely."""
     if isinstance(part, Tensor):
         has_rows = part.layout == torch.strided and part.shape[:1] == (samples,)
         return ("rows", part[:_EXAMPLE_SAMPLES].detach().cpu().clone()) if has_rows else ("value", part.cpu())
@@ -219,8 +219,8 @@ def _first_rows(part: Any, samples: int) -> tuple[str, Any]:
     raise invalid(f"a batch holds a {type(part).__name__}; convert it to a tensor")
 
 
-def _with_samples(pair: tuple[str, Any], samples: int, like: Any) -> Any:
-    """The inverse, with the rows repeated. Named tuples get their classes from ``like``."""
+def _with_samples(pair: tuple[str, Any], samples: int, like: Any) -> object:
+    """Decodes such pairs, with the rows repeated. Named tuples get their classes from ``like``."""
     kind, content = pair
     if kind == "rows":
         return content[torch.arange(samples) % len(content)]

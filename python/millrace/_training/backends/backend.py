@@ -1,0 +1,155 @@
+"""The interface of a run's two backends, and the parts of the run that they share with it."""
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Protocol
+
+import torch
+from torch import Tensor
+
+from ... import _native
+from ..._config import Config
+from ..._convert.module.batch import Loss
+from ..._convert.weights.weights import Weights
+from ..._errors import warn
+from ..._events import Event, Listener
+from ..._formats import RunConfig
+from ..._openmp import end_own_team
+from ..._optimizer import Settings
+from ..._parallel.report import Explanation
+from ..._plan import Plan
+from ..._verify import Verification
+from ..data.columns import Columns
+from ..data.data import LossSums
+from ..engine import Engine
+from ..state.checkpoint import Progress, find_checkpoint
+from ..state.model_link import ModelLink
+from ..state.pinned_weights import PinnedWeights
+from ..state.run_state import RunState
+from ..state.sources import Sources
+from ..state.updates import SavedOptimizer, Updates
+from .eager_model import EagerModel
+from .fallback import Fallback
+
+_LONG_STEP_S = 0.02
+
+
+class Backend(Protocol):
+    """Computes a run's steps, evaluations and predictions, and holds its weights."""
+
+    columns: Columns
+
+    def plan_for(self, batch: object) -> Plan: ...
+    def show_plan(self) -> None: ...
+    def explain(self) -> Explanation: ...
+    def verify(self, batch: object, tensors: list[Tensor]) -> Verification: ...
+    def predict(self, inputs: object) -> object: ...
+    def close(self) -> None: ...
+
+    # What the native trainer gets for a step: the batch's tensors, or None if its graphs do not accept
+    # the batch, and the settings of its optimizer.
+    def tensors(self, purpose: str, batch: object) -> list[Tensor] | None: ...
+    def groups(self, step: int) -> list[Settings]: ...
+
+    # Evaluation. `evaluate` gets a batch that `tensors` has refused. It adds the batch to `sums`, or returns
+    # True if the workers now accept it.
+    def prepare_evaluation(self, example: object) -> None: ...
+    def evaluate(self, batch: object, sums: LossSums) -> bool: ...
+
+    # Following the user's changes. `change` names one that requires another conversion. `follow_model`
+    # makes that conversion, and returns False if the run must continue in Python instead.
+    def change(self) -> str | None: ...
+    def follow_model(self, trains: bool, converts: bool) -> bool: ...
+    def follow_optimizer(self) -> None: ...
+    def follow_edits(self, checks_evaluation: bool = False) -> None: ...
+
+    # The weights. `state_dict` copies them, but frozen ones only with `copies_frozen`. `write_model` writes
+    # the run's model folder, after a checkpoint or at the end of `fit`.
+    def resume(self, optimizers: list[SavedOptimizer] | None, tensors: Mapping[str, Tensor]) -> None: ...
+    def has_unsaved_weights(self) -> bool: ...
+    def state_dict(self, copies_frozen: bool = True) -> dict[str, Tensor]: ...
+    def export(self, path: str, max_shard_bytes: int) -> None: ...
+    def write_model(self, run_dir: Path, ends_fit: bool = False) -> None: ...
+
+
+@dataclass(eq=False)
+class RunContext:
+    """The part of a ``Run`` that stays when its backend changes."""
+
+    model: torch.nn.Module
+    loss: Loss | None
+    weights: Weights
+    updates: Updates
+    config: Config
+    engine: Engine
+    listener: Listener
+    live: bool
+    leads: bool
+    forbids_fallback: bool
+
+    def __post_init__(self) -> None:
+        self.eager = EagerModel(self.model, self.loss)
+        self.fallback = Fallback(
+            self.eager, self.config, self.engine.processes, self.engine.launched, self.forbids_fallback
+        )
+        self.link = ModelLink(self.model, self.engine, self.updates)
+        self.state = RunState(self.updates, self.link, self.listener.callbacks)
+        self.sources = Sources(self.model, self.weights, self.config.train)
+        self.pinned = PinnedWeights()
+        self.settings: RunConfig = {}  # the complete configuration
+        self.batches: dict[int, object] = {}  # not yet trained on, by step
+        self.shards = 1  # of each training batch; the user has passed this process one of them
+        self.checkpoint = find_checkpoint(self.engine.run_dir, self.engine.resume)  # to resume
+        self.was_activated = False  # the native trainer has loaded its state
+        self._position = self.checkpoint.progress if self.checkpoint else Progress()
+        self._first_step = self._position.step
+        self.known_plan: Plan | None = None  # None until `plan` fetches it
+        self._warned: set[str] = set()
+
+    @property
+    def is_active(self) -> bool:
+        return self.was_activated and self.engine.running
+
+    @property
+    def position(self) -> Progress:
+        if self.is_active and not self.engine.is_busy_elsewhere:
+            self._position = Progress(*self.engine.native.position())
+        return self._position
+
+    @property
+    def steps(self) -> int:
+        """The steps since the start or the resume."""
+        return self.position.step - self._first_step
+
+    @property
+    def plan(self) -> Plan:
+        return self.known_plan or self.read_plan()
+
+    def read_plan(self) -> Plan:
+        """Fetches the plan from the native trainer, which first sets up the run if necessary."""
+        self.known_plan = None
+        document, step_s, slow_step_s, drawing = self.engine.call(_native.Trainer.plan)
+        self.known_plan = Plan(document, step_s, drawing, self.listener.summary, slow_step_s)
+        return self.known_plan
+
+    def free_cores(self) -> None:
+        """Ends this thread's OpenMP team before a long step, because an idle team slows the workers."""
+        if self.known_plan is not None and self.known_plan.step_s > _LONG_STEP_S:
+            end_own_team()
+
+    @contextlib.contextmanager
+    def handling(self, **handlers: Callable[[Event], bool | None]) -> Iterator[None]:
+        """Temporarily sets the listener's handlers for these kinds of event."""
+        before = self.listener.handlers
+        self.listener.handlers = before | handlers
+        try:
+            yield
+        finally:
+            self.listener.handlers = before
+
+    def warn_once(self, message: str) -> None:
+        if message not in self._warned:
+            self._warned.add(message)
+            warn(message)
