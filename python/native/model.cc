@@ -1,10 +1,11 @@
 // _native.Model: a converted model, run layer by layer to compare it with its PyTorch module;
-// and the mapped tensors that hold its weights.
+// and the files that hold its weights.
 #include <map>
 #include <tuple>
 #include <utility>
 
 #include "millrace/base/dtypes.h"
+#include "millrace/checkpoint/checkpoint.h"
 #include "millrace/checkpoint/export.h"
 #include "millrace/checkpoint/safetensors_index.h"
 #include "millrace/model/compact_tensor.h"
@@ -155,6 +156,9 @@ void bind_model(py::module_& module) {
   });
   module.def("round_to_format", &round_to_format, WithoutGil());
   module.def("release_mapped_memory", &release_mapped_memory);
+  py::class_<CheckpointReader>(module, "CheckpointReader")
+      .def(py::init<const std::string&>())
+      .def("read", [](CheckpointReader& self, const std::string& name) { return self.read(name); });
   const py::class_<Microbatch> microbatch(module, "Microbatch");
   const py::class_<SavedForward> saved(module, "Saved");
   py::class_<Model, std::shared_ptr<Model>>(module, "Model")

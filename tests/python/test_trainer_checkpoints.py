@@ -53,10 +53,23 @@ def test_python_reads_slice_tables(tmp_path):
         save_file({f"weight@{2 * process},0": half.clone()}, tmp_path / f"tensors-0000{process}.safetensors")
         rows.append([process, zlib.crc32(half.numpy()), 2 * process, 0, 2, 3])
     table = torch.tensor(rows)
-    manifest = dict.fromkeys(["step", "epoch", "step_in_epoch", "seed", "batch"], 1) | {
+    manifest = dict.fromkeys(["step", "epoch", "step_in_epoch", "seed", "batch", "samples"], 1) | {
+        "artifact": "checkpoint",
+        "version": 2,
+        "model": "linear",
         "optimizer": "sgd",
+        "finite": True,
+        "identity": {"values": {}, "classes": []},
         "parts": 2,
-        "tensors": [{"name": "weight", "shape": [4, 3], "crc32": zlib.crc32(table.numpy())}],
+        "tensors": [
+            {
+                "name": "weight",
+                "layer": "linear",
+                "dtype": "float32",
+                "shape": [4, 3],
+                "crc32": zlib.crc32(table.numpy()),
+            }
+        ],
     }
     (tmp_path / "manifest.json").write_text(json.dumps(manifest))
     save_file({"weight": table}, tmp_path / "slices.safetensors")

@@ -79,7 +79,7 @@ class AttachedWeights:
                 holder[key] = value.clone()
         self.continue_from(weights)
         for name in values.keys() - weights.keys():
-            self._optimizer.set_state(name, values[name].clone())
+            self._optimizer.set_state(name, values[name])
 
     def continue_from(self, values: Mapping[str, Tensor]) -> None:
         """Marks these tensors as changed, and takes their masters. The model holds them, perhaps rounded."""
