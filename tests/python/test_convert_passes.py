@@ -118,4 +118,4 @@ def test_all_disables_a_faulty_pass(monkeypatch):
 def test_an_unknown_or_required_pass_cannot_be_disabled(name, monkeypatch):
     monkeypatch.setenv("MILLRACE_DISABLE_PASSES", name)
     with pytest.raises(millrace.Error, match=f"MILLRACE_DISABLE_PASSES: the pass '{name}'"):
-        pipeline.named_in(pipeline.DISABLE)
+        pipeline.switches()

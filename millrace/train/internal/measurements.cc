@@ -17,6 +17,7 @@
 #include "millrace/model/convert/converted.h"
 #include "millrace/model/device.h"
 #include "millrace/model/float32_mode.h"
+#include "millrace/model/passes/pipeline.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/profiler/fixed_costs.h"
 #include "millrace/profiler/measure_cluster.h"
@@ -256,6 +257,10 @@ std::string Measurements::profile_file(int64_t samples, int busy_ranks,
   }
   if (config.train.kernels != CpuKernels::kAuto) {
     others += " kernels " + to_string(config.train.kernels);
+  }
+  if (const std::set<std::string> off = read_pass_switches().disabled; !off.empty()) {
+    others += fmt::format(" without passes {:08x}",
+                          crc32_of(join(std::vector(off.begin(), off.end()), ",")));
   }
   if (const KernelSchedules& tuned = job_.model().tuning.schedules; !tuned.empty()) {
     others += fmt::format(" tuned {:08x}",

@@ -12,10 +12,10 @@ from typing import Any
 
 import torch
 
+from .. import _native
 from .capture.tracer import Traceable
 from .ir.graph import to_json
 from .ir.trace import Trace
-from .passes import pipeline
 
 
 def digest(content: object) -> str:
@@ -35,7 +35,7 @@ def key(task: Traceable, trace: Trace, context: object) -> str:
             [list(trace.updates), sorted(trace.weights), list(trace.guards.items())],
             [(value.dtype, value.shape) for value in trace.inputs],
             [(name, tensor.dtype, tensor.shape) for name, tensor in trace.tensors.items()],
-            [pipeline.named_in(pipeline.DISABLE), context],
+            [sorted(_native.pass_switches()[0]), context],  # the disabled passes
         ]
     )
 
@@ -51,9 +51,10 @@ def _file(name: str) -> Path:
 
 def load(name: str) -> Any:
     """Returns the JSON value that was stored under this name, or None. Passes to dump must run again."""
+    _, dumped, _ = _native.pass_switches()
     with contextlib.suppress(OSError, RuntimeError, ValueError, LookupError, TypeError):
         entry = json.loads(_file(name).read_text())
-        if entry["digest"] == digest([name, entry["manifest"]]) and not pipeline.named_in(pipeline.DUMP):
+        if entry["digest"] == digest([name, entry["manifest"]]) and not dumped:
             return entry["manifest"]
     return None
 

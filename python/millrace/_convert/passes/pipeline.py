@@ -4,12 +4,12 @@ They run after the cuts, so they change neither the trace nor the layers' bounda
 backward graphs from their result.
 """
 
-import os
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from ... import _native
 from ..._errors import Error, invalid
 from ..ir.graph import Node, Value
 from ..ir.model_format import LayerEntry
@@ -20,8 +20,6 @@ from .fusion import attention, pointwise, rms_norm, rotary
 from .fusion.rewriter import Rewriter
 from .rows import skip_dead_rows
 from .shares import MicrobatchProgram
-
-DISABLE, DUMP = "MILLRACE_DISABLE_PASSES", "MILLRACE_DUMP_PASSES"
 
 _Run = Callable[[Trace, MicrobatchProgram, list[Layer]], list[Layer]]
 
@@ -62,24 +60,30 @@ PASSES = [
 ]
 
 
-def named_in(variable: str) -> list[str]:
-    """Returns the passes that a switch selects. Names without the prefix belong to the C++ passes."""
-    is_dump = variable == DUMP
-    known = [each.name for each in PASSES if each.is_optional or is_dump]
-    names = {name.strip() for name in os.environ.get(variable, "").split(",")}
+def _selected(variable: str, names: set[str], known: list[str]) -> list[str]:
+    """Returns the known passes among the names. C++ has checked the names without the prefix."""
     for name in sorted(name for name in names if name.startswith("convert.") and name not in known):
         raise invalid(f"{variable}: the pass '{name}' is unknown or required; expected {', '.join(known)}")
-    return [name for name in known if names & {name, "all"} or (is_dump and "1" in names)]
+    return [name for name in known if names & {name, "all"}]
 
 
-named_in(DISABLE), named_in(DUMP)  # a misspelt name must fail now, because later the model would fall back
+def switches() -> tuple[list[str], list[str], bool]:
+    """Returns the converter's disabled passes, its passes to dump, and whether to verify."""
+    disabled, dumped, verifies = _native.pass_switches()
+    return (
+        _selected("MILLRACE_DISABLE_PASSES", disabled, [each.name for each in PASSES if each.is_optional]),
+        _selected("MILLRACE_DUMP_PASSES", dumped, [each.name for each in PASSES]),
+        verifies,
+    )
+
+
+switches()  # a misspelt name must fail now, because later the model would fall back
 
 
 def layers_of(trace: Trace, program: MicrobatchProgram, like: Sequence[LayerEntry] = ()) -> list[Layer]:
     """Cuts the program into layers, which are those of ``like`` if it has any, and runs the passes."""
     layers = cuts.cut_like(trace, program, like) if like else cuts.cut(trace, program)
-    disabled, dumped = named_in(DISABLE), named_in(DUMP)
-    verifies = os.environ.get("MILLRACE_VERIFY_PASSES") == "1"
+    disabled, dumped, verifies = switches()
     for name, run, _ in (each for each in PASSES if each.name not in disabled):
         before, layers = layers, run(trace, program, layers)
         for old, new in zip(before, layers, strict=True):
