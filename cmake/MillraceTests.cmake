@@ -73,7 +73,8 @@ function(millrace_test_properties test file)
   set_property(TEST ${test} PROPERTY LABELS ${arg_LABELS})
   set_property(TEST ${test} PROPERTY TIMEOUT ${timeout_s})
   set_property(TEST ${test} PROPERTY WORKING_DIRECTORY "${PROJECT_SOURCE_DIR}")
-  set_property(TEST ${test} PROPERTY ENVIRONMENT MILLRACE_VERIFY_PASSES=1 ${arg_ENVIRONMENT})
+  set_property(TEST ${test} PROPERTY ENVIRONMENT MILLRACE_VERIFY_PASSES=1 MILLRACE_TEST_FIXED_COSTS=1
+                                                 ${arg_ENVIRONMENT})
 endfunction()
 
 # Sets `var` to the GoogleTest filter that runs the suites of one source file.
