@@ -35,6 +35,11 @@ Features execution_features(const TrainConfig& train, RunLayout layout, const Pl
 // Whether the rule takes the optimizer's step itself, and so needs its momentum and weight decay.
 bool rule_applies_sgd(const RunConfig& config);
 
+// Divides the keys of the checked tables "parallel" and "train" on a path that runs a module's
+// calls. The result has those of the calls in these two tables, and the training loop's in "loop".
+// Throws Error(kUnsupported) for a key that the path does not support.
+Value keys_for_calls(ExecutionPath path, const Value& tables);
+
 // docs/compatibility.md
 std::string compatibility_page();
 

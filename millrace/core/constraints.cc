@@ -117,6 +117,34 @@ constexpr Constraint kSharedConstraints[] = {
 
 }  // namespace feature
 
+std::span<const PathConstraint> path_constraints() {
+  using enum Support;
+  static constexpr PathConstraint kRows[] = {
+      {"layout",
+       "parallel.workers parallel.threads parallel.stages parallel.replicas parallel.microbatches "
+       "parallel.microbatch_size parallel.chunks parallel.plan parallel.cluster",
+       kYes, kYes},
+      {"execution", "parallel.recompute parallel.memory_bytes parallel.timeout_s train.kernels",
+       kYes, kYes},
+      {"schedule", "parallel.schedule", kWithFlush, kWithFlush, "a schedule without a flush"},
+      {"rules, ZeRO, tensor parallelism", "parallel.rule parallel.shard parallel.split",
+       kDefaultOnly, kDefaultOnly},
+      {"moving the model to a GPU", "train.device", kDefaultOnly, kDefaultOnly,
+       "move the module to the GPU yourself, because this key"},
+      {"compression, balancing, restarts",
+       "parallel.codec parallel.boundary_codec parallel.deal parallel.assignment "
+       "parallel.max_restarts",
+       kDefaultOnly, kNo},
+      {"numerics", "train.precision train.batch_norm train.lr_scaling", kDefaultOnly, kNo},
+      {"tuning that changes no result",
+       "parallel.pin_threads parallel.collective parallel.bucket_bytes parallel.replan", kIgnored,
+       kNo},
+      {"initial weights, methods, others", "train.init_weights train.*.* parallel.*", kNo, kNo},
+      {"epochs, clipping, checkpoints, others", "train.*", kInLoop, kNo},
+  };
+  return kRows;
+}
+
 std::span<const Constraint> shared_constraints() { return feature::kSharedConstraints; }
 
 const std::vector<Constraint>& constraints() {

@@ -1,5 +1,6 @@
-// The one table of options that cannot be combined. Configuration checks, planner `auto`, lowering
-// and docs/compatibility.md all use it. config/features.h lists the features of a whole run.
+// The one table of options that cannot be combined, with each other or with an execution path.
+// Configuration checks, planner `auto`, lowering and docs/compatibility.md all use it.
+// config/features.h lists the features of a whole run.
 #pragma once
 
 #include <map>
@@ -96,5 +97,34 @@ std::string setting_text(const std::string& key, const std::string& value);
 std::optional<Error> find_conflict(const Features& features);
 // Throws that error.
 void check_constraints(const Features& features);
+
+// The first two paths train on a Session, and support every key. The others run a module's calls.
+enum class ExecutionPath {
+  kRunFile,
+  kTrainer,   // of a model that converts whole
+  kFallback,  // Trainer, of a model that Python calls
+  kParallelize,
+};
+
+enum class Support {
+  kYes,
+  kInLoop,  // the training loop applies the key, and the module's calls never see it
+  kIgnored,
+  kWithFlush,
+  kDefaultOnly,
+  kNo,
+};
+
+// A key belongs to the first row that names it, or else to its table's `*`. `*.*` stands for keys
+// whose value is a table, as a method's is.
+struct PathConstraint {
+  const char* option;
+  const char* keys;  // separated by spaces
+  Support fallback;
+  Support parallelize;
+  const char* subject = "this key";  // of the error's "... needs millrace.Trainer"
+};
+
+std::span<const PathConstraint> path_constraints();
 
 }  // namespace millrace

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from . import _native
-from ._config import Config, Table
+from ._config import Config, Table, split_fallback
 from ._convert.module.batch import Loss
 from ._convert.weights.weights import open_weights
 from ._errors import Error, invalid
@@ -24,7 +24,6 @@ from ._plan import Plan
 from ._training import closing
 from ._training.agreement import agree_on, fail_between_calls
 from ._training.backends.attached_weights import copy_of_module
-from ._training.backends.fallback import split_fallback
 from ._training.data.data import Batches, Collate, Reading, test_batching, undistributed
 from ._training.evaluation import Evaluation
 from ._training.export import current_state, export

@@ -9,15 +9,22 @@
 
 namespace millrace {
 
-inline RunConfig config_from_json(const std::string& json) {
+// Parses `json` and passes it to `read`. Errors name no file, because none exists.
+auto read_json(const std::string& json, const auto& read) {
   try {
-    return checked_document(parse_json(json, "Trainer"), WorkloadSource::kCaller);
+    return read(parse_json(json, "Trainer"));
   } catch (const Error& error) {
     if (error.file() != "Trainer") {
       throw;
     }
-    throw Error(error.code(), error.message()).at_key(error.key().value_or(""));  // no file exists
+    throw Error(error.code(), error.message()).at_key(error.key().value_or(""));
   }
+}
+
+inline RunConfig config_from_json(const std::string& json) {
+  return read_json(json, [](const Document& document) {
+    return checked_document(document, WorkloadSource::kCaller);
+  });
 }
 
 using LocalPlace = std::tuple<int, int, int, int, std::string, std::string, int, std::string>;

@@ -15,6 +15,7 @@
 #include "millrace/call/runner.h"
 #include "millrace/call/snapshot.h"
 #include "millrace/comm/inproc/inproc.h"
+#include "millrace/config/layout.h"
 #include "millrace/model/convert/called_model.h"
 #include "millrace/model/convert/signature.h"
 #include "millrace/train/membership.h"
@@ -54,13 +55,20 @@ Model model_of(const CallGraphs& graphs, const py::dict& tensors) {
                       graphs.second);
 }
 
-// Returns a plan as JSON. It profiles in this process alone, whatever launcher started it.
-std::string plan_calls(const std::string& config, const CallGraphs& graphs, const py::dict& tensors,
-                       const Tensors& example) {
-  constexpr double kProfileS = 0.1;
-  Trainer trainer(config_from_json(config), model_of(graphs, tensors), batch_of(example),
-                  {.profile_s = kProfileS, .place = WorldPlace{}});
-  return to_json(to_value(trainer.plan()), -1);
+// Returns the plan as JSON, and the layout's note. Profiles in this process alone, whatever
+// launcher started it.
+auto plan_graphs(const LayoutRequest& request, const ModelLimits& limits, const std::string& train,
+                 const CallGraphs& graphs, const py::dict& tensors, const Tensors& example) {
+  const auto [plan, note] = plan_calls(request, limits, [&](const ChosenLayout& layout) {
+    constexpr double kProfileS = 0.1;
+    Value config;
+    config.set("parallel", layout.parallel);
+    config.set("train", parse_json(train, "train").root).set("batch", Value::of(layout.batch));
+    Trainer trainer(config_from_json(to_json(config, -1)), model_of(graphs, tensors),
+                    batch_of(example), {.profile_s = kProfileS, .place = WorldPlace{}});
+    return Plan(trainer.plan());
+  });
+  return std::pair(to_json(to_value(plan), -1), note);
 }
 
 // Joins the results of all processes, this one's first. The tensors of the others lie in messages
@@ -131,7 +139,7 @@ class BoundRunner {
 
 void bind_calls(py::module_& module) {
   const py::call_guard<py::gil_scoped_release> without_gil;
-  module.def("plan_calls", &plan_calls, without_gil);
+  module.def("plan_calls", &plan_graphs, without_gil);
   module.def("free_memory_bytes", [] {
     std::vector<MemoryPool> pools = host_memory_pools(1);
     pools.push_back(available_memory_pool());

@@ -107,6 +107,7 @@ PYBIND11_MODULE(_native, module) {
     const auto [disabled, dumped, verify] = millrace::internal::read_pass_switches();
     return std::tuple(disabled, dumped, verify);
   });
+  millrace::bind_layout(module);
   millrace::bind_calls(module);
   millrace::bind_devices(module);
   millrace::bind_launchers_and_cores(module);

@@ -19,8 +19,6 @@
 #include "millrace/report/run_metrics.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/train/loop/pausing_stream.h"
-#include "millrace/train/prepare/core_choice.h"
-#include "millrace/train/prepare/placement.h"
 #include "python/native/arguments.h"
 #include "python/native/bindings.h"
 
@@ -288,10 +286,6 @@ void bind_trainer(py::module_& module) {
   });
   module.def("has_flush", [](const std::string& schedule) {
     return has_flush(*find_schedule(schedule).builtin);
-  });
-  module.def("most_automatic_workers", [](int64_t batch, bool mixes_samples, int threads) {
-    return internal::most_automatic_workers(batch, mixes_samples,
-                                            internal::cores_per_rank(nullptr, 1) / threads);
   });
   module.def("find_world", [](const std::string& backend) {
     const WorldPlace place = find_world({.engine = backend}, std::getenv);

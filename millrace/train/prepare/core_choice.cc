@@ -8,6 +8,7 @@
 
 #include "millrace/base/cores.h"
 #include "millrace/base/counted.h"
+#include "millrace/config/layout.h"
 #include "millrace/config/parse.h"
 #include "millrace/profiler/padded_samples.h"
 #include "millrace/train/prepare/hooks.h"
@@ -18,8 +19,6 @@ namespace {
 
 // A smaller step is over before threads have paid for their synchronization.
 constexpr double kMinThreadedStepFlops = 1e9;
-// Bounds the time of planning and the memory of profiling. Threads take the other cores.
-constexpr int kMaxAutomaticWorkers = 16;
 
 // Forward and backward.
 double training_step_flops(const ResolvedRun& run) {
@@ -46,7 +45,7 @@ bool keeps_cores_busy(const ResolvedRun& run) {
 }
 
 // Planner auto may leave workers idle. Their cores can then go to the others, unless a key depends
-// on the number of workers. Python asks for one stage if the model has batch norm.
+// on the number of workers. choose_layout() asks for one stage if the model has batch norm.
 bool may_drop_workers(const ParallelConfig& parallel, const Model& model) {
   const bool any_stages = !parallel.stages || (parallel.stages == 1 && model.converted != nullptr &&
                                                model.mixes_samples());
@@ -57,7 +56,17 @@ bool may_drop_workers(const ParallelConfig& parallel, const Model& model) {
          !parallel.min_workers;
 }
 
-// Where no layout was given, the keys that stay closed keep the run synchronous: 1f1b and bsp.
+// The keys that choose_layout() sets for a run that states no layout.
+Value open_layout(const ResolvedRun& run, int cores) {
+  return choose_layout({.cores = cores}, {.samples = run.config.train.batch,
+                                          .mixes_samples = run.model().mixes_samples()})
+      .parallel;
+}
+
+int most_workers(const ResolvedRun& run, int cores) {
+  return static_cast<int>(open_layout(run, cores).find("workers")->integer);
+}
+
 ResolvedRun with_core_choice(ResolvedRun run, int workers, int threads) {
   ParallelConfig& parallel = run.config.parallel;
   if (has_open_layout(parallel) && find_full_batch_planner(run.config) != nullptr) {
@@ -65,10 +74,9 @@ ResolvedRun with_core_choice(ResolvedRun run, int workers, int threads) {
     // each would divide the data again.
     parallel.plan = ParallelConfig().plan;
   } else if (has_open_layout(parallel) && workers > 1) {
-    parallel.plan = "auto";
-    if (run.model().mixes_samples()) {
-      std::erase(parallel.free, "microbatches");
-    }
+    const Value keys = open_layout(run, workers);
+    parallel.plan = keys.find("plan")->string;
+    std::erase_if(parallel.free, [&keys](const auto& key) { return keys.find(key) != nullptr; });
   }
   parallel.auto_workers = false;
   parallel.workers = workers;
@@ -96,12 +104,6 @@ std::optional<int> decided_threads(const ParallelConfig& parallel, const Prepare
 }
 
 }  // namespace
-
-int most_automatic_workers(int64_t batch, bool mixes_samples, int cores) {
-  const int64_t least_samples = mixes_samples ? 2 : 1;
-  return static_cast<int>(
-      std::clamp<int64_t>(batch / least_samples, 1, std::clamp(cores, 1, kMaxAutomaticWorkers)));
-}
 
 std::vector<int> worker_counts(int most, int cores) {
   std::vector<int> divisors;
@@ -148,16 +150,11 @@ std::vector<ResolvedRun> core_choices(ResolvedRun draft, const PrepareOptions& o
     return only(parallel.workers, cores_per_rank(options.world, parallel.workers));
   }
   if (threads) {
-    return only(most_automatic_workers(draft.config.train.batch, draft.model().mixes_samples(),
-                                       cores / *threads),
-                1);
+    return only(most_workers(draft, cores / *threads), 1);
   }
   std::vector<ResolvedRun> choices;
   for (const int workers :
-       worker_counts(is_open ? most_automatic_workers(draft.config.train.batch,
-                                                      draft.model().mixes_samples(), cores)
-                             : parallel.workers,
-                     cores)) {
+       worker_counts(is_open ? most_workers(draft, cores) : parallel.workers, cores)) {
     choices.push_back(with_core_choice(draft, workers, std::max(1, cores / workers)));
   }
   return choices;

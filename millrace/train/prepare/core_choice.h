@@ -2,7 +2,6 @@
 // may be the fastest.
 #pragma once
 
-#include <cstdint>
 #include <string>
 #include <vector>
 
@@ -13,9 +12,6 @@ namespace millrace::internal {
 // Copies of `draft`, which has its configuration and workload, with workers, threads and pinning
 // decided. There is at least one, and the one with the most workers is first. Collective.
 std::vector<ResolvedRun> core_choices(ResolvedRun draft, const PrepareOptions& options);
-
-// The most workers that workers = "auto" considers.
-int most_automatic_workers(int64_t batch, bool mixes_samples, int cores);
 
 // The numbers of workers that are worth a profile each, descending: `most`, a divisor of `cores`
 // between it and 1, and 1.

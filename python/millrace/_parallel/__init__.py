@@ -2,6 +2,7 @@
 
 - ``attachment``, ``dispatch``, ``conversions`` and ``timing`` intercept a call, and choose an earlier
   conversion, a new one, or Python. The converter's guards notice when what a trace has read changes.
+- ``layout`` asks the native library for each conversion's plan.
 - ``compilation`` keeps ``torch.compile`` for a call that runs wholly in Python.
 - ``python_call``, ``chain`` and ``placeholders`` run a module in Python. The calls of its blocks return
   placeholders, and are collected into pipelines.
@@ -26,9 +27,10 @@ from typing import TypeVar
 
 import torch
 
-from .._config import Table
+from .._config import Config, Table, split_fallback
 from .._convert.module.state import uncompiled
 from .._errors import invalid
+from .._native import ExecutionPath
 from .attachment import Attachment, attachment_of
 from .compilation import Bypass
 from .layout import Layout
@@ -64,7 +66,11 @@ def parallelize(
         verbose: Whether to print the plan.
     """
     _check_module(model)
-    layout = Layout(parallel, train, processes)
+    if type(processes) is not int or processes < 1:
+        raise invalid(f"processes must be a whole number from 1, not {processes!r}")
+    train, forbids_fallback = split_fallback(train)
+    config = Config(parallel, None, train, processes)
+    layout = Layout(ExecutionPath.PARALLELIZE, config.parallel, config.train, processes, forbids_fallback)
     if isinstance(uncompiled(model), torch.nn.parallel.DistributedDataParallel):
         raise invalid("pass the module itself, without DistributedDataParallel around it")
     if any(parameter.is_meta for parameter in model.parameters()):

@@ -19,14 +19,14 @@ from . import nodes
 from .deferred import Forward
 from .distributed import is_in_backward
 from .layout import CallPlan
-from .variant import Program, Variant, is_fatal
+from .variant import PlannedProgram, Variant, is_fatal
 from .workers import Pending
 
 Values = dict[Value, Tensor]
 _LONG_PASS_FLOPS = 1 << 30
 
 
-class Call:
+class ModuleCall:
     """Runs one call forward and backward on the workers.
 
     It keeps its inputs, its seed and the buffers' old values, so that it can run again with equal results.
@@ -65,7 +65,7 @@ class Call:
         self._seeded = variant.seeded
         self._parts: list[int] = []  # the samples of each microbatch
         self._normalized: list[int] = []  # the samples of each group that batch norm normalizes
-        self._saved: tuple[Program, Pending] | None = None  # until the backward pass
+        self._saved: tuple[PlannedProgram, Pending] | None = None  # until the backward pass
         self._unscaled: Values | None = None  # gradients that were computed with the model's own loss
         self._assumed_scale = 1.0  # the loss's gradient that _unscaled assumes
         self._differentiated: set[Value] = set()  # outputs whose graph the script has not retained
@@ -124,7 +124,7 @@ class Call:
             trace, wanted, reference.given_values(trace, inputs, tensors, seed), symbols, parts
         )
 
-    def _start(self, seeded: frozenset[Value], deferred: tuple[Value, ...]) -> tuple[Program, Pending]:
+    def _start(self, seeded: frozenset[Value], deferred: tuple[Value, ...]) -> tuple[PlannedProgram, Pending]:
         """Creates the call on the workers. A repetition must keep the microbatches that affect its values."""
         program = self.variant.program(seeded, deferred, self._inputs, self._tensors)
         mixes, normalizes_parts = program.graphs.mixes_samples, program.plan.normalizes_parts

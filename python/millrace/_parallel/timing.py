@@ -12,24 +12,25 @@ from .._convert.calls import arguments, checks, tracing
 from .._convert.calls.computation import converting
 from .._convert.module import state
 from .._devices import device_of, idle_time
-from .call import Call, Values
+from .call import ModuleCall, Values
 from .invocation import Invocation
 
 # From here on, the fixed cost of a call is negligible, and timing it would take long and much memory.
 _LARGE_FLOPS = 2e9
 _MAX_ROUNDS = 4
 _CLEAR_RATIO = 1.25
+_FIXED_BREAK_EVEN_FLOPS = 1e8  # under the fixed costs of tests, larger calls are faster on the workers
 _BLOCK_MARGIN = 1.05  # a block also pays for the cores changing hands
 
 
 def workers_are_faster(module: Module, invocation: Invocation) -> bool:
-    """The answer is cached, because the two sides draw different random numbers and a run must repeat."""
+    """Times both sides once. They draw different random numbers, so a repeated run uses the cache."""
     variant = invocation.variant
     if variant.computation.checkpoints:  # Python would be timed without them, and might run out of memory
         return True
     if not variant.is_block and invocation.flops >= _LARGE_FLOPS:
         return True
-    machine: list[object] = [_native.share_of_cores([]), torch.get_num_threads()]
+    machine: list[object] = [_native.share_of_cores([]), torch.get_num_threads(), _native.uses_fixed_costs()]
     if (device := device_of(module)).type == "cuda":
         machine.append(torch.cuda.get_device_name(device))
     key = cache.digest([variant.computation.key, variant.is_block, invocation.flops.bit_length(), machine])
@@ -41,11 +42,10 @@ def workers_are_faster(module: Module, invocation: Invocation) -> bool:
 
 def _speedup(module: Module, invocation: Invocation) -> float:
     conversion, variant, tensors = invocation.conversion, invocation.variant, invocation.tensors()
-
     device = device_of(module)
 
     def on_workers(own: Invocation) -> Values:
-        return Call(variant, own.inputs(), tensors, own.symbols, 0).run(dict)
+        return ModuleCall(variant, own.inputs(), tensors, own.symbols, 0).run(dict)
 
     def in_python(own: Invocation) -> Values:
         given = arguments.unflatten(conversion.form, own.given, own.objects)
@@ -79,6 +79,8 @@ def _speedup(module: Module, invocation: Invocation) -> float:
         for done in range(_MAX_ROUNDS):  # the first plans, and allocates memory
             theirs.append(seconds(in_python))
             ours.append(seconds(on_workers))
+            if _native.uses_fixed_costs():
+                return invocation.flops / _FIXED_BREAK_EVEN_FLOPS
             if done and not 1 / _CLEAR_RATIO < min(theirs) / min(ours) < _CLEAR_RATIO:
                 break
     return min(theirs) / min(ours)

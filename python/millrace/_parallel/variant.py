@@ -1,9 +1,8 @@
 """A conversion in use: its programs, and what earlier calls showed about the script."""
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 from torch import Tensor
 
@@ -23,6 +22,7 @@ from .layout import CallPlan, Layout
 from .report import Report
 from .workers import Loaded, Workers
 
+_Outputs = tuple[frozenset[Value], tuple[Value, ...]]  # those that are seeded, and those that are deferred
 _MAX_CHAINS, _RECENT_CALLS = 128, 32
 _FIRST_PYTHON_CALLS = 256
 _MAX_CHANGES, _RECENT_SCALES = 8, 64
@@ -36,14 +36,14 @@ class Chains:
 
     def __init__(self) -> None:
         self.are_formed = True
-        self.variants: dict[Any, Variant] = {}  # the most recently used last
+        self.variants: dict[Hashable, Variant] = {}  # the most recently used last
         self._had_new = deque([False], maxlen=_RECENT_CALLS)
 
     def start_call(self) -> None:
         self.are_formed &= 2 * sum(self._had_new) < _RECENT_CALLS
         self._had_new.append(False)
 
-    def find(self, key: Any, build: Callable[[], "Variant"]) -> "Variant":
+    def find(self, key: Hashable, build: Callable[[], "Variant"]) -> "Variant":
         self._had_new[-1] |= key not in self.variants
         self.variants[key] = self.variants.pop(key) if key in self.variants else build()
         if len(self.variants) > _MAX_CHAINS:
@@ -77,7 +77,7 @@ class Runtime:
     workers: Workers
     report: Report
     chains: Chains = field(default_factory=Chains)
-    mismatch: str = ""  # that a repeated comparison has found; from then on, all calls run in Python
+    mismatch: str = ""  # a difference from PyTorch that a repeated check found; all calls then run in Python
 
     def repeat_check(self, path: str, compare: Callable[[], None]) -> None:
         if reason := find_mismatch(compare):
@@ -88,19 +88,19 @@ class Runtime:
 
 
 def is_fatal(error: Error) -> bool:
-    """Whether running the call in Python would hide it."""
+    """Whether to raise the error, because running the call in Python would only hide it."""
     return error.key is not None or error.code in ("peer-lost", "timeout", "out-of-memory")
 
 
 @dataclass
-class Program:
+class PlannedProgram:
     graphs: CallGraphs
     plan: CallPlan
     loaded: Loaded
 
 
 class Variant:
-    """A program differentiates exactly the outputs that get a gradient, the ``seeded`` ones.
+    """Keeps the programs of a conversion: one for each set of outputs that get a gradient, or are ``seeded``.
 
     Only the backward pass shows which those are, so a call expects what the last one had. ``leaves`` are the
     inputs and tensors that may get a gradient, and ``upstream`` the outputs that each output depends on.
@@ -109,7 +109,7 @@ class Variant:
     def __init__(self, runtime: Runtime, path: str, computation: Computation, is_block: bool) -> None:
         self.runtime, self.path, self.computation, self.is_block = runtime, path, computation, is_block
         self.why_undivided = computation.why_undivided or None  # "" once ``check_division`` finds none
-        self.is_faster = False  # than Python, as timed
+        self.is_faster = False  # the workers were timed, and beat Python
         self.ends_chain = self.runs_at_once = False
         trace = computation.trace
         sources = [*trace.differentiated, *(trace.sources[name] for name in computation.trained)]
@@ -133,20 +133,20 @@ class Variant:
         self.loss_scale = LossScale() if half.has_float16(trace) else None
         self.is_guessing = len(self.differentiable) > 1  # until the first backward pass
         self.deferral = Deferral(computation)
-        self.blocks: list[Variant] = []  # of a chain
+        self.blocks: list[Variant] = []  # its parts, if this is a chain
         self._repeats = Repeats(trace, [trace.sources[name] for name in computation.trained])
         self._repeated_for, self._python_calls, self._pause = "", 0, _FIRST_PYTHON_CALLS
-        self._graphs: dict[Any, CallGraphs | Error] = {}
-        self._programs: dict[Any, Program] = {}
+        self._graphs: dict[_Outputs, CallGraphs | Error] = {}
+        self._programs: dict[_Outputs, PlannedProgram] = {}
 
     def note_repetition(self, reason: str) -> None:
-        """A call had to be repeated in Python, so the next ones go there at once: twice as many each time."""
+        """Sends the next calls straight to Python after one was repeated there, twice as many each time."""
         for variant in (variant for variant in self.blocks or [self] if not variant._python_calls):
             variant._repeated_for, variant._python_calls = reason, variant._pause
             variant._pause *= 2
 
     def take_python_call(self) -> str:
-        """The reason, if this call is one of those."""
+        """Counts a call, and returns the reason if ``note_repetition`` has sent it to Python."""
         if not self._python_calls:
             return ""
         self._python_calls -= 1
@@ -170,7 +170,7 @@ class Variant:
             self.runtime.repeat_check(self.path, compare)
 
     def reached(self, values: Iterable[Value], outputs: Iterable[Value]) -> list[Value]:
-        """Those of ``values`` that the outputs' gradients flow to."""
+        """Returns those of ``values`` that the outputs' gradients flow to."""
         reach = _union(self._reach[output] for output in outputs)
         return [value for value in values if reach & self._bits[value]]
 
@@ -191,7 +191,7 @@ class Variant:
         return len(seeded) == 1 and is_number and self.computation.is_linear
 
     def deferred(self, symbols: Mapping[str, int], tensors: dict[str, Tensor]) -> tuple[Value, ...]:
-        """The outputs to compute only if they are read."""
+        """Returns the outputs to compute only if they are read."""
         return self.deferral.choose(symbols, tensors) if self.is_loss(self.seeded) else ()
 
     def check_division(
@@ -236,7 +236,7 @@ class Variant:
         deferred: tuple[Value, ...],
         inputs: Sequence[Tensor],
         tensors: dict[str, Tensor],
-    ) -> Program:
+    ) -> PlannedProgram:
         computation, runtime, key = self.computation, self.runtime, (seeded, deferred)
         graphs = self._checked(seeded, deferred, inputs, tensors)
         program = self._programs.get(key)
@@ -251,7 +251,7 @@ class Variant:
                 if error.code in ("unsupported", "internal") and not is_fatal(error):  # it would fail again
                     self._graphs[key] = Error(error.message, code=error.code)
                 raise
-            program = self._programs[key] = Program(graphs, plan, loaded)
+            program = self._programs[key] = PlannedProgram(graphs, plan, loaded)
             runtime.report.planned(self.path, graphs, plan, self.is_block)
         return program
 

@@ -35,7 +35,6 @@ from .attached_weights import AttachedWeights, copy_of_module
 from .backend import Backend, RunContext
 from .eager_model import independent_copy, reporting_failures
 from .explanation import with_earlier_steps, with_fallbacks
-from .fallback import concerns_passes
 from .model_changes import read_flags
 
 _MAX_WARM_UPS = 4
@@ -63,7 +62,7 @@ class AttachedBackend(Backend):
         listener.on_external_step, listener.external_state = self._step, self.weights.for_checkpoint
         listener.user_tensors = self._begin_checkpoint
         listener.summary = listener.brief = "the optimizer steps in Python, so the model stays current"
-        loop = {key: value for key, value in self._train.items() if not concerns_passes(key, value)}
+        loop = {key: self._train[key] for key in self._attachment.runtime.layout.loop_keys}
         rate = run.updates.optimizer.train_keys().get("lr", 1.0)  # for lr_schedule
         train = cast(TrainTable, {"batch": max(1, samples)} | loop | {"optimizer": "sgd", "lr": rate})
         parallel: ParallelTable = {"workers": 1, "threads": 1, "pin_threads": False}

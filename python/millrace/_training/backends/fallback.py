@@ -1,47 +1,21 @@
 """Decides whether what does not convert whole may run in Python, and remembers why it does."""
 
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
-from ..._config import Config, Table
+from ..._config import Config
 from ..._devices import device_of
-from ..._errors import Error, invalid, warn
+from ..._errors import Error, warn
+from ..._native import ExecutionPath
 from ..._parallel.dispatch import Dispatcher
 from ..._parallel.layout import Layout
 from .eager_model import EagerModel
 
-_PASS_KEYS = {"kernels", "device", "precision", "batch_norm", "init_weights", "lr_scaling"}
-_TUNING_KEYS = {"pin_threads", "collective", "bucket_bytes", "replan"}  # they change no result
-_DEFAULTS = {
-    "precision": "full",
-    "batch_norm": "per_microbatch",
-    "lr_scaling": "none",
-    "codec": "none",
-    "boundary_codec": "none",
-    "deal": "fixed",
-    "assignment": "in-order",
-    "max_restarts": 0,
-}
 _CONSEQUENCES = {
     "train": "trains in Python, with the submodules that convert on the workers (see millrace.explain)",
     "evaluate": "is evaluated in PyTorch for such batches, without the workers",
     "predict": "predicts in PyTorch for such inputs, without the workers",
 }
-
-
-def concerns_passes(key: str, value: object) -> bool:
-    """Whether a key of [train] concerns the passes, as a method's table does, and not the loop or update."""
-    return key in _PASS_KEYS or isinstance(value, Mapping)
-
-
-def split_fallback(train: Table | None) -> tuple[Table | None, bool]:
-    """The table without its key ``fallback``, and whether that forbids running in Python."""
-    if not isinstance(train, Mapping):
-        return train, False
-    rest = dict(train)
-    if (value := rest.pop("fallback", None)) not in (None, "warn", "error"):
-        raise invalid(f'expected "warn" or "error", found {value!r}', "train.fallback")
-    return rest, value == "error"
 
 
 class Fallback:
@@ -65,17 +39,10 @@ class Fallback:
 
     def layout(self) -> Layout:
         """For the submodules that convert. Raises for a key that they do not support."""
-        parallel, train = (
-            {key: value for key, value in table.items() if _DEFAULTS.get(key) != value}
-            for table in (self.config.parallel, self.config.train)
-        )
+        train = dict(self.config.train)
         if self._processes == 1 and device_of(self._eager.model).type != "cpu":
             train.pop("device", None)  # Python calls the model where it is
-        return Layout(
-            {key: value for key, value in parallel.items() if key not in _TUNING_KEYS},
-            {key: value for key, value in train.items() if concerns_passes(key, value)},
-            self._processes,
-        )
+        return Layout(ExecutionPath.FALLBACK, self.config.parallel, train, self._processes, False)
 
     def is_possible(self, purpose: str) -> bool:
         return not self._forbidden and self._obstacle(purpose) is None

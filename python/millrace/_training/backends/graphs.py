@@ -26,7 +26,7 @@ from ..state.initial_weights import page_out
 from .eager_model import EagerModel
 from .fallback import Fallback
 from .model_changes import ModelChanges, changed_value
-from .variants import Shapes, Variant, Variants
+from .variants import GraphVariant, Shapes, Variants
 
 
 class Graphs:
@@ -59,7 +59,7 @@ class Graphs:
         self._variants = {purpose: Variants() for purpose in ("train", "evaluate", "predict")}
         # Under a launcher, all processes must choose alike from `_variants`. These are filled during calls.
         self._own = {purpose: Variants() for purpose in self._variants}
-        self._first = self._variants["train"].current = Variant(self.training, self.columns.adapt(batch))
+        self._first = self._variants["train"].current = GraphVariant(self.training, self.columns.adapt(batch))
         self._variants["train"].use(self._first)
         self._own["train"].use(self._first)
         self._written: tuple[str, ...] | None = None
@@ -166,7 +166,7 @@ class Graphs:
         """
         variants = self._variants[purpose]
         found = self._cache(purpose).find(self.columns.adapt(batch))
-        variant = found if isinstance(found, Variant) else self._add(purpose, batch, found, plan)
+        variant = found if isinstance(found, GraphVariant) else self._add(purpose, batch, found, plan)
         if variant is None:
             variants.current = None
             return False
@@ -180,7 +180,7 @@ class Graphs:
     def _cache(self, purpose: str) -> Variants:
         return (self._own if self._engine.launched and self._engine.in_call else self._variants)[purpose]
 
-    def _add(self, purpose: str, batch: object, objection: Error | None, plan: Plan) -> Variant | None:
+    def _add(self, purpose: str, batch: object, objection: Error | None, plan: Plan) -> GraphVariant | None:
         variants, fallback, adapted = self._cache(purpose), self._fallback, self.columns.adapt(batch)
         if purpose in fallback.reasons:
             return None
@@ -193,7 +193,7 @@ class Graphs:
                 fallback.pauses |= variants.pauses() if purpose == "train" else {}
                 return None
         with fallback.on_failure(purpose, batch), self._reading_initial_weights():
-            variant = Variant(self._convert(purpose, adapted, earlier, plan), adapted)
+            variant = GraphVariant(self._convert(purpose, adapted, earlier, plan), adapted)
             variant.tensors(adapted)
             self._check_operators(variant.conversion)
             fallback.conversions += 1

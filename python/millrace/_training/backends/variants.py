@@ -27,7 +27,7 @@ def _outline(part: object) -> object:
     return ... if isinstance(part, Tensor) else part
 
 
-class Variant:
+class GraphVariant:
     """A conversion, and the shapes of the batch that it was made for."""
 
     def __init__(self, conversion: Conversion, batch: object) -> None:
@@ -69,14 +69,14 @@ class Variant:
         ]
 
 
-class Variants(ConversionCache[Variant]):
-    current: Variant | None = None  # the one that the workers have
+class Variants(ConversionCache[GraphVariant]):
+    current: GraphVariant | None = None  # the one that the workers have
 
     def clear(self) -> None:
         self.current = None
         super().clear()
 
-    def find(self, batch: object) -> Variant | Error | None:
+    def find(self, batch: object) -> GraphVariant | Error | None:
         """Returns a variant that accepts the batch, or else the objection of the most recent one."""
         objection = None
         for variant in self:
@@ -99,7 +99,7 @@ class Variants(ConversionCache[Variant]):
                 return variant.shapes
         return ()
 
-    def count(self, variant: Variant, cause: str, earlier: Shapes) -> None:
+    def count(self, variant: GraphVariant, cause: str, earlier: Shapes) -> None:
         """Notes a conversion for a new kind of batch."""
         self.count_conversion(cause)
         if any(size > 1 for _, _, size, _ in variant.other_fixed_sizes(earlier)):
