@@ -54,8 +54,9 @@ def outline(function):
 
 @pytest.mark.parametrize(("owner", "stub"), FUNCTIONS, ids=lambda each: getattr(each, "name", ""))
 def test_a_function_has_the_signature_that_pybind11_reports(owner, stub):
-    signature = getattr(owner, stub.name).__doc__.splitlines()[0]
-    (real,) = ast.parse(f"def {signature.replace('::', '.')}: ...").body
+    member = getattr(owner, stub.name)
+    signature = getattr(member, "fget", member).__doc__.splitlines()[0]  # a property's getter has no name
+    (real,) = ast.parse(f"def f{signature.replace('::', '.')}: ...").body
     assert outline(stub) == outline(real), signature
     keywords = [each.arg for each in stub.args.args if each.arg != "self"]
     assert keywords == [each.arg for each in real.args.args][len(real.args.args) - len(keywords) :], signature
