@@ -8,7 +8,7 @@ from torch.nn import functional
 
 from millrace._convert import convert_training, eager_step
 from millrace._convert.check.check import add_microbatch
-from millrace._convert.check.eager import Result
+from millrace._convert.check.eager import Outcome
 
 
 def shapes_of(conversion):
@@ -16,7 +16,7 @@ def shapes_of(conversion):
 
 
 def assert_right_on(conversion, model, batch, loss):
-    inputs, found = conversion.flatten(batch), Result([])
+    inputs, found = conversion.flatten(batch), Outcome([])
     conversion.native.check(inputs)
     microbatch = conversion.native.microbatch(inputs, 0, len(inputs[0]))
     add_microbatch(conversion.native, conversion.manifest, conversion.weights, microbatch, found)

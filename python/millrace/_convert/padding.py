@@ -11,7 +11,7 @@ from torch import Tensor
 from .. import _native
 from .._errors import Error
 from .check.check import add_microbatch
-from .check.eager import Result
+from .check.eager import Outcome
 from .conversion import Conversion
 from .ir import half
 from .ir.model_format import Manifest, can_divide, graphs_of, has_batch_norm, parameter_layers
@@ -75,12 +75,12 @@ class PaddingCheck:
         full = inputs[names.index("attention_mask")].shape[1]
         return sorted((length, sample) for sample, length in enumerate(lengths) if length < full)
 
-    def _run(self, native: _native.Model, microbatch: _native.Microbatch) -> Result:
-        result = Result([])
+    def _run(self, native: _native.Model, microbatch: _native.Microbatch) -> Outcome:
+        result = Outcome([])
         add_microbatch(native, self._training.manifest, self._training.weights, microbatch, result)
         return result
 
-    def _difference(self, native: _native.Model, trimmed: _native.Microbatch, expected: Result) -> str:
+    def _difference(self, native: _native.Model, trimmed: _native.Microbatch, expected: Outcome) -> str:
         """Describes the first result that differs, or returns "" if none does."""
         try:
             found = self._run(native, trimmed)

@@ -11,7 +11,7 @@ from torch import Tensor
 from ... import _native, _torch
 from ..check import check, eager, reference
 from ..check.check import Mismatch
-from ..check.eager import Result
+from ..check.eager import Outcome
 from ..ir import half
 from ..ir.graph import Value
 from ..ir.model_format import can_divide, parameter_layers
@@ -51,7 +51,7 @@ class _Reference:
         self.leaves = [*trace.differentiated, *(v for name, v in trace.sources.items() if name in trained)]
         mixes = any(map(shares.mixes_samples, trace.nodes))
 
-        def run(symbols: dict[str, int]) -> Result:
+        def run(symbols: dict[str, int]) -> Outcome:
             self.symbols, self.inputs = symbols, check.resized(example, trace, symbols)
             self.parts = [*check.unequal_parts(symbols["B"], mixes, divides), 0][:2]
             return self._run(0)
@@ -68,12 +68,12 @@ class _Reference:
             for v in self._seeded
         }
 
-    def result(self, values: Values) -> Result:
+    def result(self, values: Values) -> Outcome:
         """Collects the outputs and gradients. ``values`` maps each leaf to its gradient."""
         gradients = {v.name.removeprefix("tensor."): values[v] for v in self.leaves if v in values}
-        return Result([values[value].detach() for value in self._outputs], gradients)
+        return Outcome([values[value].detach() for value in self._outputs], gradients)
 
-    def with_gradients(self, outputs: Values, given: Values) -> Result:
+    def with_gradients(self, outputs: Values, given: Values) -> Outcome:
         seeds = {value: seed for value, seed in self.seeds(outputs).items() if outputs[value].requires_grad}
         if seeds and self.leaves:
             roots, leaves = [outputs[value] for value in seeds], [given[value] for value in self.leaves]
@@ -83,7 +83,7 @@ class _Reference:
             }
         return self.result(outputs)
 
-    def _run(self, jitter: int) -> Result:
+    def _run(self, jitter: int) -> Outcome:
         given = reference.given_values(self._trace, self.inputs, self.tensors, 0)
         given |= {value: given[value].detach().requires_grad_() for value in self.leaves}
         precision = half.InFloat32() if self._in_float32 else _float32_sums(self._trace)
@@ -92,7 +92,7 @@ class _Reference:
             found = list(map(half.widened, found)) if self._in_float32 else found
             return self.with_gradients(dict(zip(self._outputs, found, strict=True)), given)
 
-    def compare(self, actual: Result, group_of: Callable[[str], str]) -> None:
+    def compare(self, actual: Outcome, group_of: Callable[[str], str]) -> None:
         """Raises ``Mismatch``. The gradients of one group are measured on one scale."""
         dtypes = {value.dtype for value in (*self._outputs, *self.leaves)}
         dtype = torch.float32 if torch.float32 in dtypes else torch.float64

@@ -23,7 +23,7 @@ from ..passes.shares import MicrobatchProgram
 from ..rejection import module_name, reporting_bad_batch, unsupported
 from ..weights.weights import Weights
 from . import eager
-from .eager import Result
+from .eager import Outcome
 
 # Relative to the largest element of a tensor or, for gradients, of the layer's gradients.
 _TOLERANCE = {torch.float32: 1e-4, torch.float64: 1e-9} | {
@@ -130,9 +130,9 @@ def compare(
 
 
 def compare_results(
-    actual: Result,
-    expected: Result,
-    repeat: Callable[[int], Result],
+    actual: Outcome,
+    expected: Outcome,
+    repeat: Callable[[int], Outcome],
     tolerance: float,
     output: str,
     place_of: Callable[[str], tuple[str, str]],
@@ -142,7 +142,7 @@ def compare_results(
         raise Mismatch(place_of(name)[0], f"only one side has a gradient for '{name}'")
     buffers = [name for name in actual.buffers if name in expected.buffers]
 
-    def listed(result: Result) -> list[Compared]:
+    def listed(result: Outcome) -> list[Compared]:
         entries = [
             Compared("", output, f"output {i}", result.outputs[i]) for i in range(len(expected.outputs))
         ]
@@ -237,9 +237,9 @@ def trials(
 
 def first_usable(
     options: Sequence[dict[str, int]],
-    run: Callable[[dict[str, int]], Result],
-    accepts: Callable[[Result], bool],
-) -> tuple[dict[str, int], Result]:
+    run: Callable[[dict[str, int]], Outcome],
+    accepts: Callable[[Outcome], bool],
+) -> tuple[dict[str, int], Outcome]:
     """Returns the first sizes at which the reference runs and gives an acceptable result, or the last."""
     for option in options[:-1]:
         with contextlib.suppress(Exception):
@@ -270,7 +270,7 @@ def add_microbatch(
     manifest: Manifest,
     weights: Weights,
     microbatch: _native.Microbatch,
-    result: Result,
+    result: Outcome,
 ) -> None:
     """Runs a microbatch natively, and adds its loss and gradients to ``result``.
 
@@ -307,7 +307,7 @@ class Checker:
     def check(self, program: MicrobatchProgram, layers: Sequence[Layer]) -> None:
         """Compares each layer and the whole, preferably at new sizes. Raises ``Mismatch``."""
 
-        def is_informative(result: Result) -> bool:
+        def is_informative(result: Outcome) -> bool:
             loss = result.outputs[0]
             return self._task.purpose == "predict" or bool(loss.isfinite() and loss != 0)
 
@@ -347,15 +347,15 @@ class Checker:
     def _replaying(self) -> contextlib.AbstractContextManager[object]:
         return self._task.weights.loading()
 
-    def _reference(self, inputs: Sequence[Tensor], parts: Sequence[int], jitter: int) -> Result:
+    def _reference(self, inputs: Sequence[Tensor], parts: Sequence[int], jitter: int) -> Outcome:
         return eager.run(self._task, inputs, self._trace.batch_dims, parts, jitter=jitter)
 
     def _buffers(self) -> dict[str, Tensor]:
         names = [name for layer in self._manifest["layers"] for name in layer["buffers"]]
         return {name: self._trace.tensors[name].detach().clone() for name in names}
 
-    def _check_whole(self, inputs: list[Tensor], parts: Sequence[int], expected: Result) -> None:
-        actual = Result([], buffers=self._buffers())
+    def _check_whole(self, inputs: list[Tensor], parts: Sequence[int], expected: Outcome) -> None:
+        actual = Outcome([], buffers=self._buffers())
         for first, count in zip(itertools.accumulate([0, *parts]), parts, strict=False):
             with running_graphs():
                 microbatch = self._native.microbatch(inputs, first, count)
@@ -365,7 +365,7 @@ class Checker:
         self._compare(actual, expected, lambda sign: self._reference(inputs, parts, sign), self._tolerance)
 
     def _compare(
-        self, actual: Result, expected: Result, repeat: Callable[[int], Result], allowed: float
+        self, actual: Outcome, expected: Outcome, repeat: Callable[[int], Outcome], allowed: float
     ) -> None:
         what = "its output" if self._task.purpose == "predict" else "the loss"
         layers = parameter_layers(self._manifest)

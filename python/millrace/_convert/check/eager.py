@@ -28,7 +28,7 @@ _FUSED_NORMS = {
 
 
 @dataclass
-class Result:
+class Outcome:
     outputs: list[Tensor]
     gradients: dict[str, Tensor] = field(default_factory=dict)
     buffers: dict[str, Tensor] = field(default_factory=dict)
@@ -142,7 +142,7 @@ def run(
     seed: int = 0,
     step: int = 0,
     jitter: int = 0,
-) -> Result:
+) -> Outcome:
     """Runs the task on a batch. ``batch_dims`` has the batch dimension of each random site."""
     model = task.model
     inputs = [tensor.detach().clone() for tensor in inputs]  # the model may write into them
@@ -158,7 +158,7 @@ def run(
             if task.purpose != "predict":
                 output = loss = task.signature.loss(output, task.loss, inputs)
         parts = [part for part in _torch.tree_leaves(output) if isinstance(part, Tensor)]
-        result = Result([task.weights.load(part.detach()) for part in parts])
+        result = Outcome([task.weights.load(part.detach()) for part in parts])
         if task.training:
             result.gradients = gradients(task, loss)
             result.buffers = {name: buffer.detach() for name, buffer in model.named_buffers()}

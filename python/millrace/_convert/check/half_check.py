@@ -17,7 +17,7 @@ from ..module import state
 from ..rejection import reporting_bad_batch
 from . import eager, reference
 from .check import Checker, tolerance
-from .eager import Result
+from .eager import Outcome
 
 
 class HalfChecker(Checker):
@@ -38,23 +38,25 @@ class HalfChecker(Checker):
         with half.InFloat32(), self._task.weights.loading():
             yield
 
-    def _reference(self, inputs: Sequence[Tensor], parts: Sequence[int], jitter: int) -> Result:
+    def _reference(self, inputs: Sequence[Tensor], parts: Sequence[int], jitter: int) -> Outcome:
         with half.InFloat32():
             result = self._run_trace(self._trace, inputs, parts, jitter)
         return replace(result, outputs=list(map(half.widened, result.outputs)))
 
-    def _check_whole(self, inputs: list[Tensor], parts: Sequence[int], expected: Result) -> None:
+    def _check_whole(self, inputs: list[Tensor], parts: Sequence[int], expected: Outcome) -> None:
         stored = [tensor.to(value.dtype) for tensor, value in zip(inputs, self._trace.inputs, strict=True)]
         whole, allowed = [sum(parts)], tolerance(self._trace, torch.float32)
 
-        def module(jitter: int) -> Result:
+        def module(jitter: int) -> Outcome:
             return eager.run(self._task, stored, self._trace.batch_dims, whole, jitter=jitter)
 
         with reporting_bad_batch(RuntimeError), half.Float32Sums():
             self._compare(self._run_trace(self._stored, stored, whole, 0), module(0), module, allowed)
         super()._check_whole(inputs, parts, expected)
 
-    def _run_trace(self, trace: Trace, inputs: Sequence[Tensor], parts: Sequence[int], jitter: int) -> Result:
+    def _run_trace(
+        self, trace: Trace, inputs: Sequence[Tensor], parts: Sequence[int], jitter: int
+    ) -> Outcome:
         """Runs the trace. Leaves out the buffers of a divided batch, which microbatches update in turn."""
         task, updates = self._task, trace.updates if len(parts) == 1 else {}
         symbols = trace.sizes_of(inputs)
@@ -69,4 +71,4 @@ class HalfChecker(Checker):
             found = reference.evaluate(trace, [*trace.outputs, *updates.values()], given, symbols, parts)
             gradients = eager.gradients(task, found[0]) if task.training else {}
             values, count = [task.weights.load(value.detach()) for value in found], len(trace.outputs)
-        return Result(values[:count], gradients, dict(zip(updates, values[count:], strict=True)))
+        return Outcome(values[:count], gradients, dict(zip(updates, values[count:], strict=True)))

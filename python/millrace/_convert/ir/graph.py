@@ -14,7 +14,6 @@ from . import sizes
 from .model_format import GraphEntry, NodeEntry
 from .sizes import Expr, Shape
 
-Json = dict[str, Any]
 aten: Any = torch.ops.aten
 
 

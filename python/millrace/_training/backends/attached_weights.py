@@ -12,7 +12,8 @@ from torch import Tensor
 
 from ... import _native, _torch
 from ..._convert import write_folder
-from ..._convert.ir.graph import Json, torch_name
+from ..._convert.ir.graph import torch_name
+from ..._convert.ir.model_format import GraphEntry
 from ..._convert.module.state import named_tensors, substituted, uncompiled
 from ..._convert.passes.manifest import state_names
 from ..._convert.weights.weights import FileWeights, Weights
@@ -37,7 +38,7 @@ class AttachedWeights:
         self._adopt()
         self._unchanged = Writes({n: t for n, t in self._tensors().items() if n not in self._changing})
         self._saved: Writes | None = None  # from a checkpoint until the next step
-        self._folder: Json | None = None  # the manifest that was last written
+        self._folder: dict[str, object] | None = None  # the manifest that was last written
 
     def follow_optimizer(self) -> None:
         """Adopts parameters that were added to the optimizer. Called before each step."""
@@ -121,12 +122,12 @@ class AttachedWeights:
             write_folder(run_dir / "model", folder)
             self._folder = manifest
 
-    def _manifest(self, tensors: Mapping[str, Tensor], in_checkpoints: Collection[str] = ()) -> Json:
+    def _manifest(
+        self, tensors: Mapping[str, Tensor], in_checkpoints: Collection[str] = ()
+    ) -> dict[str, object]:
         """Lists the tensors in the format of a model folder, which needs one layer. It accepts no batch."""
-        keys, empty = (
-            state_names(self._model, named_tensors(self._model)),
-            {"nodes": list[Json](), "outputs": []},
-        )
+        keys = state_names(self._model, named_tensors(self._model))
+        empty: GraphEntry = {"nodes": [], "outputs": []}
         refusal = {
             "holds": ["lt", "N", 0],
             "text": "a model that converts whole; this folder holds only weights",
