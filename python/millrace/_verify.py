@@ -1,7 +1,7 @@
 """The result of ``Trainer.verify``."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 import torch
@@ -55,11 +55,11 @@ class Verification:
         what: str,
         found: Mapping[str, Tensor],
         expected: Mapping[str, Tensor],
-        scales: Mapping[str, float],
+        scales: Iterable[tuple[str, float]],
         slack: Mapping[str, Tensor],
     ) -> None:
         """Notes how far each tensor in ``scales`` differs beyond its slack. A missing one counts as zero."""
-        for name, scale in scales.items():
+        for name, scale in scales:
             excess = torch.as_tensor(found.get(name, 0) - expected.get(name, 0)).abs() - slack.get(name, 0)
             if excess.numel():
                 self._note(f"the {what} of {name}", float(excess.clamp(min=0).max()), scale)

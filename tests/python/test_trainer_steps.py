@@ -30,6 +30,7 @@ from training import (
 )
 
 import millrace
+from millrace._training.backends import converted_check
 
 FULL = os.environ.get("MILLRACE_FULL") == "1"
 POINTS = [points(8, 0), points(5, 1), points(6, 2)]
@@ -317,6 +318,22 @@ def test_verify_leaves_the_run_unchanged_and_finds_a_changed_module():
         result = trainer.verify(TOKEN_BATCHES[2])
         assert not result.equal and "loss" in result.first_difference
     assert_same_weights(model, expected)
+
+
+def test_verify_measures_a_tied_weight_by_the_smaller_scale_of_its_layers(monkeypatch):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Embedding(5, 4), nn.Linear(4, 5)).double()
+    nn.init.normal_(model[0].weight, std=1e-3)  # so its gradient is far below that of the head's bias
+    model[1].weight = model[0].weight
+
+    def doubled(*args, original=converted_check.eager_step, **kwargs):
+        loss, gradients = original(*args, **kwargs)
+        return loss, gradients | {"0.weight": 2 * gradients["0.weight"]}
+
+    monkeypatch.setattr(converted_check, "eager_step", doubled)
+    with millrace.Trainer(model, sgd(model), loss=F.cross_entropy, parallel=TWO_STAGES) as trainer:
+        result = trainer.verify((torch.arange(4), torch.zeros(4, dtype=torch.int64)))
+    assert result.max_relative_difference == pytest.approx(0.5)
 
 
 @pytest.mark.parametrize(

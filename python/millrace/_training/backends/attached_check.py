@@ -19,13 +19,11 @@ _HALF_ROUNDING = 16  # the tolerance of 16-bit weights, in units of their epsilo
 _LEAST_SCALE = 1e-2  # of the model's largest gradient; a module's own may be rounding errors alone
 
 
-class _Draws(_torch.TorchDispatchMode):
+class _Draws(_torch.DispatchMode):
     """Finds the modules that draw dropout masks, whether there are other draws, and 16-bit casts."""
 
-    supports_higher_order_operators = True
-
     def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self.dropping: set[torch.nn.Module] = set()
         self.has_others = False
         self.casts: set[torch.dtype] = set()  # as a model's own autocast makes
@@ -72,7 +70,7 @@ def _compare(try_step: TryStep, eager: EagerModel, report: Report) -> Verificati
     scales = defaultdict[str, float](lambda: _LEAST_SCALE * max(largest.values(), default=0.0))
     for name, value in largest.items():
         scales[name.rpartition(".")[0]] = max(value, scales[name.rpartition(".")[0]])
-    by_name = {name: scales[name.rpartition(".")[0]] for name in expected | gradients}
+    by_name = [(name, scales[name.rpartition(".")[0]]) for name in expected | gradients]
     result._compare("gradient", gradients, expected, by_name, {})
     ran = report.explanation()
     result.covered += [

@@ -17,6 +17,7 @@ from ..._config import normalizes_parts
 from ..._convert import Conversion, eager_step
 from ..._convert.check.eager import ExactSoftmax
 from ..._convert.ir import half
+from ..._convert.ir.model_format import has_batch_norm
 from ..._convert.module.state import substituted
 from ..._convert.weights import quantization
 from ..._convert.weights.weights import FileWeights
@@ -150,14 +151,12 @@ class Verifier:
             for name, value in saved.items():
                 self.training.tensors[name].copy_(value)
 
-    def _scales(self, expected: Mapping[str, Tensor]) -> dict[str, float]:
-        """Maps each parameter to the largest expected magnitude in its layer."""
-        scales: dict[str, float] = {}
+    def _scales(self, expected: Mapping[str, Tensor]) -> Iterator[tuple[str, float]]:
+        """Pairs each parameter with the largest expected magnitude in each layer that uses it."""
         for layer in self.training.manifest["layers"]:
             values = (expected[name] for name in layer["parameters"] if name in expected)
             largest = max((float(each.abs().max()) for each in values if each.numel()), default=0.0)
-            scales |= dict.fromkeys(layer["parameters"], largest)
-        return scales
+            yield from ((name, largest) for name in layer["parameters"])
 
     def _updated_by_pytorch(
         self,
@@ -242,7 +241,7 @@ class Verifier:
         if parallel.get("assignment") == "balanced":
             result.not_covered.append("assignment balanced: this step kept the order and the padding")
         is_divided = num_parts > 1 and normalizes_parts({**plan, "rule": "bsp"})
-        if is_divided and any(layer["mixes_samples"] for layer in manifest["layers"]):
+        if is_divided and has_batch_norm(manifest):
             result.not_covered.append(
                 f"batch norm over the whole batch: both sides normalize each of its {num_parts} parts"
             )
