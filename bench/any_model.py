@@ -19,7 +19,7 @@ from unittest import mock
 import torch
 from own_loop import summary
 from speed.processes import Channel
-from speed.timing import Budget, alternate, time_training
+from speed.timing import alternate, time_training
 
 import millrace
 
@@ -123,7 +123,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=8, help="timed per run")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        measure = partial(time_training, batch=1, budget=Budget(args.seconds, 600), log=Path(folder, "log"))
+        measure = partial(time_training, seconds=args.seconds, log=Path(folder, "log"), timeout_s=600)
         for name in args.models:
             jobs = {side: partial(measure, [partial(train, name, side)]) for side in ["eager", *args.sides]}
             runs = alternate(jobs, args.pairs)

@@ -11,8 +11,8 @@ from statistics import mean
 from speed.timing import alternate
 
 from .harness import Context, Criterion, Experiment, Outcome, RunError, times
+from .harness.accuracy import FASHION_MNIST
 
-FASHION = Path("/usr/share/datasets/fashion-mnist")
 TARGET_EPOCH = 2
 MOST_EPOCHS = 10
 
@@ -31,7 +31,7 @@ class Curve:
 def write_subset(folder: Path, samples: int) -> None:
     for split, count in (("train", samples), ("t10k", samples // 10)):
         for name, header, size in (("images-idx3", 16, 784), ("labels-idx1", 8, 1)):
-            with gzip.open(FASHION / f"{split}-{name}-ubyte.gz") as file:
+            with gzip.open(FASHION_MNIST / f"{split}-{name}-ubyte.gz") as file:
                 data = file.read(header + count * size)
             (folder / f"{split}-{name}-ubyte").write_bytes(data[:4] + struct.pack(">I", count) + data[8:])
 

@@ -1,12 +1,9 @@
 """The parareal network against the serial residual network that it is built from."""
 
-import gzip
 from functools import partial
-from pathlib import Path
 
 from .harness import Context, Criterion, Experiment, Outcome, Paired, Settings, Training
 
-FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 BLOCKS = 12
 SERIAL: Settings = {"model.branches": 1, "parallel.workers": 1, "parallel.threads": 2}
 DATA_PARALLEL: Settings = {"model.branches": 1, "parallel.plan": "data-parallel"}
@@ -17,19 +14,16 @@ def accuracy_without_coarse_network(run: Training, samples: int) -> float:
     import torch
     from safetensors.torch import load_file
     from torch.nn import functional
+    from until.tasks import read_idx
 
     checkpoints = run.folder / "checkpoints"
     state = load_file(checkpoints / (checkpoints / "latest").read_text().strip() / "tensors.safetensors")
-
-    def test_file(name: str, header: int) -> torch.Tensor:
-        data = gzip.decompress((FASHION_MNIST / f"t10k-{name}-ubyte.gz").read_bytes())
-        return torch.frombuffer(bytearray(data[header:]), dtype=torch.uint8)
 
     def activate(x: torch.Tensor, norm: str) -> torch.Tensor:
         mean, variance = state[f"{norm}.running_mean"], state[f"{norm}.running_var"]
         return functional.batch_norm(x, mean, variance, state[f"{norm}.weight"], state[f"{norm}.bias"]).relu()
 
-    images = (test_file("images-idx3", 16).view(-1, 1, 28, 28)[:samples] / 255 - 0.286) / 0.353
+    images = (read_idx("t10k-images-idx3", 16, samples * 28 * 28).view(-1, 1, 28, 28) / 255 - 0.286) / 0.353
     x = functional.conv2d(images, state["branch2.stem.weight"], stride=2, padding=1)
     for block in (f"branch2.block{number + 1}" for number in range(BLOCKS // 2)):
         y = x
@@ -37,7 +31,7 @@ def accuracy_without_coarse_network(run: Training, samples: int) -> float:
             y = functional.conv2d(activate(y, f"{block}.bn{k}"), state[f"{block}.conv{k}.weight"], padding=1)
         x = x + y
     scores = functional.linear(activate(x, "bn").mean((2, 3)), state["fc.weight"], state["fc.bias"])
-    return float((scores.argmax(1) == test_file("labels-idx1", 8)[:samples]).float().mean())
+    return float((scores.argmax(1) == read_idx("t10k-labels-idx1", 8, samples)).float().mean())
 
 
 def run(context: Context) -> Outcome:

@@ -14,7 +14,7 @@ from speed.processes import Job, call
 from speed.program import Millrace, Tables
 from speed.report import Row, spread, table
 from speed.results import Run
-from speed.timing import Budget, alternate, time_training
+from speed.timing import alternate, time_training
 
 from . import pyg
 from .datasets import write_communities, write_wordnet
@@ -26,9 +26,8 @@ class Contest:
     """Times one model on one file. A step counts as one sample."""
 
     def __init__(self, millrace: Millrace, file: Path, args: argparse.Namespace) -> None:
-        self._millrace, self._file = millrace, file
+        self._millrace, self._file, self._seconds = millrace, file, args.seconds
         self._model = pyg.GraphSage(args.layers, args.width, args.dropout)
-        self._budget = Budget(args.seconds, millrace.timeout_s)
         try:
             pyg.import_geometric()  # once, for all forked runs
             importlib.import_module("torch._dynamo")  # which every optimizer imports
@@ -50,7 +49,7 @@ class Contest:
         return self._time(f"PyG {setup}", [job])
 
     def _time(self, label: str, jobs: Sequence[Job]) -> Run:
-        run = time_training(jobs, 1, self._budget, self._millrace.log)
+        run = time_training(jobs, self._seconds, self._millrace.log, self._millrace.timeout_s)
         print(f"{label}: {step_s(run):.3f} s per step", file=sys.stderr, flush=True)
         return run
 

@@ -82,16 +82,20 @@ class TorchvisionClassifier(AdamWTask):
         super().__init__(workload, model, classes)
 
 
-def random_model(workload: Workload, name: str) -> Any:
-    """A model of Transformers, by the name of its class."""
-    kind = getattr(importlib.import_module(workload.library), name)
-    return kind(kind.config_class(**workload.options))
-
-
 class TransformersTask(AdamWTask):
     """A model that computes its own loss."""
 
+    architecture: str  # the name of its class in Transformers
+    classes_key = "vocab_size"  # of its configuration
     columns: tuple[str, ...] = ("input_ids", "labels")
+
+    def __init__(self, workload: Workload) -> None:
+        kind = getattr(importlib.import_module(workload.library), self.architecture)
+        model = self.make_model(kind, workload.options)
+        super().__init__(workload, model, getattr(model.config, self.classes_key))
+
+    def make_model(self, kind: Any, options: dict[str, Any]) -> Any:
+        return kind(kind.config_class(**options))
 
     def forward(self, *batch: Tensor) -> Tensor:
         loss: Tensor = self.model(**self.trainer_batch(batch)).loss
@@ -112,9 +116,7 @@ class TransformersTask(AdamWTask):
 
 
 class MaskedBert(TransformersTask):
-    def __init__(self, workload: Workload) -> None:
-        model = random_model(workload, "BertForMaskedLM")
-        super().__init__(workload, model, model.config.vocab_size)
+    architecture = "BertForMaskedLM"
 
     def blocks(self) -> list[nn.Module]:
         return [self.model.bert.embeddings, *self.model.bert.encoder.layer, self.model.cls]
@@ -136,12 +138,12 @@ class Gpt2Embeddings(nn.Module):
 
 
 class PretrainedGpt2(TransformersTask):
-    def __init__(self, workload: Workload) -> None:
-        model = importlib.import_module(workload.library).GPT2LMHeadModel.from_pretrained(
-            workload.options["path"], attn_implementation="sdpa"
-        )
+    architecture = "GPT2LMHeadModel"
+
+    def make_model(self, kind: Any, options: dict[str, Any]) -> Any:
+        model = kind.from_pretrained(options["path"], attn_implementation="sdpa")
         model.config.use_cache = False
-        super().__init__(workload, model, model.config.vocab_size)
+        return model
 
     def blocks(self) -> list[nn.Module]:
         body = self.model.transformer
@@ -156,9 +158,7 @@ class PretrainedGpt2(TransformersTask):
 
 
 class Llama(TransformersTask):
-    def __init__(self, workload: Workload) -> None:
-        model = random_model(workload, "LlamaForCausalLM")
-        super().__init__(workload, model, model.config.vocab_size)
+    architecture = "LlamaForCausalLM"
 
     def batch(self, samples: int) -> Batch:
         ids, _ = super().batch(samples)
@@ -182,41 +182,31 @@ class LoraLlama(Llama):
 
 
 class BertClassifier(TransformersTask):
+    architecture = "BertForSequenceClassification"
+    classes_key = "num_labels"
     columns = ("input_ids", "attention_mask", "labels")
-
-    def __init__(self, workload: Workload) -> None:
-        model = random_model(workload, "BertForSequenceClassification")
-        super().__init__(workload, model, model.config.num_labels)
 
     def batch(self, samples: int) -> Batch:
         return *self.padded("input_ids", samples, 0), torch.randint(self.classes, [samples])
 
 
 class Vit(TransformersTask):
+    architecture = "ViTForImageClassification"
+    classes_key = "num_labels"
     columns = ("pixel_values", "labels")
-
-    def __init__(self, workload: Workload) -> None:
-        model = random_model(workload, "ViTForImageClassification")
-        super().__init__(workload, model, model.config.num_labels)
 
 
 class T5(TransformersTask):
+    architecture = "T5ForConditionalGeneration"
     columns = ("input_ids", "attention_mask", "labels")
-
-    def __init__(self, workload: Workload) -> None:
-        model = random_model(workload, "T5ForConditionalGeneration")
-        super().__init__(workload, model, model.config.vocab_size)
 
     def batch(self, samples: int) -> Batch:
         return *self.padded("input_ids", samples, 0), self.padded("labels", samples, IGNORED)[0]
 
 
 class Whisper(TransformersTask):
+    architecture = "WhisperForConditionalGeneration"
     columns = ("input_features", "labels")
-
-    def __init__(self, workload: Workload) -> None:
-        model = random_model(workload, "WhisperForConditionalGeneration")
-        super().__init__(workload, model, model.config.vocab_size)
 
     def batch(self, samples: int) -> Batch:
         return torch.randn(samples, *self.workload.shape), self.padded("labels", samples, IGNORED)[0]

@@ -17,12 +17,6 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Budget:
-    seconds: float  # of timed steps
-    timeout_s: float  # for the whole run, with compilation
-
-
-@dataclass(frozen=True)
 class Length:
     """The least that is timed. Whole cycles of unequal batches give every system the same work."""
 
@@ -97,7 +91,7 @@ def alternate(measures: Mapping[str, Callable[[], T]], rounds: int) -> dict[str,
     return results
 
 
-def time_training(jobs: Sequence[Job], batch: int, budget: Budget, log: Path) -> Run:
-    """Runs jobs that train without end, until the budget is used. One of them sends the `step` events."""
-    with Processes(jobs, log, budget.timeout_s) as processes:
-        return Training(processes, batch).measure(Length(budget.seconds))
+def time_training(jobs: Sequence[Job], seconds: float, log: Path, timeout_s: float) -> Run:
+    """Times jobs that train without end. One sends the `step` events, and a step counts as one sample."""
+    with Processes(jobs, log, timeout_s) as processes:
+        return Training(processes, batch=1).measure(Length(seconds))

@@ -61,7 +61,7 @@ def make_model(task: str, smoke: bool) -> nn.Module:
     return (narrow_vgg16() if task == "vgg16" else Gpt2Logits(smoke)).train()
 
 
-def _read_idx(name: str, header_bytes: int, count: int) -> torch.Tensor:
+def read_idx(name: str, header_bytes: int, count: int) -> torch.Tensor:
     with gzip.open(FASHION_MNIST / f"{name}-ubyte.gz") as file:
         return torch.frombuffer(bytearray(file.read(header_bytes + count)), dtype=torch.uint8)[header_bytes:]
 
@@ -71,9 +71,9 @@ def _images(smoke: bool) -> dict[str, torch.Tensor]:
     data = {}
     for split, prefix, full in (("train", "train", 60_000), ("test", "t10k", TEST_IMAGES)):
         count = 128 if smoke else full
-        pixels = _read_idx(f"{prefix}-images-idx3", 16, count * 28 * 28).view(count, 1, 28, 28)
+        pixels = read_idx(f"{prefix}-images-idx3", 16, count * 28 * 28).view(count, 1, 28, 28)
         data[f"{split}.input"] = nn.functional.pad(pixels, [2] * 4).div(255).sub_(0.286).div_(0.353)
-        data[f"{split}.target"] = _read_idx(f"{prefix}-labels-idx1", 8, count).long()
+        data[f"{split}.target"] = read_idx(f"{prefix}-labels-idx1", 8, count).long()
     return data
 
 
