@@ -2,7 +2,8 @@
 
 import torch
 
-from . import _parallel
+from ._convert.module.state import check_module
+from ._errors import invalid
 from ._parallel import Explanation
 from ._parallel.attachment import attachment_of
 from ._trainer import Trainer
@@ -17,6 +18,10 @@ def explain(model: torch.nn.Module | Trainer) -> Explanation:
     """
     if isinstance(model, Trainer):
         return model._run.explanation()
-    if (run := run_of(model)) and not (run.closed and any(map(attachment_of, model.modules()))):
+    check_module(model)
+    attachment = next(filter(None, map(attachment_of, model.modules())), None)
+    if (run := run_of(model)) and not (run.closed and attachment):
         return run.explanation()
-    return _parallel.explain(model)
+    if attachment is None:
+        raise invalid("this module is not parallelized; call millrace.parallelize(model) first")
+    return attachment.report.explanation()

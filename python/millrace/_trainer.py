@@ -15,6 +15,7 @@ import torch
 from . import _native
 from ._config import Config, Table, split_fallback
 from ._convert.module.batch import Loss
+from ._convert.module.state import check_module
 from ._convert.weights.weights import open_weights
 from ._errors import Error, invalid
 from ._events import Event, Listener
@@ -119,8 +120,7 @@ class Trainer:
         backend: str = "",
         verbose: bool | int = True,
     ) -> None:
-        if not isinstance(model, torch.nn.Module):
-            raise invalid(f"the model must be a torch.nn.Module, not a {type(model).__name__}")
+        check_module(model)
         if processes is not None and (type(processes) is not int or processes < 1):
             raise invalid(f"processes must be a whole number from 1, not {processes!r}")
         if batches not in ("global", "local", "process-0"):

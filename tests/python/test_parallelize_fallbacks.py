@@ -19,7 +19,7 @@ import millrace
 from millrace._convert.calls import computation, conversion
 from millrace._convert.capture import budget
 from millrace._parallel import deferred, layout
-from millrace._parallel.call import ModuleCall
+from millrace._parallel.call import ConvertedCall
 
 pytestmark = pytest.mark.usefixtures("isolated")
 
@@ -104,8 +104,10 @@ def test_a_line_without_effect_says_so_unless_it_is_released():
 
 
 def test_a_call_that_was_repeated_goes_straight_to_python(monkeypatch):
-    repeated, original = [], ModuleCall.repeat_in_python
-    monkeypatch.setattr(ModuleCall, "repeat_in_python", lambda *args: repeated.append(1) or original(*args))
+    repeated, original = [], ConvertedCall.repeat_in_python
+    monkeypatch.setattr(
+        ConvertedCall, "repeat_in_python", lambda *args: repeated.append(1) or original(*args)
+    )
 
     def script(wrap):
         model = wrap(mlp())

@@ -215,8 +215,7 @@ def _task(
     weights: Weights,
     training: Conversion | None = None,
 ) -> Iterator[Task]:
-    if not isinstance(model, torch.nn.Module):
-        raise invalid(f"the model must be a torch.nn.Module, not a {type(model).__name__}")
+    state.check_module(model)
     with weights.attached(model), contextlib.ExitStack() as stack:
         signature = Signature(state.uncompiled(model), batch, has_target=loss is not None)
         example = signature.flatten(batch)

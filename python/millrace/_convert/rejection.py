@@ -46,10 +46,14 @@ def rejecting_failures() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def reporting_bad_batch(kind: type[Exception] = Exception) -> Iterator[None]:
-    """Blames a failure inside on the batch. Use it where PyTorch itself runs the model."""
+def reporting_bad_batch(
+    kind: type[Exception] = Exception, passing: type[Exception] | tuple[()] = ()
+) -> Iterator[None]:
+    """Blames a failure other than ``passing`` on the batch. Use it where PyTorch itself runs the model."""
     try:
         yield
+    except passing:
+        raise
     except kind as error:
         raise invalid(f"the model fails on the batch with {type(error).__name__}: {error}") from error
 

@@ -9,7 +9,7 @@
 - ``invocation`` reads a call's tensors from the module, and writes its effects back.
 - ``variant``, ``call`` and ``nodes`` keep one program per set of differentiated outputs, run it, and
   connect it to autograd.
-- ``workers`` and ``followers`` manage threads and local processes.
+- ``workers`` manages threads and local processes.
 - Under torchrun, ``distributed`` gives the model the interface of DistributedDataParallel. ``world`` connects
   the processes, ``reduction`` averages gradients, ``broadcasts`` sends parameters and buffers, and
   ``unwrapped`` is ``model.module``.
@@ -28,7 +28,7 @@ from typing import TypeVar
 import torch
 
 from .._config import Config, Table, split_fallback
-from .._convert.module.state import uncompiled
+from .._convert.module.state import check_module, uncompiled
 from .._errors import invalid
 from .._native import ExecutionPath
 from .attachment import Attachment, attachment_of
@@ -36,7 +36,7 @@ from .compilation import Bypass
 from .layout import Layout
 from .report import Explanation
 
-__all__ = ["Explanation", "explain", "parallelize", "release"]
+__all__ = ["Explanation", "parallelize", "release"]
 
 Model = TypeVar("Model", bound=torch.nn.Module)
 
@@ -65,7 +65,7 @@ def parallelize(
         processes: Local processes, this one included. They share the weights' memory.
         verbose: Whether to print the plan.
     """
-    _check_module(model)
+    check_module(model)
     if type(processes) is not int or processes < 1:
         raise invalid(f"processes must be a whole number from 1, not {processes!r}")
     train, forbids_fallback = split_fallback(train)
@@ -83,24 +83,11 @@ def parallelize(
     return model
 
 
-def explain(model: torch.nn.Module) -> Explanation:
-    """The plan of a parallelized module, or of one that it wraps, and where its calls have run so far."""
-    _check_module(model)
-    for attachment in filter(None, map(attachment_of, model.modules())):
-        return attachment.report.explanation()
-    raise invalid("this module is not parallelized; call millrace.parallelize(model) first")
-
-
 def release(model: torch.nn.Module) -> None:
     """Undoes ``parallelize`` for the module and its submodules, and ends their workers."""
-    _check_module(model)
+    check_module(model)
     for attachment in filter(None, map(attachment_of, model.modules())):
         attachment.remove()
     for attributes in map(vars, model.modules()):
         if isinstance(attributes.get("forward"), Bypass):
             attributes["forward"] = attributes["forward"].__wrapped__
-
-
-def _check_module(model: object) -> None:
-    if not isinstance(model, torch.nn.Module):
-        raise invalid(f"the model must be a torch.nn.Module, not a {type(model).__name__}")

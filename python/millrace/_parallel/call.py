@@ -26,7 +26,7 @@ Values = dict[Value, Tensor]
 _LONG_PASS_FLOPS = 1 << 30
 
 
-class ModuleCall:
+class ConvertedCall:
     """Runs one call forward and backward on the workers.
 
     It keeps its inputs, its seed and the buffers' old values, so that it can run again with equal results.

@@ -17,7 +17,7 @@ from .._convert.check import reference
 from .._convert.ir.graph import Value
 from .._convert.module import autocast
 from .._errors import Error
-from .call import ModuleCall, Values
+from .call import ConvertedCall, Values
 from .invocation import Invocation, in_order
 from .placeholders import Detour, DetourNode, Placeholder, forbid_own_gradient
 from .recomputation import is_in_function
@@ -193,7 +193,7 @@ class Chain:
 
         self._run_call(given, finish)
         if (escaped := detour()) is not None:
-            repetition = ModuleCall(*self._joined(list(self._placeholders)))
+            repetition = ConvertedCall(*self._joined(list(self._placeholders)))
             variants = [block.variant for block in self._blocks]
             escaped.differentiate = functools.partial(_repeat, repetition, list(self._placeholders), variants)
         for name, values in updates.items():
@@ -204,7 +204,7 @@ class Chain:
         try:
             if reason := self._runtime.workers.why_unavailable():
                 raise Error(reason, code="unsupported")
-            call = ModuleCall(*given)
+            call = ConvertedCall(*given)
             call.run(finish)
         except Error as error:
             if is_fatal(error):
@@ -222,7 +222,7 @@ class Chain:
         return [torch.zeros(self._wiring.sizes["B"], dtype=torch.int64, device="cpu"), *self._inputs]
 
     def _joined(self, outputs: Sequence[Output]) -> _CallArguments:
-        """Returns the arguments of one ``ModuleCall`` for the whole chain."""
+        """Returns the arguments of one ``ConvertedCall`` for the whole chain."""
         runtime, wiring, blocks = self._runtime, self._wiring, self._blocks
         variant = runtime.chains.find(
             wiring.key(outputs),
@@ -253,7 +253,7 @@ def _in_python(arguments: _CallArguments) -> Values:
 
 
 def _repeat(
-    call: ModuleCall, places: list[Output], blocks: list[Variant], seeds: dict[Output, Tensor]
+    call: ConvertedCall, places: list[Output], blocks: list[Variant], seeds: dict[Output, Tensor]
 ) -> dict[str, Tensor]:
     """Repeats a chain for the gradients of a detour. Later calls of these blocks return real tensors."""
     outputs = dict(zip(places, call.variant.computation.trace.outputs, strict=True))

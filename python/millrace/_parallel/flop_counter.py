@@ -10,11 +10,9 @@ from .._convert.ir import sizes
 from .._convert.ir.graph import Node, Value, bind, flops, leaves
 
 
-class FlopCounter(_torch.TorchDispatchMode):  # type: ignore[no-untyped-call]
-    supports_higher_order_operators = True
-
+class FlopCounter(_torch.DispatchMode):
     def __init__(self) -> None:
-        super().__init__()  # type: ignore[no-untyped-call]
+        super().__init__()
         self.flops = 0
 
     @classmethod

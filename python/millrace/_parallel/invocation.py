@@ -12,7 +12,7 @@ from .._convert.calls.conversion import CallConversion
 from .._convert.conversion_cache import OTHER_SIZE
 from .._convert.ir import sizes
 from .._errors import invalid
-from .call import ModuleCall, Values
+from .call import ConvertedCall, Values
 from .deferred import DeferredTensor
 from .variant import Variant
 
@@ -44,7 +44,7 @@ class Invocation:
     def draw_seed(self) -> int:
         return int(torch.randint(1 << 62, (), device="cpu")) if self.conversion.trace.draws else 0
 
-    def run(self) -> tuple[object, ModuleCall]:
+    def run(self) -> tuple[object, ConvertedCall]:
         """Runs the call on the workers, and returns its result. A failure leaves the module unchanged."""
         conversion, structure = self.conversion, self.conversion.structure
 
@@ -55,7 +55,7 @@ class Invocation:
                 conversion.store(name, values[value])
             return {value: in_order(tensor, structure.orders.get(value)) for value, tensor in values.items()}
 
-        call = ModuleCall(self.variant, self.inputs(), self.tensors(), self.symbols, self.draw_seed())
+        call = ConvertedCall(self.variant, self.inputs(), self.tensors(), self.symbols, self.draw_seed())
         values = call.run(finish)
         return self.result([values[value] for value in conversion.trace.outputs]), call
 

@@ -230,8 +230,8 @@ class Report:
             rows.append(("plan", _summary(plan)))
             rows += [("note", plan.note)] if plan.note and plan in work.paths else []
             for index, stage in enumerate(stages):
-                layers = _span([_layer_name(name, work.paths.get(plan, [])) for name in stage["layers"]])
-                rows.append((f"stage {index}", f"{layers} on worker {', '.join(map(str, stage['ranks']))}"))
+                layers = [_layer_name(name, work.paths.get(plan, [])) for name in stage["layers"]]
+                rows.append(stage_row(index, layers, stage["ranks"]))
         rows.append(("calls", f"{work.calls}, with {share:.0%} of their forward FLOPs on Millrace's workers"))
         if (other := self._work[False]) is not work and other.calls:
             rows.append(
@@ -250,14 +250,15 @@ class Report:
             )
         rows += [("note", note) for note in self._notes]
         fallbacks = {path: "\n".join(reasons) for path, reasons in self._fallbacks.items()}
-        return Explanation(
-            *layout,
-            work.calls,
-            self._conversions.total(),
-            share,
-            fallbacks,
-            "\n".join(f"{a:<11}{b}" for a, b in rows),
-        )
+        return Explanation(*layout, work.calls, self._conversions.total(), share, fallbacks, table(rows))
+
+
+def table(rows: Sequence[tuple[str, str]]) -> str:
+    return "\n".join(f"{title:<11}{text}" for title, text in rows)
+
+
+def stage_row(index: int, layers: Sequence[str], ranks: Sequence[int]) -> tuple[str, str]:
+    return f"stage {index}", f"{_span(layers)} on worker {', '.join(map(str, ranks))}"
 
 
 def elements(inputs: Sequence[Tensor]) -> int:

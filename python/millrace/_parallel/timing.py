@@ -12,7 +12,7 @@ from .._convert.calls import arguments, checks, tracing
 from .._convert.calls.computation import converting
 from .._convert.module import state
 from .._devices import device_of, idle_time
-from .call import ModuleCall, Values
+from .call import ConvertedCall, Values
 from .invocation import Invocation
 
 # From here on, the fixed cost of a call is negligible, and timing it would take long and much memory.
@@ -45,7 +45,7 @@ def _speedup(module: Module, invocation: Invocation) -> float:
     device = device_of(module)
 
     def on_workers(own: Invocation) -> Values:
-        return ModuleCall(variant, own.inputs(), tensors, own.symbols, 0).run(dict)
+        return ConvertedCall(variant, own.inputs(), tensors, own.symbols, 0).run(dict)
 
     def in_python(own: Invocation) -> Values:
         given = arguments.unflatten(conversion.form, own.given, own.objects)

@@ -1,5 +1,7 @@
 """A conversion in use: its programs, and what earlier calls showed about the script."""
 
+import functools
+import operator
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -257,7 +259,4 @@ class Variant:
 
 
 def _union(masks: Iterable[int]) -> int:
-    result = 0
-    for mask in masks:
-        result |= mask
-    return result
+    return functools.reduce(operator.or_, masks, 0)

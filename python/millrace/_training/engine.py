@@ -2,7 +2,7 @@
 
 import json
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Concatenate, ParamSpec, TypeVar
 
 from torch import Tensor
@@ -10,7 +10,7 @@ from torch import Tensor
 from .. import _native
 from .._convert import Conversion
 from .._errors import Error, is_process_loss
-from .._events import Listener
+from .._events import Event, Listener
 from .._formats import RunConfig
 from .._processes import LocalProcesses
 from .data.data import Stream
@@ -127,9 +127,12 @@ class Engine:
         self.call(_native.Trainer.use_own_update, True)
         self._has_own_update = True
 
-    def continue_without(self, processes: Iterable[int]) -> None:
-        if self._others is not None:
-            self._others.kill(processes)
+    def follow_recovery(self, event: Event) -> None:
+        """Drops the processes that a recovery has left out, and counts a restart of the survivors."""
+        if "lost_processes" in event:
+            if self._others is not None:
+                self._others.kill(event.lost_processes)
+            self.restarts += event.method == "restart"
 
     def _with_restarts(self, method: str, work: Callable[[], R]) -> R:
         cause = None

@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.nn.modules import transformer
 
 from ... import _torch
+from ..._errors import invalid
 from ..rejection import unsupported
 from . import autocast, threads
 from .guards import refill
@@ -247,6 +248,14 @@ def borrowed(model: torch.nn.Module, training: bool) -> Iterator[None]:
         if not training or not model.training:
             stack.callback(model.train, model.training)  # an override may do more than set flags
             model.train(training)
+        with without_caches(model):
+            yield
+
+
+@contextlib.contextmanager
+def without_caches(model: torch.nn.Module) -> Iterator[None]:
+    """Turns off the key-value caches of Transformers."""
+    with contextlib.ExitStack() as stack:
         for module in model.modules():
             if getattr(vars(module).get("config"), "use_cache", False):
                 stack.enter_context(patched(module.config, "use_cache", False))
@@ -259,6 +268,11 @@ def copy_buffers(model: torch.nn.Module) -> None:
     for module in model.modules():
         for name, buffer in _torch.buffers(module).items():
             _torch.buffers(module)[name] = clones.get(id(buffer), buffer)
+
+
+def check_module(model: object) -> None:
+    if not isinstance(model, torch.nn.Module):
+        raise invalid(f"the model must be a torch.nn.Module, not a {type(model).__name__}")
 
 
 def reject_unsupported_state(model: torch.nn.Module, training: bool) -> None:

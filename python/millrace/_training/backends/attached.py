@@ -19,6 +19,7 @@ from torch import Tensor
 
 from ... import _native
 from ..._convert.module import state
+from ..._convert.rejection import reporting_bad_batch
 from ..._devices import device_of
 from ..._errors import Error, invalid
 from ..._formats import ParallelTable, TrainTable
@@ -33,7 +34,7 @@ from ..state.updates import SavedOptimizer
 from .attached_check import verify_attached
 from .attached_weights import AttachedWeights, copy_of_module
 from .backend import Backend, RunContext
-from .eager_model import independent_copy, reporting_failures
+from .eager_model import independent_copy
 from .explanation import with_earlier_steps, with_fallbacks
 from .model_changes import read_flags
 
@@ -243,12 +244,12 @@ class AttachedBackend(Backend):
     def _training(self, step: int) -> Iterator[None]:
         with (
             self._eager.training_modes(),
-            _without_caches(self._model),
+            state.without_caches(self._model),
             _seeded(self._train["seed"], step, device_of(self._model)),
             state.without_compilation(),
             torch.enable_grad(),
             torch.autocast("cpu", enabled=False),
-            reporting_failures(),
+            reporting_bad_batch(passing=Error),
         ):
             yield
 
@@ -273,15 +274,6 @@ def _diverged(loss: float, step: int) -> Error:
         'clip_norm, or on_nonfinite = "skip"',
         code="diverged",
     )
-
-
-@contextlib.contextmanager
-def _without_caches(model: torch.nn.Module) -> Iterator[None]:
-    with contextlib.ExitStack() as stack:
-        for module in model.modules():
-            if getattr(vars(module).get("config"), "use_cache", False):
-                stack.enter_context(state.patched(module.config, "use_cache", False))
-        yield
 
 
 @contextlib.contextmanager

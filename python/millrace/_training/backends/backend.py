@@ -1,7 +1,7 @@
 """The interface of a run's two backends, and the parts of the run that they share with it."""
 
-import contextlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -12,6 +12,7 @@ from torch import Tensor
 from ... import _native
 from ..._config import Config
 from ..._convert.module.batch import Loss
+from ..._convert.module.state import patched
 from ..._convert.weights.weights import Weights
 from ..._errors import warn
 from ..._events import Event, Listener
@@ -139,15 +140,9 @@ class RunContext:
         if self.known_plan is not None and self.known_plan.step_s > _LONG_STEP_S:
             end_own_team()
 
-    @contextlib.contextmanager
-    def handling(self, **handlers: Callable[[Event], bool | None]) -> Iterator[None]:
+    def handling(self, **handlers: Callable[[Event], bool | None]) -> AbstractContextManager[None]:
         """Temporarily sets the listener's handlers for these kinds of event."""
-        before = self.listener.handlers
-        self.listener.handlers = before | handlers
-        try:
-            yield
-        finally:
-            self.listener.handlers = before
+        return patched(self.listener, "handlers", self.listener.handlers | handlers)
 
     def warn_once(self, message: str) -> None:
         if message not in self._warned:

@@ -14,7 +14,7 @@ from ... import _torch
 from ..._convert.capture import effects
 from ..._convert.module import lazy, state
 from ..._convert.module.batch import Loss, call_model, copy_batch, count_samples, loss_of, split_batch
-from ..._convert.rejection import unsupported
+from ..._convert.rejection import reporting_bad_batch, unsupported
 from ..._devices import device_of, moved
 from ..._errors import Error, invalid, warn
 from ..data.columns import Columns
@@ -110,7 +110,7 @@ class EagerModel:
         return call_model(state.uncompiled(self.model), inputs), target
 
     def loss_on(self, batch: object) -> Tensor:
-        with reporting_failures():
+        with reporting_bad_batch(passing=Error):
             output, target = self.output_on(batch)
             loss = loss_of(output, self.loss, target)
             loss.item()  # fails for a batch on the meta device
@@ -137,7 +137,7 @@ class EagerModel:
             (self.predict if purpose == "predict" else self.loss_on)(independent_copy(batch))
 
     def predict(self, inputs: object) -> object:
-        with state.borrowed(self.model, training=False), reporting_failures():
+        with state.borrowed(self.model, training=False), reporting_bad_batch(passing=Error):
             return call_model(state.uncompiled(self.model), self._adapted(inputs))
 
     def prepare_evaluation(self, batch: object) -> None:
@@ -196,16 +196,6 @@ class _Classifications(TorchFunctionMode):
             mean = result.item() if kwargs["reduction"] == "mean" else torch.nan
             self.terms.append(LossSums(mean, float(weights.sum()), 0, int(correct.sum()), int(valid.sum())))
         return result
-
-
-@contextlib.contextmanager
-def reporting_failures() -> Iterator[None]:
-    try:
-        yield
-    except Error:
-        raise
-    except Exception as error:
-        raise invalid(f"the model fails on the batch with {type(error).__name__}: {error}") from error
 
 
 def _restore_attributes(model: torch.nn.Module, before: state.ModuleSnapshot) -> None:

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from ..._parallel.report import Explanation
+from ..._parallel.report import Explanation, stage_row, table
 from ..._plan import Plan, stage_replicas
 from .fallback import Fallback
 
@@ -13,7 +13,7 @@ def with_earlier_steps(parts: Explanation, steps: int, in_python: int) -> Explan
     """Accounts for the steps that a whole conversion made before the model fell back."""
     if (earlier := steps - in_python) <= 0:
         return parts
-    row = _table([("before", f"{earlier} of the {steps} steps ran as a whole conversion")])
+    row = table([("before", f"{earlier} of the {steps} steps ran as a whole conversion")])
     return replace(
         parts, native_share=(earlier + parts.native_share * in_python) / steps, _table=f"{parts}\n{row}"
     )
@@ -27,7 +27,7 @@ def with_fallbacks(parts: Explanation, steps: int, fallback: Fallback) -> Explan
     rows.append(("converted", f"{conversions} time{'s' * (conversions != 1)} in all"))
     fallbacks = parts.fallbacks | ({"": "\n".join(reasons)} if reasons else {})
     return replace(
-        parts, calls=steps, conversions=conversions, fallbacks=fallbacks, _table=f"{parts}\n{_table(rows)}"
+        parts, calls=steps, conversions=conversions, fallbacks=fallbacks, _table=f"{parts}\n{table(rows)}"
     )
 
 
@@ -39,12 +39,6 @@ def explain_plan(name: str, plan: Plan | None, steps: int) -> Explanation:
         rows.append(
             ("plan", "stages {}, replicas {}, microbatches {}, schedule {}".format(*layout, plan.schedule))
         )
-        for index, stage in enumerate(plan.stages):
-            layers = " .. ".join(dict.fromkeys([stage["layers"][0], stage["layers"][-1]]))
-            rows.append((f"stage {index}", f"{layers} on worker {', '.join(map(str, stage['ranks']))}"))
+        rows += [stage_row(index, each["layers"], each["ranks"]) for index, each in enumerate(plan.stages)]
     rows.append(("steps", f"{steps}, all on Millrace's workers"))
-    return Explanation(*layout, steps, 0, float(plan is not None), {}, _table(rows))
-
-
-def _table(rows: list[tuple[str, str]]) -> str:
-    return "\n".join(f"{title:<11}{text}" for title, text in rows)
+    return Explanation(*layout, steps, 0, float(plan is not None), {}, table(rows))

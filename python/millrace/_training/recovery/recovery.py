@@ -173,9 +173,7 @@ class Recovery:
         run.known_plan = None
         if run.listener.forget_loss():  # in a call that may have given some processes other graphs
             run.converted.graphs.forget_variants()
-        if "lost_processes" in event:
-            run.engine.continue_without(event.lost_processes)
-            run.engine.restarts += event.method == "restart"
+        run.engine.follow_recovery(event)
         text, tensors = run.engine.native.take_user_state()
         if self._keeps_state and event.method == "restart":
             return

@@ -199,9 +199,7 @@ class ReplayingEngine(Engine):
     def _without_user_code(self, recoveries: list[Event]) -> Iterator[None]:
         def after_recovery(event: Event) -> None:
             recoveries.append(event)
-            if "lost_processes" in event:
-                self.continue_without(event.lost_processes)
-                self.restarts += event.method == "restart"
+            self.follow_recovery(event)
 
         with (
             patched(self._listener, "handlers", {"recovery": after_recovery}),
