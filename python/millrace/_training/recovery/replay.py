@@ -36,7 +36,7 @@ class ReplayOptions:
 
 
 @dataclass
-class _Call:
+class _LoggedCall:
     number: int
     step: int  # at its start
     trains: bool
@@ -51,7 +51,7 @@ class ReplayingEngine(Engine):
         super().__init__(*arguments)
         self.log = StepLog()
         self._options: ReplayOptions | None = None
-        self._current = _Call(0, 0, False)
+        self._current = _LoggedCall(0, 0, False)
         self._unreported: list[Event] = []  # recoveries, until the callbacks of the next step
 
     @property
@@ -98,7 +98,7 @@ class ReplayingEngine(Engine):
 
     def _begin_call(self, trains: bool) -> None:
         step = self.native.position()[0]
-        self._current = _Call(self._current.number + 1, step, trains)
+        self._current = _LoggedCall(self._current.number + 1, step, trains)
         self.log.add_edits(step, self.log.edits.pop(step + 1, {}))  # of an optimizer whose step has raised
 
     def _record(self, method: str, arguments: tuple[Any, ...]) -> None:
