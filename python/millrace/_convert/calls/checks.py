@@ -70,7 +70,7 @@ class _Reference:
 
     def result(self, values: Values) -> Outcome:
         """Collects the outputs and gradients. ``values`` maps each leaf to its gradient."""
-        gradients = {v.name.removeprefix("tensor."): values[v] for v in self.leaves if v in values}
+        gradients = {_leaf_name(v): values[v] for v in self.leaves if v in values}
         return Outcome([values[value].detach() for value in self._outputs], gradients)
 
     def with_gradients(self, outputs: Values, given: Values) -> Outcome:
@@ -100,6 +100,12 @@ class _Reference:
         check.compare_results(
             actual, self.expected, self._run, allowed, "an output", lambda n: ("", group_of(n))
         )
+
+
+def _leaf_name(leaf: Value) -> str:
+    """Returns a parameter's name, or one such as "input 0", which no parameter called `input.0` shares."""
+    kind, _, name = leaf.name.partition(".")
+    return name if kind == "tensor" else f"{kind} {name}"
 
 
 def _float32_sums(trace: Trace) -> contextlib.AbstractContextManager[object]:
@@ -168,7 +174,7 @@ def check_graphs(
         graphs.trace, example, tensors, trained, graphs.outputs, seeded, divides, in_float32, at
     )
     parts, symbols = expected.parts, expected.symbols
-    with check.running_graphs():
+    with check.running_graphs(also=RuntimeError):
         runner = _native.Runner(json.dumps({"parallel": {"workers": 1}}), None)
         program = runner.load(graphs.native, expected.tensors, None)
         call = _native.Call(program, expected.tensors, expected.inputs, parts, 0, None)

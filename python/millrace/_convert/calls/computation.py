@@ -65,7 +65,7 @@ class Computation:
             divide = functools.partial(shares.for_outputs, trace, outputs)
             try:
                 with converting(), state.quiet():
-                    result = divided_if_correct(divide, checked, self.why_undivided)
+                    result = divided_if_correct(divide, checked, self.why_undivided, lambda _: "the model")
             except (TraceError, Mismatch) as error:
                 raise error.rejection from error.__cause__
             cache.store(key, {"manifest": result.manifest, "joins": result.joins})

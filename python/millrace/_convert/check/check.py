@@ -156,15 +156,19 @@ def compare_results(
 
 
 @contextlib.contextmanager
-def running_graphs(path: str = "") -> Iterator[None]:
+def running_graphs(path: str = "", also: type[Exception] = Error) -> Iterator[None]:
+    """Turns an ``Error`` of the graphs into a mismatch. Others, such as a lack of memory, need ``also``."""
     try:
         yield
-    except (Error, RuntimeError) as error:
+    except (Error, also) as error:
         raise Mismatch(path, f"its graphs fail ({error})") from error
 
 
 def divided_if_correct(
-    divide: Callable[[str], MicrobatchProgram], checked: Callable[[MicrobatchProgram], _T], reason: str = ""
+    divide: Callable[[str], MicrobatchProgram],
+    checked: Callable[[MicrobatchProgram], _T],
+    reason: str = "",
+    name_of: Callable[[str], str] = module_name,
 ) -> _T:
     """Builds and checks a program. If dividing the batch changes its results, builds an undivided one.
 
@@ -176,7 +180,7 @@ def divided_if_correct(
     except Mismatch as error:
         if program.why_undivided:
             raise
-        reason = f"{module_name(error.path)} depends on other samples: when the batch is divided, {error}"
+        reason = f"{name_of(error.path)} depends on other samples: when the batch is divided, {error}"
     return checked(divide(reason))
 
 
