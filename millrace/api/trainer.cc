@@ -381,6 +381,9 @@ void Trainer::load_state(const StateDict& values) {
 StateDict Trainer::aliases() {
   const auto lock = impl_->lock();
   impl_->check_allowed("aliases");
+  if (impl_->control().external) {
+    return {};  // the caller has the weights
+  }
   return impl_->guarded([this] { return impl_->loop().session().state().aliases(); });
 }
 

@@ -204,10 +204,11 @@ class Trainer {
   // parameters and buffers of the model's. Not from a callback of fit(), which has read ahead.
   void set_training_graphs(const std::string& manifest, const StateDict& tensors);
   // Has the effect of the constructor that takes an ExternalModel, if it is called before planning.
-  // Otherwise the next replace_model() acts as its overload. The trainer's own model does not run.
+  // Otherwise the next replace_model() acts as its overload. The trainer's own model does not run:
+  // the caller evaluates, predicts and exports by itself, and evaluation events have the loss NaN.
   void set_external_model(ExternalModel model);
 
-  // Process 0 calls `tensors` and then `text` for every checkpoint, and `text` again after the
+  // Process 0 calls `text` and then `tensors` for every checkpoint, and `text` again after the
   // callbacks of that step.
   void set_user_state(std::function<std::string()> text, std::function<StateDict()> tensors = {});
   // That of the resumed checkpoint: once, and before training.

@@ -56,7 +56,7 @@ TEST_F(TrainerState, AnExternalModelTrainsAndResumesWithoutAProfile) {
   EXPECT_FALSE(std::filesystem::exists(folder.path("run/profile.json")));
 
   Trainer resumed(config, external, {.resume = folder.path("run")});
-  EXPECT_EQ(caught([&] { resumed.aliases(); }).code(), ErrorCode::kUnsupported);
+  EXPECT_TRUE(resumed.aliases().empty());
   resumed.step({});
   EXPECT_EQ(resumed.steps_done(), 4);
   EXPECT_EQ(resumed.read_state({"calls"}).at("calls").item<int64_t>(), 4);

@@ -76,8 +76,8 @@ void Checkpointer::write(const std::string& run_dir, SaveKind kind) {
   SaveRequest request;
   caller_state_.gather_positions();
   in_process_0(active_.world(), [&] {
-    request.user_tensors = control_.user_tensors ? control_.user_tensors() : StateDict();
     caller_state_.record(recorded);
+    request.user_tensors = control_.user_tensors ? control_.user_tensors() : StateDict();
   });
   request.dir = checkpoints_of(run_dir);
   request.manifest = manifest_with(recorded);

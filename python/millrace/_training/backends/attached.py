@@ -61,7 +61,7 @@ class AttachedBackend(Backend):
         run.fallback.hand_over(self._attachment.dispatcher)
         run.updates.in_python, run.state.fallback = True, run.fallback.reasons["train"]
         listener.on_external_step, listener.external_state = self._step, self.weights.for_checkpoint
-        listener.user_tensors = self._begin_checkpoint
+        listener.user_text = self._checkpoint_text
         listener.summary = listener.brief = "the optimizer steps in Python, so the model stays current"
         loop = {key: self._train[key] for key in self._attachment.runtime.layout.loop_keys}
         rate = run.updates.optimizer.train_keys().get("lr", 1.0)  # for lr_schedule
@@ -159,8 +159,8 @@ class AttachedBackend(Backend):
         if not ends_fit:  # the folder must match a checkpoint
             self.weights.write(run_dir)
 
-    def _begin_checkpoint(self) -> dict[str, Tensor]:
-        """Records the model's flags for the checkpoint's text, and returns the tensors of Python's state."""
+    def _checkpoint_text(self) -> str:
+        """Records the model's flags, warns of what no checkpoint holds, and returns Python's state."""
         with self._eager.training_modes():
             before, self._flags = self._flags, read_flags(self._model)
         self._run.state.flags.update(self._flags.items() - before.items())
@@ -169,7 +169,7 @@ class AttachedBackend(Backend):
             self._run.warn_once(
                 f"{name} changes, but a resumed run starts it anew; make it a buffer of the model"
             )
-        return self._run.state.tensors()
+        return self._run.state.text()
 
     def _step(self, lr_scale: float) -> tuple[float, int, float, float | None, bool]:
         """Trains on the oldest pending batch. A failed pass leaves the model as it was.
