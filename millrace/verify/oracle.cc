@@ -62,14 +62,42 @@ StepFacts WholeBatchOracle::step(const std::vector<at::Tensor>& weights, const D
   return facts;
 }
 
+OracleStage::OracleStage(const Model& model, const std::vector<int>& layers,
+                         const std::vector<int>& ranks, const TrainConfig& config)
+    : stage(model, layers),
+      optimizer(make_optimizer(config, flat_layout(stage))),
+      clip_norm(config.clip_norm),
+      order(internal::by_rank(ranks)),
+      buffers(stage.new_buffers()) {
+  stage.initialize(versions.emplace_back(stage.new_flat()), config.seed);
+  for (std::size_t replica = 0; replica < ranks.size(); ++replica) {
+    sums.push_back(stage.new_flat());
+  }
+}
+
+at::Tensor OracleStage::end_round(double lr, StageFacts& facts) {
+  const auto count = static_cast<double>(std::exchange(samples, 0));
+  facts.magnitude = internal::magnitude_of(sums, count);
+  at::Tensor sum = internal::take_sum(sums, order);
+  append_parameters(stage, sum, count, facts.gradients);
+  at::Tensor next = at::empty_like(versions.back());
+  const double clip = clip_of(clip_norm, sum, count);
+  optimizer->update(versions.back(), next, sum, {.samples = count, .lr = lr, .clip = clip});
+  return next;
+}
+
+void OracleStage::add_version(at::Tensor flat, StageFacts& facts) {
+  append_parameters(stage, flat, 1.0, facts.weights);
+  versions.push_back(std::move(flat));
+}
+
 DelayedSgdOracle::DelayedSgdOracle(const Model& model, const Plan& plan, bool vertical_sync,
                                    const TrainConfig& config, LrOfStep lr)
     : model_(&model),
       vertical_sync_(vertical_sync),
       seed_(config.seed),
-      clip_norm_(config.clip_norm),
       lr_(or_constant(std::move(lr), config)) {
-  MILLRACE_CHECK(!clip_norm_ || plan.num_stages() == 1,
+  MILLRACE_CHECK(!config.clip_norm || plan.num_stages() == 1,
                  "stages that update at different times have no global gradient norm");
   int64_t ranks_from_here = plan.num_used_ranks();
   int64_t all_rounds = 1;
@@ -80,23 +108,12 @@ DelayedSgdOracle::DelayedSgdOracle(const Model& model, const Plan& plan, bool ve
   const int delay_factor = builtin != nullptr ? std::max(builtin->delay_factor, 1) : 1;
   const std::vector<std::vector<int>> stages = stage_layers(plan, model);
   for (std::size_t s = 0; s < stages.size(); ++s) {
-    Stage stage(model, stages[s]);
-    std::unique_ptr<Optimizer> optimizer = make_optimizer(config, flat_layout(stage));
-    at::Tensor initial = stage.new_flat();
-    stage.initialize(initial, config.seed);
-    Part part(std::move(stage), std::move(optimizer));
+    Part& part = parts_.emplace_back(model, stages[s], plan.stages[s].ranks, config);
     part.replicas = static_cast<int64_t>(plan.stages[s].ranks.size());
     part.warm_up = (ranks_from_here + part.replicas - 1) / part.replicas - 1;
     part.warm_up *= delay_factor;
     part.round = plan.update == UpdateRule::kStep ? all_rounds : part.replicas;
-    part.versions.push_back(std::move(initial));
-    part.buffers = part.stage.new_buffers();
-    for (int64_t replica = 0; replica < part.replicas; ++replica) {
-      part.sums.push_back(part.stage.new_flat());
-    }
-    part.order = internal::by_rank(plan.stages[s].ranks);
     ranks_from_here -= part.replicas;
-    parts_.push_back(std::move(part));
   }
 }
 
@@ -104,20 +121,6 @@ DelayedSgdOracle::DelayedSgdOracle(const Model& model, const Plan& plan, bool ve
 int64_t DelayedSgdOracle::version_of(const Part& part) const {
   const int64_t backwards = std::max<int64_t>(0, minibatch_ / part.replicas - part.warm_up);
   return backwards / (part.round / part.replicas);
-}
-
-void DelayedSgdOracle::update(Part& part, StageFacts& facts) {
-  const auto samples = static_cast<double>(part.samples);
-  facts.magnitude = internal::magnitude_of(part.sums, samples);
-  at::Tensor sum = internal::take_sum(part.sums, part.order);
-  append_parameters(part.stage, sum, samples, facts.gradients);
-  at::Tensor next = at::empty_like(part.versions.back());
-  const double clip = clip_of(clip_norm_, sum, samples);
-  part.optimizer->update(part.versions.back(), next, sum,
-                         {.samples = samples, .lr = lr_(minibatch_), .clip = clip});
-  append_parameters(part.stage, next, 1.0, facts.weights);
-  part.versions.push_back(std::move(next));
-  part.samples = 0;
 }
 
 StepFacts DelayedSgdOracle::step(const Dataset& dataset, const int64_t* indices, int64_t count,
@@ -145,7 +148,8 @@ StepFacts DelayedSgdOracle::step(const Dataset& dataset, const int64_t* indices,
     Part& part = parts_[s];
     part.samples += count;
     if (last || (minibatch_ + 1) % part.round == 0) {
-      update(part, facts.stages[static_cast<int>(s)]);
+      StageFacts& own = facts.stages[static_cast<int>(s)];
+      part.add_version(part.end_round(lr_(minibatch_), own), own);
     }
   }
   ++minibatch_;

@@ -9,7 +9,6 @@
 #include <memory>
 #include <optional>
 #include <string>
-#include <utility>
 #include <vector>
 
 #include "millrace/core/plan.h"
@@ -67,6 +66,26 @@ class WholeBatchOracle {
   int64_t step_ = 0;
 };
 
+// One stage of an oracle without a flush: every version of its weights, and a round's gradients.
+struct OracleStage {
+  OracleStage(const Model& model, const std::vector<int>& layers, const std::vector<int>& ranks,
+              const TrainConfig& config);
+
+  // Returns the weights that this round's gradients make of the newest version, and starts the next
+  // round. It fills in the gradients of `facts`, and add_version() the weights.
+  at::Tensor end_round(double lr, StageFacts& facts);
+  void add_version(at::Tensor flat, StageFacts& facts);
+
+  Stage stage;
+  std::unique_ptr<Optimizer> optimizer;
+  std::optional<double> clip_norm;
+  std::vector<at::Tensor> versions;  // flat, from version 0
+  std::vector<at::Tensor> sums;      // of each replica, in this round
+  std::vector<std::size_t> order;    // replicas by rank: how sums are added up
+  int64_t samples = 0;               // of this round
+  Tensors buffers;
+};
+
 // Delayed SGD, in closed form. Stage s has r_s of the R_s ranks from it on; minibatch b is number
 // k = b / r_s of the replica that gets it, which runs up to w = ceil(R_s / r_s) of its own ahead of
 // a backward. So minibatch b runs forward and backward of stage s after max(0, k - (w - 1))
@@ -92,28 +111,18 @@ class DelayedSgdOracle {
   }
 
  private:
-  struct Part {
-    Part(Stage own_stage, std::unique_ptr<Optimizer> own_optimizer)
-        : stage(std::move(own_stage)), optimizer(std::move(own_optimizer)) {}
-    Stage stage;
-    std::unique_ptr<Optimizer> optimizer;
+  struct Part : OracleStage {
+    using OracleStage::OracleStage;
     int64_t replicas = 1;
-    int64_t warm_up = 0;               // own minibatches of a replica ahead of its first backward
-    int64_t round = 1;                 // minibatches an update
-    std::vector<at::Tensor> versions;  // flat, from version 0
-    std::vector<at::Tensor> sums;      // of each replica, in this round
-    std::vector<std::size_t> order;    // replicas by rank: how sums are added up
-    int64_t samples = 0;               // of this round
-    Tensors buffers;
+    int64_t warm_up = 0;  // own minibatches of a replica ahead of its first backward
+    int64_t round = 1;    // minibatches an update
   };
   int64_t version_of(const Part& part) const;
-  void update(Part& part, StageFacts& facts);
 
   const Model* model_;
   std::vector<Part> parts_;
   bool vertical_sync_;
   uint64_t seed_;
-  std::optional<double> clip_norm_;
   LrOfStep lr_;
   int64_t minibatch_ = 0;
 };

@@ -1,6 +1,5 @@
 #include "millrace/verify/replay_oracle.h"
 
-#include <ATen/ops/empty_like.h>
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -24,7 +23,6 @@ ReplayOracle::ReplayOracle(const Model& model, const Plan& plan, const Schedule&
       blends_(policy == "blend"),
       blend_lambda_(with_defaults(policy_options, {{"blend_lambda", 1}}).at("blend_lambda")),
       aggregation_(policy, policy_options, plan.num_stages()),
-      clip_norm_(config.clip_norm),
       seed_(config.seed),
       lr_(internal::or_constant(std::move(lr), config)) {
   int64_t all_rounds = schedule.num_microbatches;
@@ -33,22 +31,11 @@ ReplayOracle::ReplayOracle(const Model& model, const Plan& plan, const Schedule&
   }
   const std::vector<std::vector<int>> stages = stage_layers(plan, model);
   for (std::size_t s = 0; s < stages.size(); ++s) {
-    Stage stage(model, stages[s]);
-    std::unique_ptr<Optimizer> optimizer = make_optimizer(config, flat_layout(stage));
-    at::Tensor initial = stage.new_flat();
-    stage.initialize(initial, config.seed);
-    Part part(std::move(stage), std::move(optimizer));
     const std::vector<int>& ranks = plan.stages[s].ranks;
+    Part& part = parts_.emplace_back(model, stages[s], ranks, config);
     part.round = plan.update == UpdateRule::kStep
                      ? all_rounds
                      : std::lcm(microbatches_, static_cast<int64_t>(ranks.size()));
-    part.versions.push_back(std::move(initial));
-    part.buffers = part.stage.new_buffers();
-    for (std::size_t replica = 0; replica < ranks.size(); ++replica) {
-      part.sums.push_back(part.stage.new_flat());
-    }
-    part.order = internal::by_rank(ranks);
-    parts_.push_back(std::move(part));
   }
   watch(schedule, policy);
   find_ties();
@@ -192,22 +179,6 @@ at::Tensor ReplayOracle::backward_weights(const Part& part, const Seen& seen) co
   return newest.clone().mul_(1 - share).add_(stale, share);
 }
 
-void ReplayOracle::update(int stage, int64_t step, StageFacts& facts) {
-  Part& part = parts_[static_cast<std::size_t>(stage)];
-  const auto samples = static_cast<double>(part.samples);
-  facts.magnitude = internal::magnitude_of(part.sums, samples);
-  at::Tensor sum = internal::take_sum(part.sums, part.order);
-  internal::append_parameters(part.stage, sum, samples, facts.gradients);
-  at::Tensor next = at::empty_like(part.versions.back());
-  const double clip = internal::clip_of(clip_norm_, sum, samples);
-  part.optimizer->update(part.versions.back(), next, sum,
-                         {.samples = samples, .lr = lr_(minibatch_), .clip = clip});
-  next = aggregation_.after_update(stage, step, part.versions.back(), next);
-  internal::append_parameters(part.stage, next, 1.0, facts.weights);
-  part.versions.push_back(std::move(next));
-  part.samples = 0;
-}
-
 StepFacts ReplayOracle::step(const Dataset& dataset, const int64_t* indices, int64_t count,
                              int64_t step) {
   if (minibatch_ == 0) {
@@ -255,7 +226,10 @@ StepFacts ReplayOracle::step(const Dataset& dataset, const int64_t* indices, int
     Part& part = parts_[s];
     part.samples += count;
     if (last || (minibatch_ + 1) * microbatches_ % part.round == 0) {
-      update(static_cast<int>(s), step, facts.stages[static_cast<int>(s)]);
+      StageFacts& own = facts.stages[static_cast<int>(s)];
+      const at::Tensor next = part.end_round(lr_(minibatch_), own);
+      part.add_version(
+          aggregation_.after_update(static_cast<int>(s), step, part.versions.back(), next), own);
     }
   }
   ++minibatch_;

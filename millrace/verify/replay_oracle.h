@@ -5,9 +5,7 @@
 
 #include <cstdint>
 #include <map>
-#include <optional>
 #include <string>
-#include <utility>
 #include <vector>
 
 #include "millrace/core/schedule.h"
@@ -42,18 +40,10 @@ class ReplayOracle {
     int64_t backward = 0;  // of policy blend: the newest, mixed with the forward's
     std::size_t replica = 0;
   };
-  struct Part {
-    Part(Stage own_stage, std::unique_ptr<Optimizer> own_optimizer)
-        : stage(std::move(own_stage)), optimizer(std::move(own_optimizer)) {}
-    Stage stage;
-    std::unique_ptr<Optimizer> optimizer;
-    int64_t round = 1;                 // microbatches an update
-    int64_t extrapolated = 0;          // updates
-    std::vector<at::Tensor> versions;  // flat, from version 0
-    std::vector<at::Tensor> sums;      // of each replica, in this round
-    std::vector<std::size_t> order;    // replicas by rank: how sums are added up
-    int64_t samples = 0;               // of this round
-    Tensors buffers;
+  struct Part : OracleStage {
+    using OracleStage::OracleStage;
+    int64_t round = 1;             // microbatches an update
+    int64_t extrapolated = 0;      // updates
     std::map<int64_t, Seen> seen;  // by microbatch
   };
   struct Tie {
@@ -68,7 +58,6 @@ class ReplayOracle {
   void watch(const Schedule& schedule, const std::string& policy);
   static at::Tensor weights_of(const Part& part, int64_t version);
   at::Tensor backward_weights(const Part& part, const Seen& seen) const;
-  void update(int stage, int64_t step, StageFacts& facts);
 
   const Model* model_;
   std::vector<Part> parts_;
@@ -78,7 +67,6 @@ class ReplayOracle {
   bool blends_;
   double blend_lambda_;
   AggregationOracle aggregation_;
-  std::optional<double> clip_norm_;
   uint64_t seed_;
   LrOfStep lr_;
   int64_t minibatch_ = 0;

@@ -152,6 +152,10 @@ void Judge::expect_all_after(int64_t step, const std::vector<at::Tensor>& oracle
   }
 }
 
+void Judge::expect_all_after(int64_t step, const at::Tensor& common) {
+  expect_all_after(step, Tensors(run_.calls.size(), common));
+}
+
 void Judge::expect_last(int replica, const at::Tensor& oracle) {
   expect(replica, last_step(run_), "at the end", run_.last[static_cast<std::size_t>(replica)],
          oracle);
@@ -159,6 +163,17 @@ void Judge::expect_last(int replica, const at::Tensor& oracle) {
 
 void Judge::expect_settled(const at::Tensor& oracle) {
   compare_flat(last_step(run_), "the replicas' common ", "", run_.settled, oracle);
+}
+
+void Judge::expect_end(const std::vector<at::Tensor>& last, const at::Tensor& settled) {
+  for (int replica = 0; replica < run_.num_replicas(); ++replica) {
+    expect_last(replica, last[static_cast<std::size_t>(replica)]);
+  }
+  expect_settled(settled);
+}
+
+void Judge::expect_end(const at::Tensor& common) {
+  expect_end(Tensors(run_.calls.size(), common), common);
 }
 
 void Judge::expect_no_more_steps() {

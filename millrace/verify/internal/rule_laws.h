@@ -89,8 +89,12 @@ class Judge {
               const at::Tensor& oracle);
   void expect_after(int64_t step, int replica, const at::Tensor& oracle);
   void expect_all_after(int64_t step, const std::vector<at::Tensor>& oracle);
+  void expect_all_after(int64_t step, const at::Tensor& common);
   void expect_last(int replica, const at::Tensor& oracle);
   void expect_settled(const at::Tensor& oracle);
+  // Each replica's last weights, and then what the replicas agree on.
+  void expect_end(const std::vector<at::Tensor>& last, const at::Tensor& settled);
+  void expect_end(const at::Tensor& common);
   // No replica's optimizer made more steps than the law asked for.
   void expect_no_more_steps();
   double tolerance() const { return compare_.tolerance(); }

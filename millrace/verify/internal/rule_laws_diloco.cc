@@ -39,10 +39,7 @@ void check_diloco(const StageRun& run, Judge& judge) {
     }
     judge.expect_all_after(step, weights);
   }
-  for (std::size_t r = 0; r < replicas; ++r) {
-    judge.expect_last(static_cast<int>(r), weights[r]);
-  }
-  judge.expect_settled(shared.sub(outer_gradient()));
+  judge.expect_end(weights, shared.sub(outer_gradient()));
   if (run.num_steps() < tau) {
     judge.say(
         fmt::format("stage {} took no outer step in these {} steps; lower rule.tau to check one",

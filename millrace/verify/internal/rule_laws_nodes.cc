@@ -26,13 +26,6 @@ at::Tensor mean_of(const std::vector<at::Tensor>& all) {
   return mean;
 }
 
-void expect_end(const StageRun& run, Judge& judge, const std::vector<at::Tensor>& weights) {
-  for (int replica = 0; replica < run.num_replicas(); ++replica) {
-    judge.expect_last(replica, weights[static_cast<std::size_t>(replica)]);
-  }
-  judge.expect_settled(mean_of(weights));
-}
-
 // Who takes whose weights in a round, besides its own; all that a replica takes weigh alike.
 std::vector<int> taken_by(const StageRun& run, int64_t round, int replica) {
   const int replicas = run.num_replicas();
@@ -131,7 +124,7 @@ class DasoReplay {
     if (under_way_) {
       merge();
     }
-    expect_end(run_, judge_, weights_);
+    judge_.expect_end(weights_, mean_of(weights_));
   }
 
  private:
@@ -314,7 +307,7 @@ void check_decentralized(const StageRun& run, Judge& judge) {
     }
     judge.expect_all_after(step, weights);
   }
-  expect_end(run, judge, weights);
+  judge.expect_end(weights, mean_of(weights));
 }
 
 }  // namespace millrace::internal

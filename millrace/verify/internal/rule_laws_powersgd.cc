@@ -90,10 +90,7 @@ void check_powersgd(const StageRun& run, Judge& judge) {
     }
     judge.expect_all_after(step, weights);
   }
-  for (int replica = 0; replica < run.num_replicas(); ++replica) {
-    judge.expect_last(replica, weights.front());
-  }
-  judge.expect_settled(weights.front());
+  judge.expect_end(weights.front());
 }
 
 }  // namespace millrace::internal

@@ -69,10 +69,7 @@ void check_scaled_push(const StageRun& run, Judge& judge, const RequestOrder::Re
     }
   }
   compare_replies(run, judge, requests, release);
-  for (int replica = 0; replica < run.num_replicas(); ++replica) {
-    judge.expect_last(replica, run.weights_after(run.num_steps() - 1, replica));
-  }
-  judge.expect_settled(server);
+  judge.expect_end(run.after.back(), server);
 }
 
 // Replicas gather their deltas: they push every `push` updates and get the server's vector every

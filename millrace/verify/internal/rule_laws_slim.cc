@@ -110,10 +110,7 @@ void check_slim(const StageRun& run, Judge& judge) {
     }
     judge.expect_all_after(step, weights);
   }
-  for (int replica = 0; replica < run.num_replicas(); ++replica) {
-    judge.expect_last(replica, weights[static_cast<std::size_t>(replica)]);
-  }
-  judge.expect_settled(center);
+  judge.expect_end(weights, center);
 }
 
 }  // namespace millrace::internal

@@ -20,14 +20,6 @@ at::Tensor sum_of_gradients(const StageRun& run, int64_t step) {
   return sum;
 }
 
-// Of equal replicas, at the end.
-void expect_end(const StageRun& run, Judge& judge, const at::Tensor& weights) {
-  for (int replica = 0; replica < run.num_replicas(); ++replica) {
-    judge.expect_last(replica, weights);
-  }
-  judge.expect_settled(weights);
-}
-
 // The share of the chunks that an update sends: all in the warm-up, then down to `density` in equal
 // parts.
 double share_of(const RuleOptions& options, int64_t update) {
@@ -91,11 +83,9 @@ void check_sparse_flow(const StageRun& run, Judge& judge) {
         norm += waiting.narrow(0, begin, std::min(chunk, size - begin)).abs().sum().item<double>();
       }
     }
-    for (int replica = 0; replica < run.num_replicas(); ++replica) {
-      judge.expect_after(step, replica, weights);
-    }
+    judge.expect_all_after(step, weights);
   }
-  expect_end(run, judge, weights);
+  judge.expect_end(weights);
 }
 
 }  // namespace
@@ -106,7 +96,7 @@ void check_alone(const StageRun& run, Judge& judge) {
     weights.add_(judge.optimize_own(0, step));
     judge.expect_after(step, 0, weights);
   }
-  expect_end(run, judge, weights);
+  judge.expect_end(weights);
 }
 
 void check_gradient_sum(const StageRun& run, Judge& judge) {
@@ -121,7 +111,7 @@ void check_gradient_sum(const StageRun& run, Judge& judge) {
     }
     judge.expect_all_after(step, weights);
   }
-  expect_end(run, judge, weights.front());
+  judge.expect_end(weights.front());
 }
 
 // The mean of own steps' results by samples is what own deltas, scaled, add up to.
@@ -132,11 +122,9 @@ void check_average(const StageRun& run, Judge& judge) {
       const at::Tensor delta = judge.optimize_own(replica, step);
       weights.add_(delta, run.own(step, replica) / run.all(step));
     }
-    for (int replica = 0; replica < run.num_replicas(); ++replica) {
-      judge.expect_after(step, replica, weights);
-    }
+    judge.expect_all_after(step, weights);
   }
-  expect_end(run, judge, weights);
+  judge.expect_end(weights);
 }
 
 void check_local_sgd(const StageRun& run, Judge& judge) {
@@ -169,7 +157,7 @@ void check_local_sgd(const StageRun& run, Judge& judge) {
     }
   }
   average();
-  expect_end(run, judge, common);
+  judge.expect_end(common);
 }
 
 void check_pipe_sgd(const StageRun& run, Judge& judge) {
@@ -200,7 +188,7 @@ void check_pipe_sgd(const StageRun& run, Judge& judge) {
   while (!under_way.empty()) {
     apply(run.num_steps() - 1);
   }
-  expect_end(run, judge, weights.front());
+  judge.expect_end(weights.front());
 }
 
 void check_gradient_flow(const StageRun& run, Judge& judge) {

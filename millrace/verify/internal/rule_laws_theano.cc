@@ -19,14 +19,9 @@ void check_cdd(const StageRun& run, Judge& judge) {
                                  run.rate(step)));
     }
     weights = weights.add(deltas.div(replicas));
-    for (int replica = 0; replica < run.num_replicas(); ++replica) {
-      judge.expect_after(step, replica, weights);
-    }
+    judge.expect_all_after(step, weights);
   }
-  for (int replica = 0; replica < run.num_replicas(); ++replica) {
-    judge.expect_last(replica, weights);
-  }
-  judge.expect_settled(weights);
+  judge.expect_end(weights);
 }
 
 void check_swap(const StageRun& run, Judge& judge) {
@@ -47,10 +42,7 @@ void check_swap(const StageRun& run, Judge& judge) {
     }
     judge.expect_all_after(step, weights);
   }
-  for (std::size_t r = 0; r < replicas; ++r) {
-    judge.expect_last(static_cast<int>(r), weights[r]);
-  }
-  judge.expect_settled(weights.front());
+  judge.expect_end(weights, weights.front());
 }
 
 }  // namespace millrace::internal
