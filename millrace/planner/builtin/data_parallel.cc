@@ -1,10 +1,9 @@
 // All layers on every worker: one stage, `workers` replicas.
 #include <fmt/format.h>
 
-#include <numeric>
-
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
+#include "millrace/planner/internal/given_stages.h"
 #include "millrace/planner/planner.h"
 
 namespace millrace::builtin_planners {
@@ -22,15 +21,8 @@ Plan data_parallel(const PlanRequest& request) {
             counted(request.workers, "worker"), stages, replicas,
             request.straight ? ", straight" : ""));
   }
-  PlanStage stage;
-  for (const LayerProfile& layer : request.profile.layers) {
-    stage.layers.push_back(layer.name);
-  }
-  stage.ranks.resize(request.workers);
-  std::iota(stage.ranks.begin(), stage.ranks.end(), 0);
-  Plan plan;
-  plan.stages = {stage};
-  return plan;
+  return internal::plan_of_runs(request.profile, {static_cast<int>(request.profile.layers.size())},
+                                {replicas});
 }
 
 }  // namespace millrace::builtin_planners

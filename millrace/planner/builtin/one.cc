@@ -2,6 +2,7 @@
 #include <fmt/format.h>
 
 #include "millrace/base/error.h"
+#include "millrace/planner/internal/given_stages.h"
 #include "millrace/planner/planner.h"
 
 namespace millrace::builtin_planners {
@@ -16,14 +17,8 @@ Plan one(const PlanRequest& request) {
                             "= {}; remove these settings or use planner `pipedream`",
                             stages, replicas));
   }
-  PlanStage stage;
-  for (const LayerProfile& layer : request.profile.layers) {
-    stage.layers.push_back(layer.name);
-  }
-  stage.ranks = {0};
-  Plan plan;
-  plan.stages = {stage};
-  return plan;
+  return internal::plan_of_runs(request.profile, {static_cast<int>(request.profile.layers.size())},
+                                {1});
 }
 
 }  // namespace millrace::builtin_planners

@@ -10,11 +10,11 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <numeric>
 
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/planner/internal/given_stages.h"
 #include "millrace/planner/pipedream_2bw/equal_width.h"
 #include "millrace/planner/planner.h"
 
@@ -74,18 +74,8 @@ Plan pipedream_2bw(const PlanRequest& request) {
         request.microbatches ? fmt::format(" in {}", counted(*request.microbatches, "microbatch"))
                              : ""));
   }
-  Plan plan;
-  int layer = 0;
-  int rank = 0;
-  for (const int end : best->ends) {
-    PlanStage& stage = plan.stages.emplace_back();
-    for (; layer < end; ++layer) {
-      stage.layers.push_back(request.profile.layers[static_cast<std::size_t>(layer)].name);
-    }
-    stage.ranks.resize(static_cast<std::size_t>(best->width));
-    std::iota(stage.ranks.begin(), stage.ranks.end(), rank);
-    rank += best->width;
-  }
+  Plan plan = internal::plan_of_runs(request.profile, best->ends,
+                                     std::vector<int>(best->ends.size(), best->width));
   plan.schedule = kSchedule;
   plan.microbatches = best->microbatches;
   plan.recompute = best->recompute ? Recompute::kStage : Recompute::kNothing;

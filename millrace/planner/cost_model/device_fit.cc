@@ -135,10 +135,7 @@ Profile with_fitted_latencies(Profile profile, const DeviceFit& fit) {
 }
 
 double fit_seconds_per_flop(std::vector<FlopsTime> observed) {
-  observed.erase(
-      std::remove_if(observed.begin(), observed.end(),
-                     [](const FlopsTime& one) { return !(one.flops > 0 && one.seconds > 0); }),
-      observed.end());
+  std::erase_if(observed, [](const FlopsTime& one) { return !(one.flops > 0 && one.seconds > 0); });
   if (observed.empty()) {
     return 0;
   }

@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/base/median.h"
 #include "millrace/base/random.h"
 #include "millrace/planner/cost_model/device_fit.h"
 #include "millrace/planner/planner.h"
@@ -237,9 +238,7 @@ DeviceErrors unseen_device_errors(const std::vector<HeldOutLayer>& first,
   }
   DeviceErrors errors;
   errors.times = static_cast<int64_t>(times.size()) - observations;
-  std::nth_element(ratios.begin(), ratios.begin() + static_cast<std::ptrdiff_t>(ratios.size() / 2),
-                   ratios.end());
-  errors.slower = ratios[ratios.size() / 2];
+  errors.slower = median(ratios);
   for (uint64_t draw = 0; draw < kDeviceDraws; ++draw) {
     const std::vector<int64_t> order =
         permutation(RandomKey(1).with("observed").with(draw), static_cast<int64_t>(times.size()));

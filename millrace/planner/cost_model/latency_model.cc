@@ -95,27 +95,14 @@ void learn_updates(const std::vector<Profile>& profiles, LatencyModel& model) {
 }  // namespace
 
 double seconds_of(const LayerProfile& layer, LayerPass pass) {
-  switch (pass) {
-    case LayerPass::kForward:
-      return layer.forward_s;
-    case LayerPass::kInputGradient:
-      return layer.input_gradient_s;
-    case LayerPass::kWeightGradient:
-      break;
-  }
-  return layer.weight_gradient_s;
+  const std::array times = {layer.forward_s, layer.input_gradient_s, layer.weight_gradient_s};
+  return times[static_cast<std::size_t>(pass)];
 }
 
 double spread_of(const LayerProfile& layer, LayerPass pass) {
-  switch (pass) {
-    case LayerPass::kForward:
-      return layer.forward_spread_s;
-    case LayerPass::kInputGradient:
-      return layer.input_gradient_spread_s;
-    case LayerPass::kWeightGradient:
-      break;
-  }
-  return layer.weight_gradient_spread_s;
+  const std::array spreads = {layer.forward_spread_s, layer.input_gradient_spread_s,
+                              layer.weight_gradient_spread_s};
+  return spreads[static_cast<std::size_t>(pass)];
 }
 
 LatencyModel learn_latencies(const std::vector<Profile>& profiles) {

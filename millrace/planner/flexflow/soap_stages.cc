@@ -1,7 +1,8 @@
 #include "millrace/planner/flexflow/soap_stages.h"
 
 #include <algorithm>
-#include <numeric>
+
+#include "millrace/planner/internal/given_stages.h"
 
 namespace millrace::internal {
 namespace {
@@ -83,22 +84,11 @@ std::optional<SoapStages> stages_of(const SoapProblem& problem, const Profile& p
 }
 
 Plan plan_of(const SoapProblem& problem, const Profile& profile, const SoapStages& stages) {
-  Plan plan;
-  int op = 0;
-  int rank = 0;
-  for (std::size_t s = 0; s < stages.ends.size(); ++s) {
-    PlanStage stage;
-    for (; op < stages.ends[s]; ++op) {
-      for (const int layer : problem.operators[op].layers) {
-        stage.layers.push_back(profile.layers[layer].name);
-      }
-    }
-    stage.ranks.resize(stages.replicas[s]);
-    std::iota(stage.ranks.begin(), stage.ranks.end(), rank);
-    rank += stages.replicas[s];
-    plan.stages.push_back(std::move(stage));
+  std::vector<int> layer_ends;
+  for (const int end : stages.ends) {
+    layer_ends.push_back(problem.operators[end - 1].layers.back() + 1);
   }
-  return plan;
+  return plan_of_runs(profile, layer_ends, stages.replicas);
 }
 
 }  // namespace millrace::internal
