@@ -11,6 +11,7 @@
 #include <filesystem>
 #include <system_error>
 
+#include "millrace/base/descriptor.h"
 #include "millrace/base/error.h"
 #include "millrace/base/file_writer.h"
 #include "millrace/base/text.h"
@@ -19,24 +20,6 @@ namespace millrace {
 namespace {
 
 std::string reason(int error_number) { return std::generic_category().message(error_number); }
-
-// Closes a descriptor on every way out.
-class Descriptor {
- public:
-  explicit Descriptor(int fd) : fd_(fd) {}
-  ~Descriptor() {
-    if (fd_ >= 0) {
-      ::close(fd_);
-    }
-  }
-  Descriptor(const Descriptor&) = delete;
-  Descriptor& operator=(const Descriptor&) = delete;
-
-  int get() const { return fd_; }
-
- private:
-  int fd_;
-};
 
 int open_retrying(const char* path, int flags) {
   int fd = -1;

@@ -12,6 +12,7 @@
 #include <string_view>
 #include <system_error>
 
+#include "millrace/base/descriptor.h"
 #include "millrace/base/file.h"
 #include "millrace/report/internal/metrics_lines.h"
 #include "millrace/report/run_metrics.h"
@@ -69,14 +70,9 @@ class RewindFilter {
 };
 
 void flush_to_disk(const std::string& path) {
-  const int fd = ::open(path.c_str(), O_WRONLY | O_CLOEXEC);
-  // Some file systems cannot flush one file (EINVAL).
-  const int failure = fd < 0 || (::fsync(fd) != 0 && errno != EINVAL) ? errno : 0;
-  if (fd >= 0) {
-    ::close(fd);
-  }
-  if (failure != 0) {
-    throw_write_error(path, failure);
+  const Descriptor file(::open(path.c_str(), O_WRONLY | O_CLOEXEC));
+  if (!file.open() || (::fsync(file.get()) != 0 && errno != EINVAL)) {
+    throw_write_error(path, errno);
   }
 }
 
