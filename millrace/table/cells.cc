@@ -16,13 +16,6 @@ constexpr std::string_view kDigits = "0123456789";
 
 bool is_ascii_digit(char c) { return c >= '0' && c <= '9'; }
 
-bool equals_any_case(std::string_view text, Names lower_case) {
-  return std::ranges::any_of(lower_case, [&](std::string_view name) {
-    return std::ranges::equal(
-        text, name, [](char a, char b) { return (a >= 'A' && a <= 'Z' ? a - 'A' + 'a' : a) == b; });
-  });
-}
-
 // Replaces typographic and full-width characters, and blanks out currency and percent signs.
 std::string ascii_number(std::string_view text) {
   constexpr auto kReplacements = std::to_array<std::pair<std::string_view, char>>({{"\u2212", '-'},
@@ -159,6 +152,13 @@ bool MissingMarkers::matches(std::string_view text, bool among_numbers) const {
            });
   }
   return among_numbers ? is_missing_number(text) : is_missing(text);
+}
+
+bool equals_any_case(std::string_view text, Names lower_case) {
+  return std::ranges::any_of(lower_case, [&](std::string_view name) {
+    return std::ranges::equal(
+        text, name, [](char a, char b) { return (a >= 'A' && a <= 'Z' ? a - 'A' + 'a' : a) == b; });
+  });
 }
 
 bool is_one_of(std::string_view text, Names names) {

@@ -32,6 +32,8 @@ struct MissingMarkers {
 };
 
 using Names = std::initializer_list<std::string_view>;
+// Whether `text` is in `lower_case`, if the case of ASCII letters is ignored.
+bool equals_any_case(std::string_view text, Names lower_case);
 // Whether folded_name(text) is in `names`: "Node ID" is one of {"nodeid"}.
 bool is_one_of(std::string_view text, Names names);
 bool is_label_name(std::string_view name);  // label, class, target, ...

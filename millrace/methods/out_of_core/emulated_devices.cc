@@ -2,21 +2,15 @@
 
 #include <algorithm>
 #include <chrono>
-#include <ctime>
 #include <map>
 #include <thread>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/cores.h"
 #include "millrace/base/error.h"
 
 namespace millrace::kernels {
 namespace {
-
-double thread_cpu_s() {
-  timespec time{};
-  clock_gettime(CLOCK_THREAD_CPUTIME_ID, &time);
-  return static_cast<double>(time.tv_sec) + 1e-9 * static_cast<double>(time.tv_nsec);
-}
 
 void copy_tile(const MatrixView& from, const TileShape& shape, float* to, int64_t to_stride) {
   for (int64_t i = 0; i < shape.rows; ++i, to += to_stride) {

@@ -3,7 +3,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <cctype>
 #include <numeric>
 
 #include "millrace/table/folded_name.h"
@@ -16,8 +15,8 @@ bool is_end_name(std::string_view name, table::Names stems) {
   const std::string folded = table::folded_name(name);
   return std::ranges::any_of(stems, [&](std::string_view stem) {
     return folded.starts_with(stem) &&
-           is_exactly(folded.substr(stem.size()),
-                      {"", "id", "idx", "index", "name", "node", "nodeid"});
+           table::equals_any_case(folded.substr(stem.size()),
+                                  {"", "id", "idx", "index", "name", "node", "nodeid"});
   });
 }
 
@@ -75,17 +74,11 @@ table::TableOptions graph_format(table::TableOptions format) {
   return format;
 }
 
-bool is_exactly(std::string_view text, table::Names names) {
-  return std::ranges::any_of(names, [&](std::string_view name) {
-    return std::ranges::equal(text, name,
-                              [](unsigned char a, char b) { return std::tolower(a) == b; });
-  });
-}
-
 Columns columns_called(const table::TableReader& reader, table::Names names) {
   Columns columns = all_columns(reader);
-  std::erase_if(columns,
-                [&](std::size_t c) { return !is_exactly(reader.header().cell(c), names); });
+  std::erase_if(columns, [&](std::size_t c) {
+    return !table::equals_any_case(reader.header().cell(c), names);
+  });
   return columns;
 }
 

@@ -30,7 +30,6 @@ bool is_class_name(std::string_view name);
 table::TableOptions graph_format(table::TableOptions format = {});
 
 // For GraphFiles::detect = false, where only case is ignored. `names` are in lower case.
-bool is_exactly(std::string_view text, table::Names names);
 Columns columns_called(const table::TableReader& reader, table::Names names);
 Columns fixed_node_columns(const table::TableReader& reader);  // the last one holds the nodes
 

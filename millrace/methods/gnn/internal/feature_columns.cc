@@ -185,7 +185,7 @@ void set_aside_labels(const table::TableReader& reader, const GraphTables& table
   options.label_column.clear();
   if (tables.labels != tables.features) {
     for (const std::size_t column : open_columns(reader, options)) {
-      if (is_exactly(reader.header().cell(column), {"label", "class"})) {
+      if (table::equals_any_case(reader.header().cell(column), {"label", "class"})) {
         options.drop_columns.push_back(position_key(column));
       }
     }

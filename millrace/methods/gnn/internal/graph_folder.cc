@@ -120,7 +120,8 @@ void use_linqs_layout(GraphTables& tables) {
 bool has_only_ids_and_labels(const std::string& path) {
   const table::TableReader reader({path}, graph_format());
   return reader.width() == 2 && is_class_name(reader.header().cell(1)) &&
-         (node_name(reader, 0) != NodeName::kNone || is_exactly(reader.header().cell(0), {"name"}));
+         (node_name(reader, 0) != NodeName::kNone ||
+          table::equals_any_case(reader.header().cell(0), {"name"}));
 }
 
 void use_edge_list_alone(GraphTables& tables) {

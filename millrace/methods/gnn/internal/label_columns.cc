@@ -48,7 +48,9 @@ std::optional<std::size_t> named_label_column(const table::TableReader& reader,
   Columns named = all_columns(reader);
   std::erase_if(named, [&](std::size_t c) { return !is_class_name(reader.header().cell(c)); });
   if (reader.width() > 2 && !columns_called(reader, {"x"}).empty()) {  // coordinates
-    std::erase_if(named, [&](std::size_t c) { return is_exactly(reader.header().cell(c), {"y"}); });
+    std::erase_if(named, [&](std::size_t c) {
+      return table::equals_any_case(reader.header().cell(c), {"y"});
+    });
   }
   if (named.empty()) {
     return std::nullopt;

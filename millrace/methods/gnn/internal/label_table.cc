@@ -87,7 +87,8 @@ class LabelReader {
 
   bool is_missing_label(const std::string& text) const {
     const bool is_usual =
-        !keys_.fit.missing.given && is_exactly(text, {"", "nan", "na", "n/a", "#n/a", "null", "?"});
+        !keys_.fit.missing.given &&
+        table::equals_any_case(text, {"", "nan", "na", "n/a", "#n/a", "null", "?"});
     return is_usual || (keys_.detect && keys_.fit.missing.matches(text, false)) ||
            table::parse_whole_number(text).value_or(0) < 0;
   }
