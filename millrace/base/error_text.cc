@@ -4,6 +4,7 @@
 #include <cstdint>
 
 #include "millrace/base/document.h"
+#include "millrace/base/value_list.h"
 
 namespace millrace {
 namespace {
@@ -45,27 +46,13 @@ std::string to_text(const Error& error, std::size_t most) {
     Value value = Value::map();
     value.set("code", Value::of(static_cast<int>(error.code())));
     value.set("message", Value::of(message));
-    if (error.file()) {
-      value.set("file", Value::of(*error.file()));
-    }
-    if (error.line()) {
-      value.set("line", Value::of(*error.line()));
-    }
-    if (error.key()) {
-      value.set("key", Value::of(*error.key()));
-    }
-    if (error.rank()) {
-      value.set("rank", Value::of(*error.rank()));
-    }
-    if (error.stage()) {
-      value.set("stage", Value::of(*error.stage()));
-    }
-    if (error.microbatch()) {
-      value.set("microbatch", Value::of(*error.microbatch()));
-    }
-    if (error.action()) {
-      value.set("action", Value::of(*error.action()));
-    }
+    set_if_given(value, "file", error.file());
+    set_if_given(value, "line", error.line());
+    set_if_given(value, "key", error.key());
+    set_if_given(value, "rank", error.rank());
+    set_if_given(value, "stage", error.stage());
+    set_if_given(value, "microbatch", error.microbatch());
+    set_if_given(value, "action", error.action());
     std::string text = to_json(value, -1);
     if (text.size() <= most) {
       return text;

@@ -43,10 +43,8 @@ std::vector<std::string> schedule_names(const std::string& list) {
     }
     return names;
   }
-  for (std::size_t begin = 0; begin <= list.size();) {
-    const std::size_t comma = std::min(list.find(',', begin), list.size());
-    names.push_back(find_schedule(trim(list.substr(begin, comma - begin))).name);
-    begin = comma + 1;
+  for (const std::string& name : split(list, ',')) {
+    names.push_back(find_schedule(trim(name)).name);
   }
   return names;
 }

@@ -7,6 +7,7 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/bench/bench.h"
 #include "millrace/config/load.h"
 #include "millrace/schedule/registry.h"
@@ -62,10 +63,7 @@ Value to_value(const Contender& contender) {
   value.set("emulated_s", Value::of(contender.emulated_s()));
   value.set("difference", Value::of(contender.difference()));
   value.set("objective_s", Value::of(contender.job.plan.minibatch_s));
-  Value& runs = value.set("runs_s", Value::list());
-  for (const double step_s : contender.steps_s) {
-    runs.push(Value::of(step_s));
-  }
+  value.set("runs_s", value_list(contender.steps_s));
   return value;
 }
 

@@ -9,6 +9,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/bench/bench.h"
 #include "millrace/profiler/relay.h"
 #include "millrace/train/session.h"
@@ -140,10 +141,7 @@ Value to_value(const Way& way) {
   value.set("expected_s", Value::of(interpolated_median(way.expected_s)));
   value.set("epoch_s", Value::of(interpolated_median(way.epochs_s)));
   value.set("ratio", Value::of(interpolated_median(way.ratios)));
-  Value& runs = value.set("ratios", Value::list());
-  for (const double ratio : way.ratios) {
-    runs.push(Value::of(ratio));
-  }
+  value.set("ratios", value_list(way.ratios));
   return value;
 }
 

@@ -10,6 +10,7 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/counted.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/bench/bench.h"
 #include "millrace/config/load.h"
 #include "millrace/rule/rule.h"
@@ -156,10 +157,7 @@ double median_of(const std::vector<StageTimes>& times, double StageTimes::*part)
 
 // Adds the seeds that diverged to the contender's row, and returns a line about them, if any.
 std::string report_divergence(const Contender& contender, Value& row) {
-  Value& seeds = row.set("diverged_seeds", Value::list());
-  for (const int seed : contender.diverged_seeds) {
-    seeds.push(Value::of(seed));
-  }
+  row.set("diverged_seeds", value_list(contender.diverged_seeds));
   return contender.diverged_seeds.empty()
              ? ""
              : fmt::format("{} diverged with seed {}; the table leaves out those runs\n",
@@ -223,14 +221,8 @@ void bench_rules(const BenchArgs& args, Output& output, Value& answer) {
          format_seconds(part(&StageTimes::communicate_s)),
          format_seconds(part(&StageTimes::synchronise_s)),
          format_seconds(part(&StageTimes::wait_s)), format_seconds(part(&StageTimes::update_s))});
-    Value& accuracies = row.set("accuracies", Value::list());
-    for (const double accuracy : contender.accuracies) {
-      accuracies.push(Value::of(accuracy));
-    }
-    Value& runs = row.set("train_s", Value::list());
-    for (const double train_s : contender.train_s) {
-      runs.push(Value::of(train_s));
-    }
+    row.set("accuracies", value_list(contender.accuracies));
+    row.set("train_s", value_list(contender.train_s));
     row.set("predicted_s", Value::of(predicted_s));
     row.set("compute_s", Value::of(part(&StageTimes::compute_s)));
     row.set("communicate_s", Value::of(part(&StageTimes::communicate_s)));

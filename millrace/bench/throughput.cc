@@ -11,6 +11,7 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/rate.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/bench/bench.h"
 #include "millrace/train/session.h"
 
@@ -169,20 +170,13 @@ void bench_model(const std::string& model, const BenchArgs& args, Output& output
                   *std::min_element(independent.begin(), independent.end()),
                   *std::max_element(independent.begin(), independent.end()), two_halves,
                   describe(pipeline.plan)));
-  const auto list = [](const std::vector<double>& values) {
-    Value all = Value::list();
-    for (const double value : values) {
-      all.push(Value::of(value));
-    }
-    return all;
-  };
   Value row = Value::map();
   row.set("model", Value::of(model));
-  row.set("one_worker_samples_per_s", list(single_speed));
-  row.set("independent_gain", list(independent));
-  row.set("independent_halves_gain", list(independent_halves));
-  row.set("pipedream_gain", list(pipedream_gain));
-  row.set("bsp_gain", list(bsp_gain));
+  row.set("one_worker_samples_per_s", value_list(single_speed));
+  row.set("independent_gain", value_list(independent));
+  row.set("independent_halves_gain", value_list(independent_halves));
+  row.set("pipedream_gain", value_list(pipedream_gain));
+  row.set("bsp_gain", value_list(bsp_gain));
   row.set("balance_limit", Value::of(balance));
   row.set("pipedream_of_allowed", Value::of(pipedream / pipedream_limit));
   row.set("bsp_of_allowed", Value::of(replicas / two_halves));

@@ -17,6 +17,7 @@
 #include "millrace/base/file.h"
 #include "millrace/base/safetensors_header.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/model/layer.h"
 
 namespace millrace {
@@ -79,13 +80,9 @@ std::string safetensors_header(const std::vector<TensorEntry>& tensors,
   int64_t offset = 0;
   for (const TensorEntry& item : tensors) {
     const int64_t bytes = stored_bytes(item);
-    Value shape = Value::list();
-    for (const int64_t size : item.shape) {
-      shape.push(Value::of(size));
-    }
     Value entry = Value::map();
     entry.set("dtype", Value::of(std::string(safetensors_dtype(item).safetensors)));
-    entry.set("shape", std::move(shape));
+    entry.set("shape", value_list(item.shape));
     entry.set("data_offsets", Value::list({Value::of(offset), Value::of(offset + bytes)}));
     header.set(item.name, std::move(entry));
     offset += bytes;

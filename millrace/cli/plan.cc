@@ -13,6 +13,7 @@
 #include "millrace/base/rate.h"
 #include "millrace/base/shell.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/cli/commands.h"
 #include "millrace/cli/profile_source.h"
 #include "millrace/config/command_hooks.h"
@@ -373,11 +374,7 @@ Value to_value(const std::vector<Candidate>& candidates, const std::vector<Ranke
       ranked.push(std::move(item));
     }
   }
-  Value list = Value::list();
-  for (const std::string& note : notes) {
-    list.push(Value::of(note));
-  }
-  simulation.set("notes", std::move(list));
+  simulation.set("notes", value_list(notes));
   return root;
 }
 

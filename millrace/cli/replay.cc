@@ -15,6 +15,7 @@
 #include "millrace/base/file.h"
 #include "millrace/base/shell.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/cli/commands.h"
 #include "millrace/config/command_hooks.h"
 #include "millrace/config/parse.h"
@@ -257,9 +258,6 @@ Answer make_answer(const Run& run, const ReplayArgs& args) {
   return answer;
 }
 
-// Of seconds, finite or not.
-Value number_or_null(double value) { return std::isfinite(value) ? Value::of(value) : Value(); }
-
 Value to_value(const Answer& answer) {
   Value root = Value::map();
   root.set("measured_step_s", Value::of(answer.measured_s));
@@ -274,8 +272,8 @@ Value to_value(const Answer& answer) {
     item.set("process", Value::of(static_cast<int64_t>(clock.process)));
     item.set("host", Value::of(clock.host));
     item.set("offset_s", Value::of(clock.offset_s));
-    item.set("half_width_s", number_or_null(clock.half_width_s));
-    item.set("by_host_s", number_or_null(clock.by_host_s));
+    item.set("half_width_s", finite_or_null(clock.half_width_s));
+    item.set("by_host_s", finite_or_null(clock.by_host_s));
     item.set("note", Value::of(clock.note));
     clocks.push(std::move(item));
   }
@@ -289,11 +287,7 @@ Value to_value(const Answer& answer) {
     path.push(std::move(item));
   }
   root.set("critical_path", std::move(path));
-  Value actions = Value::list();
-  for (const std::string& action : answer.actions) {
-    actions.push(Value::of(action));
-  }
-  root.set("critical_actions", std::move(actions));
+  root.set("critical_actions", value_list(answer.actions));
   Value questions = Value::list();
   for (const Question& question : answer.questions) {
     Value item = Value::map();
@@ -313,11 +307,7 @@ Value to_value(const Answer& answer) {
     proposals.push(std::move(item));
   }
   root.set("proposals", std::move(proposals));
-  Value notes = Value::list();
-  for (const std::string& note : answer.notes) {
-    notes.push(Value::of(note));
-  }
-  root.set("notes", std::move(notes));
+  root.set("notes", value_list(answer.notes));
   return root;
 }
 

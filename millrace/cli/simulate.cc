@@ -11,6 +11,7 @@
 #include "millrace/base/file.h"
 #include "millrace/base/rate.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/cli/commands.h"
 #include "millrace/cli/picture.h"
 #include "millrace/cli/profile_source.h"
@@ -221,10 +222,7 @@ Value to_value(const Answer& answer) {
     const RankSimulation& part = simulation.ranks[rank];
     Value item = Value::map();
     item.set("rank", Value::of(static_cast<int64_t>(rank)));
-    Value& stages = item.set("stages", Value::list());
-    for (const int stage : answer.chosen.lowered.rank_stages[rank]) {
-      stages.push(Value::of(stage));
-    }
+    item.set("stages", value_list(answer.chosen.lowered.rank_stages[rank]));
     item.set("busy_s", Value::of(part.busy_s));
     item.set("bubble_fraction", Value::of(part.bubble_fraction));
     item.set("peak_stash_bytes", Value::of(part.peak_stash_bytes));
@@ -240,9 +238,7 @@ Value to_value(const Answer& answer) {
   root.set("num_stages", Value::of(schedule.num_stages));
   root.set("num_microbatches", Value::of(schedule.num_microbatches));
   root.set("num_steps", Value::of(simulation.trace.num_steps));
-  if (answer.batch) {
-    root.set("batch", Value::of(*answer.batch));
-  }
+  set_if_given(root, "batch", answer.batch);
   if (answer.formula) {
     Value formula = Value::map();
     formula.set("window_slots", Value::of(answer.formula->window_slots));
@@ -251,11 +247,7 @@ Value to_value(const Answer& answer) {
     formula.set("text", Value::of(answer.chosen.builtin->formula_text));
     root.set("formula", std::move(formula));
   }
-  Value notes = Value::list();
-  for (const std::string& note : answer.notes) {
-    notes.push(Value::of(note));
-  }
-  root.set("notes", std::move(notes));
+  root.set("notes", value_list(answer.notes));
   return root;
 }
 

@@ -10,6 +10,7 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
+#include "millrace/base/value_list.h"
 #include "millrace/core/limits.h"
 
 namespace millrace {
@@ -175,10 +176,7 @@ Prices prices_from(Reader reader, int num_devices) {
 Value prices_value(const Prices& prices) {
   Value table = Value::map();
   table.set("machine_devices", Value::of(prices.machine_devices));
-  Value& list = table.set("machine_per_hour", Value::list());
-  for (const double price : prices.machine_per_hour) {
-    list.push(Value::of(price));
-  }
+  table.set("machine_per_hour", value_list(prices.machine_per_hour));
   if (prices.spot) {
     Value& spot = table.set("spot", Value::map());
     spot.set("fraction", Value::of(prices.spot->fraction));
@@ -328,18 +326,12 @@ Value to_value(const Cluster& cluster) {
   if (cluster.device_memory_bytes.empty()) {
     device.set("memory_bytes", Value::of(cluster.memory_bytes));
   } else {
-    Value& memory = device.set("memory_bytes", Value::list());
-    for (const double bytes : cluster.device_memory_bytes) {
-      memory.push(Value::of(bytes));
-    }
+    device.set("memory_bytes", value_list(cluster.device_memory_bytes));
   }
   if (cluster.relative_speed.size() == 1) {
     device.set("relative_speed", Value::of(cluster.relative_speed[0]));
   } else {
-    Value& speeds = device.set("relative_speed", Value::list());
-    for (const double speed : cluster.relative_speed) {
-      speeds.push(Value::of(speed));
-    }
+    device.set("relative_speed", value_list(cluster.relative_speed));
   }
   device.set("action_overhead_s", Value::of(cluster.action_overhead_s));
   Value levels = Value::list();
@@ -358,9 +350,7 @@ Value to_value(const Cluster& cluster) {
       item.set("all_reduce_bandwidth_bytes_per_s",
                Value::of(to_file(*level.all_reduce_bandwidth_bytes_per_s)));
     }
-    if (level.all_reduce_latency_s) {
-      item.set("all_reduce_latency_s", Value::of(*level.all_reduce_latency_s));
-    }
+    set_if_given(item, "all_reduce_latency_s", level.all_reduce_latency_s);
     levels.push(std::move(item));
   }
   root.set("level", std::move(levels));

@@ -5,6 +5,7 @@
 #include <algorithm>
 
 #include "millrace/base/error.h"
+#include "millrace/base/value_list.h"
 
 namespace millrace {
 namespace {
@@ -91,16 +92,11 @@ Value to_value(const EmulateConfig& config) {
     root.set("profile", Value::of(config.profile));
   }
   root.set("time_scale", Value::of(config.time_scale));
-  if (config.shrink) {
-    root.set("shrink", Value::of(*config.shrink));
-  }
+  set_if_given(root, "shrink", config.shrink);
   if (config.speeds.size() == 1) {
     root.set("speeds", Value::of(config.speeds[0]));
   } else if (!config.speeds.empty()) {
-    Value& speeds = root.set("speeds", Value::list());
-    for (const double speed : config.speeds) {
-      speeds.push(Value::of(speed));
-    }
+    root.set("speeds", value_list(config.speeds));
   }
   if (config.spell_steps > 0) {
     root.set("spell_steps", Value::of(config.spell_steps));

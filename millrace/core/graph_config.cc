@@ -5,6 +5,7 @@
 #include <algorithm>
 
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 
 namespace millrace {
 namespace {
@@ -99,10 +100,7 @@ Value to_value(const GraphConfig& config, GraphMethod method) {
   } else if (method == GraphMethod::kGnnPipe) {
     table.set("shuffle_chunks", Value::of(config.shuffle_chunks));
   } else if (method == GraphMethod::kBgl) {
-    Value& fanouts = table.set("fanouts", Value::list());
-    for (const int64_t fanout : config.fanouts) {
-      fanouts.push(Value::of(fanout));
-    }
+    table.set("fanouts", value_list(config.fanouts));
     table.set("cache_share", Value::of(config.cache_share));
     table.set("cache_policy", Value::of(config.cache_policy));
     table.set("ordering", Value::of(config.ordering));

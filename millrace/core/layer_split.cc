@@ -10,6 +10,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/core/limits.h"
 
 namespace millrace {
@@ -94,11 +95,7 @@ Value layer_splits_value(const LayerSplits& splits) {
       }
     }
     if (!degrees.ranks.empty()) {
-      Value ranks = Value::list();
-      for (const int rank : degrees.ranks) {
-        ranks.push(Value::of(rank));
-      }
-      item.set("ranks", std::move(ranks));
+      item.set("ranks", value_list(degrees.ranks));
     }
     list.push(std::move(item));
   }

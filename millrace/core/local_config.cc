@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include "millrace/base/counted.h"
+#include "millrace/base/value_list.h"
 #include "millrace/core/limits.h"
 
 namespace millrace {
@@ -43,18 +44,11 @@ Value to_value(const LocalConfig& config) {
   if (config.after.empty()) {
     table.set("blocks", Value::of(config.blocks));
   } else {
-    Value& after = table.set("after", Value::list());
-    for (const std::string& layer : config.after) {
-      after.push(Value::of(layer));
-    }
+    table.set("after", value_list(config.after));
   }
   table.set("pool", Value::of(config.pool));
-  if (config.classes) {
-    table.set("classes", Value::of(*config.classes));
-  }
-  if (config.queue_depth) {
-    table.set("queue_depth", Value::of(*config.queue_depth));
-  }
+  set_if_given(table, "classes", config.classes);
+  set_if_given(table, "queue_depth", config.queue_depth);
   return table;
 }
 

@@ -6,6 +6,8 @@
 #include <string>
 
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
+#include "millrace/core/limits.h"
 
 namespace millrace {
 namespace {
@@ -67,11 +69,7 @@ OutOfCoreConfig out_of_core_config_from(Reader reader) {
       number_between(reader, "host_bytes_per_s", 1, kMostBytes, config.host_bytes_per_s);
   config.peer_bytes_per_s =
       number_between(reader, "peer_bytes_per_s", 1, kMostBytes, config.peer_bytes_per_s);
-  config.tile = reader.count("tile", 1, config.tile);
-  if (config.tile > kLargestTile) {
-    throw reader.error("tile",
-                       fmt::format("expected at most {}, found {}", kLargestTile, config.tile));
-  }
+  config.tile = bounded_count(reader, "tile", 1, kLargestTile, config.tile);
   config.cache = tile_caching_from(reader, config.cache);
   config.timeout_s = number_between(reader, "timeout_s", 1e-3, kLongestTimeoutS, config.timeout_s);
   reader.finish();
@@ -80,10 +78,7 @@ OutOfCoreConfig out_of_core_config_from(Reader reader) {
 
 Value to_value(const OutOfCoreConfig& config) {
   Value table = Value::map();
-  Value& speeds = table.set("speeds", Value::list());
-  for (const double speed : config.speeds) {
-    speeds.push(Value::of(speed));
-  }
+  table.set("speeds", value_list(config.speeds));
   table.set("memory_bytes", Value::of(config.memory_bytes));
   table.set("host_bytes_per_s", Value::of(config.host_bytes_per_s));
   table.set("peer_bytes_per_s", Value::of(config.peer_bytes_per_s));

@@ -13,6 +13,7 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/core/limits.h"
 #include "millrace/core/options.h"
 
@@ -545,14 +546,8 @@ Value to_value(const Plan& plan) {
   Value stages = Value::list();
   for (const PlanStage& stage : plan.stages) {
     Value item = Value::map();
-    Value& layers = item.set("layers", Value::list());
-    for (const std::string& layer : stage.layers) {
-      layers.push(Value::of(layer));
-    }
-    Value& ranks = item.set("ranks", Value::list());
-    for (const int rank : stage.ranks) {
-      ranks.push(Value::of(rank));
-    }
+    item.set("layers", value_list(stage.layers));
+    item.set("ranks", value_list(stage.ranks));
     if (stage.split_parts > 0) {
       item.set("split_parts", Value::of(stage.split_parts));
     }
@@ -586,10 +581,7 @@ Value to_value(const Plan& plan) {
     root.set("memory", std::move(memory));
   }
   if (!plan.notes.empty()) {
-    Value& notes = root.set("notes", Value::list());
-    for (const std::string& note : plan.notes) {
-      notes.push(Value::of(note));
-    }
+    root.set("notes", value_list(plan.notes));
   }
   if (plan.kernels) {
     root.set("kernels", to_value(*plan.kernels));

@@ -15,6 +15,7 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/core/limits.h"
 #include "millrace/core/workspace.h"
 
@@ -48,14 +49,6 @@ std::vector<int64_t> shape_from(Reader& reader, const std::string& key) {
   return shape;
 }
 
-Value list_of(const std::vector<int64_t>& shape) {
-  Value list = Value::list();
-  for (const int64_t extent : shape) {
-    list.push(Value::of(extent));
-  }
-  return list;
-}
-
 BlockProfile block_from(Reader reader, int64_t parameter_bytes) {
   BlockProfile block{
       .degrees = reader.integers("degrees"),
@@ -69,7 +62,7 @@ BlockProfile block_from(Reader reader, int64_t parameter_bytes) {
 
 Value block_value(const BlockProfile& block) {
   Value value = Value::map();
-  value.set("degrees", list_of(block.degrees));
+  value.set("degrees", value_list(block.degrees));
   value.set("parameter_bytes", Value::of(block.parameter_bytes));
   value.set("forward_all_reduces", Value::of(block.forward_all_reduces));
   value.set("backward_all_reduces", Value::of(block.backward_all_reduces));
@@ -367,9 +360,9 @@ Value to_value(const Profile& profile) {
     item.set("weight_gradient_flops", Value::of(layer.weight_gradient_flops));
     if (!layer.kind.empty()) {
       item.set("kind", Value::of(layer.kind));
-      item.set("input_shape", list_of(layer.input_shape));
-      item.set("output_shape", list_of(layer.output_shape));
-      item.set("weight_shape", list_of(layer.weight_shape));
+      item.set("input_shape", value_list(layer.input_shape));
+      item.set("output_shape", value_list(layer.output_shape));
+      item.set("weight_shape", value_list(layer.weight_shape));
     }
     if (layer.workspace_bytes > 0) {
       item.set("workspace_bytes", Value::of(layer.workspace_bytes));
@@ -393,11 +386,7 @@ Value to_value(const Profile& profile) {
       item.set("block", block_value(layer.block));
     }
     if (!layer.estimated.empty()) {
-      Value estimated = Value::list();
-      for (const std::string& field : layer.estimated) {
-        estimated.push(Value::of(field));
-      }
-      item.set("estimated", std::move(estimated));
+      item.set("estimated", value_list(layer.estimated));
     }
     layers.push(std::move(item));
   }

@@ -12,6 +12,7 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/core/limits.h"
 
 namespace millrace {
@@ -378,11 +379,7 @@ Value to_value(const Schedule& schedule) {
   root.set("period_microbatches", Value::of(schedule.period_microbatches));
   Value stages = Value::list();
   for (const std::vector<int>& ranks : schedule.stage_ranks) {
-    Value list = Value::list();
-    for (const int rank : ranks) {
-      list.push(Value::of(rank));
-    }
-    stages.push(std::move(list));
+    stages.push(value_list(ranks));
   }
   root.set("stage_ranks", std::move(stages));
   root.set("prologue", to_value(schedule.prologue));

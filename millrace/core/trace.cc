@@ -11,6 +11,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 
 namespace millrace {
 namespace {
@@ -177,10 +178,7 @@ Value to_value(const Trace& trace) {
   for (const RankTrace& rank : trace.ranks) {
     Value item = Value::map();
     item.set("rank", Value::of(rank.rank));
-    Value& stages = item.set("stages", Value::list());
-    for (const int stage : rank.stages) {
-      stages.push(Value::of(stage));
-    }
+    item.set("stages", value_list(rank.stages));
     item.set("compute_s", Value::of(rank.compute_s));
     item.set("communicate_s", Value::of(rank.communicate_s));
     item.set("synchronise_s", Value::of(rank.synchronise_s));

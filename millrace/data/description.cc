@@ -124,10 +124,7 @@ std::string describe_dataset(const std::string& name, const Dataset& train) {
   root.set("dataset", Value::of(name));
   root.set("input", describe_spec(train.input()));
   root.set("target", describe_spec(train.target()));
-  Value& extra_inputs = root.set("extra_inputs", Value::list());
-  for (const TensorSpec& spec : train.extra_inputs()) {
-    extra_inputs.push(describe_spec(spec));
-  }
+  root.set("extra_inputs", value_list(train.extra_inputs(), describe_spec));
   Value& classes = root.set("classes", Value::list());
   for (int64_t i = 0; i < train.num_classes(); ++i) {
     classes.push(Value::of(train.class_name(i)));

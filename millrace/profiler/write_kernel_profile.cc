@@ -1,18 +1,11 @@
 // The JSON form of a kernel profile; docs/kernels.md lists its fields.
 #include <utility>
 
+#include "millrace/base/value_list.h"
 #include "millrace/profiler/kernel_profile.h"
 
 namespace millrace {
 namespace {
-
-Value to_list(const std::vector<std::string>& texts) {
-  Value list = Value::list();
-  for (const std::string& text : texts) {
-    list.push(Value::of(text));
-  }
-  return list;
-}
 
 Value to_value(const KernelRow& row) {
   Value value = Value::map();
@@ -22,7 +15,7 @@ Value to_value(const KernelRow& row) {
     value.set("shapes", Value::of(row.shapes));
     value.set("dtype", Value::of(row.dtype));
   }
-  value.set("layers", to_list(row.layers));
+  value.set("layers", value_list(row.layers));
   value.set("calls", Value::of(row.calls));
   value.set("self_s", Value::of(row.self_s));
   value.set("total_s", Value::of(row.total_s));
@@ -32,25 +25,15 @@ Value to_value(const KernelRow& row) {
   if (row.flops > 0) {
     value.set("flops", Value::of(row.flops));
   }
-  if (row.alone_s) {
-    value.set("alone_s", Value::of(*row.alone_s));
-  }
-  if (row.ratio()) {
-    value.set("ratio", Value::of(*row.ratio()));
-  }
-  if (row.blocked_s) {
-    value.set("blocked_s", Value::of(*row.blocked_s));
-  }
+  set_if_given(value, "alone_s", row.alone_s);
+  set_if_given(value, "ratio", row.ratio());
+  set_if_given(value, "blocked_s", row.blocked_s);
   return value;
 }
 
 Value to_value(const PointwiseChain& chain) {
-  Value rows = Value::list();
-  for (const int row : chain.rows) {
-    rows.push(Value::of(row));
-  }
   Value value = Value::map();
-  value.set("rows", std::move(rows));
+  value.set("rows", value_list(chain.rows));
   value.set("calls", Value::of(chain.calls));
   value.set("total_s", Value::of(chain.total_s));
   value.set("longest_s", Value::of(chain.longest_s));
@@ -61,7 +44,7 @@ Value to_value(const KernelFinding& finding) {
   Value value = Value::map();
   value.set("kind", Value::of(to_string(finding.kind)));
   value.set("what", Value::of(finding.what));
-  value.set("layers", to_list(finding.layers));
+  value.set("layers", value_list(finding.layers));
   value.set("saves_at_most_s", Value::of(finding.saves_at_most_s));
   return value;
 }

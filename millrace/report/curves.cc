@@ -11,6 +11,7 @@
 
 #include "millrace/base/median.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 
 namespace millrace {
 namespace {
@@ -128,9 +129,7 @@ Value to_value(const LearningCurve& curve, const QualityTarget& target) {
     item.set("step", Value::of(point.step));
     item.set("train_s", Value::of(point.train_s));
     item.set("loss", Value::of(point.loss));
-    if (point.accuracy) {
-      item.set("accuracy", Value::of(*point.accuracy));
-    }
+    set_if_given(item, "accuracy", point.accuracy);
     points.push(std::move(item));
   }
   return value;

@@ -13,6 +13,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/file.h"
+#include "millrace/base/value_list.h"
 
 namespace millrace {
 namespace {
@@ -148,27 +149,15 @@ Value to_value(const Error& error) {
   Value fields = Value::map();
   fields.set("code", Value::of(to_string(error.code())));
   fields.set("message", Value::of(error.message()));
-  if (error.file()) {
-    fields.set("file", Value::of(*error.file()));
-  }
-  if (error.line()) {
-    fields.set("line", Value::of(*error.line()));
-  }
+  set_if_given(fields, "file", error.file());
+  set_if_given(fields, "line", error.line());
   if (error.key() && !error.key()->empty()) {
     fields.set("key", Value::of(*error.key()));
   }
-  if (error.rank()) {
-    fields.set("rank", Value::of(*error.rank()));
-  }
-  if (error.stage()) {
-    fields.set("stage", Value::of(*error.stage()));
-  }
-  if (error.microbatch()) {
-    fields.set("microbatch", Value::of(*error.microbatch()));
-  }
-  if (error.action()) {
-    fields.set("action", Value::of(*error.action()));
-  }
+  set_if_given(fields, "rank", error.rank());
+  set_if_given(fields, "stage", error.stage());
+  set_if_given(fields, "microbatch", error.microbatch());
+  set_if_given(fields, "action", error.action());
   Value root = Value::map();
   root.set("error", std::move(fields));
   return root;

@@ -6,14 +6,9 @@
 #include <memory>
 
 #include "millrace/base/file.h"
+#include "millrace/base/value_list.h"
 
 namespace millrace {
-namespace {
-
-// JSON has no NaN or infinity.
-Value finite_or_null(double value) { return std::isfinite(value) ? Value::of(value) : Value(); }
-
-}  // namespace
 
 Value to_value(const StepEvent& event) {
   Value line = Value::map();
@@ -31,9 +26,7 @@ Value to_value(const StepEvent& event) {
   if (event.gradient_norm) {
     line.set("gradient_norm", finite_or_null(*event.gradient_norm));
   }
-  if (event.loss_scale) {
-    line.set("loss_scale", Value::of(*event.loss_scale));
-  }
+  set_if_given(line, "loss_scale", event.loss_scale);
   if (event.skipped) {
     line.set("skipped", Value::of(true));
   }
@@ -77,10 +70,7 @@ Value to_value(const RecoveryEvent& event) {
   line.set("steps_lost", Value::of(event.steps_lost));
   line.set("workers", Value::of(event.workers));
   if (!event.lost_processes.empty()) {
-    Value& lost = line.set("lost_processes", Value::list());
-    for (const int process : event.lost_processes) {
-      lost.push(Value::of(process));
-    }
+    line.set("lost_processes", value_list(event.lost_processes));
   }
   return line;
 }

@@ -79,12 +79,8 @@ void Encoding::standardize(std::span<double> features) const {
 }
 
 Value encoding_to_value(const Encoding& encoding) {
-  Value columns = Value::list();
-  for (const Column& column : encoding.columns) {
-    columns.push(column_to_value(column));
-  }
   Value value = Value::map();
-  value.set("columns", std::move(columns));
+  value.set("columns", value_list(encoding.columns, column_to_value));
   value.set("mean", value_list(encoding.mean));
   value.set("std", value_list(encoding.deviation));
   value.set("classes", value_list(encoding.classes));

@@ -15,6 +15,7 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/bench/links.h"
 #include "millrace/cli/torch/commands.h"
 #include "millrace/comm/engines.h"
@@ -185,11 +186,7 @@ int run_doctor(const DoctorArgs& args, Output& output) {
                           at::get_num_threads()));
   output.text(fmt::format("BLAS      {}\n", blas));
   output.text(fmt::format("backends  {}\n", join(engine_names, ", ")));
-  Value devices = Value::list();
-  for (const std::string& device : compute_devices()) {
-    devices.push(Value::of(device));
-  }
-  value.set("devices", devices);
+  value.set("devices", value_list(compute_devices()));
   output.text(fmt::format("devices   {}\n", join(compute_devices(), ", ")));
   Value sets = Value::map();
   for (const DataEntry& entry : datasets()) {

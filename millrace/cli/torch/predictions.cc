@@ -11,6 +11,7 @@
 #include <utility>
 
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/checkpoint/safetensors.h"
 
 namespace millrace::cli {
@@ -37,8 +38,6 @@ at::Tensor regression_values(const at::Tensor& output, int64_t samples, const Da
   }
   return output.to(at::kCPU, at::kDouble).flatten().mul(scale->deviation).add_(scale->mean);
 }
-
-Value finite_or_null(double number) { return std::isfinite(number) ? Value::of(number) : Value(); }
 
 // What the first output means for each sample: a class, a value, or nothing that is known.
 class SampleAnswers {
@@ -177,10 +176,7 @@ void report_predictions(const Predictions& predictions, const Dataset* dataset, 
     Value answer = Value::map();
     answer.set("file", Value::of(predictions.file));
     answer.set("sample", Value::of(sample));
-    Value& sizes = answer.set("shape", Value::list());
-    for (const int64_t size : shape) {
-      sizes.push(Value::of(size));
-    }
+    answer.set("shape", value_list(shape));
     std::string text = fmt::format("output of shape [{}]", fmt::join(shape, ", "));
     if (meaning.known()) {
       text = meaning.text(sample);

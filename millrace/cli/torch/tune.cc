@@ -11,6 +11,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/file.h"
+#include "millrace/base/value_list.h"
 #include "millrace/cli/torch/commands.h"
 #include "millrace/cli/torch/library_kernel.h"
 #include "millrace/config/load.h"
@@ -205,10 +206,7 @@ class TuneCommand {
     Value answer = Value::map();
     const std::string folder = cache_.folder_of(run.model().name);
     answer.set("cache", Value::of(folder));
-    Value& list = answer.set("tasks", Value::list());
-    for (const tune::TuningRecord& record : results) {
-      list.push(tune::summary_value(record));
-    }
+    answer.set("tasks", value_list(results, tune::summary_value));
     if (!args_.output.empty()) {
       write_file_atomically(args_.output, to_json(to_value(plan)) + "\n");
     } else if (run.config.parallel.plan_is_file()) {

@@ -9,6 +9,7 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/cli/torch/commands.h"
 #include "millrace/config/load.h"
 #include "millrace/config/parse.h"
@@ -30,14 +31,6 @@ constexpr std::array<Part, 4> kParts = {{{"weight", &MemoryUse::weight_bytes},
                                          {"optimizer", &MemoryUse::optimizer_bytes},
                                          {"stash", &MemoryUse::stash_bytes}}};
 
-Value text_list(const std::vector<std::string>& texts) {
-  Value list = Value::list();
-  for (const std::string& text : texts) {
-    list.push(Value::of(text));
-  }
-  return list;
-}
-
 Value to_value(const VerifyResult& result) {
   Value value = Value::map();
   value.set("equal", Value::of(result.equal));
@@ -58,9 +51,9 @@ Value to_value(const VerifyResult& result) {
     first.set("what", Value::of(difference.what));
   }
   value.set("first_difference", first);
-  value.set("notes", text_list(result.notes));
-  value.set("covered", text_list(result.covered));
-  value.set("not_covered", text_list(result.not_covered));
+  value.set("notes", value_list(result.notes));
+  value.set("covered", value_list(result.covered));
+  value.set("not_covered", value_list(result.not_covered));
   Value memory = Value::list();
   for (const VerifiedMemory& rank : result.memory) {
     Value item = Value::map();

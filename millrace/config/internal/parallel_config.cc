@@ -4,11 +4,13 @@
 
 #include <algorithm>
 #include <limits>
+#include <numeric>
 #include <utility>
 
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/collective/codec.h"
 #include "millrace/collective/top_k.h"
 #include "millrace/config/hooks.h"
@@ -81,10 +83,7 @@ void check_ranks(const ParallelConfig& config, const Reader& reader) {
                                                "stages, found {}",
                                                *config.stages, config.replicas.size()));
   }
-  int64_t ranks = 0;
-  for (const int count : config.replicas) {
-    ranks += count;
-  }
+  int64_t ranks = std::accumulate(config.replicas.begin(), config.replicas.end(), int64_t{0});
   if (config.replicas.size() == 1) {
     ranks *= config.stages.value_or(1);
   }
@@ -287,9 +286,7 @@ ParallelConfig internal::parallel_without_table() {
 Value internal::to_value(const ParallelConfig& parallel) {
   Value p = Value::map();
   p.set("workers", stated_workers(parallel) ? Value::of(parallel.workers) : Value::of("auto"));
-  if (parallel.threads) {
-    p.set("threads", Value::of(*parallel.threads));
-  }
+  set_if_given(p, "threads", parallel.threads);
   if (!parallel.pin_threads) {
     p.set("pin_threads", Value::of(false));
   }
@@ -298,16 +295,11 @@ Value internal::to_value(const ParallelConfig& parallel) {
   if (!schedule_has_planner(parallel.schedule) || parallel.plan != defaults.plan) {
     p.set("plan", Value::of(parallel.plan));
   }
-  if (parallel.stages) {
-    p.set("stages", Value::of(*parallel.stages));
-  }
+  set_if_given(p, "stages", parallel.stages);
   if (parallel.replicas.size() == 1) {
     p.set("replicas", Value::of(parallel.replicas[0]));
   } else if (!parallel.replicas.empty()) {
-    Value& list = p.set("replicas", Value::list());
-    for (const int count : parallel.replicas) {
-      list.push(Value::of(count));
-    }
+    p.set("replicas", value_list(parallel.replicas));
   }
   p.set("cluster", Value::of(parallel.cluster));
   const auto set_unless_free = [&](const char* key, Value value) {
@@ -325,9 +317,7 @@ Value internal::to_value(const ParallelConfig& parallel) {
   if (parallel.boundary_codec != "none") {
     p.set("boundary_codec", Value::of(parallel.boundary_codec));
   }
-  if (parallel.boundary_ratio) {
-    p.set("boundary_ratio", Value::of(*parallel.boundary_ratio));
-  }
+  set_if_given(p, "boundary_ratio", parallel.boundary_ratio);
   for (const auto& [key, value] : parallel.codec_options) {
     p.set(key, Value::of(static_cast<int64_t>(value)));
   }
@@ -336,19 +326,13 @@ Value internal::to_value(const ParallelConfig& parallel) {
     p.set("assignment", Value::of(parallel.assignment));
   }
   set_unless_free("microbatches", Value::of(parallel.microbatches));
-  if (parallel.microbatch_size) {
-    p.set("microbatch_size", Value::of(*parallel.microbatch_size));
-  }
+  set_if_given(p, "microbatch_size", parallel.microbatch_size);
   p.set("update", Value::of(to_string(parallel.update)));
-  if (parallel.chunks) {
-    p.set("chunks", Value::of(*parallel.chunks));
-  }
+  set_if_given(p, "chunks", parallel.chunks);
   set_unless_free("recompute", Value::of(to_string(parallel.recompute)));
   set_unless_free("shard", Value::of(to_string(parallel.shard)));
   set_unless_free("split", Value::of(parallel.split));
-  if (parallel.split_parts) {
-    p.set("split_parts", Value::of(*parallel.split_parts));
-  }
+  set_if_given(p, "split_parts", parallel.split_parts);
   for (const auto& [key, value] : parallel.policy_options) {
     p.set(key, Value::of(value));
   }
@@ -356,17 +340,11 @@ Value internal::to_value(const ParallelConfig& parallel) {
   p.set("replan", Value::of(parallel.replan));
   p.set("link_delay_s", Value::of(parallel.link_delay_s));
   p.set("max_restarts", Value::of(parallel.max_restarts));
-  if (parallel.min_workers) {
-    p.set("min_workers", Value::of(*parallel.min_workers));
-  }
+  set_if_given(p, "min_workers", parallel.min_workers);
   p.set("chain_replication_steps", Value::of(parallel.chain_replication_steps));
   p.set("global_replication_steps", Value::of(parallel.global_replication_steps));
-  if (parallel.memory_bytes) {
-    p.set("memory_bytes", Value::of(*parallel.memory_bytes));
-  }
-  if (parallel.bucket_bytes) {
-    p.set("bucket_bytes", Value::of(*parallel.bucket_bytes));
-  }
+  set_if_given(p, "memory_bytes", parallel.memory_bytes);
+  set_if_given(p, "bucket_bytes", parallel.bucket_bytes);
   return p;
 }
 

@@ -7,6 +7,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/config/hooks.h"
 #include "millrace/config/internal/choice.h"
 #include "millrace/core/device_name.h"
@@ -67,23 +68,15 @@ ParameterGroup read_group(Reader& reader) {
 
 Value group_value(const ParameterGroup& group) {
   Value table = Value::map();
-  Value& parameters = table.set("parameters", Value::list());
-  for (const std::string& pattern : group.parameters) {
-    parameters.push(Value::of(pattern));
-  }
-  const auto set_if_given = [&table](const char* key, const auto& value) {
-    if (value.has_value()) {
-      table.set(key, Value::of(*value));
-    }
-  };
-  set_if_given("lr", group.settings.lr);
+  table.set("parameters", value_list(group.parameters));
+  set_if_given(table, "lr", group.settings.lr);
   for (const OptimizerKey& key : optimizer_keys()) {
     if (key.group_member != nullptr) {
-      set_if_given(key.name, group.settings.*key.group_member);
+      set_if_given(table, key.name, group.settings.*key.group_member);
     }
   }
   for (const OptimizerFlag& flag : optimizer_flags()) {
-    set_if_given(flag.name, group.settings.*flag.group_member);
+    set_if_given(table, flag.name, group.settings.*flag.group_member);
   }
   return table;
 }
@@ -239,9 +232,7 @@ Value to_value(const TrainConfig& config) {
                  "a seed above 2^63-1 cannot be written to a file");
   Value table = Value::map();
   table.set("epochs", Value::of(config.epochs));
-  if (config.max_steps) {
-    table.set("max_steps", Value::of(*config.max_steps));
-  }
+  set_if_given(table, "max_steps", config.max_steps);
   if (!config.auto_batch) {
     table.set("batch", Value::of(config.batch));
   }
@@ -254,9 +245,7 @@ Value to_value(const TrainConfig& config) {
     }
   }
   for (const OptimizerFlag& flag : optimizer_flags()) {
-    if (const std::optional<bool>& value = config.*flag.member; value.has_value()) {
-      table.set(flag.name, Value::of(*value));
-    }
+    set_if_given(table, flag.name, config.*flag.member);
   }
   if (!config.auto_lr) {
     table.set("lr", Value::of(config.lr));
@@ -265,14 +254,9 @@ Value to_value(const TrainConfig& config) {
   table.set("warmup_steps", Value::of(config.warmup_steps));
   table.set("lr_scaling", Value::of(config.lr_scaling));
   const std::string keys = find_lr_schedule(config.lr_schedule).keys;
-  if (config.lr_step_epochs) {
-    table.set("lr_step_epochs", Value::of(*config.lr_step_epochs));
-  }
+  set_if_given(table, "lr_step_epochs", config.lr_step_epochs);
   if (!config.lr_milestones.empty()) {
-    Value& epochs = table.set("lr_milestones", Value::list());
-    for (const int64_t epoch : config.lr_milestones) {
-      epochs.push(Value::of(epoch));
-    }
+    table.set("lr_milestones", value_list(config.lr_milestones));
   }
   for (const auto& [key, value] :
        {std::pair("lr_decay", config.lr_decay), std::pair("lr_power", config.lr_power),
@@ -281,9 +265,7 @@ Value to_value(const TrainConfig& config) {
       table.set(key, Value::of(value));
     }
   }
-  if (config.clip_norm) {
-    table.set("clip_norm", Value::of(*config.clip_norm));
-  }
+  set_if_given(table, "clip_norm", config.clip_norm);
   if (!config.init_weights.empty()) {
     table.set("init_weights", Value::of(config.init_weights));
   }
@@ -306,9 +288,7 @@ Value to_value(const TrainConfig& config) {
   table.set("checkpoint_every_epochs", Value::of(config.checkpoint_every_epochs));
   table.set("checkpoint_every_steps", Value::of(config.checkpoint_every_steps));
   table.set("checkpoint_every_s", Value::of(config.checkpoint_every_s));
-  if (config.checkpoint_in_background) {
-    table.set("checkpoint_in_background", Value::of(*config.checkpoint_in_background));
-  }
+  set_if_given(table, "checkpoint_in_background", config.checkpoint_in_background);
   table.set("keep_checkpoints", Value::of(config.keep_checkpoints));
   table.set("on_nonfinite", Value::of(config.on_nonfinite));
   table.set("drop_last", Value::of(config.drop_last));
@@ -316,10 +296,7 @@ Value to_value(const TrainConfig& config) {
     table.set(name, options);
   }
   if (!config.groups.empty()) {
-    Value& groups = table.set("groups", Value::list());
-    for (const ParameterGroup& group : config.groups) {
-      groups.push(group_value(group));
-    }
+    table.set("groups", value_list(config.groups, group_value));
   }
   return table;
 }

@@ -2,6 +2,7 @@
 
 #include <utility>
 
+#include "millrace/base/value_list.h"
 #include "millrace/config/hooks.h"
 #include "millrace/core/constraints.h"
 
@@ -23,12 +24,8 @@ void read_fusion_table(Reader& train, TrainConfig& config) {
     return;
   }
   const FusionConfig fusion = parse_fusion_table(train.object("fusion"));
-  Value layers = Value::list();
-  for (const std::string& range : fusion.layers) {
-    layers.push(Value::of(range));
-  }
   Value& options = config.method_options.set("fusion", Value::map());
-  options.set("layers", std::move(layers));
+  options.set("layers", value_list(fusion.layers));
   options.set("wavefront_steps", Value::of(fusion.wavefront_steps));
 }
 

@@ -1,5 +1,7 @@
 #include "millrace/methods/gnn/graph_encoding.h"
 
+#include "millrace/base/value_list.h"
+
 namespace millrace::gnn {
 
 Value graph_encoding_to_value(const GraphEncoding& encoding) {
@@ -12,10 +14,7 @@ Value graph_encoding_to_value(const GraphEncoding& encoding) {
   if (!encoding.node_digest.empty()) {
     value.set("node_digest", Value::of(encoding.node_digest));
   }
-  Value& classes = value.set("classes", Value::list());
-  for (const std::string& name : encoding.classes) {
-    classes.push(Value::of(name));
-  }
+  value.set("classes", value_list(encoding.classes));
   return value;
 }
 

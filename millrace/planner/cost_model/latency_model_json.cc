@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/planner/cost_model/latency_model.h"
 #include "millrace/planner/cost_model/layer_features.h"
 
@@ -16,29 +17,17 @@ constexpr int kVersion = 2;  // 1 described layers by fewer numbers
 constexpr std::array<const char*, kLayerPasses.size()> kPassKeys = {"forward", "input_gradient",
                                                                     "weight_gradient"};
 
-Value list_of(const std::vector<double>& numbers) {
-  Value list = Value::list();
-  for (const double number : numbers) {
-    list.push(Value::of(number));
-  }
-  return list;
-}
-
 Value to_value(const LatencyCurve& curve) {
   Value item = Value::map();
-  item.set("base", list_of({curve.base.begin(), curve.base.end()}));
-  item.set("means", list_of(curve.means));
-  item.set("scales", list_of(curve.scales));
+  item.set("base", value_list(std::vector(curve.base.begin(), curve.base.end())));
+  item.set("means", value_list(curve.means));
+  item.set("scales", value_list(curve.scales));
   item.set("intercept", Value::of(curve.intercept));
-  item.set("slopes", list_of(curve.slopes));
+  item.set("slopes", value_list(curve.slopes));
   item.set("length", Value::of(curve.length));
   item.set("power", Value::of(curve.power));
-  item.set("weights", list_of(curve.weights));
-  Value points = Value::list();
-  for (const std::vector<double>& point : curve.points) {
-    points.push(list_of(point));
-  }
-  item.set("points", std::move(points));
+  item.set("weights", value_list(curve.weights));
+  item.set("points", value_list(curve.points, [](const auto& point) { return value_list(point); }));
   return item;
 }
 

@@ -8,6 +8,7 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/config/load.h"
 #include "millrace/methods/accelerator/map_args.h"
 #include "millrace/methods/accelerator/mapping_report.h"
@@ -72,11 +73,7 @@ MapResult map_to(const accelerator::PeArray& array, const Network& network, cons
 
 void add_uncounted_operators(const Network& network, MappingReport& report) {
   const std::vector<std::string> names(network.uncounted.begin(), network.uncounted.end());
-  Value list = Value::list();
-  for (const std::string& name : names) {
-    list.push(Value::of(name));
-  }
-  report.json.set("uncounted", std::move(list));
+  report.json.set("uncounted", value_list(names));
   if (!names.empty()) {
     report.text += fmt::format("\nThese figures leave out the work of: {}\n", join(names, ", "));
   }

@@ -7,6 +7,7 @@
 #include "millrace/base/file.h"
 #include "millrace/base/shell.h"
 #include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/cli/profile_source.h"
 #include "millrace/config/command_hooks.h"
 #include "millrace/core/run_config.h"
@@ -85,14 +86,8 @@ Value cost_document(const cloud::Offers& offers, const cloud::Offer& best) {
   root.set("simulated", Value::of(true));
   root.set("cheapest", offer_value(best));
   root.set("plan", millrace::to_value(best.plan));
-  Value& all = root.set("offers", Value::list());
-  for (const cloud::Offer& offer : offers.all) {
-    all.push(offer_value(offer));
-  }
-  Value& notes = root.set("notes", Value::list());
-  for (const std::string& note : offers.notes) {
-    notes.push(Value::of(note));
-  }
+  root.set("offers", value_list(offers.all, offer_value));
+  root.set("notes", value_list(offers.notes));
   return root;
 }
 
