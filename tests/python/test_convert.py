@@ -38,7 +38,7 @@ pytestmark = pytest.mark.usefixtures("isolated")
 # Architectures
 
 
-@pytest.mark.parametrize("name", ARCHITECTURES if FULL else ["unet", "gpt2", "lstm"])
+@pytest.mark.parametrize("name", ARCHITECTURES if FULL else ["unet", "gpt2", "lstm", "vit"])
 def test_architecture(name):
     case = ARCHITECTURES[name]()
     model, loss = case.model, case.loss

@@ -45,6 +45,8 @@ _FILLS = {
     **dict.fromkeys(["ones_like", "new_ones"], 1),
     **dict.fromkeys(["fill", "full_like", "new_full"], None),
 }
+# The table of traits knows these by what they become. Their shape rules have no cases.
+_RENAMED = {*_RESHAPES, *_ALIASES, *_FILLS} - {"squeeze"}
 
 
 @dataclass(eq=False)
@@ -301,8 +303,9 @@ class Recorder(_torch.TorchDispatchMode):
             guards = self.symbols.suppress_guards()
         if torch.Tag.dynamic_output_shape in op.tags:
             self.symbols.mode.epoch += 1  # a fake tensor remembers its count, even after a recorded write
+        has_cases = traits.has(op, Trait.CASES) and operator_name(op) not in _RENAMED
         try:
-            with guards, self.symbols.in_operator(traits.has(op, Trait.CASES)):
+            with guards, self.symbols.in_operator(has_cases):
                 return self.symbols.fakes.call(
                     aten.alias.default if op is aten.lift_fresh.default else op, fakes
                 )
