@@ -75,7 +75,11 @@ InputFiles& InputFiles::run_without_checkpoints(const fs::path& dir) {
   }
   files_.push_back(dir / kModelFolder);
   files_.push_back(dir / kSourcesFile);
-  const Document sources = peek_document(dir / kSourcesFile);
+  // Nothing else reads this file, so damage to it must be reported here.
+  std::error_code ignored;
+  const Document sources = fs::is_regular_file(dir / kSourcesFile, ignored)
+                               ? read_document(dir / kSourcesFile)
+                               : Document();
   if (const Value* paths = sources.root.find("weights")) {
     for (const Value& path : paths->array) {
       weights(path.string);

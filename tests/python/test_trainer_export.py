@@ -61,6 +61,9 @@ def test_an_earlier_export_that_the_run_reads_is_kept(argument, path):
         assert done.returncode == 2 and "choose another" in done.stderr
         if path != "base":
             break
+    Path("run/sources.json").write_text("")
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 2 and "sources.json" in done.stderr
     torch.testing.assert_close(_native.map_weights("base"), dict(mlp().state_dict()))
 
 

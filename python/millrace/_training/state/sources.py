@@ -39,8 +39,9 @@ class Sources:
     def write(self, run_dir: Path) -> None:
         """Records the paths for ``millrace export``."""
         if self.paths:
-            file = run_dir / "sources.json"
+            file, draft = run_dir / "sources.json", run_dir / ".sources.json"
             try:
-                file.write_text(json.dumps({"weights": self.paths}) + "\n")
+                draft.write_text(json.dumps({"weights": self.paths}) + "\n")
+                draft.replace(file)
             except OSError as error:
                 raise Error(f"cannot write {file}: {error.strerror}", code="bad-file") from error
