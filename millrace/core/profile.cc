@@ -360,6 +360,9 @@ Value to_value(const Profile& profile) {
     item.set("weight_gradient_flops", Value::of(layer.weight_gradient_flops));
     if (!layer.kind.empty()) {
       item.set("kind", Value::of(layer.kind));
+    }
+    if (!layer.kind.empty() || !layer.input_shape.empty() || !layer.output_shape.empty() ||
+        !layer.weight_shape.empty()) {
       item.set("input_shape", value_list(layer.input_shape));
       item.set("output_shape", value_list(layer.output_shape));
       item.set("weight_shape", value_list(layer.weight_shape));
