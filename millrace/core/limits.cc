@@ -32,6 +32,7 @@ std::optional<std::string> exceeded_limit(const Profile& profile, double factor)
   }
   for (const auto& [key, member] :
        {std::pair("parameter_bytes", &LayerProfile::parameter_bytes),
+        std::pair("frozen_bytes", &LayerProfile::frozen_bytes),
         std::pair("output_bytes", &LayerProfile::output_bytes),
         std::pair("stash_bytes", &LayerProfile::stash_bytes),
         std::pair("kept_bytes", &LayerProfile::kept_bytes),
@@ -40,7 +41,9 @@ std::optional<std::string> exceeded_limit(const Profile& profile, double factor)
     for (const LayerProfile& layer : profile.layers) {
       sum += static_cast<double>(layer.*member);
     }
-    sum *= member == &LayerProfile::parameter_bytes ? 1 : factor;
+    const bool is_fixed =
+        member == &LayerProfile::parameter_bytes || member == &LayerProfile::frozen_bytes;
+    sum *= is_fixed ? 1 : factor;
     if (sum > static_cast<double>(kProfileBytesLimit)) {
       return fmt::format("the layers' {} add up to {:.3g}; the limit is {}", key, sum,
                          kProfileBytesLimit);

@@ -25,7 +25,7 @@ struct PlanStage {
 
 // Predicted peak bytes of one rank, each part its own number.
 struct MemoryUse {
-  int64_t weight_bytes = 0;  // live versions x parameters
+  int64_t weight_bytes = 0;  // live versions x parameters, and frozen weights
   int64_t gradient_bytes = 0;
   int64_t optimizer_bytes = 0;
   int64_t stash_bytes = 0;   // peak over in-flight microbatches

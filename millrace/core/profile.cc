@@ -7,6 +7,7 @@
 #include <cmath>
 #include <functional>
 #include <limits>
+#include <map>
 #include <queue>
 #include <set>
 #include <unordered_map>
@@ -26,7 +27,7 @@ const std::vector<std::string>& measured_fields() {
   static const std::vector<std::string> kFields = {
       "forward_s",          "input_gradient_s", "weight_gradient_s", "update_s",
       "output_bytes",       "parameter_bytes",  "stash_bytes",       "kept_bytes",
-      "shared_stash_bytes", "workspace_bytes"};
+      "shared_stash_bytes", "workspace_bytes",  "frozen_bytes"};
   return kFields;
 }
 
@@ -70,6 +71,36 @@ Value block_value(const BlockProfile& block) {
   return value;
 }
 
+void read_frozen_bytes(Reader& reader, LayerProfile& layer) {
+  layer.frozen_bytes = bounded_count(reader, "frozen_bytes", 0, kProfileBytesLimit, 0);
+  if (!reader.has("shared_frozen")) {
+    return;
+  }
+  int64_t unshared = layer.frozen_bytes;
+  for (Reader& item : reader.objects("shared_frozen")) {
+    layer.shared_frozen.push_back({item.text("layer"), bounded_count(item, "bytes", 0, unshared)});
+    unshared -= layer.shared_frozen.back().bytes;
+    item.finish();
+  }
+}
+
+void write_frozen_bytes(const LayerProfile& layer, Value& item) {
+  if (layer.frozen_bytes > 0) {
+    item.set("frozen_bytes", Value::of(layer.frozen_bytes));
+  }
+  if (layer.shared_frozen.empty()) {
+    return;
+  }
+  Value list = Value::list();
+  for (const SharedFrozenBytes& shared : layer.shared_frozen) {
+    Value entry = Value::map();
+    entry.set("layer", Value::of(shared.layer));
+    entry.set("bytes", Value::of(shared.bytes));
+    list.push(std::move(entry));
+  }
+  item.set("shared_frozen", std::move(list));
+}
+
 LayerProfile layer_from(Reader& reader) {
   LayerProfile layer;
   layer.name = reader.text("name");
@@ -86,6 +117,7 @@ LayerProfile layer_from(Reader& reader) {
   }
   layer.output_bytes = bounded_count(reader, "output_bytes", 0, kProfileBytesLimit);
   layer.parameter_bytes = bounded_count(reader, "parameter_bytes", 0, kProfileBytesLimit);
+  read_frozen_bytes(reader, layer);
   layer.stash_bytes = bounded_count(reader, "stash_bytes", 0, kProfileBytesLimit);
   layer.kept_bytes = bounded_count(reader, "kept_bytes", 0, kProfileBytesLimit, layer.stash_bytes);
   layer.shared_stash_bytes = bounded_count(reader, "shared_stash_bytes", 0, kProfileBytesLimit, 0);
@@ -190,6 +222,25 @@ void read_edges(Profile& profile, Reader& reader, const Indices& indices) {
 }
 
 }  // namespace
+
+int64_t total_frozen_bytes(const std::vector<const LayerProfile*>& layers) {
+  int64_t total = 0;
+  std::map<std::string_view, int64_t> shared;  // by the first reader
+  for (const LayerProfile* layer : layers) {
+    total += layer->frozen_bytes;
+    for (const SharedFrozenBytes& part : layer->shared_frozen) {
+      total -= part.bytes;
+      shared[part.layer] = std::max(shared[part.layer], part.bytes);
+    }
+  }
+  for (const LayerProfile* layer : layers) {
+    shared.erase(layer->name);
+  }
+  for (const auto& [first_reader, bytes] : shared) {
+    total += bytes;
+  }
+  return total;
+}
 
 Profile with_samples(Profile profile, int64_t samples) {
   MILLRACE_CHECK(samples > 0);
@@ -349,6 +400,7 @@ Value to_value(const Profile& profile) {
     item.set("fixed_share", Value::of(layer.fixed_share));
     item.set("output_bytes", Value::of(layer.output_bytes));
     item.set("parameter_bytes", Value::of(layer.parameter_bytes));
+    write_frozen_bytes(layer, item);
     item.set("stash_bytes", Value::of(layer.stash_bytes));
     item.set("kept_bytes", Value::of(layer.kept_bytes));
     item.set("shared_stash_bytes", Value::of(layer.shared_stash_bytes));

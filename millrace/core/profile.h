@@ -37,6 +37,13 @@ struct TileProfile {
   bool operator==(const TileProfile&) const = default;
 };
 
+// Constants that a layer shares with an earlier one, such as a frozen tied embedding.
+struct SharedFrozenBytes {
+  std::string layer;  // the first that reads them
+  int64_t bytes = 0;
+  bool operator==(const SharedFrozenBytes&) const = default;
+};
+
 struct LayerProfile {
   std::string name;
   double forward_s = 0;
@@ -75,6 +82,10 @@ struct LayerProfile {
   std::vector<std::string> estimated;  // names of fields above that were not measured
   BlockProfile block{};
   TileProfile tiles{};
+  // The stored bytes of the constants that it reads, such as frozen weights, and the parts of those
+  // that earlier layers read too.
+  int64_t frozen_bytes = 0;
+  std::vector<SharedFrozenBytes> shared_frozen{};
 
   bool is_in_block(int64_t degree) const { return std::ranges::count(block.degrees, degree) > 0; }
   bool can_split(int64_t degree) const { return degree <= most_parts || is_in_block(degree); }
@@ -85,6 +96,9 @@ struct LayerProfile {
   double time_factor(double factor) const { return fixed_share + (1 - fixed_share) * factor; }
   bool operator==(const LayerProfile&) const = default;
 };
+
+// The frozen_bytes of layers that are held together. What they share counts once.
+int64_t total_frozen_bytes(const std::vector<const LayerProfile*>& layers);
 
 struct ProfileEdge {
   std::string from;

@@ -16,13 +16,6 @@
 namespace millrace::internal {
 namespace {
 
-kernels::CompactFormat compact_format_of(at::ScalarType dtype) {
-  if (is_quantized_dtype(dtype)) {
-    return dtype == kInt8Dtype ? kernels::CompactFormat::kInt8 : kernels::CompactFormat::kNf4;
-  }
-  return dtype == at::kHalf ? kernels::CompactFormat::kFloat16 : kernels::CompactFormat::kBfloat16;
-}
-
 // libtorch expects a byte per element. Pages beyond the codes are never touched, so they take no
 // memory. Unlike the heap, a mapping also goes back to the system when it is freed.
 at::Tensor new_quantized_matrix(int64_t rows, int64_t columns, at::ScalarType dtype) {
@@ -44,6 +37,13 @@ kernels::Work pass_over_rows(int64_t rows, int64_t columns) {
 }
 
 }  // namespace
+
+kernels::CompactFormat compact_format_of(at::ScalarType dtype) {
+  if (is_quantized_dtype(dtype)) {
+    return dtype == kInt8Dtype ? kernels::CompactFormat::kInt8 : kernels::CompactFormat::kNf4;
+  }
+  return dtype == at::kHalf ? kernels::CompactFormat::kFloat16 : kernels::CompactFormat::kBfloat16;
+}
 
 bool can_quantize(const at::Tensor& tensor) {
   return tensor.is_floating_point() && tensor.dim() == 2 &&

@@ -27,6 +27,9 @@ inline bool is_16_bit_float(at::ScalarType dtype) {
   return dtype == at::kBFloat16 || dtype == at::kHalf;
 }
 
+// Of a quantized or 16-bit dtype.
+kernels::CompactFormat compact_format_of(at::ScalarType dtype);
+
 // Whether it is a floating-point matrix, with at least a block in each direction.
 bool can_quantize(const at::Tensor& tensor);
 // A mapped matrix is read in chunks, and does not stay resident.

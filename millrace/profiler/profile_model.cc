@@ -16,6 +16,7 @@
 #include "millrace/base/heap.h"
 #include "millrace/model/convert/converted.h"
 #include "millrace/model/device.h"
+#include "millrace/model/frozen_tensors.h"
 #include "millrace/model/layer_groups.h"
 #include "millrace/model/layer_splits.h"
 #include "millrace/model/mapped_tensor.h"
@@ -94,6 +95,7 @@ class LayerProfiler {
       needs_input_gradient_.push_back(std::ranges::any_of(
           model_.inputs_of(l), [this](int from) { return gets_gradient(from); }));
       layers_.push_back(described(l));
+      count_frozen_bytes(*model_.layers[static_cast<std::size_t>(l)], layers_.back());
       keys_.push_back(static_key(l));
       bytes.push_back(std::max(training_bytes(l), bytes_for_work(l)));
     }
@@ -157,6 +159,21 @@ class LayerProfiler {
     layer.input_gradient_flops = needs_input_gradient_[l] ? layer.forward_flops : 0;
     layer.weight_gradient_flops = own.empty() && borrowed.empty() ? 0 : layer.forward_flops;
     return layer;
+  }
+
+  void count_frozen_bytes(const Layer& layer, LayerProfile& profile) {
+    std::map<std::string, int64_t> shared;
+    for (const FrozenTensor& frozen : frozen_tensors(layer)) {
+      profile.frozen_bytes += frozen.bytes;
+      const auto [first, is_new] =
+          first_readers_.try_emplace(frozen.stored.unsafeGetTensorImpl(), profile.name);
+      if (!is_new) {
+        shared[first->second] += frozen.bytes;
+      }
+    }
+    for (const auto& [first_reader, bytes] : shared) {
+      profile.shared_frozen.push_back({first_reader, bytes});
+    }
   }
 
   // What two identical layers have in common before they have run.
@@ -266,7 +283,8 @@ class LayerProfiler {
   std::vector<LayerProfile> layers_;
   std::vector<std::string> keys_;  // equal for identical layers; complete after a layer's survey
   std::vector<std::vector<int>> groups_;
-  std::map<std::string, std::size_t> measured_;  // by key: the first such layer
+  std::map<std::string, std::size_t> measured_;                  // by key: the first such layer
+  std::map<const c10::TensorImpl*, std::string> first_readers_;  // of each constant
 };
 
 // Only a heap's own thread can shrink it. New threads take over the heaps of those that have ended.

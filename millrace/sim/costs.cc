@@ -207,6 +207,7 @@ std::vector<StageCost> stage_costs(const Plan& plan, const Profile& profile,
       largest_layer_bytes =
           std::max(largest_layer_bytes, layer.stash_bytes + layer.shared_stash_bytes);
     }
+    cost.frozen_bytes = total_frozen_bytes(own);
     cost.output_bytes = scaled(cost.output_bytes);
     cost.stash_bytes = scaled(cost.stash_bytes);
     cost.kept_bytes = scaled(cost.kept_bytes);

@@ -53,6 +53,7 @@ struct StageCost {
   double shared_update_s = 0;
   int64_t store_bytes = 0;               // rows kept between steps; counts as boundary tensors
   std::vector<WeightMatrix> matrices{};  // for RuleConfig; estimated from the profile
+  int64_t frozen_bytes = 0;              // held once, and never sharded
 };
 
 // Sums the profile over each stage's layers and scales it to the samples of one part (see

@@ -76,6 +76,10 @@ Profile random_profile(uint64_t seed) {
       one.weight_shape.resize(static_cast<std::size_t>(draws.between(0, 3)), 5);
     }
     if (draws.coin()) {
+      one.frozen_bytes = draws.bytes() % (int64_t{1} << 44);
+      one.shared_frozen.resize(draws.coin() ? 2 : 0, {draws.name(), one.frozen_bytes / 2});
+    }
+    if (draws.coin()) {
       one.estimated = {"stash_bytes", "update_s"};
     }
     profile.layers.push_back(one);
@@ -90,6 +94,19 @@ Profile random_profile(uint64_t seed) {
     }
   }
   return profile;
+}
+
+TEST(ProfileTest, SharedFrozenBytesCountOnce) {
+  Profile profile = chain({"embedding", "block", "head", "second_head"});
+  auto& layers = profile.layers;
+  layers[0].frozen_bytes = 100;
+  layers[1].frozen_bytes = 7;
+  layers[2].frozen_bytes = layers[3].frozen_bytes = 101;
+  layers[2].shared_frozen = layers[3].shared_frozen = {{"embedding", 100}};
+  EXPECT_EQ(total_frozen_bytes({&layers.front(), &layers[1], &layers[2]}), 108);
+  EXPECT_EQ(total_frozen_bytes({&layers[1], &layers[2], &layers[3]}), 109);
+  layers[2].frozen_bytes = 99;
+  EXPECT_THROW(read(to_value(profile)), Error);
 }
 
 TEST(ProfileTest, RandomProfilesRoundTrip) {

@@ -155,7 +155,8 @@ class Ledger {
       if (!stages_.contains(action.stage)) {
         const int64_t parameters = costs_[action.stage].parameter_bytes;
         Change change{start_s(0), -1, {}, 0, action.stage, 1};
-        change.bytes.weight_bytes = parameters - sharded_bytes(action.stage, Shard::kZero3);
+        change.bytes.weight_bytes = parameters - sharded_bytes(action.stage, Shard::kZero3) +
+                                    costs_[action.stage].frozen_bytes;
         if (extrapolated_updates(lowered_, action.stage) > 0) {
           change.bytes.weight_bytes += parameters;  // the weights from which it extrapolates
         }

@@ -1,0 +1,21 @@
+// The constants that a converted layer reads: frozen weights, and tables such as rotary angles.
+#pragma once
+
+#include <ATen/core/Tensor.h>
+
+#include <cstdint>
+#include <vector>
+
+#include "millrace/model/layer.h"
+
+namespace millrace {
+
+struct FrozenTensor {
+  at::Tensor stored;
+  int64_t bytes = 0;  // as it is stored or, if it is quantized, of its codes
+};
+
+// Each tensor once. Empty for a layer that was not converted from PyTorch.
+std::vector<FrozenTensor> frozen_tensors(const Layer& layer);
+
+}  // namespace millrace
