@@ -17,6 +17,7 @@
 #include "millrace/core/out_of_core_config.h"
 #include "millrace/core/plan.h"
 #include "millrace/core/precision.h"
+#include "millrace/core/timeout.h"
 
 namespace millrace {
 
@@ -65,8 +66,8 @@ struct ParallelConfig {
   std::string split = "none";      // or "tensor": layers are split over ranks
   std::optional<int> split_parts;  // so many ranks a replica; unset: all workers of a stage
   std::optional<int>
-      microbatch_size;    // when set: batch = microbatch_size x microbatches x replicas
-  double timeout_s = 60;  // deadline of every wait on another rank
+      microbatch_size;  // when set: batch = microbatch_size x microbatches x replicas
+  double timeout_s = kDefaultTimeoutS;  // of every wait for another rank; see timeout()
   // Whether a run that finds its plan slower than another, by what its own steps took, goes over to
   // that one: "never", "once" (after its first steps), or "online" (again and again).
   std::string replan = "never";
@@ -97,6 +98,11 @@ struct ParallelConfig {
   // rule and split if the planner chooses them. Empty once there is a plan.
   std::vector<std::string> free;
   bool leaves(const std::string& key) const { return std::ranges::count(free, key) > 0; }
+  bool states_default_timeout = false;  // `timeout_s` is set, to its default value
+  // A timeout that the user has set is a fixed limit. The default follows progress.
+  Timeout timeout() const {
+    return {timeout_s, timeout_s == kDefaultTimeoutS && !states_default_timeout};
+  }
   bool plan_is_file() const;
   bool operator==(const ParallelConfig&) const = default;
 };
