@@ -65,7 +65,7 @@ millrace_folder(model TORCH VECTORIZE DEPS device gnn kernels LAYERS ir ops pass
 millrace_folder(data TORCH VECTORIZE DEPS table gnn model)
 millrace_folder(optim TORCH VECTORIZE DEPS device model)
 millrace_folder(comm TORCH VECTORIZE DEPS device transport collective)
-millrace_folder(exchange TORCH VECTORIZE DEPS device comm rule)
+millrace_folder(exchange TORCH VECTORIZE DEPS device transport comm rule)
 millrace_folder(runtime TORCH VECTORIZE DEPS device transport collective schedule rule comm exchange model data optim)
 millrace_methods_with_torch()
 millrace_folder(profiler TORCH DEPS device collective sim model data optim comm runtime)
