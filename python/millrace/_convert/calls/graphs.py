@@ -88,8 +88,13 @@ class CallGraphs:
         for index in {index for index, _ in of_inputs}:
             value = self.trace.inputs[index]
             pieces = [of_inputs[key] for key in sorted(of_inputs) if key[0] == index]
-            found[value] = torch.cat(pieces) if sizes.has_batch(value.shape) else torch.stack(pieces).sum(0)
+            found[value] = join_input_gradients(value, pieces)
         return found
+
+
+def join_input_gradients(value: Value, pieces: list[Tensor]) -> Tensor:
+    """Returns an input's gradient, given that of each microbatch."""
+    return torch.cat(pieces) if sizes.has_batch(value.shape) else torch.stack(pieces).sum(0)
 
 
 def bytes_at(value: Value, symbols: Mapping[str, int]) -> int:
