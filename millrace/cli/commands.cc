@@ -8,9 +8,13 @@
 #include "millrace/config/load.h"
 #include "millrace/config/process_workers.h"
 #include "millrace/config/run_candidates.h"
+#include "millrace/launch/child.h"
 #include "millrace/launch/gpu_defaults.h"
 #include "millrace/launch/plan_launch.h"
 #include "millrace/launch/restart.h"
+#include "millrace/launch/run_script.h"
+#include "millrace/launch/threads.h"
+#include "millrace/launch/worker_processes.h"
 
 namespace millrace::cli {
 
@@ -42,6 +46,22 @@ std::optional<LaunchPlan> processes_to_start(const Options& options) {
     return plan_launch({.processes = 2, .backend = options.bench.engine}, 2, std::getenv);
   }
   return std::nullopt;
+}
+
+int run_script_command(const Options& options, const std::string& torch_program) {
+  const ScriptArgs& args = options.script;
+  if (is_launched_as_worker(args.launch)) {
+    set_thread_variables();
+    replace_process(torch_program, {"millrace", kWorkerCommand});
+  }
+  std::vector<std::string> arguments = {args.script};
+  if (args.is_module) {
+    arguments.insert(arguments.begin(), "-m");
+  } else if (args.script != "-") {
+    check_exists(args.script, "a Python script");
+  }
+  arguments.insert(arguments.end(), args.arguments.begin(), args.arguments.end());
+  return run_script(args.launch, arguments, torch_program, options.json);
 }
 
 int run_without_torch(const Options& options, Output& output) {

@@ -23,6 +23,10 @@ std::string plan_file_of(const std::string& schedule_file);
 // The processes that the command line asks for; nothing if this process is to do the work.
 std::optional<LaunchPlan> processes_to_start(const Options& options);
 
+// Becomes the script of `millrace run`, or its worker under another launcher. Returns only if the
+// workers have failed. `torch_program` is the path of a program that calls run_program().
+int run_script_command(const Options& options, const std::string& torch_program);
+
 // The one of these that `options` name: !needs_torch(options).
 int run_without_torch(const Options& options, Output& output);
 

@@ -3,7 +3,6 @@
 #include <fmt/format.h>
 #include <unistd.h>
 
-#include <cerrno>
 #include <filesystem>
 #include <optional>
 #include <system_error>
@@ -12,8 +11,11 @@
 #include "millrace/cli/commands.h"
 #include "millrace/cli/method_command.h"
 #include "millrace/config/load.h"
+#include "millrace/launch/child.h"
 #include "millrace/launch/launch.h"
+#include "millrace/launch/run_script.h"
 #include "millrace/launch/threads.h"
+#include "millrace/launch/worker_processes.h"
 
 namespace {
 
@@ -78,21 +80,21 @@ fs::path find_torch_program() {
                           kTorchProgram, here.string()));
 }
 
-int become_torch_program(char** argv) {
-  const fs::path program = find_torch_program();
+int become_torch_program(int argc, char** argv) {
   millrace::set_thread_variables();
-  ::execv(program.c_str(), argv);
-  throw Error(ErrorCode::kInternal, fmt::format("cannot start {}: {}", program.string(),
-                                                std::generic_category().message(errno)));
+  millrace::replace_process(find_torch_program(), {argv, argv + argc});
 }
 
 int run(const Options& options, int argc, char** argv) {
+  if (options.command == Command::kRun) {
+    return millrace::cli::run_script_command(options, find_torch_program());
+  }
   if (const auto plan = millrace::cli::processes_to_start(options)) {
     return launch_command_line(*plan, find_torch_program(), argc, argv);
   }
   if (needs_torch(options)) {
     check_input(options);
-    return become_torch_program(argv);
+    return become_torch_program(argc, argv);
   }
   Output output(options.json);
   return millrace::cli::run_without_torch(options, output);
@@ -101,6 +103,10 @@ int run(const Options& options, int argc, char** argv) {
 }  // namespace
 
 int main(int argc, char** argv) {
+  const std::string first = argc > 1 ? argv[1] : "";
+  if (first == millrace::kWorkerCommand || first == millrace::kSupervisorCommand) {
+    return millrace::guarded(false, [&] { return become_torch_program(argc, argv); });
+  }
   std::optional<int> exit_status;
   const Options options = millrace::cli::parse(argc, argv, exit_status);
   if (exit_status) {

@@ -55,11 +55,8 @@ class Launcher {
         left_out_(plan.grace_s) {}
   // Also when a process could not be started.
   ~Launcher() {
-    for (const LaunchedChild& child : children_) {
-      if (child.running()) {
-        ::kill(-child.end.pid, SIGKILL);
-        ::waitpid(child.end.pid, nullptr, 0);
-      }
+    for (LaunchedChild& child : children_) {
+      child.kill_and_reap();
     }
   }
   Launcher(const Launcher&) = delete;
@@ -77,9 +74,7 @@ class Launcher {
       wait();
       take_signals();
       for (LaunchedChild& child : children_) {
-        for (LineForwarder& lines : child.lines) {
-          lines.forward();
-        }
+        child.forward_lines();
       }
       left_out_.observe(board_.step(0), monotonic_s());
       take_ends();
@@ -179,22 +174,11 @@ class Launcher {
 
   void take_ends() {
     for (LaunchedChild& child : children_) {
-      siginfo_t info = {};
-      if (!child.running() ||
-          ::waitid(P_PID, static_cast<id_t>(child.end.pid), &info, WEXITED | WNOHANG | WNOWAIT) !=
-              0 ||
-          info.si_pid == 0) {
-        continue;
+      if (const std::optional<int> status = child.reap()) {
+        child.set_end(remote() && *status == 0 ? confirmed_status(child) : *status);
+        complete_end(child.end);
+        note_end(child.end);
       }
-      // What it started goes with it; while it is not reaped, the group's number is nobody else's.
-      ::kill(-child.end.pid, SIGKILL);
-      int status = 0;
-      ::waitpid(child.end.pid, &status, 0);
-      for (LineForwarder& lines : child.lines) {
-        lines.forward();  // its last board line
-      }
-      decode_status(child.end, remote() && status == 0 ? confirmed_status(child) : status);
-      note_end(child.end);
     }
   }
 
@@ -234,15 +218,9 @@ class Launcher {
     }
   }
 
-  void decode_status(ProcessEnd& end, int status) {
+  // Adds what only the launcher knows about a process's end.
+  void complete_end(ProcessEnd& end) {
     end.order = num_ended_++;
-    end.how = WIFSIGNALED(status) ? How::kSignal : How::kStatus;
-    end.value = WIFSIGNALED(status) ? WTERMSIG(status) : WEXITSTATUS(status);
-    if (remote() && end.how == How::kStatus && end.value > 128 && end.value < 128 + NSIG &&
-        !is_drained_status(end.value)) {
-      end.how = How::kSignal;  // as the shell there tells it
-      end.value -= 128;
-    }
     if (under_remote_mpirun() && passed_on_ != 0 &&
         end.value == (end.how == How::kStatus ? 128 + kPassedOnByMpirun : kPassedOnByMpirun)) {
       end.how = How::kSignal;  // it came before the program could take it

@@ -149,6 +149,12 @@ pid_t start_child(const ChildRequest& request) {
   return pid;
 }
 
+void replace_process(const std::string& program, std::vector<std::string> argv) {
+  ::execvp(program.c_str(), pointers_to(argv).data());
+  const int error_number = errno;
+  throw system_error(fmt::format("cannot start {}", program), error_number);
+}
+
 bool is_stopped(pid_t pid) {
   const char state = state_of(pid);
   return state == 'T' || state == 't';

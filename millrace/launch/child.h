@@ -38,6 +38,9 @@ struct ChildRequest {
 // one). Throws Error(kInternal) that names the program when it cannot be started.
 pid_t start_child(const ChildRequest& request);
 
+// Executes `program`, a path or a name in PATH, in place of this process. Throws Error(kInternal).
+[[noreturn]] void replace_process(const std::string& program, std::vector<std::string> argv);
+
 // Whether the process is stopped by a signal just now.
 bool is_stopped(pid_t pid);
 // Whether it has ended, reaped or not; of any process of this machine.

@@ -7,12 +7,15 @@
 
 namespace millrace {
 
+// The Python of the package whose `millrace` command started this program.
+inline constexpr const char* kInterpreterVariable = "MILLRACE_INTERPRETER";
+
 // Our environment with some variables of its own ("NAME=value"), and without a board of another
 // launcher.
 std::vector<std::string> environment_with(const std::vector<std::string>& variables);
 
 // What processes on other hosts get: `chosen` ("NAME=value"), and our variables that configure
-// Gloo, NCCL and the number of BLAS threads.
+// Gloo, NCCL, ports and the number of BLAS threads.
 std::vector<std::string> forwarded_variables(const std::vector<std::string>& chosen);
 
 // NAME of "NAME=value".

@@ -10,8 +10,10 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
+#include "millrace/base/port_range.h"
 #include "millrace/base/text.h"
 #include "millrace/launch/first_cause.h"
+#include "millrace/launch/torchrun_secret.h"
 
 namespace millrace {
 namespace {
@@ -52,7 +54,7 @@ class Finder {
     if (place.num_processes > 1) {
       place.secret = secret();
       if (has(kJoinTimeoutVariable)) {
-        place.join_timeout_s = count(kJoinTimeoutVariable, "seconds");
+        place.join_timeout_s = join_timeout_s();
       }
     }
     if (has(kLaunchIdVariable)) {
@@ -63,6 +65,8 @@ class Finder {
     }
     return place;
   }
+
+  int join_timeout_s() const { return count(kJoinTimeoutVariable, "seconds"); }
 
   WorldPlace find_launcher() const {
     const Names* names = launcher();
@@ -358,7 +362,10 @@ class Finder {
   }
 
   // The same on every host, another for jobs and steps that follow each other.
-  static int slurm_port(const std::string& job, const std::string& step) {
+  int slurm_port(const std::string& job, const std::string& step) const {
+    if (const std::optional<PortRange> range = parse_port_range(get_(kPortsVariable))) {
+      return range->first;
+    }
     constexpr int kPorts = kLastStorePort - kFirstStorePort + 1;
     constexpr int kMost = 2147483647;
     const int64_t job_number = number("SLURM_JOB_ID", job, 0, kMost, "the job");
@@ -379,6 +386,33 @@ WorldPlace find_world(const WorldRequest& request, const GetVariable& get) {
 WorldPlace find_launcher(const GetVariable& get) {
   const WorldRequest request;
   return Finder(request, get).find_launcher();
+}
+
+std::optional<bool> runs_on_one_host(const WorldPlace& place, const GetVariable& get) {
+  const auto equals = [&get](const char* name, int count) {
+    const char* value = get(name);
+    return value == nullptr || *value == '\0' ? std::nullopt
+                                              : std::optional(value == std::to_string(count));
+  };
+  if (place.started_by == kTorch.launcher) {
+    return equals("LOCAL_WORLD_SIZE", place.num_processes);
+  }
+  if (place.started_by == kOpenMpi.launcher) {
+    return equals("OMPI_COMM_WORLD_LOCAL_SIZE", place.num_processes);
+  }
+  return place.started_by == kSlurm.launcher ? equals("SLURM_STEP_NUM_NODES", 1) : std::nullopt;
+}
+
+std::string find_secret(const WorldPlace& place, const GetVariable& get) {
+  const char* error_file = get("TORCHELASTIC_ERROR_FILE");
+  const bool shares_one = place.started_by == kTorch.launcher && error_file != nullptr &&
+                          runs_on_one_host(place, get).value_or(false);
+  return place.secret.empty() && shares_one ? torchrun_secret(error_file) : place.secret;
+}
+
+int find_join_timeout_s(const GetVariable& get) {
+  const WorldRequest request;
+  return Finder(request, get).join_timeout_s();
 }
 
 std::optional<int> find_torchrun_restarts(const GetVariable& get) {

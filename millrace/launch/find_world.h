@@ -57,6 +57,16 @@ WorldPlace find_world(const WorldRequest& request, const GetVariable& get);
 // can cause an error.
 WorldPlace find_launcher(const GetVariable& get);
 
+// Whether the launcher says that all processes are on this host. Nothing if it does not say.
+std::optional<bool> runs_on_one_host(const WorldPlace& place, const GetVariable& get);
+
+// The place's secret, or else the one that torchrun's processes share on one host
+// (torchrun_secret.h). Empty if there is none.
+std::string find_secret(const WorldPlace& place, const GetVariable& get);
+
+// The value of kJoinTimeoutVariable; 0 if it is not set.
+int find_join_timeout_s(const GetVariable& get);
+
 // The value of torchrun's --max-restarts; none under other launchers.
 std::optional<int> find_torchrun_restarts(const GetVariable& get);
 

@@ -58,10 +58,9 @@ Error at_its_rank(Error error, const ProcessEnd& end) {
 }
 
 Error killed(const ProcessEnd& end) {
-  const char* perhaps = end.value == SIGKILL ? ", manually or by the out-of-memory killer" : "";
   return at_its_rank(
-      {ErrorCode::kPeerLost, fmt::format("{} was killed by {}{}{}{}", describe(end),
-                                         signal_name(end.value), perhaps, when(end), go_on(end))},
+      {ErrorCode::kPeerLost, fmt::format("{} was killed by {}{}{}", describe(end),
+                                         describe_kill(end.value), when(end), go_on(end))},
       end);
 }
 
@@ -125,6 +124,11 @@ std::string describe(const ProcessEnd& end) {
     text += ", " + end.stages;
   }
   return text + ")";
+}
+
+std::string describe_kill(int signal) {
+  return signal_name(signal) +
+         (signal == SIGKILL ? ", manually or by the out-of-memory killer" : "");
 }
 
 std::optional<Error> first_cause(const std::vector<ProcessEnd>& ends) {

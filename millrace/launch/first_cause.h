@@ -54,6 +54,9 @@ bool lost_connection(const ProcessEnd& end);
 // "process 2 (pid 4711, ranks 4 to 5, host node1, stages 1 and 3 of 4)"
 std::string describe(const ProcessEnd& end);
 
+// "signal 9 (KILL), manually or by the out-of-memory killer"
+std::string describe_kill(int signal);
+
 // The first cause, in this order; nothing when none of them is there:
 // 1. a process killed by a signal (SIGABRT only if nobody had told of a failure before: it is how a
 //    program falls over after one),

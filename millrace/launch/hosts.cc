@@ -107,6 +107,37 @@ std::string ssh_destination(std::string name) {
   return name;
 }
 
+int parse_slots(const std::string& value, const std::string& word) {
+  int slots = 0;
+  const char* end = value.data() + value.size();
+  if (std::from_chars(value.data(), end, slots).ptr != end || slots < 1) {
+    throw Error(ErrorCode::kBadFile,
+                fmt::format("expected slots=N with a whole number of 1 or more, found {}",
+                            in_quotes(word)));
+  }
+  return slots;
+}
+
+// TYPE or TYPE:INDEX. Only the host can tell whether it has the device.
+bool is_device_name(const std::string& name) {
+  const std::size_t colon = name.find_first_not_of("abcdefghijklmnopqrstuvwxyz");
+  return !name.empty() && colon != 0 &&
+         (colon == std::string::npos ||
+          (name[colon] == ':' && colon + 1 < name.size() &&
+           name.find_first_not_of("0123456789", colon + 1) == std::string::npos));
+}
+
+std::vector<std::string> parse_devices(const std::string& value, const std::string& word) {
+  std::vector<std::string> devices = split(value, ',');
+  if (devices.empty() || !std::ranges::all_of(devices, is_device_name) ||
+      std::set<std::string>(devices.begin(), devices.end()).size() < devices.size()) {
+    throw Error(ErrorCode::kBadFile,
+                fmt::format("expected different devices, as in devices=cuda:0,cuda:1, found {}",
+                            in_quotes(word)));
+  }
+  return devices;
+}
+
 Host parse_host(const std::vector<std::string>& words) {
   const auto refuse = [](const std::string& message) {
     return Error(ErrorCode::kBadFile, message);
@@ -123,22 +154,41 @@ Host parse_host(const std::vector<std::string>& words) {
         "the host {} contains byte 0x{:02x}, which is not printable ASCII; retype the name",
         in_quotes(host.name), static_cast<unsigned char>(*odd)));
   }
-  if (words.size() > 2) {
-    throw refuse(fmt::format("expected a host and slots=N, found {} too", in_quotes(words[2])));
-  }
-  if (words.size() == 2) {
-    const std::string_view word = words[1];
-    const char* end = word.data() + word.size();
-    const std::size_t skip = std::min(kSlots.size(), word.size());
-    const auto [stop, error] = std::from_chars(word.data() + skip, end, host.slots);
-    const bool named = std::ranges::equal(
-        word.substr(0, skip), kSlots, [](unsigned char a, char b) { return std::tolower(a) == b; });
-    if (!named || error != std::errc() || stop != end || host.slots < 1) {
-      throw refuse(fmt::format("expected slots=N with a whole number of 1 or more, found {}",
-                               in_quotes(word)));
+  std::set<std::string> keys;
+  for (std::size_t i = 1; i < words.size(); ++i) {
+    const std::size_t equals = words[i].find('=');
+    std::string key = words[i].substr(0, equals);
+    std::ranges::transform(key, key.begin(), [](unsigned char c) { return std::tolower(c); });
+    const std::string value = equals == std::string::npos ? "" : words[i].substr(equals + 1);
+    const bool is_new = keys.insert(key).second;
+    if (is_new && key == "slots") {
+      host.slots = parse_slots(value, words[i]);
+    } else if (is_new && key == "devices") {
+      host.devices = parse_devices(value, words[i]);
+    } else if (is_new && key == "program" && value.starts_with('/')) {
+      host.program = value;
+    } else {
+      throw refuse(fmt::format("expected slots=N, devices=A,B or program=/PATH, found {}{}",
+                               in_quotes(words[i]), i > 1 ? " too" : ""));
     }
   }
   return host;
+}
+
+// Adds the line's host, if it has one, and counts its slots.
+bool add_host(const std::string& line, std::vector<Host>& hosts, int& slots) {
+  const std::vector<std::string> words = host_words(line);
+  if (words.empty()) {
+    return false;
+  }
+  hosts.push_back(parse_host(with_named_slots(words)));
+  if (hosts.back().slots > kMaxTotalSlots - slots) {
+    throw Error(ErrorCode::kBadFile,
+                fmt::format("the hosts have more than {} slots in all; list fewer",
+                            format_count(kMaxTotalSlots)));
+  }
+  slots += hosts.back().slots;
+  return true;
 }
 
 }  // namespace
@@ -151,22 +201,13 @@ std::vector<Host> parse_hosts(const std::string& bytes, const std::string& file)
   std::istringstream lines(decode_text(bytes, file));
   for (std::string line; std::getline(lines, line);) {
     ++number;
-    const std::vector<std::string> words = host_words(line);
-    if (words.empty()) {
-      continue;
-    }
     try {
-      hosts.push_back(parse_host(with_named_slots(words)));
+      if (!add_host(line, hosts, slots)) {
+        continue;
+      }
     } catch (Error& error) {
       throw error.in_file(file, number);
     }
-    if (hosts.back().slots > kMaxTotalSlots - slots) {
-      throw Error(ErrorCode::kBadFile,
-                  fmt::format("the hosts have more than {} slots in all; list fewer",
-                              format_count(kMaxTotalSlots)))
-          .in_file(file, number);
-    }
-    slots += hosts.back().slots;
     if (!names.insert(hosts.back().name).second) {
       throw Error(ErrorCode::kBadFile,
                   fmt::format("the host {} is listed twice; list it once with slots=N",
@@ -176,6 +217,22 @@ std::vector<Host> parse_hosts(const std::string& bytes, const std::string& file)
   }
   if (hosts.empty()) {
     throw Error(ErrorCode::kBadFile, "expected one host per line, found none").in_file(file);
+  }
+  return hosts;
+}
+
+std::vector<Host> parse_host_lines(const std::vector<std::string>& lines) {
+  std::vector<Host> hosts;
+  int slots = 0;
+  for (const std::string& line : lines) {
+    try {
+      add_host(line, hosts, slots);
+    } catch (const Error& error) {
+      throw Error(ErrorCode::kInvalidArgument, "hosts: " + error.message());
+    }
+  }
+  if (hosts.empty()) {
+    throw Error(ErrorCode::kInvalidArgument, "hosts: expected at least one host, found none");
   }
   return hosts;
 }

@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "millrace/base/cores.h"
+#include "millrace/base/port_range.h"
 #include "millrace/launch/attempt.h"
 #include "millrace/launch/child.h"
 #include "millrace/launch/find_world.h"
@@ -22,8 +23,9 @@ namespace {
 constexpr int kMaxPortTries = 5;
 
 int random_store_port() {
+  const PortRange range = allowed_ports().value_or(PortRange{kFirstStorePort, kLastStorePort});
   std::random_device random;
-  return std::uniform_int_distribution<int>(kFirstStorePort, kLastStorePort)(random);
+  return std::uniform_int_distribution<int>(range.first, range.last)(random);
 }
 
 // Whether the rendezvous was rejected because something else listens on the port.

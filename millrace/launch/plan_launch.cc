@@ -88,7 +88,41 @@ void check_hosts_of_mpirun(const std::vector<Host>& hosts, const std::string& fi
   }
 }
 
+void check_hosts_of_run(const std::vector<Host>& hosts, const std::string& file) {
+  for (const Host& host : hosts) {
+    if (!host.devices.empty() || !host.program.empty()) {
+      throw wrong(fmt::format("devices= and program= apply only to `millrace run` and "
+                              "parallelize; remove them from the line of {}",
+                              in_quotes(host.name)))
+          .in_file(file);
+    }
+  }
+}
+
 }  // namespace
+
+void check_launch_options(const LaunchOptions& args, const WorldPlace& place) {
+  if (!args.env.empty() && args.hosts.empty()) {
+    throw wrong("--env needs --hosts; local processes inherit the whole environment");
+  }
+  if (place.num_processes > 1 && !args.hosts.empty()) {
+    throw wrong(fmt::format(
+        "--hosts starts processes, but this is already one of {} that {} started; use either "
+        "--hosts or that launcher",
+        place.num_processes, place.started_by.empty() ? "somebody" : place.started_by));
+  }
+}
+
+void read_remote_settings(const LaunchOptions& args, const GetVariable& get, LaunchPlan& plan) {
+  const char* port = get("MASTER_PORT");
+  plan.store_port = remote_port(port == nullptr ? "" : port);
+  if (const char* shell = get("MILLRACE_SSH"); shell != nullptr && *shell != '\0') {
+    plan.remote_shell = shell;
+  }
+  for (const std::string& argument : args.env) {
+    plan.variables.push_back(chosen_variable(argument, get));
+  }
+}
 
 std::optional<LaunchPlan> plan_launch(const LaunchOptions& args, std::optional<int> num_workers,
                                       const GetVariable& get, const RestartPolicy& restart) {
@@ -96,17 +130,9 @@ std::optional<LaunchPlan> plan_launch(const LaunchOptions& args, std::optional<i
     // Started by our launcher. After a restart the world may be smaller than `args` says.
     return std::nullopt;
   }
-  if (!args.env.empty() && args.hosts.empty()) {
-    throw wrong("--env needs --hosts; local processes inherit the whole environment");
-  }
   const WorldPlace place = find_world({args.backend, args.processes.value_or(0)}, get);
+  check_launch_options(args, place);
   if (place.num_processes > 1) {
-    if (!args.hosts.empty()) {
-      throw wrong(fmt::format(
-          "--hosts starts processes, but this is already one of {} that {} started; use either "
-          "--hosts or that launcher",
-          place.num_processes, place.started_by.empty() ? "somebody" : place.started_by));
-    }
     try {
       check_workers(num_workers.value_or(place.num_processes), place.num_processes);
     } catch (const Error& error) {
@@ -121,17 +147,11 @@ std::optional<LaunchPlan> plan_launch(const LaunchOptions& args, std::optional<i
     plan.hosts = parse_hosts(read_file(args.hosts), args.hosts);
     plan.num_processes = args.processes.value_or(total_slots(plan.hosts));
     place_on_hosts(plan.hosts, plan.num_processes);  // refuses what does not fit
-    const char* port = get("MASTER_PORT");
-    plan.store_port = remote_port(port == nullptr ? "" : port);
+    check_hosts_of_run(plan.hosts, args.hosts);
     if (args.backend == "mpi") {
       check_hosts_of_mpirun(plan.hosts, args.hosts);
     }
-    if (const char* shell = get("MILLRACE_SSH"); shell != nullptr && *shell != '\0') {
-      plan.remote_shell = shell;
-    }
-    for (const std::string& argument : args.env) {
-      plan.variables.push_back(chosen_variable(argument, get));
-    }
+    read_remote_settings(args, get, plan);
   } else {
     plan.num_processes = args.processes.value_or(1);
     if (plan.num_processes == 1) {

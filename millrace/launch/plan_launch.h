@@ -17,4 +17,11 @@ namespace millrace {
 std::optional<LaunchPlan> plan_launch(const LaunchOptions& args, std::optional<int> num_workers,
                                       const GetVariable& get, const RestartPolicy& restart = {});
 
+// Throws Error(kInvalidArgument) for variables without hosts, and for hosts if this process's
+// `place` is already part of a world.
+void check_launch_options(const LaunchOptions& args, const WorldPlace& place);
+
+// Sets the plan's port, remote shell and variables, which apply to other hosts.
+void read_remote_settings(const LaunchOptions& args, const GetVariable& get, LaunchPlan& plan);
+
 }  // namespace millrace

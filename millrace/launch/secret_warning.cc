@@ -5,7 +5,6 @@
 #include "millrace/launch/find_world.h"
 
 namespace millrace {
-namespace {
 
 std::string secret_remedy(std::string_view started_by) {
   const std::string start =
@@ -23,8 +22,6 @@ std::string secret_remedy(std::string_view started_by) {
       "run `openssl rand -hex 32` once, and `export {}=ITS_OUTPUT` before starting {}",
       kSecretVariable, started_by == "torchrun" ? "torchrun on each host" : "each process");
 }
-
-}  // namespace
 
 std::string secret_warning(std::string_view started_by) {
   return "warning: anybody can join this job; " + secret_remedy(started_by);

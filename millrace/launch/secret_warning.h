@@ -10,4 +10,7 @@ namespace millrace {
 // One line, with the remedy for this WorldPlace::started_by.
 std::string secret_warning(std::string_view started_by);
 
+// How to give the job a secret under that launcher.
+std::string secret_remedy(std::string_view started_by);
+
 }  // namespace millrace

@@ -1,8 +1,10 @@
 #include "millrace/launch/start_process.h"
 
 #include <fmt/format.h>
+#include <sys/wait.h>
 #include <unistd.h>
 
+#include <csignal>
 #include <filesystem>
 #include <random>
 #include <string_view>
@@ -25,6 +27,110 @@ std::string assignment(const char* name, const T& value) {
 
 }  // namespace
 
+void LaunchedChild::forward_lines() {
+  for (LineForwarder& forwarder : lines) {
+    forwarder.forward();
+  }
+}
+
+std::optional<int> LaunchedChild::reap() {
+  siginfo_t info = {};
+  if (!running() ||
+      ::waitid(P_PID, static_cast<id_t>(end.pid), &info, WEXITED | WNOHANG | WNOWAIT) != 0 ||
+      info.si_pid == 0) {
+    return std::nullopt;
+  }
+  // Until it is reaped, its group's number cannot be reused.
+  ::kill(-end.pid, SIGKILL);
+  int status = 0;
+  ::waitpid(end.pid, &status, 0);
+  forward_lines();  // its last board line
+  return status;
+}
+
+void LaunchedChild::set_end(int wait_status) {
+  using enum ProcessEnd::How;
+  end.how = WIFSIGNALED(wait_status) ? kSignal : kStatus;
+  end.value = WIFSIGNALED(wait_status) ? WTERMSIG(wait_status) : WEXITSTATUS(wait_status);
+  if (end.by_ssh && end.how == kStatus && end.value > 128 && end.value < 128 + NSIG &&
+      !is_drained_status(end.value)) {
+    end.how = kSignal;  // as the remote shell reports it
+    end.value -= 128;
+  }
+}
+
+void LaunchedChild::kill_and_reap() {
+  if (running()) {
+    ::kill(-end.pid, SIGKILL);
+    int status = 0;
+    ::waitpid(end.pid, &status, 0);
+    set_end(status);
+  }
+}
+
+LaunchedChild start_process(const ProcessRequest& request, JobBoard& board) {
+  const bool remote = !request.host.empty();
+  const int process = request.process;
+  LaunchedChild child;
+  child.end.process = process;
+  child.end.by_ssh = remote;
+  child.end.host = remote ? request.host : own_host_name();
+  std::vector<std::string> variables = request.variables;
+  variables.push_back(request.shares_board ? assignment(kBoardVariable, board.fd())
+                                           : assignment(kBoardLinesVariable, 1));
+  ChildRequest started;
+  Pipe commands;
+  if (remote) {
+    started.program = find_in_path(request.remote_shell);
+    started.argv = {request.remote_shell, "-o", "BatchMode=yes", request.host,
+                    remote_command(request.folder, variables, request.program,
+                                   {request.argv.begin() + 1, request.argv.end()})};
+    started.environment = environment_with({});
+    commands = make_pipe();
+    set_nonblocking(commands.write);
+    const std::string line = request.secret + "\n";
+    const ssize_t written = ::write(commands.write.get(), line.data(), line.size());
+    MILLRACE_CHECK(written == std::ssize(line));  // the pipe is empty
+    started.input_fd = commands.read.get();
+  } else {
+    started.program = request.program;
+    started.argv = request.argv;
+    variables.push_back(assignment(kSecretVariable, request.secret));
+    started.environment = environment_with(variables);
+    started.inherited_fd = request.shares_board ? board.fd() : -1;
+  }
+  const auto takes_line = [&board, report = child.report.get(), process, secret = request.secret,
+                           hides_line = request.hides_line](std::string_view& line) {
+    // A remote shell with a terminal echoes its input.
+    return line.starts_with(secret) || report->take(line) ||
+           take_board_line(line, board, process) || (hides_line && hides_line(line));
+  };
+  std::vector<Descriptor> theirs;
+  const auto forward = [&](int& fd, int target) {
+    Pipe pipe = make_pipe();
+    fd = pipe.write.get();
+    theirs.push_back(std::move(pipe.write));
+    child.lines.emplace_back(std::move(pipe.read), target,
+                             process > 0 ? fmt::format("process {}: ", process) : "", takes_line);
+  };
+  if (process > 0 || remote) {
+    forward(started.output_fd, process == 0 ? STDOUT_FILENO : STDERR_FILENO);
+    forward(started.error_fd, STDERR_FILENO);
+  }
+  child.end.pid = start_child(started);
+  child.commands = std::move(commands.write);
+  return child;
+}
+
+std::vector<std::string> place_variables(const WorldPlace& place) {
+  return {assignment(kJobVariable, place.job_id),
+          assignment(kProcessVariable, place.process),
+          assignment(kProcessesVariable, place.num_processes),
+          assignment(kLocalProcessVariable, place.local_process),
+          assignment(kStoreVariable, fmt::format("{}:{}", place.store_host, place.store_port)),
+          assignment(kEngineVariable, place.engine)};
+}
+
 std::string random_launch_id() {
   std::random_device random;
   return fmt::format("{:08x}{:08x}", random(), random());
@@ -32,91 +138,46 @@ std::string random_launch_id() {
 
 ProcessStarter::ProcessStarter(const LaunchPlan& plan, const LaunchAttempt& attempt,
                                JobBoard& board)
-    : plan_(plan),
-      board_(board),
-      secret_(random_token()),
-      job_variables_{assignment(kJobVariable, random_launch_id())} {
+    : plan_(plan), board_(board), secret_(random_token()), job_id_(random_launch_id()) {
   if (!plan.hosts.empty()) {
     places_ = place_on_hosts(plan.hosts, plan.num_processes);
     remote_variables_ = forwarded_variables(plan.variables);
   }
   if (!attempt.launch_id.empty()) {
-    job_variables_.insert(job_variables_.end(),
-                          {assignment(kLaunchIdVariable, attempt.launch_id),
-                           assignment(kRestartsVariable, attempt.restarts),
-                           assignment(kRestartCauseVariable, attempt.cause),
-                           assignment(kWorkersLeftVariable, attempt.workers)});
+    attempt_variables_ = {assignment(kLaunchIdVariable, attempt.launch_id),
+                          assignment(kRestartsVariable, attempt.restarts),
+                          assignment(kRestartCauseVariable, attempt.cause),
+                          assignment(kWorkersLeftVariable, attempt.workers)};
   }
-}
-
-std::vector<std::string> ProcessStarter::variables_of(int process) const {
-  const bool remote = !places_.empty();
-  std::string store = "127.0.0.1:0";
-  if (remote) {
-    const std::string& first = places_[0].host;
-    store = fmt::format("{}:{}", first.substr(first.find('@') + 1), plan_.store_port);
-  }
-  // Of two with one name, the remote `env` keeps the later.
-  std::vector<std::string> variables = remote_variables_;
-  variables.insert(variables.end(), job_variables_.begin(), job_variables_.end());
-  variables.insert(
-      variables.end(),
-      {assignment(kProcessVariable, process), assignment(kProcessesVariable, plan_.num_processes),
-       assignment(kLocalProcessVariable, remote ? places_[process].local_process : process),
-       assignment(kStoreVariable, store), assignment(kEngineVariable, plan_.engine),
-       remote ? assignment(kBoardLinesVariable, 1) : assignment(kBoardVariable, board_.fd())});
-  return variables;
 }
 
 LaunchedChild ProcessStarter::start(int process) const {
-  const bool remote = !places_.empty();
-  LaunchedChild child;
-  child.end.process = process;
-  child.end.by_ssh = remote;
-  child.end.host = remote ? places_[process].host : own_host_name();
-  ChildRequest request;
-  Pipe commands;
-  if (remote) {
-    request.program = find_in_path(plan_.remote_shell);
-    request.argv = {plan_.remote_shell, "-o", "BatchMode=yes", child.end.host,
-                    remote_command(std::filesystem::current_path().string(), variables_of(process),
-                                   plan_.program, {plan_.argv.begin() + 1, plan_.argv.end()})};
-    request.environment = environment_with({});
-    commands = make_pipe();
-    set_nonblocking(commands.write);
-    const std::string line = secret_ + "\n";
-    const ssize_t written = ::write(commands.write.get(), line.data(), line.size());
-    MILLRACE_CHECK(written == std::ssize(line));  // the pipe is empty
-    request.input_fd = commands.read.get();
-  } else {
-    request.program = plan_.program;
-    request.argv = plan_.argv;
-    std::vector<std::string> variables = variables_of(process);
-    variables.push_back(assignment(kSecretVariable, secret_));
-    request.environment = environment_with(variables);
-    request.inherited_fd = board_.fd();
+  WorldPlace place;
+  place.process = process;
+  place.num_processes = plan_.num_processes;
+  place.local_process = process;
+  place.engine = plan_.engine;
+  place.store_host = "127.0.0.1";
+  place.job_id = job_id_;
+  ProcessRequest request;
+  request.process = process;
+  request.program = plan_.program;
+  request.argv = plan_.argv;
+  request.secret = secret_;
+  request.shares_board = places_.empty();
+  if (!places_.empty()) {
+    const std::string& first = places_[0].host;
+    place.store_host = first.substr(first.find('@') + 1);
+    place.store_port = plan_.store_port;
+    place.local_process = places_[process].local_process;
+    request.host = places_[process].host;
+    request.remote_shell = plan_.remote_shell;
+    request.folder = std::filesystem::current_path().string();
   }
-  std::vector<Descriptor> theirs;
-  const auto forward = [&](int& fd, int target) {
-    Pipe pipe = make_pipe();
-    fd = pipe.write.get();
-    theirs.push_back(std::move(pipe.write));
-    child.lines.emplace_back(std::move(pipe.read), target,
-                             process > 0 ? fmt::format("process {}: ", process) : "",
-                             [board = &board_, report = child.report.get(), process,
-                              secret = secret_](std::string_view& line) {
-                               // A remote shell with a terminal echoes its input.
-                               return line.starts_with(secret) || report->take(line) ||
-                                      take_board_line(line, *board, process);
-                             });
-  };
-  if (process > 0 || remote) {
-    forward(request.output_fd, process == 0 ? STDOUT_FILENO : STDERR_FILENO);
-    forward(request.error_fd, STDERR_FILENO);
+  for (const auto& some : {remote_variables_, attempt_variables_, place_variables(place)}) {
+    request.variables.insert(request.variables.end(), some.begin(), some.end());
   }
-  child.end.pid = start_child(request);
-  child.commands = std::move(commands.write);
-  return child;
+  return start_process(request, board_);
 }
 
 LaunchedChild ProcessStarter::start_mpirun() const {
@@ -128,12 +189,13 @@ LaunchedChild ProcessStarter::start_mpirun() const {
   mpirun.program = plan_.program;
   mpirun.arguments = {plan_.argv.begin() + 1, plan_.argv.end()};
   mpirun.variables = remote_variables_;
-  std::vector<std::string> variables = job_variables_;
+  std::vector<std::string> variables = attempt_variables_;
+  variables.push_back(assignment(kJobVariable, job_id_));
   if (places_.empty()) {  // local processes inherit mpirun's environment
     variables.push_back(
         fmt::format("{}=/proc/{}/fd/{}", kBoardPathVariable, ::getpid(), board_.fd()));
   } else {
-    for (const std::string& variable : job_variables_) {
+    for (const std::string& variable : variables) {
       mpirun.variables.emplace_back(variable_name(variable));
     }
   }

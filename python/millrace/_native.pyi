@@ -42,6 +42,13 @@ def release_mapped_memory() -> None: ...
 
 _CallGraphs = tuple[str, list[int]]
 
+class WorldPlace:
+    def __init__(
+        self, num_processes: int, address: str, port: int, secret: str, listener_fd: int, /
+    ) -> None: ...
+    @property
+    def num_processes(self) -> int: ...
+
 class ExecutionPath:
     TRAINER: ExecutionPath
     FALLBACK: ExecutionPath

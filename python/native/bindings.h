@@ -16,6 +16,7 @@ namespace py = pybind11;
 
 void bind_calls(py::module_& module);
 void bind_devices(py::module_& module);
+void bind_hosts(py::module_& module);
 void bind_layout(py::module_& module);
 void bind_model(py::module_& module);
 void bind_trainer(py::module_& module);

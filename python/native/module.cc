@@ -110,6 +110,7 @@ PYBIND11_MODULE(_native, module) {
   millrace::bind_layout(module);
   millrace::bind_calls(module);
   millrace::bind_devices(module);
+  millrace::bind_hosts(module);
   millrace::bind_launchers_and_cores(module);
   millrace::bind_model(module);
   millrace::bind_trainer(module);

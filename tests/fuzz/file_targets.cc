@@ -62,7 +62,8 @@ void parse_and_place_hosts(const std::string& input) {
 }
 
 std::vector<std::string> hosts_seeds() {
-  return {"# two hosts\nalpha slots=2\nuser@beta  # one slot\n", widened("alpha\r\nbeta\r\n", 2)};
+  return {"# two hosts\nalpha slots=2\nuser@beta  # one slot\n",
+          "alpha devices=cuda:0,cuda:1 program=/bin/millrace\n", widened("alpha\r\nbeta\r\n", 2)};
 }
 
 void parse_idx(const std::string& input) {

@@ -151,5 +151,11 @@ TEST(PlanLaunchTest, WhatCannotBeIsRefusedWithWhatToDo) {
   EXPECT_EQ(planned(args, 4)->engine, "mpi");
 }
 
+TEST(PlanLaunchTest, ARunRejectsWhatOnlyTheWorkersOfAScriptUse) {
+  const TemporaryFolder folder;
+  const std::string hosts = folder.write("hosts", "a\nb devices=cuda:0\n");
+  EXPECT_THAT(refusal({.hosts = hosts}, 2), HasSubstr("only to `millrace run`"));
+}
+
 }  // namespace
 }  // namespace millrace

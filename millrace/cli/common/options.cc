@@ -37,10 +37,30 @@ std::optional<std::string> answer_at_once(int argc, char** argv) {
   return std::nullopt;
 }
 
+// The number of arguments that are Millrace's. Under `run`, those after the script's name are not.
+int count_own_arguments(int argc, char** argv) {
+  int i = argc > 1 && std::string_view(argv[1]) == "--json" ? 2 : 1;
+  if (i >= argc || std::string_view(argv[i]) != "run") {
+    return argc;
+  }
+  for (++i; i < argc; ++i) {
+    const std::string_view argument = argv[i];
+    if (argument == "--hosts" || argument == "--processes" || argument == "--env") {
+      ++i;
+    } else if (argument == "-" || !argument.starts_with('-')) {
+      return i + 1;
+    }
+  }
+  return argc;
+}
+
 }  // namespace
 
 Options parse(int argc, char** argv, std::optional<int>& exit_status) {
   Options options;
+  const int num_own = count_own_arguments(argc, argv);
+  options.script.arguments.assign(argv + num_own, argv + argc);
+  argc = num_own;
   const bool json = has_argument(argc, argv, "--json");
   const int status = guarded(json, [&] {
     if (const std::optional<std::string> text = answer_at_once(argc, argv)) {
@@ -96,6 +116,7 @@ bool needs_torch(const Options& options) {
     case Command::kSimulate:
     case Command::kReport:
     case Command::kReplay:
+    case Command::kRun:
       return false;
   }
   return false;

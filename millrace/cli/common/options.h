@@ -170,8 +170,16 @@ struct DoctorArgs {
   int workers = 2;
   std::string output = "cluster.toml";
   bool self_test = false;
-  std::string device{};  // empty: cuda
-  std::string check{};   // empty: all
+  std::string device{};    // empty: cuda
+  std::string check{};     // empty: all
+  LaunchOptions launch{};  // with `hosts`: check those instead of this machine
+};
+
+struct ScriptArgs {
+  LaunchOptions launch;
+  bool is_module = false;  // -m
+  std::string script;
+  std::vector<std::string> arguments;  // the script's
 };
 
 // A command that a method has added (cli/method_command.h), and its arguments.
@@ -200,6 +208,7 @@ enum class Command {
   kExport,
   kPredict,
   kTune,
+  kRun,
   kOfMethod
 };
 
@@ -224,6 +233,7 @@ struct Options {
   ExportArgs export_weights;
   PredictArgs predict;
   TuneArgs tune;
+  ScriptArgs script;
   MethodCall method;
 };
 

@@ -43,6 +43,7 @@ std::vector<OverviewSection> builtin_sections() {
             {"tune", "search for faster matrix product and convolution schedules"}}},
           {"Train and analyze",
            {{"train", "profile, plan and train a model"},
+            {"run", "run a Python script with workers on several hosts"},
             {"verify", "compare loss and gradients with a sequential reference"},
             {"compare", "compare step times, or the time to reach an accuracy"},
             {"eval", "evaluate a checkpoint on its test set"},

@@ -198,6 +198,7 @@ Subcommands::Subcommands(CommandParser& parser, Options& options)
   add_schedule_and_simulate();
   add_report_and_replay();
   add_training();
+  add_script();
   add_profile_and_tune();
   add_saved_run_commands();
   add_doctor();
@@ -431,6 +432,24 @@ void Subcommands::add_training() {
   add_until(compare, options_.until);
 }
 
+void Subcommands::add_script() {
+  ScriptArgs& script = options_.script;
+  add(Command::kRun, "run",
+      "Run a Python script once, with workers that hold parts of its parallelized models.\n"
+      "Under torchrun, srun or mpirun, process 0 runs the script and the others are its workers.",
+      "millrace run --hosts hosts.txt tune.py --epochs 3\n  millrace run --processes 3 -m tune")
+      .positional("SCRIPT", script.script, "Python file; all later arguments are passed to it")
+      .flag("-m,--module", script.is_module, "SCRIPT names a module, as in `python -m`")
+      .count("--processes", script.launch.processes,
+             "number of processes, the script's included; default: one per slot of --hosts, or the "
+             "world size set by torchrun, mpirun or Slurm")
+      .text("--hosts", script.launch.hosts, "FILE",
+            "start the workers over ssh; one host per line, optionally with slots=N, "
+            "devices=cuda:0,cuda:1 or program=PATH")
+      .texts("--env", script.launch.env, "NAME[=VALUE]",
+             "with --hosts: pass an environment variable to every worker; may be repeated");
+}
+
 void Subcommands::add_profile_and_tune() {
   Subcommand& profile =
       add(Command::kProfile, "profile", "Measure the time and memory of each layer of a model",
@@ -510,7 +529,16 @@ void Subcommands::add_doctor() {
             "train small models on a GPU, and compare the results with the CPU's")
       .text("--device", options_.doctor.device, "NAME",
             "for --self-test: cuda (the default), cuda:N or cpu")
-      .text("--check", options_.doctor.check, "NAME", "for --self-test: run only this check");
+      .text("--check", options_.doctor.check, "NAME", "for --self-test: run only this check")
+      .text("--hosts", options_.doctor.launch.hosts, "FILE",
+            "instead, check ssh, versions, ports, memory and GPUs of the hosts in this file")
+      .excludes("--measure")
+      .excludes("--self-test")
+      .excludes("--device")
+      .excludes("--check")
+      .texts("--env", options_.doctor.launch.env, "NAME[=VALUE]",
+             "with --hosts: pass an environment variable to every worker; may be repeated")
+      .needs("--hosts");
 }
 
 void Subcommands::add_bench() {

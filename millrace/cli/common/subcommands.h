@@ -32,6 +32,7 @@ class Subcommands {
   void add_schedule_and_simulate();
   void add_report_and_replay();
   void add_training();
+  void add_script();
   void add_profile_and_tune();
   void add_saved_run_commands();
   void add_doctor();

@@ -15,7 +15,12 @@ int run_eval(const EvalArgs& args, Output& output);
 int run_export(const ExportArgs& args, Output& output);
 int run_predict(const PredictArgs& args, Output& output);
 int run_doctor(const DoctorArgs& args, Output& output);
+int run_doctor_hosts(const DoctorArgs& args, Output& output);
 int run_self_test(const DoctorArgs& args, Output& output);
 int run_method_command(const MethodCall& call, Output& output);  // a TORCH_COMMAND
+
+// The processes that `millrace run` and parallelize(hosts=...) start.
+int run_worker(const std::vector<std::string>& devices);
+int run_supervisor(const std::string& request_json);  // prints its own errors
 
 }  // namespace millrace::cli

@@ -146,6 +146,9 @@ void measure(const DoctorArgs& args, const std::string& machine,
 }  // namespace
 
 int run_doctor(const DoctorArgs& args, Output& output) {
+  if (!args.launch.hosts.empty()) {
+    return run_doctor_hosts(args, output);
+  }
   if (args.self_test && !args.measure) {
     return run_self_test(args, output);
   }

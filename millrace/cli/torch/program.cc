@@ -12,6 +12,8 @@
 #include "millrace/cli/commands.h"
 #include "millrace/cli/common/options.h"
 #include "millrace/cli/torch/commands.h"
+#include "millrace/launch/run_script.h"
+#include "millrace/launch/worker_processes.h"
 #include "millrace/report/output.h"
 
 namespace millrace {
@@ -53,12 +55,22 @@ int run_with_torch(const cli::Options& options, Output& output) {
 }  // namespace
 
 int run_program(int argc, char** argv) {
+  const std::string first = argc > 1 ? argv[1] : "";
+  if (first == kWorkerCommand) {
+    return guarded(false, [&] { return cli::run_worker({argv + 2, argv + argc}); });
+  }
+  if (first == kSupervisorCommand && argc == 3) {
+    return guarded(false, [&] { return cli::run_supervisor(argv[2]); });
+  }
   std::optional<int> exit_status;
   const cli::Options options = cli::parse(argc, argv, exit_status);
   if (exit_status) {
     return *exit_status;
   }
   return guarded(options.json, [&] {
+    if (options.command == cli::Command::kRun) {
+      return cli::run_script_command(options, kThisProgram);
+    }
     update_catalog();
     Output output(options.json);
     if (!needs_torch(options)) {

@@ -10,11 +10,10 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/launch/environment.h"
 
 namespace millrace::cli {
 namespace {
-
-constexpr const char* kInterpreterVariable = "MILLRACE_INTERPRETER";
 
 // The script prints its finding as the last line, and ends itself at a deadline.
 std::string run_python_check(const char* name, const std::string& device) {

@@ -8,6 +8,8 @@
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 #include <utility>
 
+#include "millrace/comm/c10d/gloo_port.h"
+
 namespace millrace {
 namespace {
 
@@ -37,8 +39,12 @@ GlooDevice make_gloo_device(const std::string& address) {
   if (::sigaction(SIGPIPE, nullptr, &action) == 0 && action.sa_handler == SIG_DFL) {
     std::signal(SIGPIPE, SIG_IGN);
   }
+  const std::optional<PortRange> range = allowed_ports();
   try {
-    return c10d::ProcessGroupGloo::createDeviceForHostname(address);
+    return range ? make_gloo_device_in(address, *range)
+                 : c10d::ProcessGroupGloo::createDeviceForHostname(address);
+  } catch (const Error&) {
+    throw;
   } catch (const std::exception& error) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("Gloo cannot listen at {}: {}; name an interface in GLOO_SOCKET_IFNAME",

@@ -52,6 +52,7 @@ class RendezvousServer {
  public:
   RendezvousServer(const WorldPlace& place, const RendezvousOptions& options)
       : place_(place),
+        on_wait_(options.on_wait),
         loopback_only_(is_loopback(place.store_host) && !options.several_hosts),
         listener_(place.listener_fd >= 0 ? TcpSocket(::fcntl(place.listener_fd, F_DUPFD_CLOEXEC, 0))
                                          : TcpSocket::listen(loopback_only_ ? place.store_host : "",
@@ -93,7 +94,14 @@ class RendezvousServer {
     for (const auto& [process, connection] : result_.connections) {
       descriptors.push_back(connection.descriptor());
     }
-    await_descriptors(descriptors, deadline_s - monotonic_s());
+    constexpr double kLookS = 0.05;
+    await_descriptors(descriptors, std::min(deadline_s - monotonic_s(), kLookS));
+    if ((descriptors.front().revents & POLLHUP) != 0) {
+      throw Error(ErrorCode::kPeerLost, "a process failed before all processes had joined");
+    }
+    if (on_wait_) {
+      on_wait_();
+    }
   }
 
   // Closes a connection on which something else than Millrace speaks.
@@ -239,6 +247,7 @@ class RendezvousServer {
   }
 
   const WorldPlace& place_;
+  const std::function<void()> on_wait_;
   const bool loopback_only_;
   TcpSocket listener_;
   std::deque<Applicant> applicants_;  // connected, and not yet admitted

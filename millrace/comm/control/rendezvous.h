@@ -23,6 +23,8 @@ struct RendezvousOptions {
   std::function<int()> find_port{};
   std::string interfaces{};    // the value of GLOO_SOCKET_IFNAME; empty: not set
   bool several_hosts = false;  // known to be so, even if the place names a loopback address
+  // Process 0 calls it several times a second while it waits. It may throw to give up.
+  std::function<void()> on_wait{};
 };
 
 struct Rendezvous {
@@ -37,7 +39,7 @@ struct Rendezvous {
 // timeout. Throws kInvalidArgument for a port that is in use or where another job answers, another
 // secret, two processes of one number, an unknown interface and too low a limit on open files;
 // kUnsupported for an incompatible build of Millrace; kTimeout naming who is missing; kPeerLost if
-// process 0 ends.
+// process 0 ends, or if another process shuts the place's listener down.
 Rendezvous rendezvous(const WorldPlace& place, const RendezvousOptions& options, double timeout_s);
 
 }  // namespace millrace

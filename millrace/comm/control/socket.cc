@@ -20,11 +20,13 @@
 #include <iterator>
 #include <map>
 #include <memory>
+#include <optional>
 #include <string_view>
 #include <system_error>
 
 #include "millrace/base/clock.h"
 #include "millrace/base/error.h"
+#include "millrace/base/port_range.h"
 #include "millrace/base/text.h"
 
 namespace millrace {
@@ -99,6 +101,35 @@ int connect_socket(const TcpSocket& socket, const addrinfo& address, double time
   return error == 0 && to_itself ? ECONNREFUSED : error;
 }
 
+// Not open if the port is in use.
+TcpSocket listen_if_free(const std::string& host, int port) {
+  const std::vector<std::string> hosts =
+      host.empty() ? std::vector<std::string>{"::", "0.0.0.0"} : std::vector<std::string>{host};
+  int error = EADDRNOTAVAIL;
+  for (const std::string& name : hosts) {
+    const AddressList addresses = resolve_host(name, port);
+    for (const addrinfo* each = addresses.get(); each != nullptr; each = each->ai_next) {
+      TcpSocket socket = new_socket(each->ai_family);
+      set_socket_option(socket, SOL_SOCKET, SO_REUSEADDR, 1);
+      if (each->ai_family == AF_INET6) {
+        set_socket_option(socket, IPPROTO_IPV6, IPV6_V6ONLY, 0);
+      }
+      if (::bind(socket.fd(), each->ai_addr, each->ai_addrlen) == 0 &&
+          ::listen(socket.fd(), SOMAXCONN) == 0) {
+        return socket;
+      }
+      error = errno;
+      if (error == EADDRINUSE) {
+        return {};
+      }
+    }
+  }
+  throw Error(ErrorCode::kInvalidArgument,
+              fmt::format("process 0 cannot listen on port {} of {}: {}; check MASTER_ADDR and "
+                          "MASTER_PORT",
+                          port, host.empty() ? "this host" : host, std::strerror(error)));
+}
+
 // By name, for the interfaces that are up.
 std::map<std::string, std::string> interface_addresses() {
   std::map<std::string, std::string> addresses;
@@ -132,34 +163,19 @@ TcpSocket::~TcpSocket() {
 }
 
 TcpSocket TcpSocket::listen(const std::string& host, int port) {
-  const std::vector<std::string> hosts =
-      host.empty() ? std::vector<std::string>{"::", "0.0.0.0"} : std::vector<std::string>{host};
-  int error = EADDRNOTAVAIL;
-  for (const std::string& name : hosts) {
-    const AddressList addresses = resolve_host(name, port);
-    for (const addrinfo* each = addresses.get(); each != nullptr; each = each->ai_next) {
-      TcpSocket socket = new_socket(each->ai_family);
-      set_socket_option(socket, SOL_SOCKET, SO_REUSEADDR, 1);
-      if (each->ai_family == AF_INET6) {
-        set_socket_option(socket, IPPROTO_IPV6, IPV6_V6ONLY, 0);
-      }
-      if (::bind(socket.fd(), each->ai_addr, each->ai_addrlen) == 0 &&
-          ::listen(socket.fd(), SOMAXCONN) == 0) {
-        return socket;
-      }
-      error = errno;
-      if (error == EADDRINUSE) {
-        throw Error(ErrorCode::kInvalidArgument,
-                    fmt::format("port {} of this host is in use, perhaps by another job; set "
-                                "MASTER_PORT to a free port, or let Millrace choose one",
-                                port));
-      }
+  const std::optional<PortRange> range = port == 0 ? allowed_ports() : std::nullopt;
+  for (const int candidate : range ? range->candidates() : std::vector<int>{port}) {
+    if (TcpSocket socket = listen_if_free(host, candidate); socket.is_open()) {
+      return socket;
     }
   }
+  if (range) {
+    throw range->exhausted();
+  }
   throw Error(ErrorCode::kInvalidArgument,
-              fmt::format("process 0 cannot listen on port {} of {}: {}; check MASTER_ADDR and "
-                          "MASTER_PORT",
-                          port, host.empty() ? "this host" : host, std::strerror(error)));
+              fmt::format("port {} of this host is in use, perhaps by another job; set "
+                          "MASTER_PORT to a free port, or let Millrace choose one",
+                          port));
 }
 
 TcpSocket TcpSocket::connect(const std::string& host, int port, double timeout_s,
@@ -204,12 +220,6 @@ double TcpSocket::unacknowledged_s() const {
 void await_descriptors(std::vector<pollfd>& descriptors, double timeout_s) {
   const auto timeout_ms = static_cast<int>(std::ceil(std::clamp(timeout_s, 0.0, 60.0) * 1e3));
   ::poll(descriptors.data(), descriptors.size(), timeout_ms);
-}
-
-bool is_loopback(const std::string& host) {
-  in_addr numeric{};
-  return host == "localhost" || host == "::1" ||
-         (host.starts_with("127.") && ::inet_pton(AF_INET, host.c_str(), &numeric) == 1);
 }
 
 std::string interface_address(const std::string& names) {

@@ -8,6 +8,8 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/base/loopback.h"
+
 namespace millrace {
 
 // Owns a descriptor.
@@ -22,8 +24,8 @@ class TcpSocket {
   }
   ~TcpSocket();
 
-  // Listens at `host`, or on all interfaces if that is empty. Port 0: any free one. Throws
-  // kInvalidArgument.
+  // Listens at `host`, or on all interfaces if that is empty. Port 0: any free one of
+  // allowed_ports(). Throws kInvalidArgument.
   static TcpSocket listen(const std::string& host, int port);
   // One attempt at each address of `host`. If all fail the result is not open, and `problem` says
   // why.
@@ -45,10 +47,6 @@ class TcpSocket {
 
 // poll(); a signal ends it early.
 void await_descriptors(std::vector<pollfd>& descriptors, double timeout_s);
-
-// For "localhost" and numeric addresses. Other names do not count even if they resolve to loopback
-// here, as a host's own name often does.
-bool is_loopback(const std::string& host);
 
 // The address of the first interface in a value of GLOO_SOCKET_IFNAME, IPv4 if it has one. Throws
 // kInvalidArgument unless every interface in the list is up and has an address.

@@ -1,0 +1,103 @@
+// A worker of a script: stands by until the script asks for it, and then serves it.
+#include <fmt/format.h>
+#include <unistd.h>
+
+#include <csignal>
+#include <cstdlib>
+#include <exception>
+
+#include "millrace/base/port_range.h"
+#include "millrace/base/text.h"
+#include "millrace/cli/torch/commands.h"
+#include "millrace/cli/torch/standby.h"
+#include "millrace/launch/plan_workers.h"
+#include "millrace/launch/signals.h"
+#include "millrace/train/membership.h"
+
+namespace millrace {
+
+// The definition in millrace/remote replaces this one when it is linked.
+[[gnu::weak]] void serve_script(const WorldPlace& /*place*/,
+                                const std::vector<std::string>& /*devices*/) {
+  throw Error(ErrorCode::kUnsupported, "this build of Millrace cannot serve a script");
+}
+
+}  // namespace millrace
+
+namespace millrace::cli {
+namespace {
+
+// Returns an address at which this host reaches the supervisor: the one that the launcher named, or
+// the one from which ssh has connected. The supervisor listens already, so one attempt tells.
+std::string reachable_address(const WorldPlace& place) {
+  constexpr double kAttemptS = 8;
+  std::vector<std::string> addresses = {place.store_host};
+  if (const char* ssh = std::getenv("SSH_CONNECTION"); ssh != nullptr && *ssh != '\0') {
+    addresses.push_back(split(ssh, ' ').front());
+  }
+  std::vector<std::string> failures;
+  for (const std::string& address : addresses) {
+    std::string problem;
+    if (TcpSocket::connect(address, place.store_port, kAttemptS, problem).is_open()) {
+      return address;
+    }
+    failures.push_back(fmt::format("{} ({})", address, problem));
+  }
+  throw Error(ErrorCode::kTimeout,
+              fmt::format("it cannot reach port {} of the script's host at {}; {}, or set "
+                          "MASTER_ADDR to an address that it can reach",
+                          place.store_port, join(failures, " or "), firewall_remedy()));
+}
+
+// A worker that is computing, or waiting for another, may not notice that the script has ended.
+void exit_soon() {
+  constexpr unsigned kGraceS = 3;
+  std::signal(SIGALRM, [](int) { ::_exit(0); });
+  ::alarm(kGraceS);
+}
+
+void stand_by_and_serve(WorldPlace place, const std::vector<std::string>& devices) {
+  const bool has_own_launcher = place.started_by == "millrace";
+  if (has_own_launcher && !is_loopback(place.store_host)) {
+    place.store_host = reachable_address(place);
+  }
+  StandbyClient standby(place);
+  // Launchers and schedulers signal every process. The script decides what follows, and needs its
+  // workers to save a checkpoint. A worker that was started by hand can be ended by hand.
+  if (!place.started_by.empty()) {
+    for (const int signal : kStopSignals) {
+      std::signal(signal, SIG_IGN);
+    }
+  }
+  const std::optional<WorldPlace> start = standby.await_script();
+  if (!start) {
+    if (!has_own_launcher) {
+      print_launcher_line(
+          fmt::format("the script ended without using this worker (process {})", place.process));
+    }
+    return;
+  }
+  standby.watch_supervisor(exit_soon);
+  serve_script(*start, devices);
+}
+
+}  // namespace
+
+int run_worker(const std::vector<std::string>& devices) {
+  const WorldPlace place = find_worker_world(std::nullopt, std::getenv);
+  if (place.process == 0) {
+    throw Error(ErrorCode::kInvalidArgument, "workers are started by `millrace run`");
+  }
+  try {
+    stand_by_and_serve(place, devices);
+    return 0;
+  } catch (const std::exception& exception) {
+    const Error error = as_error(exception);
+    if (Membership(place).fail(error)) {
+      return exit_status_of(error);
+    }
+    throw;
+  }
+}
+
+}  // namespace millrace::cli

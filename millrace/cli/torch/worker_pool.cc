@@ -1,0 +1,75 @@
+#include "millrace/cli/torch/worker_pool.h"
+
+#include <fmt/format.h>
+
+#include <utility>
+
+#include "millrace/base/secure_random.h"
+#include "millrace/base/text.h"
+#include "millrace/launch/threads.h"
+
+namespace millrace::cli {
+
+WorkerPool::WorkerPool(const WorkerPlan& plan, const std::function<void()>& on_wait) {
+  const TcpSocket listener =
+      TcpSocket::listen(plan.has_remote_hosts() ? "" : plan.address, plan.port);
+  place_.num_processes = static_cast<int>(plan.processes.size());
+  place_.engine = "gloo";
+  place_.store_host = plan.address;
+  place_.store_port = listener.local_port();
+  place_.job_id = random_launch_id();
+  place_.started_by = "millrace";
+  place_.secret = random_token();
+  place_.join_timeout_s = plan.start_s;
+  place_.listener_fd = listener.fd();
+  set_thread_variables();
+  processes_.emplace(plan, place_);
+  std::vector<std::string> names;
+  for (const PlannedProcess& process : plan.processes) {
+    names.push_back(process.host);
+  }
+  meet(names, on_wait);
+  place_.listener_fd = -1;
+  place_.store_port = plan.port;
+}
+
+WorkerPool::WorkerPool(WorldPlace place, const std::function<void()>& on_wait)
+    : place_(std::move(place)) {
+  meet({}, on_wait);
+}
+
+void WorkerPool::meet(const std::vector<std::string>& names, const std::function<void()>& on_wait) {
+  try {
+    standby_.emplace(place_, names, [this, on_wait] {
+      on_wait();
+      if (processes_) {
+        faults_ = processes_->take_faults();
+      }
+      if (!faults_.empty()) {
+        throw Error(faults_.front().error);
+      }
+    });
+    faults_ = standby_->faults();
+  } catch (const Error& error) {
+    if (faults_.empty() && processes_ && error.code() == ErrorCode::kTimeout) {
+      throw with_message(error,
+                         fmt::format("{} The hosts of the processes are {}; if one is slow to "
+                                     "start, raise {}",
+                                     error.message(), join(names, ", "), kJoinTimeoutVariable));
+    }
+    if (faults_.empty()) {
+      throw;
+    }
+  }
+}
+
+void WorkerPool::stop() {
+  constexpr double kGraceS = 1;
+  const bool have_met = standby_.has_value();
+  standby_.reset();
+  if (processes_) {
+    processes_->stop(have_met ? kGraceS : 0);
+  }
+}
+
+}  // namespace millrace::cli

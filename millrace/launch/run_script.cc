@@ -1,0 +1,133 @@
+#include "millrace/launch/run_script.h"
+
+#include <fmt/format.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <array>
+#include <cstdio>
+#include <cstdlib>
+#include <optional>
+
+#include "millrace/base/document.h"
+#include "millrace/base/error.h"
+#include "millrace/base/value_list.h"
+#include "millrace/launch/child.h"
+#include "millrace/launch/environment.h"
+#include "millrace/launch/find_world.h"
+#include "millrace/launch/first_cause.h"
+#include "millrace/launch/plan_launch.h"
+#include "millrace/launch/start_process.h"
+
+namespace millrace {
+namespace {
+
+constexpr auto kLauncherNames = std::to_array<std::string_view>({"RANK",
+                                                                 "WORLD_SIZE",
+                                                                 "LOCAL_RANK",
+                                                                 "LOCAL_WORLD_SIZE",
+                                                                 "GROUP_RANK",
+                                                                 "GROUP_WORLD_SIZE",
+                                                                 "NODE_RANK",
+                                                                 "ROLE_RANK",
+                                                                 "ROLE_NAME",
+                                                                 "ROLE_WORLD_SIZE",
+                                                                 "MASTER_ADDR",
+                                                                 "MASTER_PORT",
+                                                                 "SLURM_PROCID",
+                                                                 "SLURM_LOCALID",
+                                                                 "SLURM_NODEID",
+                                                                 "SLURM_NPROCS",
+                                                                 "SLURM_GTIDS",
+                                                                 "SLURM_TASK_PID",
+                                                                 "SLURM_TASKS_PER_NODE",
+                                                                 kProcessVariable,
+                                                                 kProcessesVariable,
+                                                                 kLocalProcessVariable,
+                                                                 kJobVariable,
+                                                                 kStoreVariable,
+                                                                 kEngineVariable,
+                                                                 kSecretVariable,
+                                                                 kSupervisorVariable,
+                                                                 kInterpreterVariable});
+constexpr auto kLauncherPrefixes =
+    std::to_array<std::string_view>({"TORCHELASTIC_", "SLURM_NTASKS", "SLURM_STEP", "OMPI_", "PMI_",
+                                     "PMIX_", "MPI_LOCAL", "MV2_COMM_WORLD_"});
+
+// Returns the supervisor's exit status if it has failed. It bounds its own waits.
+std::optional<int> start_supervisor(const LaunchOptions& options, const std::string& socket,
+                                    const std::string& program, bool json) {
+  Value request = Value::map();
+  request.set("script", Value::of(::getpid()));
+  request.set("socket", Value::of(socket));
+  request.set("json", Value::of(json));
+  request.set("file", Value::of(options.hosts));
+  request.set("env", value_list(options.env));
+  set_if_given(request, "processes", options.processes);
+  Pipe answer = make_pipe();
+  const pid_t pid = start_child({.program = program,
+                                 .argv = {"millrace", kSupervisorCommand, to_json(request, -1)},
+                                 .environment = environment_with({}),
+                                 .output_fd = answer.write.get()});
+  answer.write.close();
+  std::string line;
+  for (char c = 0; c != '\n' && ::read(answer.read.get(), &c, 1) == 1;) {
+    line += c;
+  }
+  if (line == "ready\n") {
+    return std::nullopt;
+  }
+  std::fputs(line.c_str(), stdout);  // the error, under --json
+  int status = 0;
+  ::waitpid(pid, &status, 0);
+  if (WIFSIGNALED(status)) {
+    throw Error(ErrorCode::kInternal, fmt::format("the workers' supervisor was killed by {}",
+                                                  describe_kill(WTERMSIG(status))));
+  }
+  return WEXITSTATUS(status);
+}
+
+void unset_launcher_variables() {
+  for (const std::string& variable : environment_with({})) {
+    if (const std::string name(variable_name(variable)); is_launcher_variable(name)) {
+      ::unsetenv(name.c_str());
+    }
+  }
+}
+
+}  // namespace
+
+bool is_launcher_variable(std::string_view name) {
+  const auto begins_name = [name](std::string_view prefix) { return name.starts_with(prefix); };
+  return std::ranges::count(kLauncherNames, name) > 0 ||
+         std::ranges::any_of(kLauncherPrefixes, begins_name);
+}
+
+bool is_launched_as_worker(const LaunchOptions& options) {
+  const WorldPlace place = find_launcher(std::getenv);
+  check_launch_options(options, place);
+  return place.process > 0;
+}
+
+int run_script(const LaunchOptions& options, const std::vector<std::string>& arguments,
+               const std::string& torch_program, bool json) {
+  const char* interpreter = std::getenv(kInterpreterVariable);
+  std::vector<std::string> command = {interpreter == nullptr ? "python3" : interpreter};
+  command.insert(command.end(), arguments.begin(), arguments.end());
+  const bool has_workers = !options.hosts.empty() || options.processes.value_or(1) > 1 ||
+                           find_launcher(std::getenv).num_processes > 1;
+  const std::string socket = "millrace-" + random_launch_id();
+  if (has_workers) {
+    if (const std::optional<int> status = start_supervisor(options, socket, torch_program, json)) {
+      return *status;
+    }
+  }
+  unset_launcher_variables();
+  if (has_workers) {
+    ::setenv(kSupervisorVariable, fmt::format("{}:{}", ::getpid(), socket).c_str(), 1);
+  }
+  replace_process(command.front(), command);
+}
+
+}  // namespace millrace

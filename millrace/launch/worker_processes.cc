@@ -1,0 +1,207 @@
+#include "millrace/launch/worker_processes.h"
+
+#include <fmt/format.h>
+#include <sys/wait.h>
+
+#include <algorithm>
+#include <csignal>
+#include <cstdlib>
+#include <filesystem>
+#include <utility>
+
+#include "millrace/base/clock.h"
+#include "millrace/base/shell.h"
+#include "millrace/base/text.h"
+#include "millrace/launch/board_line.h"
+#include "millrace/launch/environment.h"
+
+namespace millrace {
+namespace {
+
+constexpr int kCommandNotFound = 127;
+
+// Runs the host's Millrace: the installation at the same path as ours, else the one in PATH. The
+// Python package goes through its interpreter, which finds PyTorch and checks its version.
+constexpr const char* kFindMillrace = R"(program=$1 python=$2
+shift 2
+if [ ! -x "$program" ]; then exec millrace "$@"; fi
+if [ -x "$python" ]; then exec "$python" -m millrace "$@"; fi
+exec "$program" "$@")";
+
+std::string own_program() { return std::filesystem::canonical(kThisProgram).string(); }
+
+// The command that starts Millrace for this process.
+std::vector<std::string> millrace_command(const PlannedProcess& process) {
+  if (!process.is_remote) {
+    return {own_program()};
+  }
+  if (!process.program.empty()) {
+    return {process.program};
+  }
+  const char* python = std::getenv(kInterpreterVariable);
+  return {"sh", "-c", kFindMillrace, "sh", own_program(), python == nullptr ? "" : python};
+}
+
+std::string in_parentheses(const std::string& line) {
+  return line.empty() ? "" : fmt::format(" ({:.400})", line);
+}
+
+}  // namespace
+
+WorkerProcesses::WorkerProcesses(WorkerPlan plan, const WorldPlace& script)
+    : plan_(std::move(plan)),
+      began_s_(monotonic_s()),
+      board_(JobBoard::create(script.num_processes)) {
+  try {
+    for (int process = 1; process < script.num_processes; ++process) {
+      start(process, script);
+    }
+  } catch (const Error&) {
+    kill_running();
+    throw;
+  }
+}
+
+WorkerProcesses::~WorkerProcesses() { kill_running(); }
+
+void WorkerProcesses::start(int process, const WorldPlace& script) {
+  const PlannedProcess& planned = plan_.processes.at(static_cast<std::size_t>(process));
+  WorldPlace place = script;
+  place.process = process;
+  place.local_process = planned.local_process;
+  place.store_host = planned.is_remote ? script.store_host : "127.0.0.1";
+
+  ProcessRequest request;
+  request.process = process;
+  request.host = planned.is_remote ? planned.host : "";
+  request.remote_shell = plan_.remote_shell;
+  request.folder = "/";
+  request.argv = millrace_command(planned);
+  request.program = request.argv.front();
+  request.argv.emplace_back(kWorkerCommand);
+  request.argv.insert(request.argv.end(), planned.devices.begin(), planned.devices.end());
+  request.variables = planned.is_remote ? forwarded_variables(plan_.variables) : plan_.variables;
+  for (std::string& variable : place_variables(place)) {
+    request.variables.push_back(std::move(variable));
+  }
+  request.secret = script.secret;
+  request.hides_line = [this, process](std::string_view line) {
+    if (std::string text = trim(line); !text.empty()) {
+      workers_.at(static_cast<std::size_t>(process - 1)).last_line = std::move(text);
+    }
+    return !shows_output_;
+  };
+  workers_.push_back({start_process(request, board_), ""});
+}
+
+std::vector<pollfd> WorkerProcesses::descriptors() const {
+  std::vector<pollfd> descriptors;
+  for (const Started& worker : workers_) {
+    for (const LineForwarder& lines : worker.child.lines) {
+      descriptors.push_back({lines.fd(), POLLIN, 0});  // poll() ignores a closed one
+    }
+  }
+  return descriptors;
+}
+
+std::vector<HostFault> WorkerProcesses::take_faults() {
+  std::vector<HostFault> faults;
+  for (Started& worker : workers_) {
+    worker.child.forward_lines();
+    if (const std::optional<int> status = worker.child.reap()) {
+      worker.child.set_end(*status);
+    }
+    if (const std::optional<Error> fault = worker.is_reported ? std::nullopt : fault_of(worker)) {
+      worker.is_reported = true;
+      ProcessEnd end = worker.child.end;
+      end.failure = board_.failure(end.process);
+      faults.push_back({end.process, *fault, end.failure && !reported_own_error(end)});
+    }
+  }
+  return faults;
+}
+
+std::optional<Error> WorkerProcesses::fault_of(const Started& worker) const {
+  const ProcessEnd& end = worker.child.end;
+  const std::string& host = plan_.processes.at(static_cast<std::size_t>(end.process)).host;
+  const std::string who = fmt::format("the worker on {} (process {})", host, end.process);
+  if (const std::optional<JobFailure> failure = board_.failure(end.process)) {
+    return Error(failure->error.code(), fmt::format("{} failed: {}", who, failure->error.what()));
+  }
+  const bool has_logged_in = !end.by_ssh || worker.child.report->started;
+  if (!has_logged_in && (!worker.child.running() || monotonic_s() - began_s_ > plan_.login_s)) {
+    const std::string what = worker.child.running() ? fmt::format(" within {:g} s", plan_.login_s)
+                                                    : in_parentheses(worker.last_line);
+    return Error(
+        worker.child.running() ? ErrorCode::kTimeout : ErrorCode::kPeerLost,
+        fmt::format("cannot log in to {}{}; check that the host is up, that its ssh port (22 by "
+                    "default) is open, and that `{}` succeeds",
+                    host, what,
+                    shell_command({plan_.remote_shell, "-o", "BatchMode=yes", host, "true"})));
+  }
+  if (worker.child.running() || (shows_output_ && !ended_badly(end))) {
+    return std::nullopt;
+  }
+  if (end.how == ProcessEnd::How::kSignal) {
+    return Error(ErrorCode::kPeerLost,
+                 fmt::format("{} was killed by {}", who, describe_kill(end.value)));
+  }
+  if (lost_connection(end)) {
+    return Error(ErrorCode::kPeerLost, fmt::format("{} lost its ssh connection{}", who,
+                                                   in_parentheses(worker.last_line)));
+  }
+  if (end.by_ssh && !shows_output_) {
+    return start_failure(worker);
+  }
+  return Error(ErrorCode::kPeerLost, fmt::format("{} ended with status {}{}", who, end.value,
+                                                 in_parentheses(worker.last_line)));
+}
+
+// For a remote program that ended before it could report an error.
+Error WorkerProcesses::start_failure(const Started& worker) const {
+  const ProcessEnd& end = worker.child.end;
+  std::string problem =
+      fmt::format("cannot start Millrace on {}{}", end.host, in_parentheses(worker.last_line));
+  if (worker.last_line.find("unknown subcommand") != std::string::npos) {
+    problem = fmt::format("{} has an older version of Millrace, which has no workers", end.host);
+  } else if (end.value == kCommandNotFound &&
+             worker.last_line.find("libraries") == std::string::npos) {
+    problem =
+        fmt::format("Millrace was not found on {}{}", end.host, in_parentheses(worker.last_line));
+  }
+  return {ErrorCode::kUnsupported,
+          fmt::format("{}; install Millrace {} there, at the same path as here or in the PATH of "
+                      "ssh commands, or write `{} program=PATH` with the path of its `millrace`",
+                      problem, MILLRACE_VERSION, end.host)};
+}
+
+void WorkerProcesses::stop(double grace_s) {
+  constexpr double kRemoteKillS = 2;
+  wait_for_ends(grace_s);
+  for (Started& worker : workers_) {
+    worker.child.commands.close();  // the remote shell then kills its program
+    if (worker.child.running() && !worker.child.report->started) {
+      ::kill(-worker.child.end.pid, SIGKILL);
+    }
+  }
+  wait_for_ends(kRemoteKillS);
+  kill_running();
+}
+
+void WorkerProcesses::wait_for_ends(double seconds) {
+  constexpr int kLookMs = 10;
+  const double deadline_s = monotonic_s() + seconds;
+  const auto is_running = [](const Started& worker) { return worker.child.running(); };
+  while (std::ranges::any_of(workers_, is_running) && monotonic_s() < deadline_s) {
+    ::poll(nullptr, 0, kLookMs);
+    take_faults();
+  }
+}
+
+void WorkerProcesses::kill_running() {
+  for (Started& worker : workers_) {
+    worker.child.kill_and_reap();
+  }
+}
+
+}  // namespace millrace
