@@ -53,7 +53,7 @@ nav:
       - Data: [data.md, tables.md, graph-data.md]
       - Runs: [output.md, checkpoints.md, predict.md, verify.md]
       - Parallelism: [schedules.md, rules.md, sharding.md, splitting.md, branches.md, planners.md]
-      - Machines: [cores.md, devices.md, processes.md, networks.md, recovery.md, cloud.md]
+      - Machines: [cores.md, devices.md, processes.md, networks.md, timeouts.md, recovery.md, cloud.md]
       - Speed: [kernels.md, replay.md, time-to-accuracy.md, tuning.md, emulation.md]
   - Reference:
       - python-api.md

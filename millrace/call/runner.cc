@@ -22,6 +22,7 @@ void CallRunner::run_on(const std::vector<int>& ranks, const std::function<void(
   team_.run(
       ranks, [this](const Error& cause) { world_.abort(cause); },
       [&](int rank) {
+        const WorkScope working(world_.activity());
         const c10::OptionalStreamGuard guard(stream_);
         work(rank);
       });

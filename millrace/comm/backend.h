@@ -17,7 +17,8 @@ struct BackendPlace {
   std::string name;  // equal on all members, and of no other backend of the world
   int member = 0;
   int num_members = 1;
-  double timeout_s = 60;  // the backend's own
+  double timeout_s = 60;         // the backend's own
+  double connect_timeout_s = 0;  // for connecting, if that is longer
 };
 
 // Blocks until all members have called it. It must own all that it uses, because a caller that

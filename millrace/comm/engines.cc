@@ -13,6 +13,7 @@
 #include "millrace/comm/joined/delayed_wire.h"
 #include "millrace/comm/mpi/mpi_wire.h"
 #include "millrace/comm/nccl_vote.h"
+#include "millrace/device/streams.h"
 
 namespace millrace {
 namespace {
@@ -21,6 +22,7 @@ namespace {
 MakeDeviceBackend device_backend_of(const WorldPlace& place,
                                     const std::shared_ptr<ControlPlane>& control,
                                     const JoinedOptions& options) {
+  const double connect_timeout_s = std::max(options.timeout_s, options.join_timeout_s);
   if (place.engine != "nccl" &&
       !agree_on_nccl(place, control, options.num_ranks, options.timeout_s)) {
     return nullptr;
@@ -40,7 +42,7 @@ MakeDeviceBackend device_backend_of(const WorldPlace& place,
                             ::dlerror()));
   }
   return (*static_cast<decltype(&millrace_nccl_backend)>(entry))(
-      group_store(control, control->generation().number, "nccl", options.timeout_s));
+      group_store(control, control->generation().number, "nccl", connect_timeout_s));
 }
 
 // Beside this library, if Millrace was built with MPI.
@@ -105,6 +107,8 @@ std::shared_ptr<ControlPlane> meet_processes(WorldPlace place, RendezvousOptions
 std::unique_ptr<JoinedWorld> join_world(const WorldPlace& place,
                                         const std::shared_ptr<ControlPlane>& control,
                                         JoinedOptions options, double link_delay_s) {
+  options.join_timeout_s =
+      std::max(place.join_timeout_s, options.follows_progress ? kDeviceTimeoutS : 0);
   options.device_backend = device_backend_of(place, control, options);
   if (place.local_process > 0 || !place.started_by.empty()) {  // by hand, 0 may mean "not set"
     options.local_process = place.local_process;

@@ -17,6 +17,7 @@
 #include "millrace/base/error.h"
 #include "millrace/comm/backend.h"
 #include "millrace/comm/frame.h"
+#include "millrace/transport/deadline.h"
 
 namespace millrace {
 
@@ -40,7 +41,7 @@ class NativeReduction {
  public:
   virtual ~NativeReduction() = default;
   // Sums a contiguous float32 or float64 host tensor in place. Throws kTimeout or kPeerLost.
-  virtual void all_reduce_sum(at::Tensor& tensor, double timeout_s) = 0;
+  virtual void all_reduce_sum(at::Tensor& tensor, Deadline& deadline) = 0;
 };
 
 class Wire {

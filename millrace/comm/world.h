@@ -38,6 +38,7 @@
 #include "millrace/base/error.h"
 #include "millrace/comm/communicator.h"
 #include "millrace/comm/counters.h"
+#include "millrace/transport/activity.h"
 
 namespace millrace {
 
@@ -102,6 +103,10 @@ class World {
 
   // Who waits at this moment, in receive() or a collective, but not in receive_any(). Any thread.
   virtual std::vector<RankWait> waits() const = 0;
+
+  // Null unless the world's timeout follows progress. Threads that run ranks hold a WorkScope of
+  // it.
+  virtual ActivityMonitor* activity() const { return nullptr; }
 
   bool spans_processes() const { return num_processes() > 1; }
   // The first process prints, measures and writes files.

@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "millrace/base/cores.h"
+#include "millrace/transport/activity.h"
 
 namespace millrace {
 
@@ -21,6 +22,12 @@ Background::~Background() {
 }
 
 int64_t Background::start(std::function<void()> work) {
+  if (ActivityMonitor* activity = ActivityMonitor::of_this_thread()) {
+    work = [activity, inner = std::move(work)] {
+      const WorkScope working(activity);
+      inner();
+    };
+  }
   int64_t number = 0;
   {
     const std::lock_guard<std::mutex> lock(mutex_);
@@ -35,6 +42,7 @@ int64_t Background::start(std::function<void()> work) {
 }
 
 void Background::wait(int64_t number) {
+  const WaitScope waiting(ActivityMonitor::of_this_thread());
   std::unique_lock<std::mutex> lock(mutex_);
   changed_.wait(lock, [&] { return num_done_ > number || failure_; });
   if (failure_ && num_done_ <= number) {

@@ -10,6 +10,7 @@
 #include "millrace/base/error.h"
 #include "millrace/comm/device_tensors.h"
 #include "millrace/rule/buckets.h"
+#include "millrace/transport/activity.h"
 
 namespace millrace {
 namespace {
@@ -109,7 +110,8 @@ void Exchange::start_server(const at::Tensor& weights) {
   synchronize(place_.device);
   server_port_->bind({}, initial, initial);
   server_failure_ = nullptr;
-  server_ = std::thread([this] {
+  server_ = std::thread([this, activity = ActivityMonitor::of_this_thread()] {
+    const WorkScope working(activity);
     unpin_thread();
     at::set_num_threads(1);
     try {
@@ -134,7 +136,10 @@ void Exchange::stop_server() {
   if (!server_.joinable()) {
     return;
   }
-  server_.join();
+  {
+    const WaitScope waiting(ActivityMonitor::of_this_thread());
+    server_.join();
+  }
   server_port_->bind({}, {}, {});
   if (server_failure_) {
     std::rethrow_exception(server_failure_);

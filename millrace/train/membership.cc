@@ -87,14 +87,14 @@ Membership::Membership(const WorldPlace& place)
 
 Membership::~Membership() = default;
 
-void Membership::join(int num_ranks, double timeout_s, const std::string& config,
+void Membership::join(int num_ranks, Timeout timeout, const std::string& config,
                       double link_delay_s) {
   if (place_.num_processes <= 1) {
     return;
   }
   at(JobPhase::kJoining);
   show_ranks(ranks_of_process(num_ranks, place_.num_processes, place_.process));
-  timeout_s_ = timeout_s;
+  timeout_ = timeout;
   link_delay_s_ = link_delay_s;
   RendezvousOptions options;
   if (board_) {
@@ -110,7 +110,7 @@ void Membership::join(int num_ranks, double timeout_s, const std::string& config
       place.store_host = "127.0.0.1";
     }
   }
-  control_ = meet_processes(place, options, timeout_s);
+  control_ = meet_processes(place, options, timeout.seconds);
   enter_world(num_ranks);
   const std::string leading = broadcast(*world_, config, kPatienceS);
   if (leading != config) {
@@ -124,7 +124,8 @@ void Membership::join(int num_ranks, double timeout_s, const std::string& config
 void Membership::enter_world(int num_ranks) {
   JoinedOptions options;
   options.num_ranks = num_ranks;
-  options.timeout_s = timeout_s_;
+  options.timeout_s = timeout_.seconds;
+  options.follows_progress = timeout_.follows_progress;
   world_ = join_world(place_, control_, std::move(options), link_delay_s_);
 }
 

@@ -10,6 +10,7 @@
 
 #include "millrace/comm/joined/joined.h"
 #include "millrace/core/plan.h"
+#include "millrace/core/timeout.h"
 #include "millrace/core/world_place.h"
 #include "millrace/launch/job_board.h"
 #include "millrace/sim/reductions.h"
@@ -36,8 +37,9 @@ class Membership {
 
   // Joins the world, when it has several processes. Throws what meet_processes() and join_world()
   // throw, and kInvalidArgument when the processes were not given equal configurations (`config`,
-  // as text). `link_delay_s` as join_world() takes it.
-  void join(int num_ranks, double timeout_s, const std::string& config, double link_delay_s = 0);
+  // as text). `link_delay_s` as join_world() takes it. All pass the same `timeout`, usually
+  // ParallelConfig::timeout().
+  void join(int num_ranks, Timeout timeout, const std::string& config, double link_delay_s = 0);
 
   // After a step or an exchange failed with kPeerLost or kTimeout, in every process that is left,
   // once nothing uses the world any more. Destroys that world. The survivors keep their order and
@@ -81,7 +83,7 @@ class Membership {
   const bool prints_rows_;
   double printed_s_ = 0;
   std::optional<JobBoard> board_;
-  double timeout_s_ = 0;
+  Timeout timeout_ = kDefaultTimeoutS;
   double link_delay_s_ = 0;
   std::shared_ptr<ControlPlane> control_;  // outlives a world; null under MPI
   std::unique_ptr<JoinedWorld> world_;

@@ -56,7 +56,7 @@ void throw_receive_timeout(int to, const HeldMessage& wanted, double waited_s,
   throw at_message(
       Error(ErrorCode::kTimeout,
             fmt::format("rank {} waits for {} from rank {}, timed out after {:.1f} s; {}; check "
-                        "what rank {} was doing, or raise the timeout if it is only slow",
+                        "what rank {} was doing, or raise parallel.timeout_s if it is only slow",
                         to, to_string(wanted.tag), wanted.from, waited_s, box, wanted.from)),
       to, wanted.tag);
 }
@@ -66,7 +66,8 @@ void throw_nothing_came(int to, uint16_t lane, double waited_s) {
       ErrorCode::kTimeout,
       fmt::format(
           "rank {} waits on channel {} for a message from any rank, timed out after {:.1f} s; "
-          "check what the other ranks were doing, or raise the timeout if they are only slow",
+          "check what the other ranks were doing, or raise parallel.timeout_s if they are only "
+          "slow",
           to, lane, waited_s))
       .at_rank(to);
 }

@@ -23,6 +23,7 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/error.h"
 #include "millrace/transport/abort_flag.h"
+#include "millrace/transport/deadline.h"
 #include "millrace/transport/internal/box.h"
 #include "millrace/transport/message.h"
 
@@ -33,6 +34,7 @@ namespace millrace {
 // then the one waited for may need the core.
 double default_spin_s(int num_ranks);
 inline constexpr double kAutomaticSpin = -1;
+inline constexpr std::size_t kMaxHeldMessages = 65536;
 
 namespace internal {
 
@@ -60,9 +62,10 @@ class Mailboxes {
  public:
   // `spin_s` is the longest spin of a wait; kAutomaticSpin asks default_spin_s(num_ranks) for lane
   // 0, and has others only sleep: their threads come on top of those that were counted. Throws
-  // kInvalidArgument unless num_ranks >= 1 and timeout_s > 0.
-  Mailboxes(int num_ranks, double timeout_s, std::size_t max_held = 65536,
-            double spin_s = kAutomaticSpin);
+  // kInvalidArgument unless num_ranks >= 1 and timeout_s > 0. With `activity`, which outlives the
+  // mailboxes, the timeout follows progress; see Deadline.
+  Mailboxes(int num_ranks, double timeout_s, std::size_t max_held = kMaxHeldMessages,
+            double spin_s = kAutomaticSpin, ActivityMonitor* activity = nullptr);
 
   // Throws kPeerLost after abort(), so that a rank that only sends ends, too. A rank may send to
   // itself.
@@ -124,10 +127,12 @@ class Mailboxes {
   static void for_each_box(Rank& rank, const Visit& visit);
   bool spin_and_take(Box& own, double start_s, uint32_t num_seen, const internal::Wanted& wanted,
                      Slot& taken);
-  bool sleep_and_take(Box& own, double start_s, double limit_s, const internal::Wanted& wanted,
+  // A negative `wait_s`: until the deadline.
+  bool sleep_and_take(Box& own, double start_s, double wait_s, const internal::Wanted& wanted,
                       Slot& taken);
 
   const double timeout_s_;
+  ActivityMonitor* const activity_;
   const std::size_t max_held_;
   const double lane_spin_s_;  // of lanes other than 0
   AbortFlag abort_flag_;
@@ -135,8 +140,12 @@ class Mailboxes {
 };
 
 template <class Payload>
-Mailboxes<Payload>::Mailboxes(int num_ranks, double timeout_s, std::size_t max_held, double spin_s)
-    : timeout_s_(timeout_s), max_held_(max_held), lane_spin_s_(spin_s < 0 ? 0 : spin_s) {
+Mailboxes<Payload>::Mailboxes(int num_ranks, double timeout_s, std::size_t max_held, double spin_s,
+                              ActivityMonitor* activity)
+    : timeout_s_(timeout_s),
+      activity_(activity),
+      max_held_(max_held),
+      lane_spin_s_(spin_s < 0 ? 0 : spin_s) {
   internal::check_timeout(timeout_s);
   if (num_ranks < 1) {
     throw Error(ErrorCode::kInvalidArgument,
@@ -223,7 +232,7 @@ Payload Mailboxes<Payload>::receive(int to, int from, const MessageTag& tag,
   if (!found) {
     const double start_s = monotonic_s();
     found = spin_and_take(own, start_s, num_seen, wanted, taken) ||
-            sleep_and_take(own, start_s, timeout_s_, wanted, taken);
+            sleep_and_take(own, start_s, /*wait_s=*/-1, wanted, taken);
     const double spent_s = monotonic_s() - start_s;
     if (waited_s != nullptr) {
       *waited_s = spent_s;
@@ -268,7 +277,7 @@ bool Mailboxes<Payload>::receive_any(int to, uint16_t lane, double wait_s, Arriv
   }
   if (!found && wait_s != 0) {
     const double start_s = monotonic_s();
-    found = sleep_and_take(own, start_s, wait_s < 0 ? timeout_s_ : wait_s, wanted, taken);
+    found = sleep_and_take(own, start_s, wait_s, wanted, taken);
     const double spent_s = monotonic_s() - start_s;
     if (waited_s != nullptr) {
       *waited_s = spent_s;
@@ -305,9 +314,10 @@ bool Mailboxes<Payload>::spin_and_take(Box& own, double start_s, uint32_t num_se
 }
 
 template <class Payload>
-bool Mailboxes<Payload>::sleep_and_take(Box& own, double start_s, double limit_s,
+bool Mailboxes<Payload>::sleep_and_take(Box& own, double start_s, double wait_s,
                                         const internal::Wanted& wanted, Slot& taken) {
-  const auto deadline = internal::deadline_after(start_s, limit_s);
+  Deadline deadline =
+      wait_s < 0 ? Deadline(start_s, timeout_s_, activity_) : Deadline(start_s, wait_s, nullptr);
   std::unique_lock lock(own.mutex);
   own.wanted = wanted;
   own.wait_start_s = start_s;
@@ -315,7 +325,7 @@ bool Mailboxes<Payload>::sleep_and_take(Box& own, double start_s, double limit_s
   bool in_time = true;
   bool found = own.take(wanted, taken);
   while (!found && in_time && !abort_flag_.raised()) {
-    in_time = own.wake.wait_until(lock, deadline) == std::cv_status::no_timeout;
+    in_time = deadline.sleep(own.wake, lock);
     found = own.take(wanted, taken);
   }
   own.sleeping = false;

@@ -61,10 +61,12 @@ struct Meeting::State {
     internal::AdaptiveSpin spin;
   };
 
-  State(std::vector<int> world_ranks, double limit_s, const AbortFlag& abort_flag, double spin_s)
+  State(std::vector<int> world_ranks, double limit_s, const AbortFlag& abort_flag, double spin_s,
+        ActivityMonitor* monitor)
       : ranks(std::move(world_ranks)),
         timeout_s(limit_s),
         abort(abort_flag),
+        activity(monitor),
         members(ranks.size(), Member(spin_s)) {
     for (Round& round : rounds) {
       round.arrivals.resize(ranks.size());
@@ -79,6 +81,7 @@ struct Meeting::State {
   const std::vector<int> ranks;
   const double timeout_s;
   const AbortFlag& abort;
+  ActivityMonitor* const activity;
   std::vector<Member> members;
 
   std::mutex mutex;
@@ -90,11 +93,12 @@ struct Meeting::State {
   alignas(64) std::atomic<uint64_t> num_completed{0};
 };
 
-Meeting::Meeting(std::vector<int> ranks, double timeout_s, const AbortFlag& abort, double spin_s) {
+Meeting::Meeting(std::vector<int> ranks, double timeout_s, const AbortFlag& abort, double spin_s,
+                 ActivityMonitor* activity) {
   internal::check_timeout(timeout_s);
   MILLRACE_CHECK(!ranks.empty(), "a barrier needs at least one rank");
   const double spin = spin_s < 0 ? default_spin_s(static_cast<int>(ranks.size())) : spin_s;
-  state_ = std::make_unique<State>(std::move(ranks), timeout_s, abort, spin);
+  state_ = std::make_unique<State>(std::move(ranks), timeout_s, abort, spin, activity);
 }
 
 Meeting::~Meeting() = default;
@@ -130,7 +134,7 @@ Error Meeting::State::timeout_of(int member, const Round& round, double spent_s)
   Error error(ErrorCode::kTimeout,
               fmt::format("rank {} waits for {} in collective operation {} ({}) of {}, timed out "
                           "after {:.1f} s; all must call the same operations in the same order; "
-                          "raise the timeout if a rank is only slow",
+                          "raise parallel.timeout_s if a rank is only slow",
                           ranks[index], rank_list(missing), own.sequence,
                           to_string(own.fingerprint), rank_list(ranks), spent_s));
   return error.at_rank(ranks[index]);
@@ -146,12 +150,12 @@ void Meeting::State::wait(int member, uint64_t number) {
   if (completed()) {
     return;
   }
-  const auto deadline = internal::deadline_after(start_s, timeout_s);
+  Deadline deadline(start_s, timeout_s, activity);
   std::unique_lock lock(mutex);
   bool in_time = true;
   while (!completed() && !given_up.has_value() && !abort.raised() && in_time) {
     ++num_sleeping;
-    in_time = changed.wait_until(lock, deadline) == std::cv_status::no_timeout;
+    in_time = deadline.sleep(changed, lock);
     --num_sleeping;
   }
   if (completed()) {

@@ -17,9 +17,9 @@ class Meeting {
  public:
   // `abort` ends waits; it must outlive the meeting. `ranks` are world ranks, for messages; a
   // member is an index into them. `spin_s` as for Mailboxes; kAutomaticSpin asks default_spin_s of
-  // the number of members.
+  // the number of members. `activity` as for Mailboxes.
   Meeting(std::vector<int> ranks, double timeout_s, const AbortFlag& abort,
-          double spin_s = kAutomaticSpin);
+          double spin_s = kAutomaticSpin, ActivityMonitor* activity = nullptr);
   ~Meeting();
 
   // Blocks until all members arrived, with equal sequence numbers and fingerprints, then returns

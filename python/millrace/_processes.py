@@ -15,13 +15,17 @@ import socket
 import struct
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterable
 from multiprocessing.connection import Connection
+from pathlib import Path
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar
 
 from ._errors import Error
 from ._formats import Place
 
+DEFAULT_TIMEOUT_S = 60  # of parallel.timeout_s
+_LONGEST_WAIT_S = 24 * 3600  # for a process that computes for ever
 _EXIT_S = 10
 _START = (
     "import os, sys; sys.path[:] = os.environ['PYTHONPATH'].split(os.pathsep); "
@@ -46,6 +50,26 @@ def set_cpus(pid: int, cpus: list[int]) -> None:
     if cpus:
         with contextlib.suppress(OSError):  # a refusal costs only speed
             os.sched_setaffinity(pid, cpus)
+
+
+def _is_stopped(pid: int) -> bool:
+    """Returns whether a signal or a debugger has stopped the process."""
+    return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0] in (b"T", b"t")
+
+
+def _await_reply(connection: Connection, pid: int, timeout_s: float | None) -> float | None:
+    """Waits for a reply. Returns None once it is there, or else the limit that has passed."""
+    if timeout_s is not None:
+        return None if connection.poll(timeout_s) else timeout_s
+    started = ran = time.monotonic()
+    while not connection.poll(DEFAULT_TIMEOUT_S / 60):
+        now = time.monotonic()
+        ran = ran if _is_stopped(pid) else now
+        if now - ran > DEFAULT_TIMEOUT_S:
+            return DEFAULT_TIMEOUT_S
+        if now - started > _LONGEST_WAIT_S:
+            return _LONGEST_WAIT_S
+    return None
 
 
 class Follower:
@@ -134,13 +158,16 @@ class LocalProcesses(Generic[_F]):
         """Like ``send``, but ``replies`` must follow. This process can do its own part in between."""
         self._broadcast(self._pack((command.__name__, args, True)))
 
-    def replies(self, timeout_s: float) -> list[Any]:
-        """Returns each follower's result or ``Error``. Raises if one has ended or does not answer."""
+    def replies(self, timeout_s: float | None) -> list[Any]:
+        """Returns each follower's result or ``Error``. Raises if one has ended or does not answer.
+
+        Without ``timeout_s``, a follower may compute for a day, and be stopped for the default timeout.
+        """
         found = []
-        for process, (_, connection) in self._children.items():
+        for process, (child, connection) in self._children.items():
             try:
-                if not connection.poll(timeout_s):
-                    message = f"process {process} has not answered for {timeout_s:.0f} s"
+                if (waited_s := _await_reply(connection, child.pid, timeout_s)) is not None:
+                    message = f"process {process} has not answered for {waited_s:.0f} s"
                     raise Error(message, code="timeout", key="parallel.timeout_s")
                 found.append(connection.recv())
             except (EOFError, OSError) as error:

@@ -205,6 +205,19 @@ void expect_refused(const std::string& parallel, const std::string& train, const
   EXPECT_THAT(error.message(), HasSubstr(part)) << error.what();
 }
 
+TEST(RunConfigTest, OnlyAnUnsetTimeoutFollowsProgressAlsoWhenStored) {
+  for (const std::string key : {"", "timeout_s = 60", "timeout_s = 5"}) {
+    const RunConfig config = read(std::string(kHead) + "[parallel]\n" + key + "\n");
+    EXPECT_EQ(config.parallel.timeout().follows_progress, key.empty()) << key;
+    EXPECT_EQ(read(to_toml(to_value(config))).parallel, config.parallel) << key;
+    EXPECT_TRUE(has_open_layout(config.parallel)) << key;
+  }
+  ParallelConfig in_code;
+  EXPECT_TRUE(in_code.timeout().follows_progress);
+  in_code.timeout_s = 5;
+  EXPECT_FALSE(in_code.timeout().follows_progress);
+}
+
 TEST(RunConfigTest, RefusesValuesOutOfRange) {
   expect_refused("workers = 0", "", "parallel.workers", "1 or more, found 0");
   expect_refused("workers = 9999999999", "", "parallel.workers", "at most");

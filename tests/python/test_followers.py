@@ -2,10 +2,11 @@
 
 import os
 import signal
+import time
 
 import pytest
 
-from millrace import Error
+from millrace import Error, _processes
 from millrace._processes import Follower, LocalProcesses
 
 TIMEOUT_S = 120
@@ -19,6 +20,9 @@ class Adder(Follower):
             raise Error("it is negative", code="invalid-argument")
         self.total += amount * self.place[0]
         return self.total
+
+    def compute(self, seconds):
+        time.sleep(seconds)
 
     def pid(self):
         return os.getpid()
@@ -44,6 +48,23 @@ def test_followers_keep_their_state_and_outlive_an_error(followers):
     assert ask(followers, Adder.add, 10) == [11, 22]
     followers.kill([1])
     assert ask(followers, Adder.add, 0) == [22]
+
+
+def test_without_a_timeout_only_a_stopped_or_endless_follower_is_late(followers, monkeypatch):
+    first, _ = ask(followers, Adder.pid)
+    monkeypatch.setattr(_processes, "DEFAULT_TIMEOUT_S", 0.05)
+    followers.ask(Adder.compute, 0.3)
+    assert followers.replies(None) == [None, None]
+    os.kill(first, signal.SIGSTOP)
+    os.waitpid(first, os.WUNTRACED)
+    followers.ask(Adder.pid)
+    with pytest.raises(Error, match="process 1 has not answered"):
+        followers.replies(None)
+    os.kill(first, signal.SIGCONT)
+    assert followers.replies(TIMEOUT_S)[0] == first
+    monkeypatch.setattr(_processes, "_LONGEST_WAIT_S", 0.1)
+    with pytest.raises(Error, match="process 1 has not answered"):
+        followers.replies(None)
 
 
 def test_a_frozen_or_ended_process_is_named(followers):

@@ -5,6 +5,7 @@
 
 #include <algorithm>
 #include <atomic>
+#include <chrono>
 #include <stdexcept>
 #include <thread>
 
@@ -164,6 +165,25 @@ TEST(Failure, ALayerThatThrowsEndsTheRunWithItsPlaceAndCause) {
   }
 }
 
+TEST(Failure, ASlowRankIsNoTimeoutThatFollowsProgress) {
+  Model model;
+  model.name = "slow";
+  model.input = {{1}, at::kDouble};
+  model.target = {{1}, at::kDouble};
+  model.layers.push_back(std::make_unique<testing::Scale>(
+      "first", [] { std::this_thread::sleep_for(std::chrono::milliseconds(600)); }));
+  model.layers.push_back(std::make_unique<testing::Scale>("second"));
+  model.loss = half_squared_error();
+  const testing::TensorData data = testing::count_to(4);
+  Session session({.model = &model,
+                   .plan = plan_of(model, {1, 1}, 1, "1f1b"),
+                   .policy = "",
+                   .train = config_of(1),
+                   .timeout_s = 0.2,
+                   .follows_progress = true});
+  EXPECT_NO_THROW(session.train(data, SampleOrder(4, 1, 1), 0, 0, 1, {}));
+}
+
 TEST(Failure, ARankThatHangsIsATimeoutThatNamesWhoWaitsForWhat) {
   std::atomic<bool> hang{true};
   Model model;
@@ -265,6 +285,8 @@ TEST(SessionSetup, HasEveryOptionOfTheConfiguration) {
   EXPECT_EQ(setup.policy_options, config.parallel.policy_options);
   EXPECT_TRUE(setup.on_demand);
   EXPECT_EQ(setup.timeout_s, 7);
+  EXPECT_FALSE(setup.follows_progress);
+  EXPECT_TRUE(session_setup(model, Plan(), RunConfig()).follows_progress);
   EXPECT_EQ(setup.train, config.train);
 }
 

@@ -45,13 +45,15 @@ void join_for_candidates(const UntilArgs& args, const std::vector<RunCandidate>&
       fmt::format("--until {}\n--seeds {}\n--lr {}\n--eval-every {}\n--max-seconds {}\n",
                   args.target, args.seeds, fmt::join(args.rates, ","),
                   args.eval_samples.value_or(0), args.max_s.value_or(0));
-  double timeout_s = 0;
+  Timeout timeout = 0;  // the most patient of all
   for (const RunCandidate& candidate : candidates) {
     compared += to_toml(millrace::to_value(candidate.config));
-    timeout_s = std::max(timeout_s, candidate.config.parallel.timeout_s);
+    const Timeout own = candidate.config.parallel.timeout();
+    timeout = {std::max(timeout.seconds, own.seconds),
+               timeout.follows_progress || own.follows_progress};
   }
   const ParallelConfig& shared = candidates.front().config.parallel;
-  membership.join(shared.workers, timeout_s, compared, shared.link_delay_s);
+  membership.join(shared.workers, timeout, compared, shared.link_delay_s);
 }
 
 class UntilComparison {

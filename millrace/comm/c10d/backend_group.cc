@@ -13,6 +13,7 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/cores.h"
 #include "millrace/comm/c10d/gloo_group.h"
+#include "millrace/transport/deadline.h"
 
 namespace millrace {
 namespace {
@@ -105,14 +106,14 @@ std::string describe_processes(const std::vector<int>& processes) {
 }
 
 template <class Future>
-void BackendGroup::await(const Future& future) {
-  const double deadline_s = monotonic_s() + options_.place.timeout_s + kExplanationS;
+void BackendGroup::await(const Future& future, double timeout_s) {
+  Deadline deadline(monotonic_s(), timeout_s + kExplanationS, options_.activity);
   while (future.wait_for(kAbortPoll) != std::future_status::ready) {
     if (world_abort_.raised()) {
       world_abort_.rethrow();
     }
-    if (monotonic_s() > deadline_s) {
-      throw timeout();
+    if (deadline.has_passed()) {
+      throw timeout(timeout_s);
     }
   }
 }
@@ -153,7 +154,7 @@ BackendGroup::Wait BackendGroup::launch(const Launch& operation) {
   return [this, work, keeps_tensors = operation] {
     guarded([&] {
       if (options_.on_host) {
-        await(completion_of(*work));
+        await(completion_of(*work), options_.place.timeout_s);
       }
       work->wait();
     });
@@ -164,13 +165,19 @@ BackendGroup::Wait BackendGroup::launch(const Launch& operation) {
 BackendGroup::BackendGroup(Options options, const AbortFlag& world_abort, ProcessCounters& counters)
     : options_(std::move(options)), world_abort_(world_abort), counters_(counters) {
   BackendPlace place = options_.place;
-  place.timeout_s += 2 * kExplanationS;  // after await()'s
+  const double connect_timeout_s = std::max(place.timeout_s, place.connect_timeout_s);
+  // The backend's own timeouts expire after those of await().
+  if (options_.activity != nullptr) {
+    place.timeout_s = options_.activity->longest_wait_s();
+  }
+  place.timeout_s += 2 * kExplanationS;
+  place.connect_timeout_s = std::max(place.timeout_s, connect_timeout_s + 2 * kExplanationS);
   guarded([&] {
     auto connected = run_detached([connect = options_.connect, place] {
       unpin_thread();  // the backend's threads inherit this
       return connect(place);
     });
-    await(connected);
+    await(connected, connect_timeout_s);
     backend_ = connected.get();
   });
   counters_.add(Counter::kCommunicators, 1);
@@ -221,7 +228,7 @@ void BackendGroup::check() const {
     world_abort_.rethrow();
   }
   if (state == c10d::ErrorType::TIMEOUT) {
-    throw timeout();
+    throw timeout(options_.place.timeout_s);
   }
   throw Error(ErrorCode::kPeerLost,
               fmt::format("communication between {} failed{}", options_.members,
@@ -236,11 +243,11 @@ void BackendGroup::abort() {
   }
 }
 
-Error BackendGroup::timeout() const {
+Error BackendGroup::timeout(double timeout_s) const {
   return Error(ErrorCode::kTimeout,
                fmt::format("communication between {} did not finish within {:g} s; check the other "
                            "processes and the network, or raise the timeout",
-                           options_.members, options_.place.timeout_s))
+                           options_.members, timeout_s))
       .at_key("parallel.timeout_s");
 }
 

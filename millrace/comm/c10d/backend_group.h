@@ -16,6 +16,7 @@
 #include "millrace/comm/backend.h"
 #include "millrace/comm/counters.h"
 #include "millrace/transport/abort_flag.h"
+#include "millrace/transport/activity.h"
 
 namespace millrace {
 
@@ -51,6 +52,7 @@ class BackendGroup {
     BackendPlace place;   // with the world's timeout
     std::string members;  // for errors: "processes 0, 1"
     bool on_host = true;
+    ActivityMonitor* activity = nullptr;  // if the timeout follows progress; only on the host
   };
   // Waits for an operation, once: on the host, or else with the current stream. It holds the
   // operation's tensors, and must not be called after the group's end.
@@ -75,10 +77,10 @@ class BackendGroup {
   template <class Launch>
   Wait launch(const Launch& operation);
   template <class Future>
-  void await(const Future& future);
+  void await(const Future& future, double timeout_s);
   template <class Body>
   void guarded(const Body& body);
-  Error timeout() const;
+  Error timeout(double timeout_s) const;
 
   const Options options_;
   const AbortFlag& world_abort_;

@@ -2,10 +2,15 @@
 
 #include <c10/core/DeviceGuard.h>
 #include <c10/cuda/CUDAFunctions.h>
+#include <c10/util/ScopeExit.h>
+#include <c10/util/env.h>
 #include <fmt/format.h>
 
-#include <cstdlib>
+#include <algorithm>
 #include <memory>
+#include <mutex>
+#include <optional>
+#include <string>
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 #include <torch/csrc/distributed/c10d/nccl2/ProcessGroupNCCL.hpp>
 
@@ -16,18 +21,40 @@
 namespace millrace {
 namespace {
 
+// Makes a group that survives an error. By default PyTorch ends the process, before it can tell the
+// others why. The constructor reads the mode from a variable, which torchrun always sets and which
+// must keep its value for the script's own groups.
+c10::intrusive_ptr<c10d::nccl2::ProcessGroupNCCL> make_nccl_group(
+    const c10::intrusive_ptr<c10d::Store>& store, const BackendPlace& place,
+    const c10::intrusive_ptr<c10d::NCCLOptions>& options) {
+  constexpr const char* kVariable = "TORCH_NCCL_ASYNC_ERROR_HANDLING";
+  static std::mutex variable_mutex;
+  const std::lock_guard lock(variable_mutex);
+  const std::optional<std::string> before = c10::utils::get_env(kVariable);
+  const auto restore = c10::make_scope_exit([&] {
+    if (before) {
+      c10::utils::set_env(kVariable, before->c_str());
+    } else {
+      c10::utils::unset_env(kVariable);
+    }
+  });
+  c10::utils::set_env(kVariable, std::to_string(c10d::CleanUpOnly).c_str());
+  return c10::make_intrusive<c10d::nccl2::ProcessGroupNCCL>(
+      c10::make_intrusive<c10d::PrefixStore>(place.name, store), place.member, place.num_members,
+      options);
+}
+
 std::shared_ptr<c10d::Backend> connect_nccl(const c10::intrusive_ptr<c10d::Store>& store,
                                             at::Device device, const BackendPlace& place) {
   const c10::DeviceGuard guard(device);
   auto options = c10d::NCCLOptions::create(/*is_high_priority_stream=*/true);
-  options->timeout = to_milliseconds(place.timeout_s);
+  options->timeout = to_milliseconds(std::max(place.timeout_s, place.connect_timeout_s));
   options->group_name = "millrace " + place.name;
   options->config.blocking = 0;  // so that the timeout covers calls that wait for a peer
-  auto group = c10::make_intrusive<c10d::nccl2::ProcessGroupNCCL>(
-      c10::make_intrusive<c10d::PrefixStore>(place.name, store), place.member, place.num_members,
-      options);
+  auto group = make_nccl_group(store, place, options);
   group->setBoundDeviceId(device);
   group->eagerConnectSingleDevice(device);
+  group->setTimeout(to_milliseconds(place.timeout_s));
   return std::shared_ptr<c10d::Backend>(
       group.get(), [group](c10d::Backend* /*same*/) mutable { group.reset(); });
 }
@@ -40,9 +67,6 @@ MakeDeviceBackend nccl_backend(const c10::intrusive_ptr<c10d::Store>& store) {
     throw Error(ErrorCode::kUnsupported, "backend `nccl` needs a GPU, but " + why_no_gpu());
   }
   at::globalContext().lazyInitDevice(at::kCUDA);
-  // By default PyTorch ends the process on an error, before it can tell the others why.
-  static_assert(c10d::CleanUpOnly == 2);
-  ::setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "2", 0);
   return [store, num_devices](int place) {
     // With one visible GPU, a scheduler may have given each process its own.
     if (num_devices > 1 && place >= num_devices) {

@@ -33,9 +33,10 @@ const Contribution& brought(const std::vector<void*>& items, std::size_t member)
 }  // namespace
 
 InprocGroupShared::InprocGroupShared(std::vector<int> ranks, double timeout_s,
-                                     const AbortFlag& abort, double spin_s)
+                                     const AbortFlag& abort, double spin_s,
+                                     ActivityMonitor* activity)
     : ranks_(std::move(ranks)),
-      meeting_(ranks_, timeout_s, abort, spin_s),
+      meeting_(ranks_, timeout_s, abort, spin_s, activity),
       contributions_(ranks_.size()) {}
 
 Contribution& InprocGroupShared::contribution(int member, uint64_t sequence) {

@@ -32,8 +32,8 @@ struct Contribution {
 
 class InprocGroupShared {
  public:
-  InprocGroupShared(std::vector<int> ranks, double timeout_s, const AbortFlag& abort,
-                    double spin_s);
+  InprocGroupShared(std::vector<int> ranks, double timeout_s, const AbortFlag& abort, double spin_s,
+                    ActivityMonitor* activity);
 
   const std::vector<int>& ranks() const { return ranks_; }
   Meeting& meeting() { return meeting_; }

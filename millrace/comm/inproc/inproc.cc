@@ -41,8 +41,11 @@ struct SentTensor {
 
 // Lock order: `mutex`, then those inside mailboxes and meetings.
 struct InprocWorld::State {
-  State(int num_ranks, double limit_s)
-      : timeout_s(limit_s), spin_s(default_spin_s(num_ranks)), boxes(num_ranks, limit_s) {
+  State(int num_ranks, Timeout timeout)
+      : timeout_s(timeout.seconds),
+        spin_s(default_spin_s(num_ranks)),
+        activity(timeout.follows_progress ? std::make_unique<ActivityMonitor>() : nullptr),
+        boxes(num_ranks, timeout_s, kMaxHeldMessages, kAutomaticSpin, activity.get()) {
     all_ranks.resize(static_cast<std::size_t>(num_ranks));
     std::iota(all_ranks.begin(), all_ranks.end(), 0);
   }
@@ -58,6 +61,7 @@ struct InprocWorld::State {
 
   const double timeout_s;
   const double spin_s;  // by the whole world: its other ranks want the cores, too
+  const std::unique_ptr<ActivityMonitor> activity;
   Mailboxes<SentTensor> boxes;
   std::vector<int> all_ranks;
   std::mutex mutex;
@@ -78,8 +82,8 @@ std::shared_ptr<InprocGroupShared> InprocWorld::State::join_group(int rank, uint
   if (entry->second.group == nullptr) {
     std::erase_if(groups, [](const auto& group) { return group.expired(); });
     // Those who meet beside the workers leave them the cores.
-    entry->second.group = std::make_shared<InprocGroupShared>(ranks, timeout_s, boxes.abort_flag(),
-                                                              lane == 0 ? spin_s : 0);
+    entry->second.group = std::make_shared<InprocGroupShared>(
+        ranks, timeout_s, boxes.abort_flag(), lane == 0 ? spin_s : 0, activity.get());
     groups.push_back(entry->second.group);
   }
   std::shared_ptr<InprocGroupShared> group = entry->second.group;
@@ -178,8 +182,8 @@ class InprocWorld::Member final : public Communicator {
   State& world_;
 };
 
-InprocWorld::InprocWorld(int num_ranks, double timeout_s)
-    : state_(std::make_unique<State>(num_ranks, timeout_s)) {}
+InprocWorld::InprocWorld(int num_ranks, Timeout timeout)
+    : state_(std::make_unique<State>(num_ranks, timeout)) {}
 
 InprocWorld::~InprocWorld() = default;
 
@@ -220,6 +224,8 @@ std::vector<RankWait> InprocWorld::waits() const {
   }
   return waits;
 }
+
+ActivityMonitor* InprocWorld::activity() const { return state_->activity.get(); }
 
 void InprocWorld::deliver(int from, int to, const MessageTag& tag, const Fingerprint& fingerprint,
                           at::Tensor tensor) {

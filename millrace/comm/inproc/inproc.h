@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "millrace/comm/world.h"
+#include "millrace/core/timeout.h"
 
 namespace millrace {
 
@@ -18,9 +19,9 @@ namespace millrace {
 // expect() does nothing: a message is here as soon as it is sent.
 class InprocWorld final : public World {
  public:
-  // Every wait of every rank ends after `timeout_s`. Throws kInvalidArgument unless both are
+  // Every wait of every rank ends after `timeout`. Throws kInvalidArgument unless both are
   // positive.
-  InprocWorld(int num_ranks, double timeout_s);
+  InprocWorld(int num_ranks, Timeout timeout);
   ~InprocWorld() override;
 
   int num_ranks() const override;
@@ -37,6 +38,7 @@ class InprocWorld final : public World {
   void tell(int process, const std::string& text) override;
   void listen(Listener listener) override;
   std::vector<RankWait> waits() const override;
+  ActivityMonitor* activity() const override;
 
   std::size_t held(int rank) const;  // messages sent to `rank` and not yet taken
   // A message that another process's rank sent, brought here by an engine. Throws as

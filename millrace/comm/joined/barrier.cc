@@ -65,6 +65,7 @@ std::vector<std::string> JoinedWorld::State::await_texts(int64_t number, double 
   const bool is_leader = wire->process() == 0;
   const int first = is_leader ? 1 : 0;
   const int end = is_leader ? wire->num_processes() : 1;
+  const WaitScope waiting(inner.activity());
   std::unique_lock lock(barrier_mutex);
   std::map<int, std::string>& arrived = texts[number];
   const auto is_complete = [&] { return std::ssize(arrived) == end - first; };

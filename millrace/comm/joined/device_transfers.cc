@@ -53,11 +53,12 @@ std::vector<int64_t> receive_layout(Communicator& host, const PostedReceive& mes
 }  // namespace
 
 DeviceTransfers::DeviceTransfers(DeviceBackend backend, Routes routes,
-                                 OrderedQueue::Options options, const AbortFlag& abort,
-                                 ProcessCounters& counters)
+                                 OrderedQueue::Options options, double operation_timeout_s,
+                                 const AbortFlag& abort, ProcessCounters& counters)
     : backend_(std::move(backend)),
       routes_(std::move(routes)),
       options_(std::move(options)),
+      operation_timeout_s_(operation_timeout_s),
       abort_(abort),
       counters_(counters),
       stream_(background_stream(backend_.device)),
@@ -79,7 +80,8 @@ BackendGroup& DeviceTransfers::group_of(const std::vector<int>& processes) {
   BackendGroup::Options options;
   options.connect = backend_.connect;
   options.place = backend_place(fmt::format("{}", fmt::join(processes, ",")), processes,
-                                options_.process, options_.timeout_s);
+                                options_.process, operation_timeout_s_);
+  options.place.connect_timeout_s = options_.timeout_s;
   options.members = "the devices of " + describe_processes(processes);
   options.on_host = device().is_cpu();
   auto group = std::make_unique<BackendGroup>(std::move(options), abort_, counters_);

@@ -56,8 +56,9 @@ class DeviceTransfers {
   // Blocks until all members of a group have called it, and returns the elementwise maximum.
   using GroupMaximum = std::function<std::vector<int64_t>(std::vector<int64_t>)>;
 
+  // The timeout of `options` is also that of connecting, which an operation may do first.
   DeviceTransfers(DeviceBackend backend, Routes routes, OrderedQueue::Options options,
-                  const AbortFlag& abort, ProcessCounters& counters);
+                  double operation_timeout_s, const AbortFlag& abort, ProcessCounters& counters);
   ~DeviceTransfers();
 
   // In all processes, before anything is sent. Throws what BackendGroup throws.
@@ -109,6 +110,7 @@ class DeviceTransfers {
   const DeviceBackend backend_;
   const Routes routes_;
   const OrderedQueue::Options options_;
+  const double operation_timeout_s_;
   const AbortFlag& abort_;
   ProcessCounters& counters_;
   const c10::Stream stream_;  // of messages, so that they run beside the rank's work

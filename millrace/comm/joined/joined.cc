@@ -121,17 +121,18 @@ class JoinedWorld::Member final : public Communicator, public Channel {
   }
 
   void finish() override {
-    const double deadline_s = monotonic_s() + state_->options.timeout_s;
+    Deadline deadline = state_->start_deadline();
     for (const auto& [process, number] : last_sent_) {
       // In slices, since an abort does not end the engine's wait.
       while (!state_->wire->wait_sent(process, number, kWaitSliceS)) {
         if (state_->inner.abort_flag().raised()) {
           state_->inner.abort_flag().rethrow();
         }
-        if (monotonic_s() > deadline_s) {
+        if (deadline.has_passed()) {
           throw Error(ErrorCode::kTimeout,
                       fmt::format("{} did not receive a message from rank {} within {:g} s",
                                   state_->describe(process), rank_, state_->options.timeout_s))
+              .at_key("parallel.timeout_s")
               .at_rank(rank_);
         }
         // The engine may know that a process is lost before its last words are heard here.
@@ -262,6 +263,7 @@ class JoinedWorld::ReducingGroup final : public Group, private BackendCollective
     setup.host.place =
         backend_place(name_, processes_, state.wire->process(), state.options.timeout_s);
     setup.host.members = describe_processes(processes_);
+    setup.host.activity = state.inner.activity();
     setup.devices = state.devices.get();
     setup.maximum = [this](std::vector<int64_t> values) { return maximum(std::move(values)); };
     // On a ring, a member waits for the one before it.
@@ -401,9 +403,13 @@ class JoinedWorld::ReducingGroup final : public Group, private BackendCollective
     }
     if (chosen.name == "native") {
       if (native_ == nullptr) {
+        if (own_.state().options.follows_progress) {
+          maximum({0});  // waits for slow members, which native() does only for a fixed time
+        }
         native_ = own_.state().wire->native(processes_, name_, own_.state().options.timeout_s);
       }
-      native_->all_reduce_sum(tensor, own_.state().options.timeout_s);
+      Deadline deadline = own_.state().start_deadline();
+      native_->all_reduce_sum(tensor, deadline);
       count_collective(own_.state().counters, {BackendCall::Kind::kAllReduce, tensor, tensor},
                        index_, static_cast<int>(leaders_.size()));
       return;

@@ -42,6 +42,8 @@ enum class Sums : uint8_t {
 struct JoinedOptions {
   int num_ranks = 1;      // of all processes; blocks of them by process, see core/world_place.h
   double timeout_s = 60;  // of every wait
+  bool follows_progress = false;  // see Timeout; the same in all processes
+  double join_timeout_s = 0;      // for the device backend to connect, if that is longer
   ChooseCollective choose;
   // What gradients (reductions of a stage, in float32) are encoded by between processes; null: as
   // they are.
@@ -81,6 +83,7 @@ class JoinedWorld final : public World {
   void tell(int process, const std::string& text) override;
   void listen(Listener listener) override;
   std::vector<RankWait> waits() const override;
+  ActivityMonitor* activity() const override;
 
   // Groups made afterwards reduce by this. In all processes, before the first of them.
   void reduce_by(ChooseCollective choose, std::shared_ptr<const Codec> codec = nullptr,

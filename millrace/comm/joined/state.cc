@@ -78,13 +78,24 @@ JoinedWorld::State::State(std::unique_ptr<Wire> engine, JoinedOptions own_option
     : wire(std::move(engine)),
       options(std::move(own_options)),
       counters(own_counters),
-      inner(options.num_ranks, options.timeout_s),
+      inner(options.num_ranks, {options.timeout_s, options.follows_progress}),
       local_ranks(ranks_of_process(options.num_ranks, wire->num_processes(), wire->process())),
       last_heard_s(static_cast<std::size_t>(wire->num_processes())),
       is_peer(last_heard_s.size()) {
   const double now_s = monotonic_s();
   for (std::atomic<double>& each : last_heard_s) {
     each = now_s;
+  }
+  if (ActivityMonitor* activity = inner.activity()) {
+    const auto send_note = [this](int process, const std::string& text) {
+      if (!closed) {
+        send_text(process, Frame::Kind::kNote, kProgressNote, text);
+      }
+    };
+    peer_progress.emplace(
+        PeerProgress::Options{wire->process(), wire->num_processes(), options.timeout_s, send_note},
+        *activity);
+    activity->watch_peers([this] { return peer_progress->poll(); });
   }
 }
 
@@ -251,6 +262,8 @@ void JoinedWorld::State::on_frame(int from_process, const Frame& frame, at::Tens
     case Frame::Kind::kNote:
       if (frame.microbatch == kPlainNote) {
         notes.put(from_process, text_of(frame, payload));
+      } else if (frame.microbatch == kProgressNote && peer_progress) {
+        peer_progress->take(from_process, text_of(frame, payload));
       } else {
         take_text(from_process, frame.microbatch, text_of(frame, payload));
       }
@@ -290,6 +303,10 @@ void JoinedWorld::State::run_listed(const RankWait& entry, const std::function<v
     listed_waits.erase(listed);
   });
   wait();
+}
+
+Deadline JoinedWorld::State::start_deadline() const {
+  return {monotonic_s(), options.timeout_s, inner.activity()};
 }
 
 void JoinedWorld::State::abort(const Error& cause) {
@@ -341,13 +358,16 @@ JoinedWorld::JoinedWorld(std::unique_ptr<Wire> wire, JoinedOptions options)
                          Frame::Content content) { state.send_frame(envelope, tensor, content); },
         .deliver = [&state](const Envelope& envelope,
                             at::Tensor tensor) { state.deliver(envelope, std::move(tensor)); }};
+    // The host cannot see whether a device computes or waits, so its operations get a fixed limit.
+    const double operation_s =
+        state.options.timeout_s + (state.options.follows_progress ? kDeviceTimeoutS : 0);
     OrderedQueue::Options queue{.process = process(),
                                 .num_processes = num_processes(),
-                                .timeout_s = state.options.timeout_s,
+                                .timeout_s = std::max(operation_s, state.options.join_timeout_s),
                                 .on_failure = [&state](const Error& error) { state.abort(error); }};
     state.devices = std::make_unique<DeviceTransfers>(
         state.options.device_backend(device_place(state.local_ranks.front())), std::move(routes),
-        std::move(queue), state.inner.abort_flag(), counters());
+        std::move(queue), operation_s, state.inner.abort_flag(), counters());
   }
   state.wire->start(state);
 }
@@ -405,6 +425,7 @@ int JoinedWorld::device_place(int rank) const {
 std::string JoinedWorld::engine() const {
   return state_->devices != nullptr ? state_->devices->name() : state_->wire->engine();
 }
+ActivityMonitor* JoinedWorld::activity() const { return state_->inner.activity(); }
 bool JoinedWorld::offers_native() const { return state_->wire->offers_native(); }
 void JoinedWorld::abort(const Error& cause) { state_->abort(cause); }
 std::optional<Error> JoinedWorld::first_cause() const { return state_->inner.first_cause(); }

@@ -19,6 +19,7 @@
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/comm/joined/device_transfers.h"
 #include "millrace/comm/joined/joined.h"
+#include "millrace/comm/joined/peer_progress.h"
 #include "millrace/comm/notes.h"
 
 namespace millrace {
@@ -31,6 +32,7 @@ inline constexpr uint8_t kProgramMessage = 110;  // `stage` is the group's key
 inline constexpr int64_t kPlainNote = -1;
 inline constexpr int64_t kLeavingNote = -2;    // the sender has called close()
 inline constexpr int64_t kDismissedNote = -3;  // from process 0: all have
+inline constexpr int64_t kProgressNote = -4;   // for PeerProgress
 
 // Lock order: none is held while another is taken, or while the wire or a mailbox is called, except
 // that abort_mutex and then fanout_mutex are held while the wire sends. `devices` delivers under a
@@ -51,6 +53,7 @@ struct JoinedWorld::State final : public WireListener {
   void forget_landing(int to, int from, const MessageTag& tag);
   // Runs `wait`, and lists it in waits() meanwhile.
   void run_listed(const RankWait& entry, const std::function<void()>& wait);
+  Deadline start_deadline() const;  // of a wait that begins now
   void abort(const Error& cause);
   std::string describe(int process) const;  // "process 2 (ranks 4, 5) on node7"
   int process_of(int rank) const;
@@ -81,6 +84,7 @@ struct JoinedWorld::State final : public WireListener {
   InprocWorld inner;
   std::vector<int> local_ranks;
   NoteQueue notes;
+  std::optional<PeerProgress> peer_progress;  // if the timeout follows progress
 
   std::mutex landings_mutex;
   // To, from, lane, stage, microbatch, tensor.

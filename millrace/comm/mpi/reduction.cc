@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <functional>
+#include <limits>
 
 #include "millrace/base/clock.h"
 
@@ -19,7 +20,8 @@ Error gave_up(bool failed, const std::string& what, double timeout_s) {
   if (failed) {
     return {ErrorCode::kPeerLost, what + " ended: another process failed or is lost"};
   }
-  return {ErrorCode::kTimeout, fmt::format("waited {:g} s for {}", timeout_s, what)};
+  return {ErrorCode::kTimeout,
+          fmt::format("waited {:g} s for {} (parallel.timeout_s)", timeout_s, what)};
 }
 
 // Blocks until all of `processes` are here: what makes a communicator has no deadline.
@@ -46,8 +48,8 @@ class MpiReduction final : public NativeReduction {
  public:
   MpiReduction(MPI_Comm comm, const std::atomic<bool>& failed) : comm_(comm), failed_(failed) {}
 
-  void all_reduce_sum(at::Tensor& tensor, double timeout_s) override {
-    const double deadline_s = monotonic_s() + timeout_s;
+  void all_reduce_sum(at::Tensor& tensor, Deadline& deadline) override {
+    const auto give_up = [&] { return failed_ || deadline.has_passed(); };
     const MPI_Datatype type = tensor.scalar_type() == at::kFloat ? MPI_FLOAT : MPI_DOUBLE;
     auto* const bytes = static_cast<std::byte*>(tensor.data_ptr());
     std::vector<MPI_Request> request(1);
@@ -56,10 +58,10 @@ class MpiReduction final : public NativeReduction {
       check_mpi(MPI_Iallreduce(MPI_IN_PLACE, bytes + first * tensor.element_size(), count, type,
                                MPI_SUM, comm_, request.data()),
                 "MPI_Iallreduce");
-      if (!complete_mpi(
-              request, deadline_s, [this] { return failed_.load(); }, "MPI_Iallreduce")) {
+      if (!complete_mpi(request, std::numeric_limits<double>::infinity(), give_up,
+                        "MPI_Iallreduce")) {
         keep_for_mpi({tensor});
-        throw gave_up(failed_, "MPI's all-reduce", timeout_s);
+        throw gave_up(failed_, "MPI's all-reduce", deadline.timeout_s());
       }
     }
   }

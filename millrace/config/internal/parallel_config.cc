@@ -255,6 +255,7 @@ ParallelConfig internal::parallel_from(Reader& reader) {
   }
   config.policy_options = policy_options_from(reader);
   config.timeout_s = reader.number("timeout_s", config.timeout_s);
+  config.states_default_timeout = reader.has("timeout_s") && config.timeout_s == kDefaultTimeoutS;
   if (config.timeout_s <= 0) {
     throw reader.error("timeout_s",
                        fmt::format("expected more than 0 seconds, found {}", config.timeout_s));
@@ -336,7 +337,9 @@ Value internal::to_value(const ParallelConfig& parallel) {
   for (const auto& [key, value] : parallel.policy_options) {
     p.set(key, Value::of(value));
   }
-  p.set("timeout_s", Value::of(parallel.timeout_s));
+  if (!parallel.timeout().follows_progress) {
+    p.set("timeout_s", Value::of(parallel.timeout_s));
+  }
   p.set("replan", Value::of(parallel.replan));
   p.set("link_delay_s", Value::of(parallel.link_delay_s));
   p.set("max_restarts", Value::of(parallel.max_restarts));
@@ -364,6 +367,7 @@ bool has_open_layout(const ParallelConfig& config) {
   open.threads = config.threads;
   open.pin_threads = config.pin_threads;
   open.timeout_s = config.timeout_s;
+  open.states_default_timeout = config.states_default_timeout;
   open.free = config.free;
   run_config_hooks(&ConfigHooks::copy_open_settings, config, open);
   return config == open;

@@ -26,11 +26,13 @@ LocalRanks::LocalRanks(const SessionSetup& setup)
       emulation_(setup.emulation == nullptr
                      ? nullptr
                      : std::make_unique<Emulation>(*setup.emulation, setup.plan, *setup.model)),
-      own_world_(setup.world == nullptr
-                     ? std::make_unique<InprocWorld>(
-                           setup.plan.workers,
-                           emulation_ ? emulation_->timeout_s(setup.timeout_s) : setup.timeout_s)
-                     : nullptr),
+      own_world_(
+          setup.world == nullptr
+              ? std::make_unique<InprocWorld>(
+                    setup.plan.workers,
+                    Timeout(emulation_ ? emulation_->timeout_s(setup.timeout_s) : setup.timeout_s,
+                            setup.follows_progress))
+              : nullptr),
       world_(setup.world == nullptr ? own_world_.get() : setup.world),
       coordination_(*world_, setup.timeout_s),
       communicators_(static_cast<std::size_t>(setup.plan.workers)),
@@ -171,6 +173,7 @@ void LocalRanks::run_on_threads(const std::function<void(int)>& work) {
         }
       },
       [&](int rank) {
+        const WorkScope working(world_->activity());
         const PooledTensors pooled(pools_tensors_ ? pool_of_rank() : nullptr);
         work(rank);
       });

@@ -61,6 +61,7 @@ SessionSetup session_setup(const Model& model, const Plan& plan, const RunConfig
           .policy_options = config.parallel.policy_options,
           .train = config.train,
           .timeout_s = config.parallel.timeout_s,
+          .follows_progress = config.parallel.timeout().follows_progress,
           .on_demand = config.parallel.deal == "on-demand",
           .balances_samples = config.parallel.balances_samples(),
           .data_mode = select_data_mode({plan, config, data, prepared})};

@@ -27,6 +27,7 @@ struct SessionSetup {
   MethodOptions policy_options{};
   TrainConfig train;
   double timeout_s = 60;                       // deadline of every wait on another rank
+  bool follows_progress = false;               // see Timeout
   bool on_demand = false;                      // [parallel] deal
   bool balances_samples = false;               // [parallel] assignment
   bool divide_twice = false;                   // `verify --break scale`

@@ -168,7 +168,9 @@ std::string digest_of(const std::string& text) {
 RunIdentity run_identity(const RunConfig& config, const Workload& workload) {
   RunIdentity identity;
   IdentityValues& values = identity.values;
-  const Value settings = to_value(with_stated_defaults(config));
+  RunConfig stated = with_stated_defaults(config);
+  stated.parallel.states_default_timeout = true;  // as earlier releases record it
+  const Value settings = to_value(stated);
   for (const auto& [table, keys] : settings.object) {
     for (const auto& [key, value] : keys.object) {
       values[fmt::format("{}.{}", table, key)] = setting_text(value);

@@ -39,7 +39,7 @@ void add_tied(const VerifiedRun& run, const std::vector<RunUpdate>& updates, con
 
 // Runs microbatches that share their batch norm statistics, on one thread each.
 void run_in_lockstep(const VerifiedRun& run, int count, const std::function<void(int)>& pass) {
-  InprocWorld world(count, run.job.config.parallel.timeout_s);
+  InprocWorld world(count, run.job.config.parallel.timeout());
   std::vector<int> ranks(count);
   std::iota(ranks.begin(), ranks.end(), 0);
   Team team;
@@ -47,6 +47,7 @@ void run_in_lockstep(const VerifiedRun& run, int count, const std::function<void
   team.run(
       ranks, [&world](const Error& cause) { world.abort(cause); },
       [&](int rank) {
+        const WorkScope working(world.activity());
         const auto communicator = world.communicator(rank);
         BatchNormGroup(*communicator, ranks, 0).run([&] { pass(rank); });
       });

@@ -58,7 +58,7 @@ class Layout:
         self._path, self._parallel, self._train = path, json.dumps(keys["parallel"]), keys["train"]
         self.loop_keys = list[str](keys["loop"])  # those of ``train`` that Trainer's loop applies
         self.processes, self.forbids_fallback = processes, forbids_fallback
-        self.timeout_s = float(keys["parallel"].get("timeout_s", 60))
+        self.timeout_s: float | None = keys["parallel"].get("timeout_s")  # None: waits follow progress
         self._plans: dict[object, dict[str | None, CallPlan]] = {}
         self.share_cores([])
 
@@ -70,7 +70,8 @@ class Layout:
 
     @property
     def runner_config(self) -> str:
-        parallel = {"workers": self._workers, "timeout_s": self.timeout_s}
+        timeout = {} if self.timeout_s is None else {"timeout_s": self.timeout_s}
+        parallel = {"workers": self._workers, **timeout}
         return json.dumps({"parallel": parallel, "train": {"batch": 1 << 30} | self._train})
 
     def plan(

@@ -131,7 +131,8 @@ class Workers:
                     raise
                 found = [Error(error.message, code=error.code)]
             if self._followers is not None:  # they get the timeout, plus this process's own time
-                found += self._followers.replies(self._layout.timeout_s + time.monotonic() - sent_at)
+                limit_s, own_s = self._layout.timeout_s, time.monotonic() - sent_at
+                found += self._followers.replies(None if limit_s is None else limit_s + own_s)
         except BaseException:  # Ctrl-C too: the processes would no longer agree on what comes next
             self._stop()
             raise

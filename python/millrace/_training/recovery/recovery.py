@@ -14,6 +14,7 @@ from ... import _native
 from ..._config import Table
 from ..._errors import Error, invalid, warn
 from ..._events import Event
+from ..._processes import DEFAULT_TIMEOUT_S
 from ..data.data import Batches, Stream
 from ..run import Run
 from ..state.checkpoint import find_checkpoint
@@ -21,7 +22,6 @@ from .replay import ReplayingEngine, ReplayOptions
 
 _REPLICATION_KEYS = ("chain_replication_steps", "global_replication_steps")
 _LOST_SHARD = "no survivor could read a lost process's shard; pass global data, or use torchrun"
-_DEFAULT_TIMEOUT_S = 60  # of parallel.timeout_s
 _SAVING_CALLS = ("fit", "save_checkpoint", "keep_recovery_point")
 _READING_CALLS = ("evaluate", "predict", "set_graphs", "read_state", "state_dict", "export_weights")
 
@@ -82,7 +82,7 @@ class Recovery:
         elif engine.is_logging:
             engine.shorten_log()
         else:
-            timeout_s = run.config.parallel.get("timeout_s", _DEFAULT_TIMEOUT_S)
+            timeout_s = run.config.parallel.get("timeout_s", DEFAULT_TIMEOUT_S)
             engine.begin_log(ReplayOptions(self._max_restarts, timeout_s, self._after_replay))
 
     def _save_for_launcher(self) -> None:
