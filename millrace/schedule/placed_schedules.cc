@@ -1,0 +1,84 @@
+#include "millrace/schedule/placed_schedules.h"
+
+#include <algorithm>
+#include <cstdint>
+#include <vector>
+
+#include "millrace/schedule/internal/given_placement.h"
+
+namespace millrace::schedule_builtin {
+namespace {
+
+// In turn t, a stage runs the forward of microbatch t + lead and the backward of t - lag.
+struct TurnOffsets {
+  int64_t lead = 0;
+  int64_t lag = 0;
+};
+
+// A stage keeps one microbatch more in flight than under 1F1B, which hides the time of its
+// messages. A first stage that shares its rank with the last keeps twice as many, so that the rank
+// never waits for it.
+TurnOffsets turn_offsets(const internal::Placement& placement, int stage) {
+  const int64_t depth = std::ssize(placement) - 1 - stage;
+  if (depth == 0) {
+    return {};
+  }
+  if (stage == 0 && placement.front() == placement.back()) {
+    return {depth + 1, depth + 1};
+  }
+  return {(depth + 1) / 2, depth / 2 + 1};
+}
+
+// Neither offset grows along the chain. Every rank's list is therefore a part of one order in which
+// each action follows those that it needs, and no placement can deadlock.
+Schedule schedule_in_turns(const char* name, const ScheduleConfig& config, bool alternates) {
+  const internal::Placement placement = internal::given_placement(config);
+  Schedule schedule = internal::placed_schedule(name, config, placement, true);
+  const int64_t microbatches = config.num_microbatches;
+  const int64_t delay = alternates ? 0 : microbatches;
+  const auto add = [&](ActionKind kind, int stage, int64_t microbatch) {
+    if (microbatch >= 0 && microbatch < microbatches) {
+      schedule.period.at(placement[stage].front()).push_back(Action::of(kind, stage, microbatch));
+    }
+  };
+  const TurnOffsets most = turn_offsets(placement, 0);
+  for (int64_t turn = -most.lead; turn < microbatches + delay + most.lag; ++turn) {
+    for (int stage = 0; stage < schedule.num_stages; ++stage) {
+      add(ActionKind::kForward, stage, turn + turn_offsets(placement, stage).lead);
+    }
+    for (int stage = schedule.num_stages - 1; stage >= 0; --stage) {
+      add(ActionKind::kBackward, stage, turn - delay - turn_offsets(placement, stage).lag);
+    }
+  }
+  return schedule;
+}
+
+StashFormula stash_in_turns(const ScheduleConfig& config, bool alternates) {
+  const internal::Placement placement = internal::given_placement(config);
+  StashFormula formula{.ranks = std::vector<int>(config.num_ranks), .exact = !alternates};
+  for (int stage = 0; stage < std::ssize(placement); ++stage) {
+    const auto [lead, lag] = turn_offsets(placement, stage);
+    formula.ranks.at(placement[stage].front()) +=
+        alternates ? std::min(config.num_microbatches, static_cast<int>(lead + lag + 1))
+                   : config.num_microbatches;
+  }
+  return formula;
+}
+
+ScheduleBuiltin builtin_in_turns(const char* name, bool alternates) {
+  return {
+      .make = [=](const ScheduleConfig& of) { return schedule_in_turns(name, of, alternates); },
+      .offers = [](const ScheduleConfig&) { return std::optional<std::string>(); },
+      .policies = [] { return std::vector<std::string>{"flush"}; },
+      .formula = [](const ScheduleConfig&, double, double) { return std::optional<SlotFormula>(); },
+      .peak_stash = [=](const ScheduleConfig& of) { return stash_in_turns(of, alternates); },
+      .needs_own_plan = true,
+      .config_of_plan = internal::config_with_given_placement};
+}
+
+}  // namespace
+
+const ScheduleBuiltin placed_one_f_one_b = builtin_in_turns(kPlacedOneFOneB, true);
+const ScheduleBuiltin placed_gpipe = builtin_in_turns(kPlacedGpipe, false);
+
+}  // namespace millrace::schedule_builtin

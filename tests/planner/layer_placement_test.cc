@@ -1,0 +1,95 @@
+#include "millrace/planner/layer_placement.h"
+
+#include <gmock/gmock.h>
+
+#include <algorithm>
+#include <limits>
+#include <vector>
+
+#include "millrace/schedule/placed_schedules.h"
+#include "tests/planner/planner_testing.h"
+
+namespace millrace {
+namespace {
+
+constexpr int kPlacedBlocks = 20;
+constexpr int64_t kPlacedBlockBytes = 1000000;
+
+// A lookup, equal blocks, and a head that takes as long as four of them.
+Profile placed_transformer() {
+  std::vector<testing::Layer> layers(kPlacedBlocks + 2, {1, kPlacedBlockBytes, 1000});
+  layers.front().compute_s = 0.01;
+  layers.back().compute_s = 4;
+  Profile profile = testing::chain(layers);
+  for (LayerProfile& layer : profile.layers) {
+    layer.input_gradient_s = layer.weight_gradient_s = layer.forward_s;
+    layer.stash_bytes = kPlacedBlockBytes / 10;
+  }
+  return profile;
+}
+
+TEST(LayerPlacement, IsWithinTwoPercentOfTheBestCutOnUnequalDevices) {
+  const Profile profile = placed_transformer();
+  for (const std::vector<double>& speeds :
+       {std::vector{1.0, 1.0, 1.0}, {1.0, 0.5, 1.0}, {1.0, 3.0, 0.4}}) {
+    for (const char* schedule : {kPlacedOneFOneB, kPlacedGpipe}) {
+      Cluster cluster = testing::flat(3, 1e5);
+      cluster.relative_speed = speeds;
+      const PlacementRequest request{profile, cluster, 16, schedule, 16};
+      double best_s = std::numeric_limits<double>::infinity();
+      for (int first = 1; first < kPlacedBlocks; ++first) {
+        for (int second = 1; first + second <= kPlacedBlocks; ++second) {
+          std::vector<int> devices(profile.layers.size());
+          std::fill_n(std::fill_n(devices.begin() + 1, first, 1), second, 2);
+          best_s = std::min(best_s, schedule_placed_layers(request, devices).step_s);
+        }
+      }
+      const LayerPlacement found = place_layers(request);
+      EXPECT_LE(found.step_s, 1.02 * best_s) << schedule << " " << speeds[1];
+      EXPECT_EQ(found.devices.front() + found.devices.back(), 0);
+    }
+  }
+}
+
+TEST(LayerPlacement, TwoDevicesThatShareTheEndsAreNearlyTwiceAsFast) {
+  const Profile profile = placed_transformer();
+  const Cluster cluster = testing::flat(2, 1e3);  // a message takes as long as a block's forward
+  const double alone_s = 16 * 3 * (kPlacedBlocks + 4);
+  const LayerPlacement found = place_layers({profile, cluster, 16, kPlacedOneFOneB});
+  EXPECT_GT(alone_s / found.step_s, 1.8);
+  EXPECT_THAT(found.sent_bytes, ::testing::Each(2 * 16 * 1000));
+}
+
+TEST(LayerPlacement, MemoryComesBeforeSpeed) {
+  const Profile profile = placed_transformer();
+  Cluster cluster = testing::flat(2, 1e9);
+  cluster.set_memory({100.0 * kPlacedBlockBytes, 14.0 * kPlacedBlockBytes});
+  const LayerPlacement found = place_layers({profile, cluster, 8, kPlacedOneFOneB});
+  EXPECT_EQ(found.missing_bytes, 0);
+  EXPECT_EQ(std::ranges::count(found.devices, 1), 3);
+  cluster.set_memory({20.0 * kPlacedBlockBytes});
+  EXPECT_GT(place_layers({profile, cluster, 8, kPlacedOneFOneB}).missing_bytes, 0);
+}
+
+TEST(LayerPlacement, AnyOrderOfRanksRunsWithoutDeadlock) {
+  const Profile profile = testing::chain(std::vector<testing::Layer>(6, {1, 10, 10}));
+  const Cluster cluster = testing::flat(3, 100);
+  for (int code = 0; code < 729; code += 5) {
+    std::vector<int> devices;
+    for (int rest = code; devices.size() < 6; rest /= 3) {
+      devices.push_back(rest % 3);
+    }
+    for (const char* schedule : {kPlacedOneFOneB, kPlacedGpipe}) {
+      EXPECT_GT(schedule_placed_layers({profile, cluster, 6, schedule}, devices).step_s, 0);
+    }
+  }
+}
+
+TEST(LayerPlacement, AShortChainStillUsesAnotherDevice) {
+  const Profile profile = testing::chain({{}, {}});
+  EXPECT_THAT(place_layers({profile, testing::flat(3, 1e9), 4, kPlacedOneFOneB}).devices,
+              ::testing::ElementsAre(1, 0));
+}
+
+}  // namespace
+}  // namespace millrace
