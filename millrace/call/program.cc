@@ -12,8 +12,9 @@
 
 namespace millrace {
 
-CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_ranks)
-    : model_(std::move(model)), plan_(std::move(plan)) {
+CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_ranks,
+                         const CallOptions& options)
+    : model_(std::move(model)), plan_(std::move(plan)), bound_(options.tensors) {
   MILLRACE_CHECK(model_.converted != nullptr);
   check_plan(plan_, model_.layer_names(), model_.edges());
   const Schedule schedule = make_schedule(plan_.schedule, schedule_config(plan_));
@@ -26,10 +27,14 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
   for (const auto& [name, own] : model_.converted->tensors) {
     device_ = own.value.is_cpu() ? device_ : own.value.device();
   }
-  MILLRACE_CHECK(device_.is_cpu() || plan_.num_used_ranks() == 1);
   skips_rows_ = device_.is_cpu() &&
                 model_.converted->manifest.find(R"("millrace::live_rows")") != std::string::npos;
   schedule_ = lower(schedule, plan_, 1);
+  if (const std::shared_ptr<const Codec> codec = make_link_codec(options.boundary_codec)) {
+    for (const StageLink& link : schedule_.links) {
+      codecs_[link] = codec;
+    }
+  }
 
   const std::vector<std::vector<int>> layers = stage_layers(plan_, model_);
   const std::vector<int> stage_of_layer = stages_of_layers(plan_, model_);
@@ -51,6 +56,7 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
       ranks_.push_back(rank);
     }
   }
+  MILLRACE_CHECK(device_.is_cpu() || ranks_.size() <= 1);
   unbind();
 }
 
@@ -58,6 +64,9 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
 CallProgram::Binding::Binding(const CallProgram& program, const StateDict& tensors)
     : program_(program) {
   for (const auto& [name, own] : program.model_.converted->tensors) {
+    if (program.bound_ && !program.bound_->contains(name)) {
+      continue;
+    }
     const auto found = tensors.find(name);
     if (found == tensors.end() || found->second.scalar_type() != own.dtype ||
         found->second.device() != own.value.device() || !found->second.is_same_size(own.value) ||

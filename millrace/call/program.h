@@ -3,7 +3,9 @@
 #pragma once
 
 #include <map>
+#include <optional>
 #include <set>
+#include <string>
 #include <utility>
 #include <vector>
 
@@ -25,12 +27,19 @@ struct CallStage {
   bool backward_follows = false;   // LayerContext's, when the whole schedule runs at once
 };
 
+struct CallOptions {
+  BoundaryCodec boundary_codec{};
+  // The tensors that this process's stages and the batch's statistics read, if not all.
+  std::optional<std::set<std::string>> tensors{};
+};
+
 class CallProgram {
  public:
   // `local_ranks` are those of this process. Throws Error(kUnsupported) for a plan that needs to
   // own the weights: one without a flush, with ZeRO, or with tensor parallelism.
-  // It computes on the device of the model's tensors, where a plan must have one rank.
-  CallProgram(Model model, Plan plan, const std::vector<int>& local_ranks);
+  // It computes on the device of the model's tensors, where a process may have one rank.
+  CallProgram(Model model, Plan plan, const std::vector<int>& local_ranks,
+              const CallOptions& options = {});
   CallProgram(const CallProgram&) = delete;
   CallProgram& operator=(const CallProgram&) = delete;
 
@@ -38,6 +47,7 @@ class CallProgram {
   at::Device device() const { return device_; }
   const Plan& plan() const { return plan_; }
   const LoweredSchedule& schedule() const { return schedule_; }
+  const LinkCodecs& codecs() const { return codecs_; }
   int64_t num_microbatches() const { return schedule_.microbatches_per_step; }  // of all replicas
   // Whether the time of a pass depends on the data, because its graphs skip dead rows on the CPU.
   bool skips_rows() const { return skips_rows_; }
@@ -66,6 +76,8 @@ class CallProgram {
   at::Device device_ = at::kCPU;
   bool skips_rows_ = false;
   LoweredSchedule schedule_;
+  LinkCodecs codecs_;
+  std::optional<std::set<std::string>> bound_;  // CallOptions::tensors
   std::vector<int> ranks_;
   std::map<int, std::map<int, CallStage>> stages_;  // by rank and stage
 };

@@ -226,6 +226,23 @@ std::vector<NetworkLevel> measure_between(World& world, bool even, const std::st
 
 }  // namespace
 
+NetworkLevel measure_link(World& world, int from, int to) {
+  std::vector<double> own;
+  barrier(world, kTurnS);
+  if (const bool serves = world.process() == from; serves || world.process() == to) {
+    const std::unique_ptr<Communicator> comm = world.communicator(world.local_ranks().front());
+    internal::ProcessPair pair(*comm, first_rank_of(world, serves ? to : from), serves, at::kCPU);
+    pair.latency_s();  // connections and threads warm up
+    own.push_back(pair.latency_s());
+    own.push_back(pair.bandwidth(own.front()));
+  }
+  const std::vector<double> found = all_gather(world, own, kTurnS).at(from);
+  NetworkLevel level;
+  level.latency_s = found.at(0);
+  level.bandwidth_bytes_per_s = found.at(1);
+  return level;
+}
+
 std::string machine_name() {
   std::ifstream cpuinfo("/proc/cpuinfo");
   std::string name = "unknown processor";

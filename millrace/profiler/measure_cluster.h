@@ -24,6 +24,10 @@ Cluster measure_cluster(int workers, const std::string& machine, const std::stri
 Cluster measure_cluster(World& world, const std::string& machine,
                         const std::string& device = "cpu");
 
+// The latency and bandwidth of host tensors between two processes. Collective over all processes,
+// which get the same answer.
+NetworkLevel measure_link(World& world, int from, int to);
+
 // Processor name, cores and memory of this machine: "AMD EPYC 7763, 2 cores".
 std::string machine_name();
 double machine_memory_bytes();  // the lesser of its RAM and this process's cgroup limit

@@ -20,6 +20,8 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/error.h"
 #include "millrace/base/median.h"
+#include "millrace/model/device.h"
+#include "millrace/profiler/internal/busy_ranks.h"
 
 namespace millrace {
 namespace {
@@ -88,6 +90,27 @@ double measure_gemm_flops_per_s(int ranks, at::ScalarType dtype, double seconds)
                                                      seconds / static_cast<double>(kSizes.size())));
   }
   return most;
+}
+
+double measure_sustained_flops_per_s(c10::Device device, int threads, double seconds) {
+  const int64_t side = device.is_cpu() ? 512 : 4096;
+  double flops_per_s = 0;
+  const auto multiply = [&] {
+    const at::Tensor matrix = at::full({side, side}, 1.0F, at::TensorOptions(device));
+    at::Tensor product = matrix.mm(matrix);
+    synchronize(device);
+    const double start_s = monotonic_s();
+    int64_t products = 0;
+    for (; products == 0 || monotonic_s() < start_s + seconds; ++products) {
+      at::mm_out(product, matrix, matrix);
+      synchronize(device);
+    }
+    flops_per_s =
+        static_cast<double>(2 * products * side * side * side) / (monotonic_s() - start_s);
+  };
+  internal::run_among_busy(
+      1, [&] { DeviceStream(device).run(multiply); }, {}, [] {}, threads);
+  return flops_per_s;
 }
 
 double measure_copy_bytes_per_s(int ranks, int64_t array_bytes, double seconds) {

@@ -5,6 +5,7 @@
 // Every rank is a thread with no threads inside its operations, as in training.
 #pragma once
 
+#include <c10/core/Device.h>
 #include <c10/core/ScalarType.h>
 
 #include <cstdint>
@@ -15,6 +16,10 @@ namespace millrace {
 // matrices that fit into the caches: over several sizes, each one's median of repeats. Takes about
 // `seconds`, at least one product a size. `dtype`: float32 or float64.
 double measure_gemm_flops_per_s(int ranks, at::ScalarType dtype, double seconds);
+
+// FLOPs a second of float32 matrix products over all of about `seconds`, so that a CPU quota and
+// other programs count. On the CPU it uses so many intra-op threads.
+double measure_sustained_flops_per_s(c10::Device device, int threads, double seconds);
 
 // Bytes a second, read and written ones together, at which `ranks` threads copy an array of
 // `array_bytes` each to another one, all threads together. Takes about `seconds` beside the time

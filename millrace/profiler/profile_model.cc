@@ -301,7 +301,8 @@ void return_memory_of_ended_threads(int threads) {
 }  // namespace
 
 Profile profile_model(const ProfileRequest& request) {
-  MILLRACE_CHECK(request.model != nullptr && request.dataset != nullptr && request.samples >= 1);
+  MILLRACE_CHECK(request.model != nullptr && (request.dataset != nullptr || request.make_batch) &&
+                 request.samples >= 1);
   check_model(*request.model);
   Profile profile;
   profile.layers = LayerProfiler(request).run();

@@ -90,4 +90,23 @@ std::vector<double> measure_rank_memory(World* world, int workers, const std::st
       kMemoryExchangeS);
 }
 
+std::vector<double> measure_available_memory(World& world, const std::vector<at::Device>& devices) {
+  std::vector<MemoryPool> host = host_memory_pools(1);
+  host.push_back(available_memory_pool());
+  PoolsOfRanks own;
+  for (const at::Device device : devices) {
+    const std::optional<MemoryPool> pool = device_pool(device);
+    own.push_back(pool ? std::vector{*pool} : host);
+  }
+  PoolsOfRanks pools = pools_from(
+      gather(world,
+             pool_rows(
+                 {world.local_ranks().begin(), world.local_ranks().begin() + std::ssize(devices)},
+                 own),
+             kMemoryExchangeS),
+      world.num_ranks());
+  std::erase_if(pools, [](const auto& of_rank) { return of_rank.empty(); });
+  return memory_shares(pools);
+}
+
 }  // namespace millrace

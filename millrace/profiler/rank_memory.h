@@ -13,4 +13,8 @@ namespace millrace {
 // processes of `world`, which is null for a single process.
 std::vector<double> measure_rank_memory(World* world, int workers, const std::string& device);
 
+// The same for these devices of each process, and limited to what other programs leave. Process 0
+// gets the bytes of all devices, in the order of the processes.
+std::vector<double> measure_available_memory(World& world, const std::vector<at::Device>& devices);
+
 }  // namespace millrace

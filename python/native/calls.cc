@@ -1,4 +1,6 @@
 // _native.Runner: the workers behind millrace.parallelize. Its calls do not hold the GIL.
+#include "python/native/calls.h"
+
 #include <ATen/ops/from_blob.h>
 
 #include <algorithm>
@@ -25,9 +27,6 @@
 namespace millrace {
 namespace {
 
-// A manifest, and the inputs that get gradients.
-using CallGraphs = std::pair<std::string, std::vector<std::size_t>>;
-
 // Returns the tensors with their own storages. Needs the GIL.
 StateDict originals(const py::dict& tensors) {
   StateDict result;
@@ -48,11 +47,6 @@ StateDict read_only_views(const py::dict& tensors) {
         [owner = tensor.storage()](void* /*data*/) {}, tensor.options(), tensor.device());
   }
   return views;
-}
-
-Model model_of(const CallGraphs& graphs, const py::dict& tensors) {
-  return called_model(parse_json(graphs.first, "the converted model"), read_only_views(tensors),
-                      graphs.second);
 }
 
 // Returns the plan as JSON, and the layout's note. Profiles in this process alone, whatever
@@ -91,9 +85,9 @@ class BoundRunner {
     keep_freed_memory();
     const ParallelConfig& parallel = config_.parallel;
     if (place) {
-      membership_.emplace(world_place(*place)).join(parallel.workers, parallel.timeout_s, config);
+      membership_.emplace(world_place(*place)).join(parallel.workers, parallel.timeout(), config);
     }
-    world_ = place ? membership_->world() : &threads_.emplace(parallel.workers, parallel.timeout_s);
+    world_ = place ? membership_->world() : &threads_.emplace(parallel.workers, parallel.timeout());
     runner_.emplace(*world_);
   }
 
@@ -112,17 +106,12 @@ class BoundRunner {
     if (plan.kernels) {
       model.tuning.schedules = plan.kernels->schedules;
     }
-    return std::make_shared<CallProgram>(std::move(model), std::move(plan), world_->local_ranks());
+    return std::make_shared<CallProgram>(std::move(model), std::move(plan), world_->local_ranks(),
+                                         CallOptions{boundary_codec_of(config_.parallel)});
   }
 
   CallResult run(Call& call, CallPhase phase, const std::vector<std::vector<py::object>>& given) {
-    std::vector<Tensors> gradients;  // they stay on their device
-    for (const std::vector<py::object>& of_microbatch : given) {
-      Tensors& own = gradients.emplace_back();
-      for (const py::object& gradient : of_microbatch) {
-        own.push_back(shared_tensor(gradient));
-      }
-    }
+    const std::vector<Tensors> gradients = output_gradients(given);
     const py::gil_scoped_release released;
     return runner_->run(call, phase, gradients);
   }
@@ -136,6 +125,22 @@ class BoundRunner {
 };
 
 }  // namespace
+
+Model model_of(const CallGraphs& graphs, const py::dict& tensors) {
+  return called_model(parse_json(graphs.first, "the converted model"), read_only_views(tensors),
+                      graphs.second);
+}
+
+std::vector<Tensors> output_gradients(const std::vector<std::vector<py::object>>& given) {
+  std::vector<Tensors> gradients;
+  for (const std::vector<py::object>& of_microbatch : given) {
+    Tensors& own = gradients.emplace_back();
+    for (const py::object& gradient : of_microbatch) {
+      own.push_back(shared_tensor(gradient));
+    }
+  }
+  return gradients;
+}
 
 void bind_calls(py::module_& module) {
   const py::call_guard<py::gil_scoped_release> without_gil;

@@ -1,5 +1,5 @@
-// The parsers that need libtorch: safetensors files, their index, and the manifests of converted
-// models.
+// The parsers that need libtorch: safetensors files, their index, the manifests of converted
+// models, and a script's commands to a worker.
 #include <ATen/ops/ones.h>
 
 #include <cmath>
@@ -9,6 +9,7 @@
 #include "millrace/checkpoint/safetensors.h"
 #include "millrace/checkpoint/safetensors_index.h"
 #include "millrace/model/convert/converted.h"
+#include "millrace/remote/tensor_store.h"
 #include "tests/fuzz/target.h"
 
 namespace millrace::testing {
@@ -97,6 +98,49 @@ std::vector<std::string> model_folder_seeds() {
   return {to_json(parse_json(manifest, "model.json").root, -1)};
 }
 
+// An input that starts with the header gets a length field that fits, as a safetensors file does.
+// Reading a tensor that was accepted must stay inside its storage.
+void parse_worker_commands(const std::string& input) {
+  const auto length = static_cast<uint32_t>(input.rfind('}') + 1);
+  const std::string field(reinterpret_cast<const char*>(&length), sizeof(length));
+  const std::string message = input.starts_with("{\"") ? field + input : input;
+  constexpr int64_t kMostBytes = 1 << 16;
+  remote::TensorStore store;
+  std::string payload;
+  for (const remote::Command& command : remote::read_commands(message).commands) {
+    if (const auto* write = std::get_if<remote::WriteBytes>(&command)) {
+      if (write->size <= kMostBytes) {
+        store.write(*write, at::kCPU);
+      }
+    } else if (const auto* read = std::get_if<remote::ReadBytes>(&command)) {
+      store.read(*read, payload);
+    } else if (const auto* call = std::get_if<remote::RunOperator>(&command)) {
+      for (const remote::TensorRef& ref : call->inputs) {
+        const at::Tensor tensor = store.view(ref);
+        MILLRACE_CHECK(tensor.numel() > kMostBytes || tensor.clone().sizes() == tensor.sizes());
+      }
+    }
+  }
+}
+
+std::vector<std::string> worker_command_seeds() {
+  const std::string start = R"({"number":1,"generation":0,"reply":true,"commands":[)";
+  const std::string ref = R"([1,"int16",1,[1,2],[2,1]])";
+  const std::string checksum = R"("checksum":")" + std::string(64, 'a') + "\"";
+  return {start + R"({"do":"write","storage":1,"device":0,"size":8,"offset":2,"bytes":4},)" +
+              R"({"do":"op","op":"aten::add.Tensor","args":[{"value":"0"},{"float":"inf"},1],)" +
+              R"("seed":5,"in":[)" + ref + R"(],"out":[)" + ref + ",null]}," +
+              R"({"do":"read","storage":1,"offset":0,"count":8},)" +
+              R"({"do":"forget","numbers":[1,-2]},{"do":"exit"}]}abcd)",
+          start + R"({"do":"open","storage":1,"size":8,)" + checksum + "}," +
+              R"({"do":"cache","storage":1,)" + checksum + "}," +
+              R"({"do":"load","program":2,"bytes":2,"differentiated":[1],"ranks":[0,16],)" +
+              R"("tensors":["w"],"config":"","schedule":"1f1b-placed","microbatches":2,)" +
+              R"("recompute":"layer"},{"do":"call","call":3,"program":2,"sizes":[1,1],"seed":0,)" +
+              R"("inputs":[)" + ref + R"(],"tensors":{"w":)" + ref + "}}," +
+              R"({"do":"run","call":3,"phase":2,"gradients":[[null,)" + ref + "]]}]}ab"};
+}
+
 }  // namespace
 
 std::vector<FuzzTarget> tensor_targets() {
@@ -104,6 +148,10 @@ std::vector<FuzzTarget> tensor_targets() {
            split("BOOL I8 I16 I32 I64 F16 F64", ' ')},
           {"safetensors_index", parse_safetensors_index, safetensors_index_seeds,
            split("../ /.. // ./ \\u0000", ' ')},
+          {"worker_commands", parse_worker_commands, worker_command_seeds,
+           split("uint8 bool complex128 aten::mul_.Scalar aten::_foreach_add_.List aten::from_file "
+                 "size size_of dtype device cpu 281474976710656",
+                 ' ')},
           {"model_folder", parse_model_folder, model_folder_seeds,
            split("evaluate predict int64 bool add min max mod floor not key statistic.0 tensor.c "
                  "device cpu layout memory_format aten::view aten::cat aten::max_pool2d "

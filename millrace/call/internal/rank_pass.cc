@@ -27,7 +27,8 @@ RankPass::RankPass(const Call& call, Communicator& communicator)
         .schedule = schedule,
         .window = program.num_microbatches(),
         .recompute = program.plan().recompute,
-        .batch_norm_ranks = synchronizes ? schedule.stage_ranks[index] : std::vector<int>()};
+        .batch_norm_ranks = synchronizes ? schedule.stage_ranks[index] : std::vector<int>(),
+        .codecs = &program.codecs()};
     LocalStage& own =
         stages_.emplace(index, LocalStage{planned, {setup, *this, communicator}}).first->second;
     for (auto& [earlier, producer] : stages_) {

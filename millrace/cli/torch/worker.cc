@@ -12,17 +12,8 @@
 #include "millrace/cli/torch/standby.h"
 #include "millrace/launch/plan_workers.h"
 #include "millrace/launch/signals.h"
+#include "millrace/remote/serve.h"
 #include "millrace/train/membership.h"
-
-namespace millrace {
-
-// The definition in millrace/remote replaces this one when it is linked.
-[[gnu::weak]] void serve_script(const WorldPlace& /*place*/,
-                                const std::vector<std::string>& /*devices*/) {
-  throw Error(ErrorCode::kUnsupported, "this build of Millrace cannot serve a script");
-}
-
-}  // namespace millrace
 
 namespace millrace::cli {
 namespace {

@@ -129,25 +129,36 @@ bool is_tensor_result(const c10::Argument& result) {
   return (list ? type->containedType(0) : type)->kind() == c10::TypeKind::TensorType;
 }
 
-// Why a model may not call the operator; empty if it may. An extension's operator can run any code,
-// so no file may name one.
-std::string why_forbidden(const GraphOperator& op, bool in_memory) {
+bool is_written_tensor(const c10::Argument& argument) {
+  return argument.alias_info() != nullptr && argument.alias_info()->isWrite() &&
+         is_tensor_result(argument);
+}
+
+// Why neither a file nor another process may name the operator; empty if they may. An extension's
+// operator can run any code.
+std::string why_no_tensor_operator(const GraphOperator& op, bool allows_extensions) {
   if (op.kernel != nullptr) {
     return "is internal";
   }
   const c10::FunctionSchema& schema = op.schema();
   const std::string& name = schema.name();
   const bool computes = schema.returns().empty()
-                            ? name.starts_with("aten::_assert")
+                            ? name.starts_with("aten::_assert") ||
+                                  std::ranges::any_of(schema.arguments(), is_written_tensor)
                             : std::ranges::any_of(schema.returns(), is_tensor_result);
   const bool builtin = name.starts_with("aten::") || name.starts_with("millrace::");
-  if (!(builtin || in_memory) || !computes || name == "aten::from_file") {
+  if (!(builtin || allows_extensions) || !computes || name == "aten::from_file") {
     return "is not a tensor operator";
   }
-  if (name == "aten::_efficientzerotensor") {
-    return "returns a tensor without memory";
+  return name == "aten::_efficientzerotensor" ? "returns a tensor without memory" : "";
+}
+
+// Why a model may not call the operator; empty if it may.
+std::string why_forbidden(const GraphOperator& op, bool in_memory) {
+  if (std::string reason = why_no_tensor_operator(op, in_memory); !reason.empty()) {
+    return reason;
   }
-  if (schema.is_mutable()) {
+  if (op.schema().is_mutable()) {
     return "modifies an argument";
   }
   return op.is_random() ? "draws from PyTorch's random generator" : "";
@@ -183,14 +194,16 @@ GraphValues read_outputs(Reader& reader, const Resolve& value_of) {
   });
 }
 
-GraphNode read_node(Reader& reader, GraphScope& scope) {
+// Reads "op" and "args". `why_not` gives a reason to reject the operator, or none.
+template <typename Policy>
+GraphNode read_call(Reader& reader, const GraphScope& scope, const char* caller,
+                    const Policy& why_not) {
   const std::string name = reader.text("op");
   const GraphOperator op = parse_at(reader, "op", [&] { return find_graph_operator(name); });
-  const bool in_memory = reader.file() == kManifestInMemory;
-  if (const std::string reason = why_forbidden(op, in_memory); !reason.empty()) {
-    throw reader.error("op", fmt::format("{} {}, so a model may not call it", name, reason));
+  if (const std::string reason = why_not(op); !reason.empty()) {
+    throw reader.error("op", fmt::format("{} {}, so {} may not call it", name, reason, caller));
   }
-  GraphNode node = parse_at(reader, "args", [&] {
+  return parse_at(reader, "args", [&] {
     GraphList arguments;
     for (const Value& argument : required_list(reader, "args")) {
       arguments.push_back(read_argument(argument, scope));
@@ -199,6 +212,13 @@ GraphNode read_node(Reader& reader, GraphScope& scope) {
         make_node(c10::toString(op.schema().operator_name()), std::move(arguments), {});
     compile_arguments(made, op.schema());  // checks the types
     return made;
+  });
+}
+
+GraphNode read_node(Reader& reader, GraphScope& scope) {
+  const bool in_memory = reader.file() == kManifestInMemory;
+  GraphNode node = read_call(reader, scope, "a model", [in_memory](const GraphOperator& op) {
+    return why_forbidden(op, in_memory);
   });
   node.outputs = read_outputs(reader, [&](const std::string& output) { return scope.add(output); });
   if (!reader.boolean("autocast", true)) {
@@ -235,6 +255,11 @@ Graph read_graph(Reader reader, GraphScope& scope) {
   graph.outputs = read_outputs(reader, [&](const std::string& name) { return scope.find(name); });
   reader.finish();
   return graph;
+}
+
+GraphNode read_eager_node(Reader& reader, const GraphScope& scope) {
+  return read_call(reader, scope, "a script",
+                   [](const GraphOperator& op) { return why_no_tensor_operator(op, false); });
 }
 
 std::vector<int64_t> checked_sample_shape(const Reader& reader, const std::vector<double>& sizes) {

@@ -25,6 +25,10 @@ struct GraphScope {
 // wrong argument, and for a name that is not defined before its use.
 Graph read_graph(Reader reader, GraphScope& scope);
 
+// Reads the members "op" and "args" of one call outside of a graph. Its operator may also modify an
+// argument, or draw random numbers.
+GraphNode read_eager_node(Reader& reader, const GraphScope& scope);
+
 // Converts the sizes of a sample. Throws at the reader's key "shape" if a size is not finite or the
 // sample has too many elements.
 std::vector<int64_t> checked_sample_shape(const Reader& reader, const std::vector<double>& sizes);

@@ -1,0 +1,18 @@
+// Profiles the layers of a converted call in this process.
+#pragma once
+
+#include <cstdint>
+
+#include "millrace/core/profile.h"
+#include "millrace/core/run_config.h"
+#include "millrace/model/batch.h"
+#include "millrace/model/model.h"
+
+namespace millrace {
+
+// For microbatches of `samples` samples of `example`. If that is not all of it, fewer samples are
+// measured too, for each layer's fixed share.
+Profile profile_call(const Model& model, const Batch& example, int64_t samples, int threads,
+                     const TrainConfig& train);
+
+}  // namespace millrace

@@ -1,0 +1,247 @@
+#include "millrace/remote/commands.h"
+
+#include <c10/util/safe_numerics.h>
+
+#include <algorithm>
+#include <cctype>
+#include <cstring>
+#include <utility>
+
+#include "millrace/base/text.h"
+#include "millrace/model/convert/graph_reader.h"
+#include "millrace/model/layer.h"
+#include "millrace/schedule/registry.h"
+
+namespace millrace::remote {
+namespace {
+
+constexpr int64_t kMostBytes = int64_t{1} << 48U;
+constexpr int64_t kMostDevices = 1024;
+constexpr std::size_t kChecksumDigits = 64;
+
+[[noreturn]] void reject_message(const std::string& what) {
+  throw Error(ErrorCode::kInvalidArgument, "a message from the script has " + what);
+}
+
+const std::vector<Value>& items_of(const Value* list) {
+  if (list == nullptr || list->kind != Value::Kind::kArray) {
+    reject_message("no list where one belongs");
+  }
+  return list->array;
+}
+
+int64_t size_in(const Value& value) {
+  if (value.kind != Value::Kind::kInteger || value.integer < 0 || value.integer > kMostBytes) {
+    reject_message("a size that is out of range");
+  }
+  return value.integer;
+}
+
+int64_t size_at(Reader& reader, const char* key) { return size_in(Value::of(reader.integer(key))); }
+
+int64_t bounded_product(int64_t left, int64_t right) {
+  int64_t product = 0;
+  if (c10::mul_overflows(left, right, &product) || product > kMostBytes) {
+    reject_message("a tensor that is too large");
+  }
+  return product;
+}
+
+TensorRef read_ref(const Value& value) {
+  const std::vector<Value>& fields = items_of(&value);
+  const std::optional<at::ScalarType> dtype =
+      fields.size() == 5 ? find_dtype(fields[1].string) : std::nullopt;
+  if (!dtype || fields[0].kind != Value::Kind::kInteger ||
+      items_of(&fields[3]).size() != items_of(&fields[4]).size()) {
+    reject_message("a malformed tensor");
+  }
+  TensorRef ref{fields[0].integer, *dtype, size_in(fields[2])};
+  int64_t elements = 1;
+  int64_t last = ref.offset;
+  for (std::size_t dim = 0; dim < fields[3].array.size(); ++dim) {
+    ref.sizes.push_back(size_in(fields[3].array[dim]));
+    ref.strides.push_back(size_in(fields[4].array[dim]));
+    elements = bounded_product(elements, std::max<int64_t>(ref.sizes.back(), 1));
+    last += bounded_product(std::max<int64_t>(ref.sizes.back() - 1, 0), ref.strides.back());
+  }
+  const bool is_empty = std::ranges::count(ref.sizes, 0) > 0;
+  ref.end_byte =
+      is_empty ? 0 : bounded_product(last + 1, static_cast<int64_t>(c10::elementSize(*dtype)));
+  return ref;
+}
+
+std::vector<TensorRef> read_refs(const Value* list) {
+  std::vector<TensorRef> refs;
+  for (const Value& item : items_of(list)) {
+    refs.push_back(read_ref(item));
+  }
+  return refs;
+}
+
+OptionalRefs read_optional_refs(const Value* list) {
+  OptionalRefs refs;
+  for (const Value& item : items_of(list)) {
+    refs.push_back(item.kind == Value::Kind::kNull ? std::nullopt : std::optional(read_ref(item)));
+  }
+  return refs;
+}
+
+int read_device(Reader& reader) {
+  return static_cast<int>(std::min(reader.count("device", 0, 0), kMostDevices));
+}
+
+// It becomes the name of a file.
+std::string read_checksum(Reader& reader) {
+  std::string checksum = reader.text("checksum");
+  const auto is_digit = [](unsigned char c) { return std::isxdigit(c) != 0; };
+  if (checksum.size() != kChecksumDigits || !std::ranges::all_of(checksum, is_digit)) {
+    reject_message("a malformed checksum");
+  }
+  return checksum;
+}
+
+std::string_view take_bytes(Reader& reader, std::string_view& payload) {
+  const auto count = static_cast<std::size_t>(size_at(reader, "bytes"));
+  if (count > payload.size()) {
+    reject_message("fewer bytes than it announces");
+  }
+  return std::exchange(payload, payload.substr(count)).substr(0, count);
+}
+
+RunOperator read_operator(Reader& reader) {
+  RunOperator command{.device = read_device(reader), .inputs = read_refs(reader.raw("in"))};
+  internal::GraphScope scope;
+  for (std::size_t i = 0; i < command.inputs.size(); ++i) {
+    scope.add(std::to_string(i));
+  }
+  command.node = internal::read_eager_node(reader, scope);
+  if (const Value* outputs = reader.raw("out")) {
+    command.outputs = read_optional_refs(outputs);
+  }
+  if (reader.has("seed")) {
+    command.seed = reader.count("seed", 0);
+  }
+  return command;
+}
+
+LoadProgram read_load(Reader& reader, std::string_view& payload) {
+  constexpr int64_t kMostMicrobatches = 1 << 20;
+  if (registered_schedule(reader.text("schedule")) == nullptr) {  // any other would name a file
+    reject_message("an unknown schedule");
+  }
+  return {reader.integer("program"),
+          read_device(reader),
+          take_bytes(reader, payload),
+          reader.integers("differentiated"),
+          reader.integers("ranks"),
+          reader.texts("tensors"),
+          reader.text("config"),
+          reader.text("schedule"),
+          static_cast<int>(std::min(reader.count("microbatches", 1), kMostMicrobatches)),
+          parse_recompute(reader.text("recompute"))};
+}
+
+StartCall read_call(Reader& reader) {
+  StartCall command{.call = reader.integer("call"),
+                    .program = reader.integer("program"),
+                    .inputs = read_refs(reader.raw("inputs")),
+                    .sizes = reader.integers("sizes"),
+                    .seed = reader.count("seed", 0)};
+  const Value* tensors = reader.raw("tensors");
+  if (tensors == nullptr || tensors->kind != Value::Kind::kObject) {
+    reject_message("a call without tensors");
+  }
+  for (const auto& [name, ref] : tensors->object) {
+    command.tensors[name] = read_ref(ref);
+  }
+  return command;
+}
+
+RunPhase read_run(Reader& reader) {
+  const int64_t phase = reader.count("phase", 0);
+  if (phase > static_cast<int64_t>(CallPhase::kBoth)) {
+    reject_message("an unknown phase");
+  }
+  RunPhase command{reader.integer("call"), static_cast<CallPhase>(phase)};
+  for (const Value& of_microbatch : items_of(reader.raw("gradients"))) {
+    command.gradients.push_back(read_optional_refs(&of_microbatch));
+  }
+  return command;
+}
+
+Command read_command(Reader& reader, std::string_view& payload) {
+  const std::string kind = reader.text("do");
+  if (kind == "op") {
+    return read_operator(reader);
+  }
+  if (kind == "forget") {
+    return Forget{reader.integers("numbers")};
+  }
+  if (kind == "write") {
+    return WriteBytes{reader.integer("storage"), read_device(reader), size_at(reader, "size"),
+                      size_at(reader, "offset"), take_bytes(reader, payload)};
+  }
+  if (kind == "read") {
+    return ReadBytes{reader.integer("storage"), size_at(reader, "offset"),
+                     size_at(reader, "count")};
+  }
+  if (kind == "open") {
+    return OpenCached{reader.integer("storage"), read_device(reader), size_at(reader, "size"),
+                      read_checksum(reader)};
+  }
+  if (kind == "cache") {
+    return AddToCache{reader.integer("storage"), read_checksum(reader)};
+  }
+  if (kind == "load") {
+    return read_load(reader, payload);
+  }
+  if (kind == "call") {
+    return read_call(reader);
+  }
+  if (kind == "run") {
+    return read_run(reader);
+  }
+  if (kind != "exit") {
+    reject_message("the unknown command " + in_quotes(kind));
+  }
+  return Exit{};
+}
+
+}  // namespace
+
+MessageParts split_message(std::string_view message) {
+  uint32_t length = 0;
+  if (message.size() >= sizeof length) {
+    std::memcpy(&length, message.data(), sizeof length);
+  }
+  if (message.size() < sizeof length + length) {
+    reject_message("an incomplete header");
+  }
+  return {message.substr(sizeof length, length), message.substr(sizeof length + length)};
+}
+
+CommandBatch read_commands(std::string_view message) {
+  auto [header, payload] = split_message(message);
+  const Document document = parse_json(header, "a message from the script");
+  Reader reader(document);
+  CommandBatch batch{reader.count("number", 1), reader.count("generation", 0),
+                     reader.boolean("reply")};
+  for (Reader& command : reader.objects("commands")) {
+    batch.commands.push_back(read_command(command, payload));
+    command.finish();
+  }
+  reader.finish();
+  if (!payload.empty()) {
+    reject_message("more bytes than it announces");
+  }
+  return batch;
+}
+
+std::string join_message(const Value& header, std::string_view payload) {
+  const std::string text = to_json(header, -1);
+  const auto length = static_cast<uint32_t>(text.size());
+  std::string message(reinterpret_cast<const char*>(&length), sizeof length);
+  return message.append(text).append(payload);
+}
+
+}  // namespace millrace::remote

@@ -1,0 +1,142 @@
+// The messages from a script to a worker process, which holds a part of its model.
+//
+// A message is the length of its header in 4 bytes (little-endian), the header in JSON, and a
+// payload. The header is {"number", "generation", "reply", "commands"}. A command's "do" names one
+// of the types below, and its "bytes" are the next ones of the payload. A reply has the same frame
+// (remote/executor.h).
+//
+// The script numbers storages, programs and calls in one series, from 1. Storages that a worker
+// creates by itself get negative numbers. A `device` is an index into the process's devices.
+#pragma once
+
+#include <ATen/core/Tensor.h>
+
+#include <cstdint>
+#include <map>
+#include <optional>
+#include <string>
+#include <string_view>
+#include <variant>
+#include <vector>
+
+#include "millrace/base/document.h"
+#include "millrace/call/call.h"
+#include "millrace/model/ir/graph.h"
+
+namespace millrace::remote {
+
+// A tensor in a storage: [storage, dtype, offset, sizes, strides]. Storage 0 is one of zeros, for
+// an input that nothing reads.
+struct TensorRef {
+  int64_t storage = 0;
+  at::ScalarType dtype = at::kByte;
+  int64_t offset = 0;
+  std::vector<int64_t> sizes{};
+  std::vector<int64_t> strides{};
+  int64_t end_byte = 0;  // of its last element; 0 if it has none
+};
+using OptionalRefs = std::vector<std::optional<TensorRef>>;
+
+// "write": fills a part of a storage of `size` bytes, and creates the storage if it is new.
+struct WriteBytes {
+  int64_t storage = 0;
+  int device = 0;
+  int64_t size = 0;
+  int64_t offset = 0;
+  std::string_view bytes{};
+};
+
+// "read": appends a part of a storage to the reply's payload.
+struct ReadBytes {
+  int64_t storage = 0;
+  int64_t offset = 0;
+  int64_t count = 0;
+};
+
+// "forget": frees storages, programs and calls.
+struct Forget {
+  std::vector<int64_t> numbers{};
+};
+
+// "open": creates a storage from the cache on disk. The answer says whether it was there.
+struct OpenCached {
+  int64_t storage = 0;
+  int device = 0;
+  int64_t size = 0;
+  std::string checksum{};
+};
+
+// "cache": adds a storage to the cache on disk, if there is room.
+struct AddToCache {
+  int64_t storage = 0;
+  std::string checksum{};
+};
+
+// "op": calls a tensor operator. Its arguments are written as in a model folder, where the value
+// "0" is the first of `inputs`. Results that are no arguments go into the new storages of
+// `outputs`. Without `outputs`, the answer says where they are.
+struct RunOperator {
+  GraphNode node{};
+  int device = 0;
+  std::vector<TensorRef> inputs{};
+  std::optional<OptionalRefs> outputs{};
+  std::optional<int64_t> seed{};  // of its random draws
+};
+
+// "load": builds this process's stages of a converted call. The bytes are its manifest.
+struct LoadProgram {
+  int64_t program = 0;
+  int device = 0;
+  std::string_view manifest{};
+  std::vector<int64_t> differentiated{};  // the inputs that get gradients
+  std::vector<int64_t> ranks{};           // by layer
+  std::vector<std::string> tensors{};     // those that this process's layers read
+  std::string config{};                   // the tables `parallel` and `train`, as JSON
+  std::string schedule{};
+  int microbatches = 1;
+  Recompute recompute = Recompute::kNothing;
+};
+
+// "call": starts a call of a program. The other fields are the arguments of Call.
+struct StartCall {
+  int64_t call = 0;
+  int64_t program = 0;
+  std::map<std::string, TensorRef> tensors{};
+  std::vector<TensorRef> inputs{};
+  std::vector<int64_t> sizes{};
+  int64_t seed = 0;
+};
+
+// "run": runs a phase of a call. The answer says where the parts of its CallResult are.
+struct RunPhase {
+  int64_t call = 0;
+  CallPhase phase = CallPhase::kForward;
+  std::vector<OptionalRefs> gradients{};
+};
+
+// "exit": the script is ending.
+struct Exit {};
+
+using Command = std::variant<WriteBytes, ReadBytes, Forget, OpenCached, AddToCache, RunOperator,
+                             LoadProgram, StartCall, RunPhase, Exit>;
+
+struct CommandBatch {
+  int64_t number = 0;      // ascending; a batch may be sent again after a regrouping
+  int64_t generation = 0;  // the regroupings before it was written
+  bool wants_reply = false;
+  std::vector<Command> commands{};
+};
+
+struct MessageParts {
+  std::string_view header;
+  std::string_view payload;
+};
+
+// The results refer to `message`. Both throw an Error for one that is malformed, and
+// read_commands() for an operator that is not a tensor operator of libtorch or Millrace.
+MessageParts split_message(std::string_view message);
+CommandBatch read_commands(std::string_view message);
+
+std::string join_message(const Value& header, std::string_view payload);
+
+}  // namespace millrace::remote

@@ -1,0 +1,79 @@
+#include "millrace/remote/eager_operator.h"
+
+#include <ATen/Context.h>
+#include <ATen/core/LegacyTypeDispatch.h>
+
+#include <mutex>
+#include <utility>
+
+#include "millrace/model/ir/arguments.h"
+#include "millrace/model/ir/operator_table.h"
+
+namespace millrace::remote {
+namespace {
+
+void seed_generator(at::Device device, int64_t seed) {
+  at::Generator generator = at::globalContext().defaultGenerator(device);
+  const std::lock_guard lock(generator.mutex());
+  generator.set_current_seed(static_cast<uint64_t>(seed));
+}
+
+// Returns the results that are no arguments, with lists flattened.
+Tensors call_on(const RunOperator& command, const Tensors& inputs, at::Device device) {
+  const GraphOperator op = find_graph_operator(command.node.op);
+  torch::jit::Stack stack;
+  for (const auto& argument : internal::compile_arguments(command.node, op.schema())) {
+    stack.push_back(argument(inputs, {}));
+    if (stack.back().isDevice()) {
+      stack.back() = device;
+    }
+  }
+  if (command.seed) {
+    seed_generator(device, *command.seed);
+  }
+  op.dispatch(stack);
+  Tensors results;
+  for (std::size_t i = 0; i < stack.size(); ++i) {
+    const c10::AliasInfo* alias = op.schema().returns().at(i).alias_info();
+    if (alias != nullptr && alias->isWrite()) {
+      continue;
+    }
+    if (stack[i].isTensorList()) {
+      const Tensors items = stack[i].toTensorVector();
+      results.insert(results.end(), items.begin(), items.end());
+    } else {
+      results.push_back(stack[i].isTensor() ? stack[i].toTensor() : at::Tensor());
+    }
+  }
+  return results;
+}
+
+}  // namespace
+
+Value run_eager_operator(const RunOperator& command, at::Device device, TensorStore& store) {
+  const at::AutoDispatchBelowADInplaceOrView without_autograd;
+  Tensors inputs;
+  for (const TensorRef& ref : command.inputs) {
+    inputs.push_back(store.view(ref));
+  }
+  Tensors results = call_on(command, inputs, device);
+  if (!command.outputs) {
+    Value refs = Value::list();
+    for (at::Tensor& result : results) {
+      refs.push(store.add(std::move(result)));
+    }
+    return refs;
+  }
+  if (results.size() != command.outputs->size()) {
+    throw Error(ErrorCode::kInternal, command.node.op + " has an unexpected number of results");
+  }
+  for (std::size_t i = 0; i < results.size(); ++i) {
+    if (const std::optional<TensorRef>& wanted = (*command.outputs)[i];
+        wanted && results[i].defined()) {
+      store.put(*wanted, std::move(results[i]));
+    }
+  }
+  return {};
+}
+
+}  // namespace millrace::remote

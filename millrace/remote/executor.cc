@@ -1,0 +1,194 @@
+#include "millrace/remote/executor.h"
+
+#include <utility>
+
+#include "millrace/model/convert/signature.h"
+#include "millrace/remote/eager_operator.h"
+#include "millrace/runtime/failure.h"
+
+namespace millrace::remote {
+namespace {
+
+Value failure_fields(const Error& error, const char* exception = nullptr) {
+  Value fields;
+  fields.set("code", Value::of(to_string(error.code())));
+  fields.set("message", Value::of(error.message()));
+  if (exception != nullptr) {
+    fields.set("exception", Value::of(exception));
+  }
+  return fields;
+}
+
+// In a catch block.
+Value describe_failure() {
+  const auto as_raised = [](const c10::Error& error, const char* exception) {
+    return failure_fields(Error(ErrorCode::kInvalidArgument, error.msg()), exception);
+  };
+  try {
+    throw;
+  } catch (const c10::IndexError& error) {
+    return as_raised(error, "IndexError");
+  } catch (const c10::ValueError& error) {
+    return as_raised(error, "ValueError");
+  } catch (const c10::OutOfMemoryError&) {
+    return failure_fields(error_of(std::current_exception()));
+  } catch (const c10::Error& error) {
+    return as_raised(error, "RuntimeError");
+  } catch (...) {
+    return failure_fields(error_of(std::current_exception()));
+  }
+}
+
+bool belongs_to_world(const Command& command) {
+  return std::holds_alternative<LoadProgram>(command) ||
+         std::holds_alternative<StartCall>(command) || std::holds_alternative<RunPhase>(command);
+}
+
+// {"outputs": [[microbatch, [ref]]], "weights": {name: ref}, "inputs": [[input, microbatch, ref]]}
+Value store_result(CallResult result, TensorStore& store) {
+  Value outputs = Value::list();
+  for (auto& [microbatch, tensors] : result.outputs) {
+    Value refs = Value::list();
+    for (at::Tensor& tensor : tensors) {
+      refs.push(store.add(std::move(tensor)));
+    }
+    outputs.push(Value::list({Value::of(microbatch), refs}));
+  }
+  Value weights = Value::map();
+  for (auto& [name, gradient] : result.weight_gradients) {
+    weights.set(name, store.add(std::move(gradient)));
+  }
+  Value inputs = Value::list();
+  for (auto& [key, gradient] : result.input_gradients) {
+    inputs.push(
+        Value::list({Value::of(key.first), Value::of(key.second), store.add(std::move(gradient))}));
+  }
+  Value answer;
+  answer.set("outputs", outputs);
+  answer.set("weights", weights);
+  answer.set("inputs", inputs);
+  return answer;
+}
+
+}  // namespace
+
+std::optional<std::string> Executor::obey(std::string_view message) {
+  const CommandBatch batch = read_commands(message);
+  if (batch.number <= last_batch_) {
+    return batch.number == replied_batch_ ? std::optional(reply_) : std::nullopt;
+  }
+  last_batch_ = batch.number;
+  answers_ = Value::list();
+  payload_.clear();
+  for (const Command& command : batch.commands) {
+    if (batch.generation == job_.generation() || !belongs_to_world(command)) {
+      attempt(command);
+    }
+  }
+  if (!batch.wants_reply) {
+    return std::nullopt;
+  }
+  Value header;
+  header.set("number", Value::of(batch.number));
+  header.set("answers", std::move(answers_));
+  if (error_) {
+    header.set("error", *std::exchange(error_, std::nullopt));
+  }
+  replied_batch_ = batch.number;
+  return reply_ = join_message(header, payload_);
+}
+
+void Executor::attempt(const Command& command) {
+  try {
+    std::visit([this](const auto& each) { run(each); }, command);
+  } catch (...) {
+    if (std::holds_alternative<RunPhase>(command)) {
+      job_.check();
+    }
+    if (!error_) {
+      error_ = describe_failure();
+    }
+  }
+}
+
+void Executor::forget_programs() {
+  calls_.clear();
+  programs_.clear();
+}
+
+void Executor::run(const WriteBytes& command) {
+  store_.write(command, job_.device(command.device));
+}
+
+void Executor::run(const ReadBytes& command) { store_.read(command, payload_); }
+
+void Executor::run(const Forget& command) {
+  for (const int64_t number : command.numbers) {
+    store_.forget(number);
+    calls_.erase(number);
+    programs_.erase(number);
+  }
+}
+
+void Executor::run(const OpenCached& command) {
+  const at::Tensor bytes = cache_.open(command.checksum, command.size);
+  if (bytes.defined()) {
+    store_.put_bytes(command.storage, bytes.to(job_.device(command.device)));
+  }
+  answers_.push(Value::of(bytes.defined()));
+}
+
+// On the CPU the mapped file takes the storage's place, because the system can reclaim its pages.
+void Executor::run(const AddToCache& command) {
+  const at::Tensor bytes = store_.bytes(command.storage);
+  const at::Tensor mapped = cache_.add(command.checksum, bytes.cpu());
+  if (mapped.defined() && bytes.is_cpu()) {
+    store_.put_bytes(command.storage, mapped);
+  }
+}
+
+void Executor::run(const RunOperator& command) {
+  Value answer = run_eager_operator(command, job_.device(command.device), store_);
+  if (!command.outputs) {
+    answers_.push(std::move(answer));
+  }
+}
+
+void Executor::run(const LoadProgram& command) { programs_[command.program] = job_.load(command); }
+
+void Executor::run(const StartCall& command) {
+  StateDict tensors;
+  for (const auto& [name, ref] : command.tensors) {
+    tensors[name] = store_.view(ref);
+  }
+  Tensors inputs;
+  for (const TensorRef& ref : command.inputs) {
+    inputs.push_back(store_.view(ref));
+  }
+  calls_[command.call] = std::make_unique<Call>(programs_.at(command.program), std::move(tensors),
+                                                inputs, command.sizes, command.seed);
+}
+
+void Executor::run(const RunPhase& command) {
+  std::vector<Tensors> gradients;
+  Call* call = nullptr;
+  try {
+    call = calls_.at(command.call).get();
+    for (const OptionalRefs& refs : command.gradients) {
+      Tensors& own = gradients.emplace_back();
+      for (const std::optional<TensorRef>& ref : refs) {
+        own.push_back(ref ? store_.view(*ref) : at::Tensor());
+      }
+    }
+  } catch (...) {  // the other processes would wait for this one's stages
+    const Value failure = error_.value_or(describe_failure());
+    job_.abort(Error(ErrorCode::kPeerLost,
+                     "a worker cannot start the call: " + failure.find("message")->string));
+    throw;
+  }
+  answers_.push(store_result(job_.runner().run(*call, command.phase, gradients), store_));
+}
+
+void Executor::run(const Exit& /*command*/) { is_dismissed_ = true; }
+
+}  // namespace millrace::remote

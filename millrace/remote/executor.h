@@ -1,0 +1,61 @@
+// Executor: a worker's state, and the commands that change it (remote/commands.h).
+//
+// A reply's header is {"number", "answers"}, with an answer for each command that has one. A failed
+// command does not stop the later ones. The next reply has the first failure as "error", with its
+// "code" and "message", and with "exception" if PyTorch would have raised one of that class.
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <memory>
+#include <optional>
+#include <string>
+#include <string_view>
+
+#include "millrace/remote/job.h"
+#include "millrace/remote/tensor_store.h"
+#include "millrace/remote/weight_cache.h"
+
+namespace millrace::remote {
+
+class Executor {
+ public:
+  Executor(Job& job, const std::string& cache_folder) : job_(job), cache_(cache_folder) {}
+
+  // Returns the reply, if the script wants one. A batch that has run does not run again. Throws for
+  // a malformed message, and if the job's world fails during a call.
+  std::optional<std::string> obey(std::string_view message);
+  bool is_dismissed() const { return is_dismissed_; }
+  // Before the job regroups. The storages stay.
+  void forget_programs();
+
+ private:
+  void attempt(const Command& command);
+  void run(const WriteBytes& command);
+  void run(const ReadBytes& command);
+  void run(const Forget& command);
+  void run(const OpenCached& command);
+  void run(const AddToCache& command);
+  void run(const RunOperator& command);
+  void run(const LoadProgram& command);
+  void run(const StartCall& command);
+  void run(const RunPhase& command);
+  void run(const Exit& command);
+
+  Job& job_;
+  WeightCache cache_;
+  TensorStore store_;
+  std::map<int64_t, std::shared_ptr<CallProgram>> programs_;
+  std::map<int64_t, std::unique_ptr<Call>> calls_;
+  int64_t last_batch_ = 0;
+  bool is_dismissed_ = false;
+  // Of the next reply.
+  Value answers_ = Value::list();
+  std::string payload_;
+  std::optional<Value> error_;
+  // The last reply, which a regrouping may have lost.
+  int64_t replied_batch_ = 0;
+  std::string reply_;
+};
+
+}  // namespace millrace::remote

@@ -1,0 +1,82 @@
+#include "millrace/remote/hardware.h"
+
+#include <string>
+#include <tuple>
+
+#include "millrace/base/cores.h"
+#include "millrace/base/host_name.h"
+#include "millrace/comm/world_collectives.h"
+#include "millrace/profiler/fixed_costs.h"
+#include "millrace/profiler/measure_cluster.h"
+#include "millrace/profiler/measure_peak.h"
+#include "millrace/profiler/rank_memory.h"
+#include "millrace/train/coordination.h"
+#include "millrace/train/prepare/placement.h"
+
+namespace millrace::remote {
+namespace {
+
+// Name, host, threads and FLOPs per second.
+using DeviceRows = std::vector<std::tuple<std::string, std::string, int, double>>;
+
+double device_flops_per_s(at::Device device, int threads) {
+  constexpr double kFixedFlopsPerS = 4e10;
+  constexpr double kMeasuredS = 0.6;
+  return uses_fixed_costs() ? kFixedFlopsPerS
+                            : measure_sustained_flops_per_s(device, threads, kMeasuredS);
+}
+
+Value ring_links(World& world) {
+  const int processes = world.num_processes();
+  Value links = Value::list();
+  for (int from = 0; processes > 1 && from < processes; ++from) {
+    if (processes == 2 && from == 1) {
+      links.push(Value(links.array.front()));
+      break;
+    }
+    const NetworkLevel level = uses_fixed_costs()
+                                   ? fixed_cluster(processes, processes, 0).levels.back()
+                                   : measure_link(world, from, (from + 1) % processes);
+    Value link;
+    link.set("bandwidth_bytes_per_s", Value::of(level.bandwidth_bytes_per_s));
+    link.set("latency_s", Value::of(level.latency_s));
+    links.push(link);
+  }
+  return links;
+}
+
+}  // namespace
+
+int threads_of_process(World& world) {
+  return internal::share_of_cores(all_gather(world, usable_cores_id(), kPatienceS));
+}
+
+Value measure_hardware(World& world, const std::vector<at::Device>& devices, int threads) {
+  const std::vector<double> memory = measure_available_memory(world, devices);
+  DeviceRows own;
+  for (const at::Device device : devices) {
+    own.emplace_back(device.str(), own_host_name(), threads, device_flops_per_s(device, threads));
+  }
+  const std::vector<DeviceRows> rows = gather(world, own, kPatienceS);
+  Value described = Value::list();
+  for (int process = 0; process < std::ssize(rows); ++process) {
+    int index = 0;
+    for (const auto& [name, host, its_threads, flops_per_s] : rows[process]) {
+      Value device;
+      device.set("process", Value::of(process));
+      device.set("index", Value::of(index++));
+      device.set("name", Value::of(name));
+      device.set("host", Value::of(host));
+      device.set("threads", Value::of(its_threads));
+      device.set("memory_bytes", Value::of(memory.at(described.array.size())));
+      device.set("flops_per_s", Value::of(flops_per_s));
+      described.push(device);
+    }
+  }
+  Value hardware;
+  hardware.set("devices", described);
+  hardware.set("links", ring_links(world));
+  return hardware;
+}
+
+}  // namespace millrace::remote

@@ -1,0 +1,166 @@
+#include "millrace/remote/job.h"
+
+#include <ATen/ops/empty.h>
+#include <ATen/ops/zeros.h>
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <chrono>
+#include <utility>
+
+#include "millrace/base/clock.h"
+#include "millrace/base/heap.h"
+#include "millrace/config/load.h"
+#include "millrace/model/convert/called_model.h"
+#include "millrace/model/convert/signature.h"
+#include "millrace/model/device.h"
+#include "millrace/planner/layer_placement.h"
+#include "millrace/remote/hardware.h"
+
+namespace millrace::remote {
+namespace {
+
+std::vector<at::Device> devices_named(const std::vector<std::string>& names) {
+  if (names.empty() || std::ssize(names) > kRanksPerProcess) {
+    throw Error(ErrorCode::kUnsupported, fmt::format("a process takes 1 to {} devices, found {}",
+                                                     kRanksPerProcess, names.size()));
+  }
+  std::vector<at::Device> devices;
+  for (const std::string& name : names) {
+    devices.push_back(compute_device(name, 0));
+  }
+  return devices;
+}
+
+// Workers join before they could learn the script's timeout, so theirs is the default. They outlast
+// that only if the script tells them of its progress, which a fixed limit does not do.
+Timeout timeout_beside_workers(Timeout given) {
+  return {given.seconds, given.follows_progress || given.seconds > kDefaultTimeoutS};
+}
+
+// Tensors of the manifest's shapes, without memory.
+StateDict blank_tensors(const Document& manifest, const std::vector<std::string>& on_device,
+                        at::Device device) {
+  StateDict tensors;
+  for (Reader& entry : Reader(manifest).objects("tensors")) {
+    const std::string name = entry.text("name");
+    const at::TensorOptions options(std::ranges::count(on_device, name) > 0 ? device : at::kCPU);
+    tensors[name] = at::zeros({}, options.dtype(read_dtype(entry))).expand(entry.integers("shape"));
+  }
+  return tensors;
+}
+
+}  // namespace
+
+Job::Job(const WorldPlace& place, const std::vector<std::string>& devices, Timeout timeout)
+    : devices_(devices_named(devices)),
+      timeout_(timeout_beside_workers(timeout)),
+      membership_(place) {
+  keep_freed_memory();
+  membership_.join(place.num_processes * kRanksPerProcess, timeout_, "");
+  enter_world();
+  try {
+    threads_ = threads_of_process(world());
+    hardware_ = measure_hardware(world(), devices_, threads_);
+  } catch (...) {
+    exit_world();
+    throw;
+  }
+}
+
+Job::~Job() { exit_world(); }
+
+void Job::enter_world() {
+  world_ = membership_.world();
+  if (world_ == nullptr) {
+    world_ = &alone_.emplace(kRanksPerProcess, timeout_);
+  }
+  world_->listen([this](int process, const std::string& message) {
+    const std::lock_guard lock(mutex_);
+    inbox_[process].push_back(message);
+    arrived_.notify_all();
+  });
+  runner_.emplace(*world_);
+}
+
+void Job::exit_world() {
+  if (world_ != nullptr) {
+    runner_.reset();
+    std::exchange(world_, nullptr)->listen({});
+    inbox_.clear();
+  }
+}
+
+at::Device Job::device(int index) const {
+  if (index >= std::ssize(devices_)) {
+    throw Error(ErrorCode::kInvalidArgument, fmt::format("there is no device {}", index));
+  }
+  return devices_[index];
+}
+
+void Job::check() const {
+  if (const std::optional<Error> cause = world().first_cause()) {
+    const bool is_timeout = cause->code() == ErrorCode::kTimeout;
+    throw Error(is_timeout ? ErrorCode::kTimeout : ErrorCode::kPeerLost, cause->message());
+  }
+}
+
+std::optional<std::string> Job::receive(int process, double wait_s) {
+  constexpr std::chrono::milliseconds kBetweenChecks(50);  // a failure wakes nobody here
+  const double until_s = monotonic_s() + wait_s;
+  do {
+    std::unique_lock lock(mutex_);
+    std::deque<std::string>& waiting = inbox_[process];
+    if (arrived_.wait_for(lock, kBetweenChecks, [&waiting] { return !waiting.empty(); })) {
+      std::string message = std::move(waiting.front());
+      waiting.pop_front();
+      return message;
+    }
+    lock.unlock();
+    check();
+  } while (monotonic_s() < until_s);
+  return std::nullopt;
+}
+
+std::shared_ptr<CallProgram> Job::load(const LoadProgram& command) {
+  const Document manifest = parse_json(command.manifest, "the script's model");
+  const RunConfig config =
+      checked_document(parse_json(command.config, "the script's keys"), WorkloadSource::kCaller);
+  Model model =
+      called_model(manifest, blank_tensors(manifest, command.tensors, device(command.device)),
+                   {command.differentiated.begin(), command.differentiated.end()});
+  model.kernels = config.train.kernels;
+  Plan plan = plan_with_ranks(model.layer_names(), {command.ranks.begin(), command.ranks.end()},
+                              world().num_ranks());
+  plan.schedule = command.schedule;
+  plan.microbatches = command.microbatches;
+  plan.recompute = command.recompute;
+  plan.threads = config.parallel.threads.value_or(threads_);
+  return std::make_shared<CallProgram>(
+      std::move(model), std::move(plan), world().local_ranks(),
+      CallOptions{boundary_codec_of(config.parallel),
+                  std::set(command.tensors.begin(), command.tensors.end())});
+}
+
+Regrouping Job::regroup() {
+  const Error failure =
+      world().first_cause().value_or(Error(ErrorCode::kPeerLost, "a process was lost"));
+  exit_world();
+  Regrouping regrouping;
+  if (membership_.world() != nullptr) {
+    regrouping = membership_.regroup(failure);
+  }
+  enter_world();
+  ++generation_;
+  return regrouping;
+}
+
+void Job::leave() {
+  const bool has_failed = world_ == nullptr || world().first_cause().has_value();
+  exit_world();
+  if (!has_failed) {
+    membership_.leave();
+  }
+}
+
+}  // namespace millrace::remote

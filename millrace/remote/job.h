@@ -1,0 +1,79 @@
+// Job: one process's part in a script's job. Process 0 is the script, and the others are workers.
+//
+// - Commands and replies are the world's notes, so they take the control connections, whose ends
+//   have proved the secret. Only the tensors between stages take the backend.
+// - Every process has kRanksPerProcess ranks, because the world is joined before anybody knows the
+//   others' devices. Its first ranks have a device each, and the rest stay idle.
+//
+// For one thread at a time.
+#pragma once
+
+#include <condition_variable>
+#include <deque>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "millrace/call/runner.h"
+#include "millrace/comm/inproc/inproc.h"
+#include "millrace/core/timeout.h"
+#include "millrace/remote/commands.h"
+#include "millrace/train/membership.h"
+
+namespace millrace::remote {
+
+inline constexpr int kRanksPerProcess = 16;
+
+class Job {
+ public:
+  // Joins the others, and measures the devices and links with them. Throws what Membership::join()
+  // throws, and Error(kUnsupported) for a device that this host lacks.
+  Job(const WorldPlace& place, const std::vector<std::string>& devices, Timeout timeout);
+  ~Job();
+  Job(const Job&) = delete;
+  Job& operator=(const Job&) = delete;
+
+  const Value& hardware() const { return hardware_; }  // see remote/hardware.h
+  at::Device device(int index) const;
+  int threads() const { return threads_; }  // this process's share of its host's cores
+  int64_t generation() const { return generation_; }
+
+  // Processes have their numbers in the present generation.
+  void send(int process, const std::string& message) { world().tell(process, message); }
+  // The next message from there, or nothing after `wait_s`. Throws if the world has failed.
+  std::optional<std::string> receive(int process, double wait_s);
+  // Throws Error(kPeerLost) or kTimeout if the world has failed.
+  void check() const;
+  void abort(const Error& cause) { world().abort(cause); }
+
+  std::shared_ptr<CallProgram> load(const LoadProgram& command);
+  CallRunner& runner() { return *runner_; }
+
+  // As Membership::regroup(). Programs and calls of the failed world must not run again.
+  Regrouping regroup();
+  // Waits until all others have called it too, unless the world has failed.
+  void leave();
+
+ private:
+  World& world() const { return *world_; }
+  void enter_world();
+  void exit_world();
+
+  const std::vector<at::Device> devices_;
+  const Timeout timeout_;
+  std::mutex mutex_;
+  std::condition_variable arrived_;
+  std::map<int, std::deque<std::string>> inbox_;  // by process; guarded by mutex_
+  Membership membership_;
+  std::optional<InprocWorld> alone_;  // if there is no other process
+  World* world_ = nullptr;
+  std::optional<CallRunner> runner_;
+  Value hardware_;
+  int threads_ = 1;
+  int64_t generation_ = 0;
+};
+
+}  // namespace millrace::remote

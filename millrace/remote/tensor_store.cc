@@ -1,0 +1,120 @@
+#include "millrace/remote/tensor_store.h"
+
+#include <ATen/ops/empty.h>
+#include <ATen/ops/empty_strided.h>
+#include <ATen/ops/from_blob.h>
+#include <ATen/ops/zeros.h>
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+#include <utility>
+
+#include "millrace/model/layer.h"
+
+namespace millrace::remote {
+namespace {
+
+at::Tensor tensor_in(const c10::Storage& storage, const TensorRef& ref) {
+  if (ref.end_byte > static_cast<int64_t>(storage.nbytes())) {
+    throw Error(ErrorCode::kInvalidArgument, "a tensor reaches beyond its storage");
+  }
+  at::Tensor tensor = at::empty({0}, at::TensorOptions(storage.device()).dtype(ref.dtype));
+  tensor.unsafeGetTensorImpl()->set_storage_keep_dtype(storage);
+  tensor.unsafeGetTensorImpl()->set_sizes_and_strides(ref.sizes, ref.strides, ref.offset);
+  return tensor;
+}
+
+at::Tensor byte_range(const c10::Storage& storage, int64_t offset, int64_t count) {
+  return tensor_in(storage, {0, at::kByte, offset, {count}, {1}, offset + count});
+}
+
+bool can_take_memory(const at::Tensor& tensor) {
+  return tensor.use_count() == 1 && tensor.storage().use_count() == 1 &&
+         tensor.storage().resizable() && tensor.storage_offset() == 0 && !tensor.is_conj() &&
+         !tensor.is_neg() && !tensor._is_zerotensor() && tensor.is_non_overlapping_and_dense();
+}
+
+bool has_strides(const at::Tensor& tensor, at::IntArrayRef strides) {
+  for (int64_t dim = 0; dim < tensor.dim(); ++dim) {
+    if (tensor.size(dim) > 1 && tensor.stride(dim) != strides[dim]) {
+      return false;
+    }
+  }
+  return true;
+}
+
+Value integers_of(at::IntArrayRef integers) {
+  Value list = Value::list();
+  for (const int64_t each : integers) {
+    list.push(Value::of(each));
+  }
+  return list;
+}
+
+}  // namespace
+
+const c10::Storage& TensorStore::find(int64_t storage) const {
+  const auto found = storages_.find(storage);
+  if (found == storages_.end()) {
+    throw Error(ErrorCode::kInvalidArgument,
+                "a tensor has no values, because the operator that was to compute it has failed");
+  }
+  return found->second;
+}
+
+at::Tensor TensorStore::view(const TensorRef& ref) const {
+  return ref.storage == 0 ? at::zeros({}, ref.dtype).expand(ref.sizes)
+                          : tensor_in(find(ref.storage), ref);
+}
+
+at::Tensor TensorStore::bytes(int64_t storage) const {
+  return byte_range(find(storage), 0, static_cast<int64_t>(find(storage).nbytes()));
+}
+
+void TensorStore::write(const WriteBytes& command, at::Device device) {
+  if (!storages_.contains(command.storage)) {
+    put_bytes(command.storage,
+              at::empty({command.size}, at::TensorOptions(device).dtype(at::kByte)));
+  }
+  const int64_t count = std::ssize(command.bytes);
+  byte_range(find(command.storage), command.offset, count)
+      .copy_(at::from_blob(const_cast<char*>(command.bytes.data()), {count}, at::kByte));
+}
+
+void TensorStore::read(const ReadBytes& command, std::string& payload) const {
+  const at::Tensor part = byte_range(find(command.storage), command.offset, command.count).cpu();
+  if (command.count > 0) {
+    payload.append(static_cast<const char*>(part.const_data_ptr()), part.nbytes());
+  }
+}
+
+void TensorStore::put(const TensorRef& wanted, at::Tensor tensor) {
+  if (tensor.scalar_type() != wanted.dtype || !tensor.sizes().equals(wanted.sizes)) {
+    throw Error(ErrorCode::kInternal,
+                fmt::format("expected a result of {} [{}], found {} [{}]", dtype_name(wanted.dtype),
+                            fmt::join(wanted.sizes, ", "), dtype_name(tensor.scalar_type()),
+                            fmt::join(tensor.sizes(), ", ")));
+  }
+  if (!can_take_memory(tensor) || !has_strides(tensor, wanted.strides)) {
+    tensor = at::empty_strided(wanted.sizes, wanted.strides, tensor.options()).copy_(tensor);
+  }
+  put_bytes(wanted.storage, tensor);
+}
+
+Value TensorStore::add(at::Tensor tensor) {
+  if (!tensor.defined()) {
+    return {};
+  }
+  if (!can_take_memory(tensor)) {
+    tensor = tensor.clone();
+  }
+  put_bytes(--last_added_, tensor);
+  return Value::list({Value::of(last_added_), Value::of(dtype_name(tensor.scalar_type())),
+                      Value::of(0), integers_of(tensor.sizes()), integers_of(tensor.strides())});
+}
+
+void TensorStore::put_bytes(int64_t storage, const at::Tensor& bytes) {
+  storages_[storage] = bytes.storage();
+}
+
+}  // namespace millrace::remote

@@ -1,0 +1,37 @@
+// TensorStore: the storages that a worker holds for the script, by number. For one thread.
+#pragma once
+
+#include <cstdint>
+#include <string>
+#include <unordered_map>
+
+#include "millrace/remote/commands.h"
+
+namespace millrace::remote {
+
+// Methods throw Error(kInvalidArgument) for an unknown storage, and for bytes outside of one.
+class TensorStore {
+ public:
+  at::Tensor view(const TensorRef& ref) const;
+  at::Tensor bytes(int64_t storage) const;  // all of it, as uint8
+
+  void write(const WriteBytes& command, at::Device device);
+  void read(const ReadBytes& command, std::string& payload) const;
+
+  // Each takes over the tensor's memory if nothing else refers to it and the layout is right, and
+  // copies it otherwise. The first throws if the tensor has another dtype or shape than `wanted`.
+  void put(const TensorRef& wanted, at::Tensor tensor);
+  // Returns the tensor's new TensorRef as JSON, or null if it is undefined.
+  Value add(at::Tensor tensor);
+
+  void put_bytes(int64_t storage, const at::Tensor& bytes);
+  void forget(int64_t storage) { storages_.erase(storage); }
+
+ private:
+  const c10::Storage& find(int64_t storage) const;
+
+  std::unordered_map<int64_t, c10::Storage> storages_;
+  int64_t last_added_ = 0;
+};
+
+}  // namespace millrace::remote
