@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
@@ -84,13 +84,19 @@ class Config:
         }
 
 
+def split_key(train: Table | None, key: str, choices: Sequence[str]) -> tuple[Table | None, str]:
+    """Returns the table without a key that only Python reads, and its value: by default the first."""
+    if not isinstance(train, Mapping):
+        return train, choices[0]
+    rest = dict(train)
+    if (value := rest.pop(key, None)) not in (None, *choices):
+        raise invalid(f"expected {' or '.join(map(json.dumps, choices))}, found {value!r}", f"train.{key}")
+    return rest, value or choices[0]
+
+
 def split_fallback(train: Table | None) -> tuple[Table | None, bool]:
     """Returns the table without its key ``fallback``, and whether that forbids running in Python."""
-    if not isinstance(train, Mapping):
-        return train, False
-    rest = dict(train)
-    if (value := rest.pop("fallback", None)) not in (None, "warn", "error"):
-        raise invalid(f'expected "warn" or "error", found {value!r}', "train.fallback")
+    rest, value = split_key(train, "fallback", ("warn", "error"))
     return rest, value == "error"
 
 

@@ -54,6 +54,12 @@ tensor_hooks: Callable[[Tensor], Hooks | None] = attrgetter(TENSOR_HOOKS)
 post_accumulate_hooks: Callable[[Tensor], Hooks | None] = attrgetter("_post_accumulate_grad_hooks")
 make_wrapper_subclass, swap_tensor_impl = Tensor._make_wrapper_subclass, _C._swap_tensor_impl
 has_storage, storage_id = _C._has_storage, _C._storage_id
+IS_PARAMETER, ALL_TENSOR_HOOKS = "_is_param", (TENSOR_HOOKS, "_post_accumulate_grad_hooks")
+view_base: Callable[[Tensor], Tensor | None] = attrgetter("_base")
+storage_address: Callable[[torch.UntypedStorage], int] = attrgetter("_cdata")  # a tensor's `storage_id`
+use_count: Callable[[Tensor], int] = _C.TensorBase._use_count
+set_versions = _C._autograd._unsafe_set_version_counter
+get_data, set_data = _C.TensorBase.data.__get__, _C.TensorBase.data.__set__
 privateuse1_backend_name = _C._get_privateuse1_backend_name
 
 # Modules.

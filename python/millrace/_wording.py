@@ -17,6 +17,13 @@ def counted(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else plural}"
 
 
+def byte_count(count: float) -> str:
+    for unit, size in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if count >= size:
+            return f"{count / size:,.{int(count < 100 * size)}f} {unit}"
+    return f"{count:.0f} B"
+
+
 def argument_of(key: str) -> str:
     """``parallel.stages`` is ``parallel["stages"]``, and ``train.lr`` is the optimizer's ``lr``."""
     table, *names = key.split(".")

@@ -127,18 +127,32 @@ class ActionsInPython(Actions):
             yield from self.backward()
 
 
-@pytest.mark.filterwarnings("ignore:millrace.*runs in Python")
-@pytest.mark.parametrize("seed", range(18 if os.environ.get("MILLRACE_FULL") == "1" else 2))
-def test_sequence(seed):
-    kind, layout = (Actions, ActionsInPython)[seed % 2], list(LAYOUTS.values())[-seed % 3]
+SEEDS = range(18 if os.environ.get("MILLRACE_FULL") == "1" else 2)
+pytestmark = pytest.mark.filterwarnings("ignore:millrace.*runs in Python")
+
+
+def run_sequence(seed, layout, normalizes, **options):
+    kind = (Actions, ActionsInPython)[seed % 2]
     names = [name for name in dir(kind) if name[0] != "_" and name not in ("batch", "loss", "parameter")]
 
     def script(wrap):
-        model = wrap(Model(normalizes=layout is None).double())
+        model = wrap(Model(normalizes).double())
         actions = kind(model, seed)
         for name in actions.random.sample(2 * names, 2 * len(names)):
             yield from getattr(actions, name)()
             yield from (*model.state_dict().values(), *(p.grad for p in model.parameters()))
 
-    processes = 2 if seed in (6, 11) else 1
-    assert_same_script(script, layout, STRICT if kind is Actions else None, processes=processes)
+    return assert_same_script(script, layout, STRICT if kind is Actions else None, **options)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_sequence(seed):
+    layout = list(LAYOUTS.values())[-seed % 3]
+    run_sequence(seed, layout, layout is None, processes=2 if seed in (6, 11) else 1)
+
+
+@pytest.mark.filterwarnings("ignore:millrace.*the hosts take turns")
+@pytest.mark.parametrize("seed", SEEDS)
+def test_sequence_on_hosts(seed):
+    (explanation,) = run_sequence(seed, None, seed % 3 == 1, hosts=["localhost"] * (2 + seed // 2 % 2))
+    assert explanation.stages >= 2

@@ -9,7 +9,8 @@
 - ``invocation`` reads a call's tensors from the module, and writes its effects back.
 - ``variant``, ``call`` and ``nodes`` keep one program per set of differentiated outputs, run it, and
   connect it to autograd.
-- ``workers`` manages threads and local processes.
+- ``workers`` manages threads and local processes. ``placed`` and ``placed_calls`` take its place for a model
+  whose weights are on several hosts or devices (millrace/_remote).
 - Under torchrun, ``distributed`` gives the model the interface of DistributedDataParallel. ``world`` connects
   the processes, ``reduction`` averages gradients, ``broadcasts`` sends parameters and buffers, and
   ``unwrapped`` is ``model.module``.
@@ -23,14 +24,19 @@
   libtorch writes to it.
 """
 
+import os
+from collections.abc import Sequence
 from typing import TypeVar
 
 import torch
 
-from .._config import Config, Table, split_fallback
+from .._config import Config, Table, split_fallback, split_key
 from .._convert.module.state import check_module, uncompiled
+from .._devices import device_of
 from .._errors import invalid
 from .._native import ExecutionPath
+from .._remote.start import fleet_for, is_launched
+from . import world
 from .attachment import Attachment, attachment_of
 from .compilation import Bypass
 from .layout import Layout
@@ -47,6 +53,7 @@ def parallelize(
     parallel: Table | None = None,
     train: Table | None = None,
     processes: int = 1,
+    hosts: Sequence[str] | str | os.PathLike[str] | None = None,
     verbose: bool = True,
 ) -> Model:
     """Changes the module in place so that its calls run as a pipeline or on replicas, and returns it.
@@ -60,15 +67,28 @@ def parallelize(
         model: The module. Its class, parameters and state dict stay as they are.
         parallel: These keys of the ``[parallel]`` table: ``stages``, ``replicas``, ``workers``, ``threads``,
             ``microbatches``, ``microbatch_size``, ``schedule`` (any with a flush), ``chunks``, ``recompute``,
-            ``plan``, ``cluster``, ``memory_bytes`` and ``timeout_s``. What it leaves open is planned.
-        train: ``{"fallback": "error"}`` raises instead of running a call in Python. Also ``kernels``.
+            ``plan``, ``cluster``, ``memory_bytes``, ``boundary_codec`` and ``timeout_s``.
+            What it leaves open is planned.
+        train: ``{"fallback": "error"}`` raises instead of running a call in Python. Also ``kernels``, and
+            ``trained_weights``: whether ``"script"`` or ``"workers"`` hold them across hosts.
         processes: Local processes, this one included. They share the weights' memory.
+        hosts: Hosts among which to divide the weights: a list of names for ssh, or a host file. The script
+            runs here alone. Under ``millrace run`` the command's hosts are used instead.
         verbose: Whether to print the plan.
     """
     check_module(model)
     if type(processes) is not int or processes < 1:
         raise invalid(f"processes must be a whole number from 1, not {processes!r}")
     train, forbids_fallback = split_fallback(train)
+    train, trained_weights = split_key(train, "trained_weights", ("auto", "script", "workers"))
+    if hosts is not None and (processes > 1 or world.size() > 1):
+        other = (
+            "processes"
+            if processes > 1
+            else "a launcher's processes; start the script with `millrace run`, and leave out hosts"
+        )
+        raise invalid(f"hosts cannot be combined with {other}")
+    processes = 1 if is_launched() else processes
     config = Config(parallel, None, train, processes)
     layout = Layout(ExecutionPath.PARALLELIZE, config.parallel, config.train, processes, forbids_fallback)
     if isinstance(uncompiled(model), torch.nn.parallel.DistributedDataParallel):
@@ -76,7 +96,10 @@ def parallelize(
     if any(parameter.is_meta for parameter in model.parameters()):
         raise invalid("a model on the meta device needs millrace.Trainer, with weights=")
     release(model)
-    attachment = Attachment(uncompiled(model), layout, verbose)
+    fleet = fleet_for(hosts, str(device_of(model)), layout.runner_config, layout.timeout_s)
+    if fleet is not None:
+        layout.place(trained_weights)
+    attachment = Attachment(uncompiled(model), layout, verbose, fleet)
     if model is not uncompiled(model):
         attachment.compiler = vars(model)["dynamo_ctx"]
         vars(model)["forward"] = Bypass(uncompiled(model), model.forward)

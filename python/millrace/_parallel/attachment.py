@@ -16,10 +16,12 @@ from torch.nn import Module
 
 from .. import _torch
 from .._convert.module import state, threads
+from .._remote.fleet import Fleet
 from . import compilation, distributed, python_call, world
 from .dispatch import Dispatcher
 from .invocation import Args, Kwargs
 from .layout import Layout
+from .placed import PlacedWorkers
 from .recomputation import Choice, Choices, Role, is_in_function
 from .report import Report
 from .variant import Runtime
@@ -39,13 +41,15 @@ class Attachment:
     Deeper ones are intercepted once a call has to run in Python around them.
     """
 
-    def __init__(self, model: Module, layout: Layout, verbose: bool) -> None:
+    def __init__(self, model: Module, layout: Layout, verbose: bool, fleet: Fleet | None = None) -> None:
         self.model = weakref.ref(model)
         self.thread = _ModelThread()
         self.compiler: Callable[[compilation.Compiled], compilation.Compiled] | None = None  # the script's
         self.replica = distributed.connect(model, layout)
         self.report = Report(type(model).__name__, layout.forbids_fallback, verbose and world.rank() == 0)
-        self._workers = Workers(layout, model)
+        self._workers = (
+            Workers(layout, model) if fleet is None else PlacedWorkers(layout, model, fleet, self.report)
+        )
         self._close = weakref.finalize(
             model, _end, self._workers, weakref.ref(self), self.report, os.getpid()
         )
@@ -176,6 +180,7 @@ class _Interceptor:
         if _replaces_itself(getattr(self._attributes.get("forward"), "__code__", None)):
             return _AS_IT_IS
         around, runtime = python_call.this_thread.call, self.attachment.runtime
+        runtime.workers.enter(module)
         choice = self._choices.next(self._role(around))
         if choice.role is Role.PLAIN:
             return _AS_IT_IS

@@ -15,12 +15,14 @@ from .._devices import device_among, moved
 from .._errors import Error
 from .._native import Phase
 from .._openmp import end_own_team
+from .._remote.handle import Handle
+from .._remote.tensor import fetched
 from . import nodes
 from .deferred import Forward
 from .distributed import is_in_backward
 from .layout import CallPlan
 from .variant import PlannedProgram, Variant, is_fatal
-from .workers import Pending
+from .workers import PendingCall
 
 Values = dict[Value, Tensor]
 _LONG_PASS_FLOPS = 1 << 30
@@ -47,7 +49,9 @@ class ConvertedCall:
         self._device = device_among(tensors.values())
         given = reference.given_values(trace, inputs, self._own, self._seed)
         # The script may refill its batch before the backward pass.
-        self._inputs = [tensor.detach().clone(memory_format=torch.contiguous_format) for tensor in inputs]
+        self._inputs = [
+            fetched(tensor.detach()).clone(memory_format=torch.contiguous_format) for tensor in inputs
+        ]
         # Writing into an input, as `x += block(x)` does, would also change its history.
         for value, copy in zip(trace.inputs, self._inputs, strict=True):
             if value in trace.differentiated and not given[value].is_leaf:
@@ -65,7 +69,7 @@ class ConvertedCall:
         self._seeded = variant.seeded
         self._parts: list[int] = []  # the samples of each microbatch
         self._normalized: list[int] = []  # the samples of each group that batch norm normalizes
-        self._saved: tuple[PlannedProgram, Pending] | None = None  # until the backward pass
+        self._saved: tuple[PlannedProgram, PendingCall] | None = None  # until the backward pass
         self._unscaled: Values | None = None  # gradients that were computed with the model's own loss
         self._assumed_scale = 1.0  # the loss's gradient that _unscaled assumes
         self._differentiated: set[Value] = set()  # outputs whose graph the script has not retained
@@ -79,8 +83,22 @@ class ConvertedCall:
             return self._run(finish)
 
     def _run(self, finish: Callable[[Values], Values]) -> Values:
-        variant, scale = self.variant, self.variant.loss_scale
+        variant = self.variant
         deferred = variant.deferred(self._symbols, self._tensors)
+        values = variant.runtime.workers.repeating(lambda: self._outputs(deferred))
+        variant.expects_backward = False
+        if variant.is_guessing:
+            self._sums = self._checksums()
+        if deferred:
+            values |= variant.deferral.defer(deferred, self._symbols, self._tensors, self._forward(deferred))
+        values = finish(values)
+        if variant.differentiable:
+            values |= nodes.connect(self, values)
+        return values
+
+    def _outputs(self, deferred: tuple[Value, ...]) -> Values:
+        """Runs the forward passes, and the backward passes too if the loss's gradient is predictable."""
+        variant, scale = self.variant, self.variant.loss_scale
         program, pending = self._start(self._seeded, deferred)
         graphs, self.plan = program.graphs, program.plan
         if not is_in_backward():
@@ -95,16 +113,7 @@ class ConvertedCall:
         else:
             result = pending.run(Phase.FORWARD, [])
             self._saved = (program, pending)
-        variant.expects_backward = False
-        values = moved(graphs.join(result.outputs, self._parts, self._symbols), self._device)
-        if variant.is_guessing:
-            self._sums = self._checksums()
-        if deferred:
-            values |= variant.deferral.defer(deferred, self._symbols, self._tensors, self._forward(deferred))
-        values = finish(values)
-        if variant.differentiable:
-            values |= nodes.connect(self, values)
-        return values
+        return moved(graphs.join(result.outputs, self._parts, self._symbols), self._device)
 
     def _free_cores(self) -> None:
         """Ends this thread's OpenMP team before a long pass, so that it does not spin beside the workers."""
@@ -124,14 +133,16 @@ class ConvertedCall:
             trace, wanted, reference.given_values(trace, inputs, tensors, seed), symbols, parts
         )
 
-    def _start(self, seeded: frozenset[Value], deferred: tuple[Value, ...]) -> tuple[PlannedProgram, Pending]:
+    def _start(
+        self, seeded: frozenset[Value], deferred: tuple[Value, ...]
+    ) -> tuple[PlannedProgram, PendingCall]:
         """Creates the call on the workers. A repetition must keep the microbatches that affect its values."""
-        program = self.variant.program(seeded, deferred, self._inputs, self._tensors)
+        program = self.variant.program(seeded, deferred, self._inputs, self._tensors, self._own)
         mixes, normalizes_parts = program.graphs.mixes_samples, program.plan.normalizes_parts
         # A GPU draws its random numbers per microbatch.
         drawn = sum(map(bool, self._parts)) if self._trace.draws and self._device.type != "cpu" else 0
         earlier = drawn or (len(self._normalized) if mixes and normalizes_parts else 0)
-        pending = Pending(program.loaded, self._tensors, self._inputs, self._seed, earlier or None)
+        pending = program.loaded.start(self._tensors, self._inputs, self._seed, earlier or None)
         filled = [samples for samples in pending.sizes if samples]
         if len(filled) < drawn:
             raise Error("its repetition would have fewer microbatches", code="unsupported")
@@ -153,7 +164,7 @@ class ConvertedCall:
         else:
             try:
                 with variant.runtime.workers.lock, autocast.disabled():
-                    gradients = self._backward_natively(seeds)
+                    gradients = variant.runtime.workers.repeating(lambda: self._backward_natively(seeds))
             except Error as error:
                 # An operator has failed on these values. PyTorch then raises its own error.
                 is_bad_value = error.code == "invalid-argument" and not is_fatal(error)
@@ -205,7 +216,10 @@ class ConvertedCall:
         return program.graphs.gradients(result)
 
     def _checksums(self) -> dict[str, str]:
-        return {name: str(tensor.sum().item()) for name, tensor in self._tensors.items()}
+        return {
+            name: str(tensor.held.writes if isinstance(tensor, Handle) else tensor.sum().item())
+            for name, tensor in self._tensors.items()
+        }
 
     def _check(self, seeds: Values, repeats: bool) -> None:
         """Raises where autograd does, or where repeating the forward pass would give other values."""

@@ -17,6 +17,7 @@ from .._convert.check import reference
 from .._convert.ir.graph import Value
 from .._convert.module import autocast
 from .._errors import Error
+from .._remote.handle import Handle
 from .call import ConvertedCall, Values
 from .invocation import Invocation, in_order
 from .placeholders import Detour, DetourNode, Placeholder, forbid_own_gradient
@@ -44,6 +45,8 @@ class _CallArguments(NamedTuple):
 
 
 def _memory(tensor: Tensor) -> int:
+    if isinstance(tensor, Handle):
+        return id(tensor.held)
     return int(_torch.storage_id(tensor)) if _torch.has_storage(tensor) else 0
 
 

@@ -7,7 +7,7 @@ import contextlib
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -23,6 +23,9 @@ from .._convert.ir.graph import Value
 from .._convert.module import autocast
 from .._errors import Error
 from .._mapped import in_foreign_memory
+from .._remote.handle import Handle
+from .._remote.tensor import Preserved
+from .workers import Workers
 
 LEAST_FLOPS = 1 << 28  # of a forward pass; a smaller one would not repay a second program
 LARGE_BYTES = 32 << 20
@@ -36,8 +39,9 @@ class Deferral:
     It judges by the largest call so far, so that changing sizes do not alternate between programs.
     """
 
-    def __init__(self, computation: Computation) -> None:
+    def __init__(self, computation: Computation, workers: Workers, is_placed: bool) -> None:
         self._computation, trace = computation, computation.trace
+        self._workers, self._is_placed = workers, is_placed
         stored = set(trace.updates.values())
         self._unread = [
             value
@@ -50,11 +54,14 @@ class Deferral:
         self._copy_budget = 0  # the bytes of weights that may be copied
         self._pending = weakref.WeakSet[_Repetition]()
 
-    def choose(self, symbols: Mapping[str, int], tensors: dict[str, Tensor]) -> tuple[Value, ...]:
+    def choose(
+        self, symbols: Mapping[str, int], tensors: dict[str, Tensor], seeded: Collection[Value]
+    ) -> tuple[Value, ...]:
         if self._unread and (flops := sizes.evaluate(self._computation.flops, symbols)) > self._flops:
             self._flops, self._symbols = flops, dict(symbols)
             self._copy_budget = activation_bytes(self._computation.trace, symbols)
-        chosen = tuple(filter(self._pays_off, self._unread))
+        chosen = tuple(value for value in self._unread if value not in seeded and self._pays_off(value))
+        tensors, _ = _split(tensors)
         if not chosen or not all(tensor.is_cpu for tensor in tensors.values()):  # as a Snapshot needs
             return ()
         copied = sum(tensors[name].nbytes for name in in_foreign_memory(tensors))
@@ -78,7 +85,7 @@ class Deferral:
         def deferred(index: int, value: Value) -> Tensor:
             def compute() -> Tensor:
                 self._unread = [other for other in self._unread if other is not value]
-                self._skips_rows = False
+                self._skips_rows = self._is_placed  # where the others would cross links
                 return repetition.outputs()[index]
 
             return DeferredTensor(
@@ -93,17 +100,24 @@ class Deferral:
         An update copies the trained weights for each call whose deferred outputs the script still holds.
         """
         held = [repetition for repetition in self._pending if repetition.is_pending]
-        if len(held) * self._trained_bytes > self._copy_budget:
+        if len(held) * self._trained_bytes > max(self._copy_budget, self._workers.spare_bytes):
             self._unread = []
             for repetition in held:
                 with contextlib.suppress(Error):  # reading one of them raises it again
                     repetition.outputs()
 
 
+def _split(tensors: dict[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, Handle]]:
+    handles = {name: each for name, each in tensors.items() if isinstance(each, Handle)}
+    return {name: each for name, each in tensors.items() if name not in handles}, handles
+
+
 class _Repetition:
     """Repeats a call's forward pass with the weights of that time. Only deferred outputs keep it alive."""
 
     def __init__(self, tensors: dict[str, Tensor], forward: Forward) -> None:
+        tensors, handles = _split(tensors)
+        self._preserved = Preserved(handles)
         self._tensors = tensors = tensors | {
             name: tensors[name].clone() for name in in_foreign_memory(tensors)
         }
@@ -118,11 +132,12 @@ class _Repetition:
         with self._lock, _plain_operators():
             if self._snapshot is not None:
                 try:
-                    tensors = self._tensors | self._snapshot.copies()
+                    tensors = self._tensors | self._snapshot.copies() | self._preserved.tensors
                 except Error as error:
                     message = f"cannot compute an output of an earlier call: {error.message}"
                     raise Error(f"{message}; read the output before that", code=error.code) from None
                 self._outputs, self._snapshot, self._tensors = self._forward(tensors), None, {}
+                self._preserved = Preserved({})
         return self._outputs
 
 

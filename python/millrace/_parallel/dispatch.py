@@ -52,6 +52,8 @@ class Dispatcher:
             report.count_native(self._path, invocation.given, trains, invocation.flops, call.plan)
             return output
 
+        if not is_in_function() and not distributed.is_in_backward():
+            self.runtime.workers.before_call()
         output, fallback = self._choose(choice, module, natively)
         if fallback is None:
             return output
@@ -60,6 +62,7 @@ class Dispatcher:
                 state.copy_buffers(module)
                 module.forward(*args, **kwargs)
             report.check_fallback(self._path, str(fallback))
+        self.runtime.workers.before_python()
         start, tensors = time.perf_counter(), _tensors(args, kwargs)
         # Compiled code cannot run around blocks. They take its place only if the script asks for a layout.
         keeps_compiled = compiled is not None and (self.runtime.layout.is_open or self._lacks_blocks)
@@ -71,13 +74,15 @@ class Dispatcher:
             report.count_around_blocks(self._path, tensors, trains, around.python_flops)
             self._lacks_blocks = not around.has_blocks
         else:
-            output = compilation.run_forward(module, compiled, args, kwargs)
+            output = compilation.run_forward(
+                module, None if self.runtime.layout.is_placed else compiled, args, kwargs
+            )
             report.count_python(self._path, tensors, trains)
         self._remember(fallback)
         ran_blocks = opens and around.has_blocks
         is_uncompiled = ran_blocks and (compiled is not None or compilation.has_compiled_parts(module))
         report.fallback(self._path, str(fallback), time.perf_counter() - start, ran_blocks, is_uncompiled)
-        return output
+        return self.runtime.workers.ordinary(output)
 
     def call_block(
         self, choice: Choice, around: PythonCall, module: Module, args: Args, kwargs: Kwargs
@@ -90,10 +95,11 @@ class Dispatcher:
             if fallback is None:
                 return output
             is_heavy = has_matrices(module)
+            opens = fallback.opens and self.runtime.workers.may_open(self._path, module)
             # While blocks wait, PyTorch's encoder would not take its path for padded batches.
-            if isinstance(module, torch.nn.TransformerEncoder) or (is_heavy and not fallback.opens):
+            if isinstance(module, torch.nn.TransformerEncoder) or (is_heavy and not opens):
                 around.flush()
-        with state.patched(around, "takes_blocks", fallback.opens):
+        with state.patched(around, "takes_blocks", opens):
             output = module.forward(*args, **kwargs)
         self._remember(fallback)
         if is_heavy and str(fallback):

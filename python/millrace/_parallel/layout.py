@@ -2,7 +2,8 @@
 
 import json
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import Any
 
 from torch import Tensor
 
@@ -19,11 +20,15 @@ _REPLANNED_GROWTH = 4  # a call is planned again once its batch has grown by thi
 
 @dataclass(eq=False)
 class CallPlan:
-    """``fields`` are those of a plan file. ``note`` says why it is not the layout that was asked for."""
+    """``fields`` are those of a plan file. ``note`` says why it is not the layout that was asked for.
+
+    ``details`` are further rows of its description.
+    """
 
     fields: PlanFile
     samples: int
     note: str
+    details: list[tuple[str, str]] = field(default_factory=list)
 
     @property
     def document(self) -> str:
@@ -57,7 +62,9 @@ class Layout:
         keys = json.loads(_native.keys_for_calls(path, json.dumps({"parallel": parallel, "train": train})))
         self._path, self._parallel, self._train = path, json.dumps(keys["parallel"]), keys["train"]
         self.loop_keys = list[str](keys["loop"])  # those of ``train`` that Trainer's loop applies
+        self.parallel: dict[str, Any] = keys["parallel"]
         self.processes, self.forbids_fallback = processes, forbids_fallback
+        self.is_placed, self.trained_weights = False, "auto"
         self.timeout_s: float | None = keys["parallel"].get("timeout_s")  # None: waits follow progress
         self._plans: dict[object, dict[str | None, CallPlan]] = {}
         self.share_cores([])
@@ -68,10 +75,17 @@ class Layout:
         self._workers, self.divides = self._request.call_workers(), self._request.may_divide_calls()
         self.is_open = self._request.leaves_calls_open()  # Python may be chosen
 
+    def place(self, trained_weights: str) -> None:
+        """Leaves the stages to a placement of the weights, whose calls never go to Python for speed."""
+        self.is_placed, self.trained_weights = True, trained_weights
+        self._workers, self.divides, self.is_open = 1, True, False
+
     @property
     def runner_config(self) -> str:
-        timeout = {} if self.timeout_s is None else {"timeout_s": self.timeout_s}
-        parallel = {"workers": self._workers, **timeout}
+        keys = ("timeout_s", "boundary_codec", "boundary_ratio", *("threads",) * self.is_placed)
+        parallel = {"workers": self._workers} | {
+            key: self.parallel[key] for key in keys if key in self.parallel
+        }
         return json.dumps({"parallel": parallel, "train": {"batch": 1 << 30} | self._train})
 
     def plan(

@@ -1,6 +1,7 @@
 """Tells the user where calls run: once when it happens, and in ``explain``."""
 
 import re
+import textwrap
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -93,7 +94,7 @@ class Report:
         self.forbids_fallback = forbids_fallback
         self.warns = True  # about calls that run in Python
         self.is_called = False
-        self._name, self._verbose = name, verbose
+        self._name, self.verbose = name, verbose
         self._work = {True: _Work(), False: _Work()}  # with and without gradients
         self._fallbacks: dict[str, list[str]] = defaultdict(list)
         self._said: set[str] = set()
@@ -105,9 +106,13 @@ class Report:
 
     def _say_once(self, path: str, text: str) -> None:
         line = f"millrace: {self._title(path)}: {text}"
-        if self._verbose and line not in self._said:
+        if self.verbose and line not in self._said:
             self._said.add(line)
             print(line, flush=True)
+
+    def say_table(self, rows: Sequence[tuple[str, str]]) -> None:
+        if self.verbose:
+            print(f"millrace: {self._name}: placement\n{textwrap.indent(table(rows), '  ')}", flush=True)
 
     def converting(self, path: str, cause: str, is_block: bool) -> None:
         self._say_once(*(("", "converting its blocks") if is_block else (path, "converting")))
@@ -146,7 +151,7 @@ class Report:
             work.plans[plan] += flops
             work.paths[plan] = paths
             names = list(dict.fromkeys(map(_pattern, paths)))
-            work.blocks[f"{_span(names)}: {_summary(plan)}"] += flops
+            work.blocks[f"{span(names)}: {_summary(plan)}"] += flops
 
     def measures(self, path: str, trains: bool) -> bool:
         """Whether to count the FLOPs of the next call around blocks, which slows its operators."""
@@ -229,7 +234,8 @@ class Report:
             stages, layout = plan.fields["stages"], _layout(plan)
             rows.append(("plan", _summary(plan)))
             rows += [("note", plan.note)] if plan.note and plan in work.paths else []
-            for index, stage in enumerate(stages):
+            rows += plan.details
+            for index, stage in enumerate([] if plan.details else stages):
                 layers = [_layer_name(name, work.paths.get(plan, [])) for name in stage["layers"]]
                 rows.append(stage_row(index, layers, stage["ranks"]))
         rows.append(("calls", f"{work.calls}, with {share:.0%} of their forward FLOPs on Millrace's workers"))
@@ -258,7 +264,7 @@ def table(rows: Sequence[tuple[str, str]]) -> str:
 
 
 def stage_row(index: int, layers: Sequence[str], ranks: Sequence[int]) -> tuple[str, str]:
-    return f"stage {index}", f"{_span(layers)} on worker {', '.join(map(str, ranks))}"
+    return f"stage {index}", f"{span(layers)} on worker {', '.join(map(str, ranks))}"
 
 
 def elements(inputs: Sequence[Tensor]) -> int:
@@ -279,7 +285,7 @@ def _pattern(path: str) -> str:
     return re.sub(r"(?<=\.)\d+(?=\.|$)", "*", path)
 
 
-def _span(names: Sequence[str]) -> str:
+def span(names: Sequence[str]) -> str:
     return " .. ".join(dict.fromkeys([names[0], names[-1]]))
 
 

@@ -16,13 +16,14 @@ from .._convert.capture import extensions
 from .._convert.check.repeats import Repeats, find_mismatch
 from .._convert.ir import half
 from .._convert.ir.graph import Value, carries_gradient, dependents, needed
+from .._convert.module.elsewhere import with_examples
 from .._convert.rejection import rejecting_failures
-from .._devices import device_among, moved
+from .._devices import Tree, device_among, moved
 from .._errors import Error
 from .deferred import Deferral
 from .layout import CallPlan, Layout
 from .report import Report
-from .workers import Loaded, Workers
+from .workers import LoadedProgram, Workers
 
 _Outputs = tuple[frozenset[Value], tuple[Value, ...]]  # those that are seeded, and those that are deferred
 _MAX_CHAINS, _RECENT_CALLS = 128, 32
@@ -98,7 +99,7 @@ def is_fatal(error: Error) -> bool:
 class PlannedProgram:
     graphs: CallGraphs
     plan: CallPlan
-    loaded: Loaded
+    loaded: LoadedProgram
 
 
 class Variant:
@@ -134,7 +135,7 @@ class Variant:
         self.expects_backward = True
         self.loss_scale = LossScale() if half.has_float16(trace) else None
         self.is_guessing = len(self.differentiable) > 1  # until the first backward pass
-        self.deferral = Deferral(computation)
+        self.deferral = Deferral(computation, runtime.workers, runtime.layout.is_placed)
         self.blocks: list[Variant] = []  # its parts, if this is a chain
         self._repeats = Repeats(trace, [trace.sources[name] for name in computation.trained])
         self._repeated_for, self._python_calls, self._pause = "", 0, _FIRST_PYTHON_CALLS
@@ -166,7 +167,7 @@ class Variant:
         def compare() -> None:
             trained = self.computation.trained
             with converting():
-                check_graphs(graphs, moved(inputs, "cpu"), moved(tensors, "cpu"), trained, self.seeded, at)
+                check_graphs(graphs, _on_host(inputs), _on_host(tensors), trained, self.seeded, at)
 
         if at := self._repeats.count_call(symbols, device_among(tensors.values()).type == "cpu"):
             self.runtime.repeat_check(self.path, compare)
@@ -194,7 +195,11 @@ class Variant:
 
     def deferred(self, symbols: Mapping[str, int], tensors: dict[str, Tensor]) -> tuple[Value, ...]:
         """Returns the outputs to compute only if they are read."""
-        return self.deferral.choose(symbols, tensors) if self.is_loss(self.seeded) else ()
+        # A key-value cache would otherwise cross every link.
+        crosses_links = self.runtime.layout.is_placed and bool(self.seeded) and not self.is_block
+        if crosses_links or self.is_loss(self.seeded):
+            return self.deferral.choose(symbols, tensors, self.seeded)
+        return ()
 
     def check_division(
         self, inputs: Sequence[Tensor], tensors: dict[str, Tensor], symbols: Mapping[str, int]
@@ -219,9 +224,9 @@ class Variant:
             try:
                 with rejecting_failures():
                     self._graphs[key] = built = computation.graphs(
-                        outputs, seeded, moved(inputs, "cpu"), moved(tensors, "cpu")
+                        outputs, seeded, _on_host(inputs), _on_host(tensors)
                     )
-                if self.runtime.layout.processes > 1:
+                if self.runtime.layout.processes > 1 or self.runtime.layout.is_placed:
                     extensions.reject_in_other_processes(built.manifest)
             except Error as error:
                 if error.code != "unsupported":
@@ -238,7 +243,9 @@ class Variant:
         deferred: tuple[Value, ...],
         inputs: Sequence[Tensor],
         tensors: dict[str, Tensor],
+        weights: Mapping[str, Tensor],
     ) -> PlannedProgram:
+        """``tensors`` are the call's aliases or copies of the module's ``weights``."""
         computation, runtime, key = self.computation, self.runtime, (seeded, deferred)
         graphs = self._checked(seeded, deferred, inputs, tensors)
         program = self._programs.get(key)
@@ -246,9 +253,9 @@ class Variant:
             order = "1f1b" if self.is_loss(seeded) else "gpipe" if seeded else None
             try:
                 with rejecting_failures():
-                    plan = runtime.layout.plan(graphs, order, computation.checkpoints, inputs, tensors)
+                    plan = runtime.workers.plan(graphs, order, computation, inputs, weights)
                     _native.return_freed_memory()  # of converting and profiling
-                    loaded = runtime.workers.load(graphs.native, tensors, plan.document)
+                    loaded = runtime.workers.load(graphs, tensors, plan)
             except Error as error:
                 if error.code in ("unsupported", "internal") and not is_fatal(error):  # it would fail again
                     self._graphs[key] = Error(error.message, code=error.code)
@@ -256,6 +263,10 @@ class Variant:
             program = self._programs[key] = PlannedProgram(graphs, plan, loaded)
             runtime.report.planned(self.path, graphs, plan, self.is_block)
         return program
+
+
+def _on_host(tree: Tree) -> Tree:
+    return moved(with_examples(tree), "cpu")
 
 
 def _union(masks: Iterable[int]) -> int:

@@ -7,16 +7,18 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable
-from typing import Concatenate, ParamSpec, TypeVar
+from collections.abc import Callable, Mapping, Sequence
+from typing import Concatenate, ParamSpec, Protocol, TypeVar
 
 import torch
 from torch import Tensor
 
 from .. import _native
+from .._convert.calls.computation import Computation
+from .._convert.calls.graphs import CallGraphs, CallResult
 from .._errors import Error, is_process_loss
 from .._processes import Follower, LocalProcesses
-from .layout import Layout
+from .layout import CallPlan, Layout
 from .shared_memory import Segment, SharedWeights, pack
 
 _START_S = 300  # importing PyTorch on a busy machine
@@ -26,6 +28,23 @@ _Graphs = tuple[str, list[int]]
 _Start = tuple[int, dict[str, Tensor], list[Tensor], list[int], int]  # a program's number; see _native.Call
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
+
+
+class PendingCall(Protocol):
+    """A call on the workers, which keep its activations while this lives."""
+
+    sizes: list[int]  # the samples of each microbatch
+
+    def run(self, phase: _native.Phase, gradients: list[list[Tensor | None]]) -> CallResult: ...
+
+
+class LoadedProgram(Protocol):
+    @property
+    def is_usable(self) -> bool: ...
+    def start(
+        self, tensors: dict[str, Tensor], inputs: list[Tensor], seed: int, max_filled: int | None
+    ) -> PendingCall:
+        """At most ``max_filled`` microbatches get samples."""
 
 
 class RunnerFollower(Follower):
@@ -92,7 +111,49 @@ class Workers:
             return "it is called in a forked process, which has no workers"
         return "the model was released" if self.is_closed else ""
 
-    def load(self, graphs: _Graphs, tensors: dict[str, Tensor], plan: str) -> "Loaded":
+    # The next seven matter only where weights are placed.
+    @property
+    def spare_bytes(self) -> int:
+        """The bytes of weights that may be copied, beyond what a call's activations take."""
+        return 0
+
+    def before_call(self) -> None:
+        """Precedes each call that the script makes."""
+
+    def before_python(self) -> None:
+        """Precedes a call that runs in Python."""
+
+    def enter(self, module: torch.nn.Module) -> None:
+        """Precedes the call of a submodule."""
+
+    def may_open(self, path: str, module: torch.nn.Module) -> bool:
+        """Whether the submodules of a block that does not convert should be converted."""
+        return True
+
+    def ordinary(self, output: _R) -> _R:
+        """Returns a result of Python with ordinary tensors."""
+        return output
+
+    def repeating(self, work: Callable[[], _R]) -> _R:
+        """Calls ``work``, and again after the loss of a worker if the others can take its part."""
+        return work()
+
+    def plan(
+        self,
+        graphs: CallGraphs,
+        order: str | None,
+        computation: Computation,
+        inputs: Sequence[Tensor],
+        weights: Mapping[str, Tensor],
+    ) -> CallPlan:
+        """``order`` is as for ``Layout.plan``. ``weights`` are the module's own tensors."""
+        tensors = {name: each.detach().contiguous() for name, each in weights.items()}
+        return self._layout.plan(graphs, order, computation.checkpoints, inputs, tensors)
+
+    def load(
+        self, call_graphs: CallGraphs, tensors: dict[str, Tensor], call_plan: CallPlan, /
+    ) -> LoadedProgram:
+        graphs, plan = call_graphs.native, call_plan.document
         try:
             self.runner = self.runner or self._join()
         except BaseException:
@@ -172,12 +233,14 @@ class Loaded:
     def is_usable(self) -> bool:
         return self._generation == self.workers.generation
 
+    def start(
+        self, tensors: dict[str, Tensor], inputs: list[Tensor], seed: int, max_filled: int | None
+    ) -> "Pending":
+        return Pending(self, tensors, inputs, seed, max_filled)
+
 
 class Pending:
-    """A call on the workers, which keep its activations while this lives.
-
-    ``sizes`` has the samples of each microbatch. At most ``max_filled`` of them get any.
-    """
+    """A ``PendingCall`` on threads and local processes."""
 
     def __init__(
         self,

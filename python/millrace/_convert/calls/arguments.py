@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 import torch
 from torch import Tensor
 
+from ..module.elsewhere import plain_type
 from ..rejection import unsupported
 
 Form = tuple[object, ...]
@@ -154,7 +155,7 @@ def unflatten(form: tuple[Any, ...], tensors: Sequence[Tensor], objects: Sequenc
 
 def is_plain(tensor: Tensor) -> bool:
     is_dense = not tensor.is_meta and tensor.layout == torch.strided and not tensor.is_nested
-    return is_dense and (type(tensor) in (Tensor, torch.nn.Parameter) or isinstance(tensor, StandIn))
+    return is_dense and (plain_type(tensor) in (Tensor, torch.nn.Parameter) or isinstance(tensor, StandIn))
 
 
 def memory_order(tensor: Tensor, size: Callable[[int], int] = int) -> list[int]:

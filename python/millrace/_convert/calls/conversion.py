@@ -21,6 +21,7 @@ from ..ir import sizes
 from ..ir.graph import torch_name
 from ..ir.trace import Trace
 from ..module import host, state
+from ..module.elsewhere import example_of
 from ..module.guards import Guards, effective_hooks
 from ..passes import manifest, shares
 from ..rejection import rejecting_failures, unsupported
@@ -94,7 +95,7 @@ class CallConversion:
         """Fixes the guards once the module holds its own tensors again. ``original`` undoes a host copy."""
         self._places |= {name: ({name: original(each)}, name) for name, each in self._constants.items()}
         self._constants = {}
-        self._decided = {name: self.tensor(name).clone() for name in self.structure.decided}
+        self._decided = {name: example_of(self.tensor(name)).clone() for name in self.structure.decided}
         self.trace.watched.freeze()
 
     def tensor(self, name: str) -> Tensor:

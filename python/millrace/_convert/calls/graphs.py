@@ -4,11 +4,11 @@ import json
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import Protocol
 
 import torch
 from torch import Tensor
 
-from ... import _native
 from ..ir import half, sizes
 from ..ir.graph import Value, dependents, map_leaves, to_json
 from ..ir.model_format import GraphEntry, Header, JsonArgument, Manifest, has_batch_norm, value_name
@@ -18,6 +18,17 @@ from ..passes import cuts, manifest, shares
 from ..passes.backward import Differentiator
 
 Join = str | list[JsonExpr]
+
+
+class CallResult(Protocol):
+    """What a phase of a call has computed. Outputs are by microbatch, and inputs by index and microbatch."""
+
+    @property
+    def outputs(self) -> Mapping[int, Sequence[Tensor]]: ...
+    @property
+    def weight_gradients(self) -> Mapping[str, Tensor]: ...
+    @property
+    def input_gradients(self) -> Mapping[tuple[int, int], Tensor]: ...
 
 
 @dataclass
@@ -82,7 +93,7 @@ class CallGraphs:
                 first += part
         return result
 
-    def gradients(self, result: _native.Result) -> dict[Value, Tensor]:
+    def gradients(self, result: CallResult) -> dict[Value, Tensor]:
         of_weights, of_inputs = result.weight_gradients, result.input_gradients
         found = {self.trace.sources[name]: gradient for name, gradient in of_weights.items()}
         for index in {index for index, _ in of_inputs}:

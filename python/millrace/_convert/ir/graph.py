@@ -283,7 +283,7 @@ def torch_name(constant: TorchConstant) -> str:
     return str(constant).removeprefix("torch.")
 
 
-def _encode(leaf: Argument, names: Mapping[Value, str]) -> object:
+def encode_argument(leaf: Argument, names: Mapping[Value, str]) -> object:
     if isinstance(leaf, Value):
         return {"value": names.get(leaf, leaf.name)}
     if isinstance(leaf, Size):
@@ -293,7 +293,7 @@ def _encode(leaf: Argument, names: Mapping[Value, str]) -> object:
     if isinstance(leaf, float) and not math.isfinite(leaf):
         return {"float": str(leaf)}
     if isinstance(leaf, complex):
-        return {"complex": [_encode(leaf.real, names), _encode(leaf.imag, names)]}
+        return {"complex": [encode_argument(leaf.real, names), encode_argument(leaf.imag, names)]}
     if isinstance(leaf, TorchConstant):
         return {type(leaf).__name__: torch_name(leaf)}
     return leaf
@@ -308,7 +308,7 @@ def to_json(
     """Encodes a graph. Adds its results, or those in ``used``, to ``names``, which a layer's graphs share."""
     encoded: list[NodeEntry] = []
     for node in nodes:
-        args = map_leaves(node.args, lambda leaf: _encode(leaf, names))
+        args = map_leaves(node.args, lambda leaf: encode_argument(leaf, names))
         for result in node.results:
             if used is None or result in used:
                 names[result] = f"v{len(names)}"

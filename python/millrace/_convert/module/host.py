@@ -10,10 +10,12 @@ from torch.overrides import TorchFunctionMode
 
 from ... import _torch
 from . import device_autocast, state
+from .elsewhere import HeldElsewhere, example_of
 
 
 def is_on_device(part: object) -> bool:
-    return (
+    """Whether the CPU of this process cannot read it."""
+    return isinstance(part, HeldElsewhere) or (
         isinstance(part, Tensor)
         and type(part) in (Tensor, torch.nn.Parameter)
         and not (part.is_cpu or part.is_meta)
@@ -59,7 +61,7 @@ class HostCopies(TorchFunctionMode):
             return part
         if id(part) not in self._pairs:
             with _torch.disable_current_modes():
-                self.add(part, part.detach().cpu().requires_grad_(part.requires_grad))
+                self.add(part, example_of(part).detach().cpu().requires_grad_(part.requires_grad))
         return self._pairs[id(part)][1]
 
 
@@ -76,7 +78,7 @@ def on_host(model: torch.nn.Module, earlier: Mapping[str, Tensor] | None = None)
         known = (earlier or {}).get(name) if isinstance(tensor, torch.nn.Parameter) else None
         if known is not None and (known.shape, known.dtype) == (tensor.shape, tensor.dtype):
             return known
-        return tensor.detach().cpu().requires_grad_(tensor.requires_grad)
+        return example_of(tensor).detach().cpu().requires_grad_(tensor.requires_grad)
 
     originals = {name: each for name, each in state.named_tensors(model).items() if is_on_device(each)}
     copies = HostCopies()
@@ -92,7 +94,7 @@ def on_host(model: torch.nn.Module, earlier: Mapping[str, Tensor] | None = None)
                 _torch.init_flat_weights(module)()
         if torch.get_default_device().type != "cpu":
             stack.enter_context(torch.device("cpu"))
-        if originals:
-            stack.enter_context(device_autocast.emulating(next(iter(originals.values())).device))
+        if device := next((each.device for each in originals.values() if not each.is_cpu), None):
+            stack.enter_context(device_autocast.emulating(device))
         stack.enter_context(copies)
         yield copies

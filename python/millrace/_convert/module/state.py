@@ -21,6 +21,7 @@ from ... import _torch
 from ..._errors import invalid
 from ..rejection import unsupported
 from . import autocast, threads
+from .elsewhere import plain_type
 from .guards import refill
 
 
@@ -284,7 +285,7 @@ def reject_unsupported_state(model: torch.nn.Module, training: bool) -> None:
             )
         if tensor.is_meta:
             raise unsupported(path, f"'{leaf}' is on meta", "pass its safetensors files as weights=")
-        if type(tensor) not in (torch.Tensor, torch.nn.Parameter) or tensor.layout != torch.strided:
+        if plain_type(tensor) not in (torch.Tensor, torch.nn.Parameter) or tensor.layout != torch.strided:
             raise unsupported(
                 path, f"'{leaf}' is not a plain dense tensor", "load the model without quantization"
             )

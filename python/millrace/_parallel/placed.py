@@ -1,0 +1,277 @@
+"""The workers of a model whose weights are placed on several hosts or devices."""
+
+import itertools
+import json
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+from torch import Tensor
+from torch.nn import Module
+
+from .. import _native, _torch
+from .._console import Console
+from .._convert.calls.computation import Computation
+from .._convert.calls.conversion import ONE_SAMPLE
+from .._convert.calls.graphs import CallGraphs
+from .._convert.module.elsewhere import with_examples
+from .._devices import moved
+from .._errors import warn
+from .._remote import start
+from .._remote.fleet import Fleet, Regrouped, Site
+from .._remote.handle import Handle
+from .._remote.placement import Placement
+from .._remote.planning import SitePlan, SitePlanner
+from .._remote.sites import size_of
+from .._remote.structure import LayerCosts
+from .._remote.tensor import fetched
+from .._wording import byte_count, counted
+from .layout import CallPlan, Layout
+from .placed_calls import PlacedProgram, tensors_of_layers
+from .report import Report, span
+from .workers import Workers
+
+_R = TypeVar("_R")
+_LAYOUT_KEYS = ("workers", "stages", "replicas", "chunks", "schedule", "plan")
+_LONG_TRANSFER_BYTES = 32 << 20
+_FULL_PIPELINE = 0.75  # the share of the time in which equal stages compute
+
+
+@dataclass(eq=False, kw_only=True)
+class PlacedPlan(CallPlan):
+    sites: list[Site]  # by layer
+
+
+class PlacedWorkers(Workers):
+    """Each layer of a call runs where its weights are, so the placement decides the stages."""
+
+    def __init__(self, layout: Layout, model: Module, fleet: Fleet, report: Report) -> None:
+        super().__init__(layout, model)
+        self.lock, self._fleet, self._report = fleet.lock, fleet, report
+        self._profiles: dict[object, tuple[int, dict[str, object]]] = {}  # with the samples of their batch
+        self._plans: dict[object, PlacedPlan] = {}
+        self._spare_bytes, self._described, self._warned = 0, list[object](), False
+        self._console = Console(int(report.verbose))
+        self._supplied = set[Site]()  # those that have been sent weights
+        if ignored := [key for key in _LAYOUT_KEYS if key in layout.parallel]:
+            warn(f"millrace: parallel[{ignored[0]!r}] has no effect, because each host or GPU runs one stage")
+        with self.lock:
+            planner = SitePlanner(fleet, layout.parallel, layout.runner_config)
+            self.placement = Placement(model, fleet, planner, layout.trained_weights)
+
+    @property
+    def spare_bytes(self) -> int:
+        return self._spare_bytes
+
+    def before_call(self) -> None:
+        if not self.why_unavailable():
+            with self.lock:
+                self.placement.refresh()
+
+    def before_python(self) -> None:
+        if not self.why_unavailable():
+            with self.lock:
+                self.repeating(lambda: self.placement.upload(self._show_progress))
+
+    def enter(self, module: Module) -> None:
+        site = self.placement.site_of_module(module)
+        self._fleet.current = site if site is not None and not site.is_lost else self._fleet.current
+
+    def may_open(self, path: str, module: Module) -> bool:
+        """One of the repeated blocks runs operator by operator, so that its activations stay at its site."""
+        sites = set(map(self.placement.site_of_weight, module.parameters()))
+        return len(sites) > 1 or not path[-1:].isdigit()
+
+    def ordinary(self, output: _R) -> _R:
+        def is_result(leaf: object) -> bool:
+            return isinstance(leaf, Handle) and not leaf.held.is_weight
+
+        has_handles = any(map(is_result, _torch.tree_leaves(output)))
+        return _torch.tree_map_only(is_result, fetched, output) if has_handles else output
+
+    def repeating(self, work: Callable[[], _R]) -> _R:
+        for _ in self._fleet.links:
+            try:
+                return work()
+            except Regrouped:
+                self.placement.refresh()
+        return work()
+
+    def plan(
+        self,
+        graphs: CallGraphs,
+        order: str | None,
+        computation: Computation,
+        inputs: Sequence[Tensor],
+        weights: Mapping[str, Tensor],
+    ) -> CallPlan:
+        manifest, samples = graphs.manifest, len(inputs[0])
+        names = [layer["name"] for layer in manifest["layers"]]
+        layers = [[weights[name] for name in sorted(read)] for read in tensors_of_layers(manifest)]
+        given, note = self._given_keys(graphs, computation, samples)
+        shapes = [(each["kind"], each["shape"]) for each in manifest["tensors"]]
+        kind = json.dumps([names, shapes, bool(order), manifest["whole_batch"], manifest["inputs"]])
+        if order is None:
+            return self._forward_plan(names, self._sites_of(layers), samples, given)
+        profile = self._profile(kind, graphs, inputs, weights, given.get("microbatches") == 1)
+        costs = LayerCosts(profile, names, layers, samples, f"{order}-placed")
+        if self.placement.wants_review(weights.values()):
+            self.placement.review(costs, self._sites_of(layers), given)
+        sites = self._sites_of(layers)
+        key = (kind, order, json.dumps(given), *sites)
+        if key not in self._plans or not self._plans[key].suits(samples):
+            plan = self.placement.planner.plan(
+                costs, self.placement.taken_beside(weights.values()), given, sites
+            )
+            self.placement.reserve(plan)
+            fields = plan.fields | {"threads": self._fleet.home.threads}
+            self._plans[key] = PlacedPlan(fields, samples, note, self._describe(plan, samples), sites=sites)
+        return self._plans[key]
+
+    def _given_keys(
+        self, graphs: CallGraphs, computation: Computation, samples: int
+    ) -> tuple[dict[str, object], str]:
+        """Returns what the planner may not choose, and a note if the batch cannot be divided."""
+        keys, given, reason = self._layout.parallel, dict[str, object](), graphs.manifest["whole_batch"]
+        if "microbatch_size" in keys:
+            given["microbatches"] = -(-samples // max(1, keys["microbatch_size"]))
+        if keys.get("microbatches", "auto") != "auto":
+            given["microbatches"] = keys["microbatches"]
+        if graphs.mixes_samples and not given and not reason:
+            reason = "batch normalization takes its statistics from all of it; set microbatches to divide it"
+        if reason:
+            given["microbatches"] = 1
+        if (recompute := keys.get("recompute", "layer" if computation.checkpoints else "auto")) != "auto":
+            given["recompute"] = recompute
+        is_news = reason not in ("", ONE_SAMPLE)
+        return given, f"the hosts take turns, because the batch is not divided: {reason}" if is_news else ""
+
+    def _sites_of(self, layers: Sequence[Sequence[Tensor]]) -> list[Site]:
+        """Returns where most of each layer's weights are. A layer without any joins the one before."""
+        sites = [self._fleet.home]
+        for weights in layers:
+            sizes = Counter[Site]()
+            for each in weights:
+                if (site := self.placement.site_of_weight(each)) is not None:
+                    sizes[site] += size_of(each)
+            sites.append(max(sizes, key=sizes.__getitem__, default=sites[-1]))
+        return sites[1:]
+
+    def _profile(
+        self,
+        kind: str,
+        graphs: CallGraphs,
+        inputs: Sequence[Tensor],
+        weights: Mapping[str, Tensor],
+        is_whole: bool,
+    ) -> dict[str, object]:
+        batch = len(inputs[0])
+        if kind not in self._profiles or batch >= 4 * self._profiles[kind][0]:
+            samples = batch if is_whole else min(batch, max(2, batch // (4 * len(self._fleet.sites))))
+            tensors = {
+                name: each.detach().contiguous() for name, each in with_examples(dict(weights)).items()
+            }
+            threads = self._layout.parallel.get("threads", self._fleet.home.threads)
+            config, example = self._layout.runner_config, moved(list(inputs), "cpu")
+            profile = _native.profile_call(graphs.native, tensors, example, samples, threads, config)
+            self._profiles[kind] = batch, json.loads(profile)
+        return self._profiles[kind][1]
+
+    def _forward_plan(
+        self, names: list[str], sites: list[Site], samples: int, given: Mapping[str, object]
+    ) -> PlacedPlan:
+        """Without a backward pass no activations are kept, so nothing depends on a profile."""
+        live = self._fleet.live_sites
+        runs = itertools.groupby(zip(sites, names, strict=True), lambda pair: pair[0])
+        count = given.get("microbatches", min(samples, 4 * (len(set(sites)) - 1) or 1))
+        assert isinstance(count, int)
+        return PlacedPlan(
+            {
+                "stages": [
+                    {"layers": [name for _, name in run], "ranks": [live.index(site)]} for site, run in runs
+                ],
+                "schedule": "gpipe-placed",
+                "microbatches": count,
+                "recompute": "none",
+                "threads": self._fleet.home.threads,
+            },
+            samples,
+            "",
+            sites=sites,
+        )
+
+    def _describe(self, plan: SitePlan, samples: int) -> list[tuple[str, str]]:
+        """Returns the rows of the plan's summary. It prints them if the placement is new."""
+        placement, rows = self.placement, []
+        memory, runs = (
+            placement.planner.memory_bytes,
+            itertools.groupby(placement.layer_names, lambda pair: pair[0]),
+        )
+        spans = [(site, span([name for _, name in run])) for site, run in runs]
+        for site, needed in plan.needed_bytes.items():
+            layers = " and ".join(text for own, text in spans if own is site) or "no layers"
+            text = f"{site.name}: {layers}; {byte_count(needed)} of {byte_count(memory[site])}"
+            rows.append(
+                (
+                    "host" if self._fleet.links else "device",
+                    f"{text}; sends {byte_count(plan.sent_bytes[site])} per step",
+                )
+            )
+        rows += [("note", note) for note in self._notes(plan, samples)]
+        self._spare_bytes = self._bytes_for_copies(plan)
+        if (state := [spans, placement.keeps_trained]) != self._described:
+            self._described = state
+            self._report.say_table(rows)
+        if not self._warned and (error := placement.planner.shortage(plan.needed_bytes, "training")):
+            self._warned = True
+            warn(f"millrace: {error.message}")
+        return rows
+
+    def _notes(self, plan: SitePlan, samples: int) -> list[str]:
+        notes, stages = [], len(set(plan.sites))
+        if samples / (samples + stages - 1) < _FULL_PIPELINE:
+            notes.append(
+                f"a batch of {counted(samples, 'sample')} is too small to fill the pipeline, so the "
+                f"stages mostly wait for each other; use at least {4 * (stages - 1)} per call"
+            )
+        if self.placement.keeps_trained and self._fleet.links:
+            notes.append("the trained weights stay with the script, so training goes on if a worker is lost")
+        elif self.placement.is_copying_slow:
+            notes.append(
+                "the trained weights live on the workers, because sending them would slow each step; "
+                'train={"trained_weights": "script"} keeps them here, so that training survives a lost worker'
+            )
+        return notes
+
+    def _bytes_for_copies(self, plan: SitePlan) -> int:
+        """Returns the bytes of all trained weights if each site has room to copy its own, and else 0."""
+        trained = self.placement.trained_bytes()
+        memory = self.placement.planner.memory_bytes
+        has_room = all(needed + trained[site] <= memory[site] for site, needed in plan.needed_bytes.items())
+        return trained.total() if has_room else 0
+
+    def load(self, graphs: CallGraphs, tensors: dict[str, Tensor], plan: CallPlan, /) -> PlacedProgram:
+        assert isinstance(plan, PlacedPlan)
+        self.placement.upload(self._show_progress)
+        return PlacedProgram(self._fleet, graphs, plan.fields, plan.sites, self._layout.runner_config)
+
+    def _show_progress(self, site: Site, sent: int, cached: int, total: int) -> None:
+        line = f"millrace: sending weights to {site.name}: {byte_count(sent + cached)} of {byte_count(total)}"
+        line += f" ({byte_count(cached)} from its cache)" if cached else ""
+        if total >= _LONG_TRANSFER_BYTES or (sent + cached == total and site not in self._supplied):
+            self._console.step(line, line)
+        if sent + cached == total:
+            self._console.finish()
+            self._supplied.add(site)
+
+    def return_weights(self) -> None:
+        with self.lock:
+            self.placement.release()
+            if self.placement.close() and not start.is_permanent(self._fleet):
+                self._fleet.close()
+
+    def close(self) -> None:
+        """The workers end once no handle needs them."""
+        super().close()
+        self.placement.close()

@@ -1,0 +1,11 @@
+"""Tensors that worker processes hold for the script, and the choice of where a model's weights live.
+
+- ``link`` queues the commands for one worker. ``fleet`` joins the workers, waits for their replies, and goes
+  on without those that are lost. millrace/remote/commands.h describes the messages.
+- ``storage`` is memory on a worker. It keeps a copy in the script while it can, in a file if that is large.
+- ``handle`` is a tensor in such a storage, and ``tensor`` makes it behave like any other.
+- ``operators`` runs an operator on handles: ``results`` predicts its results, ``sites`` chooses where it
+  runs, and ``operands`` brings its operands there. The script waits only when it reads a value.
+- ``moves`` turns the script's tensors into handles and back, without changing their Python objects.
+- ``placement`` gives each weight of a model a site, from a profile or from the estimates of ``structure``.
+"""

@@ -1,0 +1,108 @@
+"""Handles: tensors with a shape and a dtype, whose memory is a ``RemoteStorage``."""
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+from torch import Tensor
+
+from .. import _native, _torch
+from .._convert.module.elsewhere import HeldElsewhere
+from . import files
+from .fleet import Fleet, Site
+from .storage import RemoteStorage
+
+DTYPE_NAMES = {getattr(torch, name): name for name in _native.dtype_names()}  # those that messages can hold
+
+_H = TypeVar("_H", bound="Handle")
+Ref = list[object]  # see TensorRef in millrace/remote/commands.h
+
+
+class View(NamedTuple):
+    """Where a tensor lies in its storage."""
+
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    offset: int
+
+    @classmethod
+    def of(cls, tensor: Tensor) -> "View":
+        return cls(tensor.dtype, tuple(tensor.shape), tensor.stride(), int(tensor.storage_offset()))
+
+    @classmethod
+    def in_ref(cls, ref: Sequence[Any]) -> "View":
+        return cls(getattr(torch, ref[1]), tuple(ref[3]), tuple(ref[4]), ref[2])
+
+    @property
+    def begin(self) -> int:
+        """The first byte."""
+        return self.offset * self.dtype.itemsize
+
+    @property
+    def end(self) -> int:
+        if 0 in self.shape:
+            return self.begin
+        last = sum((size - 1) * stride for size, stride in zip(self.shape, self.strides, strict=True))
+        return self.begin + (last + 1) * self.dtype.itemsize
+
+    def ref(self, number: int) -> Ref:
+        return [number, DTYPE_NAMES[self.dtype], self.offset, self.shape, self.strides]
+
+    def on(self, values: Tensor) -> Tensor:
+        """Returns a tensor in these bytes."""
+        if 0 in self.shape:
+            return torch.empty_strided(self.shape, self.strides, dtype=self.dtype, device=values.device)
+        return values[self.begin : self.end].view(self.dtype).as_strided(self.shape, self.strides)
+
+
+class Handle(HeldElsewhere):
+    """It reports the device of the script's own stage, wherever its memory is."""
+
+    held: RemoteStorage
+
+    @classmethod
+    def create(cls: type[_H], held: RemoteStorage, view: View) -> _H:
+        handle = _torch.make_wrapper_subclass(
+            cls,
+            view.shape,
+            view.strides,
+            view.offset,
+            dtype=view.dtype,
+            device=held.fleet.home.device,
+            storage_size=held.size,
+        )
+        handle.held = held
+        return handle
+
+    @classmethod
+    def from_worker(cls: type[_H], fleet: Fleet, site: Site, ref: Sequence[Any]) -> _H:
+        """Returns the handle of a tensor that the worker has stored by itself."""
+        view = View.in_ref(ref)
+        held = RemoteStorage(fleet, site, view.end)
+        held.number = ref[0]
+        return cls.create(held, view)
+
+    def current(self) -> Tensor:
+        """Returns a plain tensor with the values, which is not to be written."""
+        return View.of(self).on(self.held.values())
+
+    def example(self) -> Tensor:
+        held = self.held
+        if held.copy is None and held.example is not None and held.size >= files.LEAST_BYTES:
+            return View.of(self).on(held.example)
+        return self.current()
+
+
+def bytes_of(tensor: Tensor) -> Tensor:
+    """Returns all bytes of a plain tensor's storage."""
+    with torch.inference_mode(False):
+        return torch.empty(0, dtype=torch.uint8, device=tensor.device).set_(tensor.untyped_storage())
+
+
+def site_of(tensor: Tensor, fleet: Fleet) -> Site:
+    if isinstance(tensor, Handle):
+        return tensor.held.location() if tensor.held.fleet is fleet else fleet.home
+    if tensor.device == fleet.home.device:
+        return fleet.home
+    return next((site for site in fleet.sites if not site.link and site.device == tensor.device), fleet.home)

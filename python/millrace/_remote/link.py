@@ -1,0 +1,100 @@
+"""The queue of commands for one worker process."""
+
+import json
+import struct
+from collections import deque
+from collections.abc import Mapping
+
+from .. import _native
+
+Command = Mapping[str, object]
+
+_BATCH_COMMANDS = 32
+_BATCH_BYTES = 1 << 20
+_UNCONFIRMED_BYTES = 32 << 20
+
+_to_json = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
+
+
+def encode_batch(
+    number: int, generation: int, wants_reply: bool, commands: list[Command], payload: list[bytes]
+) -> bytes:
+    fields = {"number": number, "generation": generation, "reply": wants_reply, "commands": commands}
+    header = _to_json(fields).encode()
+    return b"".join([struct.pack("<I", len(header)), header, *payload])
+
+
+class WorkerLink:
+    """Sends commands in numbered batches, and keeps each until a reply shows that it has arrived.
+
+    A regrouping drops the messages in transit, so the kept ones are then sent again. The worker runs none
+    twice. ``process`` is the worker's number since the last regrouping.
+    """
+
+    def __init__(self, job: _native.Job, process: int, name: str) -> None:
+        self.process = self.first_process = process
+        self.name, self.is_lost = name, False
+        self.forgotten: deque[int] = deque()  # numbers to free; finalizers append to it at any time
+        self._job, self._generation = job, 0
+        self._commands: list[Command] = []
+        self._payload: list[bytes] = []
+        self._batches: list[bytes] = []
+        self._queued_bytes = self._kept_bytes = self._sent = 0
+        self.last_batch = 0
+
+    def queue(self, command: Command, payload: bytes | None = None) -> None:
+        self._queue_forgotten()
+        if payload is not None:
+            command = {**command, "bytes": len(payload)}
+            self._queued_bytes += len(payload)
+            self._commands, self._payload = [*self._commands, command], [*self._payload, payload]
+        else:
+            self._commands.append(command)
+
+    def _queue_forgotten(self) -> None:
+        if self.forgotten:
+            numbers = [self.forgotten.popleft() for _ in range(len(self.forgotten))]
+            self._commands.append({"do": "forget", "numbers": numbers})
+
+    @property
+    def is_batch_full(self) -> bool:
+        return len(self._commands) >= _BATCH_COMMANDS or self._queued_bytes >= _BATCH_BYTES
+
+    @property
+    def is_far_ahead(self) -> bool:
+        """Whether to wait for a reply, so that neither side's queue grows without bound."""
+        return self._kept_bytes >= _UNCONFIRMED_BYTES
+
+    def _close_batch(self, wants_reply: bool) -> None:
+        """Turns the queued commands into the next batch, which is not sent yet."""
+        self._queue_forgotten()
+        number = self.last_batch + 1
+        batch = encode_batch(number, self._generation, wants_reply, self._commands, self._payload)
+        # One statement, which Ctrl-C cannot divide.
+        self._commands, self._payload, self._batches, self.last_batch = (
+            [],
+            [],
+            [*self._batches, batch],
+            number,
+        )
+        self._queued_bytes, self._kept_bytes = 0, self._kept_bytes + len(batch)
+
+    def flush(self, wants_reply: bool = False) -> None:
+        if wants_reply or self._commands or self.forgotten:
+            self._close_batch(wants_reply)
+        while self._sent < len(self._batches) and not self.is_lost:
+            self._job.send(self.process, self._batches[self._sent])
+            self._sent += 1
+
+    def single_request(self, command: Command) -> bytes:
+        """Returns a batch for the caller to send, after a ``flush``. It is never sent again."""
+        self.last_batch += 1
+        return encode_batch(self.last_batch, self._generation, True, [command], [])
+
+    def confirm(self) -> None:
+        """Call it when the last batch has been answered."""
+        self._batches, self._kept_bytes, self._sent = [], 0, 0
+
+    def rejoin(self, process: int) -> None:
+        self.process, self._generation, self._sent = process, self._generation + 1, 0
+        self.flush()

@@ -1,0 +1,171 @@
+"""Moves tensors between sites. Each keeps its Python object, and its aliases stay aliases."""
+
+import gc
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from .. import _torch
+from .fleet import Fleet, Site
+from .handle import DTYPE_NAMES, Handle, View, bytes_of, site_of
+from .operators import accumulators
+from .storage import RemoteStorage, fetch, upload
+from .tensor import RemoteTensor, attributes_of
+
+_USES_WITHOUT_ALIAS = 2  # of a storage: by its tensor and by its Python object
+
+
+class Move(NamedTuple):
+    tensor: Tensor
+    site: Site
+
+
+def can_move(tensor: Tensor) -> bool:
+    if isinstance(tensor, Handle):
+        return True
+    is_plain = type(tensor) in (Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
+    has_memory = is_plain and not (tensor.is_meta or tensor.is_nested or tensor.is_inference())
+    is_direct = has_memory and not (tensor.is_conj() or tensor.is_neg()) and tensor.dtype in DTYPE_NAMES
+    return is_direct and tensor.is_leaf and tensor.numel() > 0
+
+
+def move(fleet: Fleet, moves: Sequence[Move]) -> list[Tensor]:
+    """Returns the tensors that cannot leave the script, because a larger one of its tensors contains them.
+
+    Nothing is sent yet. A handle that comes to the script becomes an ordinary tensor.
+    """
+    with torch.inference_mode(False), torch.no_grad():
+        leaving = []
+        for tensor, site in moves:
+            if isinstance(tensor, Handle):
+                _move_handle(tensor, site)
+            if not isinstance(tensor, Handle):
+                leaving += [Move(tensor, site)] if site.link is not None else []
+                if site.link is None and tensor.device != site.device:
+                    tensor.data = tensor.data.to(site.device)
+        aliases = _aliases([tensor for tensor, _ in leaving])
+        return [tensor for tensor, site in leaving if not _leave(fleet, tensor, site, aliases)]
+
+
+def _move_handle(handle: Handle, site: Site) -> None:
+    held = handle.held
+    if held.site.link is not None or site.link is None:
+        group = [held, *(each for each in held.followers() if not each.is_lost)]
+        fetch(each for each in group if each.site is not site)
+        for each in group:
+            each.move(site)
+    if held.site.link is None:  # the script's memory may have other aliases, which must leave with it
+        become(handle, handle.current())
+
+
+def _aliases(tensors: Sequence[Tensor]) -> dict[int, list[Tensor]]:
+    """Finds all plain tensors in the storages of these. It searches only if a storage has other users."""
+    found = defaultdict(list)
+    storages = [each.untyped_storage() for each in tensors]
+    is_shared = any(_torch.storage_use_count(each) > _USES_WITHOUT_ALIAS for each in storages)
+    wanted = set(map(_torch.storage_id, tensors))
+    for each in plain_tensors() if is_shared else tensors:
+        if _torch.has_storage(each) and _torch.storage_id(each) in wanted:
+            found[_torch.storage_id(each)].append(each)
+    return found
+
+
+def plain_tensors() -> list[Tensor]:
+    """Returns all that this process has."""
+    return [each for each in gc.get_objects() if type(each) in (Tensor, torch.nn.Parameter)]
+
+
+def _leave(fleet: Fleet, tensor: Tensor, site: Site, aliases: dict[int, list[Tensor]]) -> bool:
+    if isinstance(tensor, Handle):  # as an alias of an earlier one
+        return True
+    own, values = View.of(tensor), bytes_of(tensor)
+    others = (each for each in aliases[_torch.storage_id(tensor)] if not isinstance(each, Handle))
+    views = [(each, View.of(each)) for each in (tensor, *(each for each in others if each is not tensor))]
+    views = [(each, view) for each, view in views if view.begin < own.end and own.begin < view.end]
+    for each, view in views:
+        is_inside = own.begin <= view.begin and view.end <= own.end
+        if not is_inside or not can_move(each) or own.begin % view.dtype.itemsize:
+            return False
+    held = RemoteStorage(fleet, site, own.end - own.begin)
+    # A storage of exactly its size, as savers of state dicts expect.
+    held.copy = values.new_empty(0).set_(values.untyped_storage()[own.begin : own.end])
+    for each, view in views:
+        offset = (view.begin - own.begin) // view.dtype.itemsize
+        become(each, RemoteTensor.create(held, view._replace(offset=offset)))
+    return True
+
+
+def become(tensor: Tensor, other: Tensor) -> None:
+    """Gives a leaf the memory of ``other``, which is used up. One of the two is a handle."""
+    gradient, version, attributes = tensor.grad, _torch.version(tensor), attributes_of(tensor)
+    hooks = {name: own for name in _torch.ALL_TENSOR_HOOKS if (own := getattr(tensor, name)) is not None}
+    is_parameter, old_class = isinstance(tensor, torch.nn.Parameter), type(tensor)
+    old_own = {"held": tensor.held} if isinstance(tensor, Handle) else {}
+    is_in_graph = tensor.requires_grad and _torch.use_count(tensor) > 1
+    new = other.create(other.held, View.of(other)) if isinstance(other, Handle) else other.data
+    new.requires_grad_(tensor.requires_grad)
+    tensor.grad = None
+    for name in hooks:  # or a graph from before would run them too
+        setattr(tensor, name, {})
+    _torch.swap_tensor_impl(tensor, new)
+    if isinstance(new, Handle):
+        attributes |= {"held": new.held} | ({_torch.IS_PARAMETER: True} if is_parameter else {})
+    tensor.__class__ = torch.nn.Parameter if is_parameter and not isinstance(new, Handle) else type(new)
+    new.__class__ = old_class
+    tensor.__dict__, new.__dict__ = attributes, old_own
+    _torch.set_versions([tensor], [version])
+    tensor.grad = gradient
+    for name, own in hooks.items():
+        setattr(tensor, name, own)
+    if is_in_graph:
+        new.register_post_accumulate_grad_hook(_forwarder(tensor))  # type: ignore[no-untyped-call]
+
+
+def _forwarder(tensor: Tensor) -> Callable[[Tensor], None]:
+    """Returns a hook that passes on the gradient of a graph from before a move."""
+
+    def forward(old: Tensor) -> None:
+        gradient, old.grad = old.grad, None
+        if gradient is not None:
+            torch.autograd.backward(tensor, gradient)
+
+    return forward
+
+
+def move_beside(fleet: Fleet, pairs: Iterable[tuple[Tensor, Tensor | RemoteStorage]]) -> None:
+    """Moves each first tensor to the site of the second, which it then follows. It is sent at once."""
+    leaders = [(each, leader.held if isinstance(leader, Handle) else leader) for each, leader in pairs]
+    moves = [
+        (Move(each, site), leader)
+        for each, leader in leaders
+        for site in [leader.location() if isinstance(leader, RemoteStorage) else site_of(leader, fleet)]
+        if can_move(each)
+        and (site_of(each, fleet) is not site or (isinstance(each, Handle) and not site.link))
+    ]
+    fetch(each.tensor.held for each, _ in moves if isinstance(each.tensor, Handle))
+    move(fleet, [each for each, _ in moves])
+    for (tensor, _), leader in moves:
+        if isinstance(tensor, Handle) and isinstance(leader, RemoteStorage):
+            tensor.held.follow(leader)
+            upload([tensor.held])
+
+
+def move_accumulators(fleet: Fleet) -> None:
+    """Moves the script's tensors that have accumulated a worker's weight twice to that worker."""
+    leaders = {
+        _torch.storage_address(memory): held
+        for memory, (count, reference) in list(accumulators.items())
+        if count > 1 and (held := reference()) is not None and held.fleet is fleet
+    }
+    if leaders:
+        found = (each for each in plain_tensors() if _torch.has_storage(each))
+        pairs = [
+            (each, leaders[_torch.storage_id(each)]) for each in found if _torch.storage_id(each) in leaders
+        ]
+        accumulators.clear()
+        move_beside(
+            fleet, [(each, held) for each, held in pairs if each.numel() * each.element_size() == held.size]
+        )

@@ -1,0 +1,81 @@
+"""Brings tensors to a worker's site, for an operator or a call."""
+
+import weakref
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from .. import _native
+from .fleet import Fleet, Site
+from .handle import Handle, Ref, View, bytes_of
+from .storage import RemoteStorage, fetch, upload
+
+_LEAST_KEPT_BYTES = 1 << 10  # a smaller tensor is sent each time
+
+
+class Operand(NamedTuple):
+    held: RemoteStorage
+    view: View
+
+    @property
+    def ref(self) -> Ref:
+        return self.view.ref(self.held.number)
+
+
+# The workers' copies of the script's tensors, with the checksum of each. Writes through `.data` or NumPy
+# leave no other trace.
+_copies = weakref.WeakKeyDictionary[torch.UntypedStorage, dict[Site, tuple[str, RemoteStorage]]]()
+
+
+def operands_at(fleet: Fleet, site: Site, tensors: Sequence[Tensor], keeps: bool = True) -> list[Operand]:
+    """Returns where the site has these values. With ``keeps``, a copy stays until its tensor changes."""
+    is_there = [isinstance(each, Handle) and each.held.location() is site for each in tensors]
+    if all(is_there):
+        operands = [Operand(each.held, View.of(each)) for each in tensors]  # type: ignore[attr-defined]
+    else:
+        values = iter(current_values([t for t, there in zip(tensors, is_there, strict=True) if not there]))
+        operands = [
+            Operand(each.held, View.of(each)) if there else _copy_at(fleet, site, next(values), keeps)  # type: ignore[attr-defined]
+            for each, there in zip(tensors, is_there, strict=True)
+        ]
+    if not all(each.held.number for each in operands):
+        upload(each.held for each in operands)
+    return operands
+
+
+def current_values(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Returns plain tensors in place of handles, which are not to be written."""
+    parts = [each.clone() if _is_small_part(each) else each for each in tensors]
+    fetch(each.held for each in parts if isinstance(each, Handle))
+    return [each.current() if isinstance(each, Handle) else each for each in parts]
+
+
+def _is_small_part(tensor: Tensor) -> bool:
+    """Whether to copy a handle on its worker, instead of fetching all of its storage."""
+    if not isinstance(tensor, Handle) or tensor.held.copy is not None:
+        return False
+    return 4 * tensor.numel() * tensor.element_size() + (64 << 10) < tensor.held.size
+
+
+def _copy_at(fleet: Fleet, site: Site, tensor: Tensor, keeps: bool) -> Operand:
+    size = tensor.numel() * tensor.element_size()
+    if tensor.is_conj() or tensor.is_neg() or 2 * size < tensor.untyped_storage().nbytes():
+        tensor, keeps = tensor.detach().resolve_conj().resolve_neg().clone(), False
+    values, memory = bytes_of(tensor), tensor.untyped_storage()
+    checksum = _native.checksum(values.cpu()) if keeps and size >= _LEAST_KEPT_BYTES else ""
+    known, held = _copies.get(memory, {}).get(site, ("", None)) if checksum else ("", None)
+    if held is None or known != checksum:
+        held = RemoteStorage(fleet, site, values.numel())
+        held.copy = values
+        upload([held])
+        if checksum:
+            _copies.setdefault(memory, {})[site] = checksum, held
+    return Operand(held, View.of(tensor))
+
+
+def forget_copies(fleet: Fleet) -> None:
+    for copies in list(_copies.values()):
+        for site in fleet.sites:
+            copies.pop(site, None)

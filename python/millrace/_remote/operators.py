@@ -1,0 +1,357 @@
+"""Runs an operator that has a handle among its operands."""
+
+import itertools
+import weakref
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from .. import _torch
+from .._convert.ir.graph import aten, encode_argument, invoke, map_leaves
+from . import files
+from .fleet import Fleet, Regrouped, Site
+from .handle import DTYPE_NAMES, Handle, View, bytes_of, site_of
+from .link import WorkerLink
+from .operands import Operand, current_values, operands_at
+from .results import OperatorInfo, Predicted, Prediction, info_of, on_meta, predict, tensors_in
+from .sites import choose_site, size_of
+from .storage import RemoteStorage, fetch, upload
+
+# A handle has no flags for these views.
+_REPLACED = {aten._conj.default: aten._conj_physical.default, aten._neg_view.default: aten.neg.default}
+
+# The script's memory into which operators have accumulated a worker's weight, as for a moving average: how
+# often, and which weight.
+accumulators = weakref.WeakKeyDictionary[torch.UntypedStorage, tuple[int, "weakref.ref[RemoteStorage]"]]()
+
+
+def dispatch(op: _torch.OpOverload, args: Sequence[Any], kwargs: Mapping[str, object]) -> object:
+    if op is aten.detach.default:
+        return _alias(args[0], View.of(args[0]))
+    info = info_of(_REPLACED.get(op, op))
+    values = info.bind(args, kwargs)
+    return _run_listwise(info, values) if info.is_listwise else _Operation(info, values).run()
+
+
+def _alias(handle: Handle, view: View) -> Handle:
+    if torch.is_inference_mode_enabled() == handle.is_inference():
+        return handle.create(handle.held, view)
+    with torch.inference_mode(handle.is_inference()):  # a view is of its base's kind
+        return handle.create(handle.held, view)
+
+
+def _run_listwise(info: OperatorInfo, values: list[Any]) -> object:
+    """Divides an operator on lists of tensors among the sites of their items."""
+    count = len(values[0]) if isinstance(values[0], list | tuple) else len(values[1])
+    lists = [i for i, value in enumerate(values) if isinstance(value, list | tuple) and len(value) == count]
+    fleet = next(each for each in tensors_in(values) if isinstance(each, Handle)).held.fleet
+    groups = defaultdict(list)
+    for item in range(count):
+        written = [values[i][item] for i in info.written if i in lists]
+        groups[choose_site(fleet, tensors_in([values[i][item] for i in lists]), written)].append(item)
+    results: dict[int, Tensor] = {}
+    for site, items in sorted(groups.items(), key=lambda group: group[0].link is None):  # workers first
+        own = [[value[item] for item in items] if i in lists else value for i, value in enumerate(values)]
+        has_handles = any(isinstance(each, Handle) for each in tensors_in(own))
+        found: Any = _Operation(info, own).run(site) if has_handles else invoke(info.op, own)
+        results |= zip(items, found or (), strict=False)
+    return [results[item] for item in range(count)] if info.returned else None
+
+
+class _Operation:
+    def __init__(self, info: OperatorInfo, values: list[Any]) -> None:
+        self._info, self._values, self._tensors = info, values, tensors_in(values)
+        self._first = next(each for each in self._tensors if isinstance(each, Handle))
+        self._fleet: Fleet = self._first.held.fleet
+        self._written = tensors_in([values[index] for index in info.written]) if info.written else []
+
+    def run(self, site: Site | None = None) -> object:
+        info, tensors = self._info, self._tensors
+        with self._fleet.lock:
+            if info.changes_view:
+                return self._change_view()
+            if any(each.layout != torch.strided or each.is_nested or each.is_meta for each in tensors):
+                return self._run_here()
+            device = self._values[info.names.index("device")] if "device" in info.names else None
+            if device is not None and not _is_same_device(device, self._first.device):
+                return self._run_on_meta() if device.type == "meta" else self._run_here()
+            prediction = predict(info, self._values, tensors)
+            if prediction is not None and prediction.needs_no_values:
+                return self._returned(prediction, itertools.repeat(None))
+            try:
+                return self._compute(prediction, site)
+            except Regrouped:  # the operands say whether anything is lost
+                return self._compute(prediction, None)
+
+    def _compute(self, prediction: Prediction | None, site: Site | None) -> object:
+        info, tensors = self._info, self._tensors
+        site = site if site and not site.is_lost else choose_site(self._fleet, tensors, self._written)
+        can_go = info.runs_on_workers and all(each.dtype in DTYPE_NAMES for each in tensors)
+        if site.link is None or not can_go:
+            return self._run_here()
+        is_loading = info.op is aten.copy_.default and not isinstance(tensors[-1], Handle)
+        if is_loading and _fills_storage(self._first):
+            return self._overwrite(self._values[1])
+        if info.is_copy and prediction and not self._first.held.number and not self._first.held.was_cloned:
+            return self._copy_unsent()
+        if prediction is None and (self._written or not _may_depend_on_values(info)):
+            return self._run_here()
+        return self._run_on_worker(site, site.link, prediction)
+
+    def _returned(self, prediction: Prediction | None, new: Iterator[Tensor | None]) -> object:
+        """Builds the operator's results. ``new`` has an item for each of the prediction's ``tensors``."""
+
+        def tensor(leaf: object) -> object:
+            made = next(new)
+            if not isinstance(leaf, Predicted):
+                return leaf
+            if leaf.operand is None:
+                return made
+            base = self._tensors[leaf.operand]
+            return _alias(base, leaf.view) if isinstance(base, Handle) else leaf.view.on(bytes_of(base))
+
+        if prediction is None:
+            found: Iterator[object] = iter([list(new)] if any(self._info.returns_list) else new)
+        else:
+            found = (
+                list(map(tensor, each)) if isinstance(each, list) else tensor(each)
+                for each in prediction.results
+            )
+        results = [next(found) if index is None else self._values[index] for index in self._info.returned]
+        return results[0] if len(results) == 1 else tuple(results) or None
+
+    def _run_on_worker(self, site: Site, link: WorkerLink, prediction: Prediction | None) -> object:
+        info, fleet, tensors = self._info, self._fleet, self._tensors
+        written = self._written + self._statistics()
+        away = [each for each in written if site_of(each, fleet) is not site]
+        reads = not info.ignores_values
+        operands = operands_at(fleet, site, tensors, keeps=not away) if reads else []
+        refs = [each.ref for each in operands] if reads else [View.of(each).ref(0) for each in tensors]
+        for each in written:
+            if isinstance(each, Handle) and each.held.site is site:
+                each.held.before_write()
+        command = {"do": "op", "op": info.name, "in": refs, "device": site.index} | self._arguments()
+        made: list[Any]
+        if prediction is not None and self._is_confirmed(prediction):
+            made = [self._new_handle(site, each) for each in prediction.tensors]
+            outputs = [None if each is None else View.of(each).ref(each.held.number) for each in made]
+            fleet.send(link, command | {"out": outputs})
+        else:
+            (found,) = fleet.ask(link, command).answers
+            made = [ref and self._first.from_worker(fleet, site, ref) for ref in found]
+            prediction = self._confirm(prediction, made)
+        if (info.ignores_values or info.is_copy) and made[0] is not None:
+            made[0].held.follow(self._first.held)
+        for tensor, operand in zip(tensors, operands, strict=False) if away else ():
+            if any(tensor is each for each in away):
+                _write_back(tensor, operand, self._first)
+        return self._returned(prediction, iter(made))
+
+    def _statistics(self) -> list[Tensor]:
+        """Returns the running statistics that a batch normalization updates."""
+        info = self._info
+        modes = (
+            self._values[i] for i, name in enumerate(info.names) if name in ("training", "use_input_stats")
+        )
+        return (
+            tensors_in([self._values[i] for i in info.statistics]) if info.statistics and all(modes) else []
+        )
+
+    def _arguments(self) -> dict[str, object]:
+        info, values, numbers = self._info, list(self._values), itertools.count()
+        if info.ignores_values and "device" in info.names:
+            values[info.names.index("device")] = self._first.device
+
+        def encode(leaf: Any) -> object:
+            if isinstance(leaf, Tensor):
+                return {"value": str(next(numbers))}
+            if isinstance(leaf, torch.device):  # the worker puts in its own
+                return {"device": "cpu"}
+            return None if isinstance(leaf, torch.Generator) else encode_argument(leaf, {})
+
+        fields: dict[str, object] = {"args": map_leaves(values, encode)}
+        if info.draws(values):
+            generator = next((each for each in values if isinstance(each, torch.Generator)), None)
+            device = generator.device if generator else "cpu"
+            fields["seed"] = int(torch.randint(1 << 62, (), generator=generator, device=device))
+        return fields
+
+    def _new_handle(self, site: Site, predicted: Predicted | None) -> Handle | None:
+        if predicted is None or predicted.operand is not None:
+            return None
+        held = RemoteStorage(self._fleet, site, predicted.view.end)
+        held.number = next(self._fleet.numbers)
+        return self._first.create(held, predicted.view)
+
+    # The meta device does not know the shapes and dtypes of a kernel's side results, such as a workspace. So
+    # the first call of an operator with several results waits for them.
+    def _kind_of_call(self) -> tuple[object, ...]:
+        flags = (each for each in self._values if each is None or isinstance(each, bool))
+        return (*(each.dtype for each in self._tensors), *flags)
+
+    def _is_confirmed(self, prediction: Prediction) -> bool:
+        return len(prediction.results) <= 1 or self._info.checked.get(self._kind_of_call(), False)
+
+    def _confirm(self, prediction: Prediction | None, made: list[Handle | None]) -> Prediction | None:
+        """Returns the prediction if the results have its dtypes and shapes."""
+        if prediction is None:
+            return None
+        found = [None if each is None else View.of(each)[:2] for each in made]
+        is_right = found == [each and each.view[:2] for each in prediction.tensors]
+        self._info.checked.setdefault(self._kind_of_call(), is_right)
+        return prediction if is_right else None
+
+    def _run_here(self) -> object:
+        """Runs the operator in the script, on fetched values."""
+        written = [each for each in self._written + self._statistics() if isinstance(each, Handle)]
+        targets = {each.held: self._writable(each.held) for each in written}
+        read = [each for each in self._tensors if isinstance(each, Handle) and each.held not in targets]
+        plain = dict(zip(map(id, read), current_values(read), strict=True))
+        self._note_accumulation()
+
+        def argument(leaf: object) -> object:
+            if not isinstance(leaf, Handle):
+                return leaf
+            if leaf.held in targets:
+                plain.setdefault(id(leaf), View.of(leaf).on(targets[leaf.held]))
+            return plain[id(leaf)].to(leaf.device)
+
+        values = map_leaves(self._values, argument)
+        found = invoke(self._info.op, values)
+        for held, target in targets.items():
+            if held.site.link is not None:
+                held.replace(target)
+        for each in written:
+            if plain[id(each)].shape != each.shape:  # an `out` argument was resized
+                adopt_values(each, plain[id(each)])
+        fetched = {_torch.storage_id(each) for each in plain.values()}
+
+        def result(leaf: object) -> object:
+            is_alias = (
+                isinstance(leaf, Tensor) and _torch.has_storage(leaf) and _torch.storage_id(leaf) in fetched
+            )
+            return leaf.clone() if is_alias else leaf  # type: ignore[attr-defined]
+
+        returned = zip(
+            [found] if len(self._info.returned) == 1 else found or (), self._info.returned, strict=True
+        )
+        results = [
+            map_leaves(each, result) if index is None else self._values[index] for each, index in returned
+        ]
+        return results[0] if len(results) == 1 else tuple(results) or None
+
+    @staticmethod
+    def _writable(held: RemoteStorage) -> Tensor:
+        if held.location().link is not None:
+            return held.values().to(held.fleet.home.device, copy=True)
+        held.before_write()
+        return held.values()
+
+    def _note_accumulation(self) -> None:
+        if self._info.op is aten.copy_.default or self._info.written != [0]:
+            return
+        targets, *operands = (tensors_in([value]) for value in self._values)
+        for sources in (each for each in operands if len(each) == len(targets)):
+            for target, source in zip(targets, sources, strict=True):
+                if not isinstance(source, Handle) or isinstance(target, Handle) or not source.held.is_weight:
+                    continue
+                if _torch.has_storage(target) and size_of(target) == source.held.size:
+                    count, _ = accumulators.get(target.untyped_storage(), (0, None))
+                    accumulators[target.untyped_storage()] = count + 1, weakref.ref(source.held)
+
+    def _run_on_meta(self) -> object:
+        return invoke(
+            self._info.op, map_leaves(self._values, lambda x: on_meta(x) if isinstance(x, Handle) else x)
+        )
+
+    def _overwrite(self, source: Tensor) -> Handle:
+        """Replaces all values, as in loading a state dict. A weight is sent only when it is needed."""
+        target, held = self._first, self._first.held
+        with torch.inference_mode(False):
+            values = (
+                files.empty_in_file(held.size)
+                if held.is_weight
+                else source.new_empty(held.size, dtype=torch.uint8)
+            )
+        View.of(target).on(values).copy_(source)
+        held.replace(values)
+        if not held.is_weight:
+            upload([held])
+        return target
+
+    def _copy_unsent(self) -> Handle:
+        """Copies or casts a tensor that its worker lacks so far. The result is not sent either."""
+        source = self._first
+        source.held.was_cloned = True  # what is copied again and again, as under autocast, must be sent
+        if (
+            self._info.op is aten.clone.default
+            and _fills_storage(source)
+            and self._values[1] in (None, torch.preserve_format)
+        ):
+            return source.create(source.held.clone(), View.of(source))
+        result: Tensor = invoke(self._info.op, [source.current(), *self._values[1:]])
+        held = RemoteStorage(self._fleet, source.held.site, size_of(result))
+        held.copy = held.example = files.in_file(bytes_of(result), may_share=True)
+        held.follow(source.held)
+        return source.create(held, View.of(result))
+
+    def _change_view(self) -> object:
+        """Changes the shape or the storage of an operand in place."""
+        target = self._values[0]
+        if self._info.op is aten.set_.source_Tensor and isinstance(target, Handle):
+            adopt_values(target, self._values[1])
+            return target
+        if _torch.opname(self._info.op) == "set_":
+            raise NotImplementedError("set_ cannot share memory with a worker; assign to .data instead")
+        if not isinstance(target, Handle):
+            return self._run_on_meta()
+        changed = invoke(
+            self._info.op, map_leaves(self._values, lambda x: on_meta(x) if isinstance(x, Tensor) else x)
+        )
+        if View.of(changed).end > target.held.size:
+            adopt_values(target, invoke(self._info.op, [target.current().clone(), *self._values[1:]]))
+        else:
+            with _torch.no_dispatch():
+                target.as_strided_(changed.shape, changed.stride(), changed.storage_offset())
+        return target
+
+
+def adopt_values(handle: Handle, values: Tensor) -> None:
+    """Makes the handle an alias of another tensor, as assigning to ``data`` does."""
+    old = handle.held
+    if isinstance(values, Handle):
+        held = values.held
+    else:
+        held = RemoteStorage(old.fleet, old.fleet.home, values.untyped_storage().nbytes())
+        held.copy = bytes_of(values)
+    with torch.inference_mode(handle.is_inference()):
+        _torch.set_data(handle, handle.create(held, View.of(values)))
+    handle.held = held
+    if old.is_weight and held is not old:
+        held.is_weight, held.is_frozen, held.leader = True, old.is_frozen, None
+        for follower in old.followers():
+            follower.follow(held)
+
+
+def _write_back(tensor: Tensor, operand: Operand, like: Handle) -> None:
+    operand.held.copy = None
+    fetch([operand.held])
+    tensor.copy_(like.create(operand.held, operand.view).current())
+
+
+def _fills_storage(handle: Handle) -> bool:
+    view = View.of(handle)
+    return view.offset == 0 and view.end == size_of(handle) == handle.held.size > 0 and 0 not in view.strides
+
+
+def _is_same_device(wanted: torch.device, own: torch.device) -> bool:
+    return wanted.type == own.type and (wanted.index is None or wanted.type == "cpu" or wanted == own)
+
+
+def _may_depend_on_values(info: OperatorInfo) -> bool:
+    """Whether a worker should run it without a prediction. Any other such call runs in the script."""
+    is_simple = not any(info.returns_list) or len(info.returns_list) == 1
+    return is_simple and (torch.Tag.dynamic_output_shape in info.op.tags or info.op.namespace == "millrace")

@@ -1,0 +1,296 @@
+"""Gives each weight of a model a site, and keeps it there.
+
+The first placement comes from the model's structure, so that a copy or a cast of the model never fills the
+script's memory. The first training call replaces it from a profile, usually before anything has been sent.
+"""
+
+import weakref
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+
+from .. import _torch
+from .._errors import warn
+from .._wording import byte_count
+from . import hooks, moves
+from .files import is_in_file
+from .fleet import Fleet, Site
+from .handle import Handle, site_of
+from .moves import Move
+from .operands import forget_copies
+from .planning import SitePlan, SitePlanner
+from .sites import copied_weights, size_of
+from .storage import Progress, storages_of, upload
+from .structure import LayerCosts, estimated_costs, own_weights, weights_of
+
+_TRAINING_COPIES = 4  # of a trained weight: itself, its gradient and two moments
+_COPYING_SHARE = 0.1  # of a step, that sending trained weights and their gradients may take
+_WORTH_MOVING = 0.9  # of the step's time, after weights that were sent have moved
+_LARGE_SHARE = 0.25  # of the script's memory
+
+_placements = weakref.WeakSet["Placement"]()
+
+
+class Placement:
+    """``trained_weights`` is "script", "workers" or "auto". ``layer_names`` are those of each site."""
+
+    def __init__(self, model: Module, fleet: Fleet, planner: SitePlanner, trained_weights: str) -> None:
+        self.fleet, self.planner, self._model = fleet, planner, weakref.ref(model)
+        self.layer_names: list[tuple[Site, str]] = []
+        self.keeps_trained = False  # whether the script holds the trained weights of the workers' layers
+        self.is_copying_slow = False
+        self._mode, self._sites = trained_weights, dict[int, Move]()
+        self._costs: LayerCosts | None = None  # of the last profile
+        self._given: Mapping[str, object] = {}
+        self._reviewed: set[int] | None = None  # the trained weights of that time
+        self._needed, self._pinned = Counter[Site](), set[int]()
+        self._live = fleet.live_sites
+        hooks.install_for(fleet)
+        if planner.is_memory_measured:  # what the model occupies in the script will be freed
+            own = (each for each in weights_of(model) if type(each) is torch.nn.Parameter and each.is_cpu)
+            resident = sum(size_of(each) for each in own if not is_in_file(each))
+            planner.memory_bytes[fleet.home] += resident * (fleet.home.device.type == "cpu")
+        self._place_by_structure(model)
+        _placements.add(self)
+
+    def _others(self) -> list["Placement"]:
+        return [each for each in _placements if each is not self and each.fleet is self.fleet]
+
+    def _trained(self) -> set[int]:
+        return {key for key, (tensor, _) in self._sites.items() if tensor.requires_grad}
+
+    def footprint(self, weights: Iterable[Tensor], trains: bool = True) -> Counter[Site]:
+        """Returns the bytes of these weights at their sites, with the state of training if it ``trains``."""
+        found = Counter[Site]()
+        for each in {id(each): each for each in weights}.values():
+            site = self._sites[id(each)].site if id(each) in self._sites else self.fleet.home
+            found[site] += size_of(each) * (_TRAINING_COPIES if trains and each.requires_grad else 1)
+        return found
+
+    def taken_beside(self, weights: Iterable[Tensor]) -> Counter[Site]:
+        """Returns the memory that the model's other weights and the other models need."""
+        own = [tensor for tensor, _ in self._sites.values()]
+        taken = self.footprint(own) - self.footprint(weights)
+        if self.keeps_trained:
+            copied = (each for each in own if each.requires_grad and self._sites[id(each)].site.link)
+            taken[self.fleet.home] += _TRAINING_COPIES * sum(map(size_of, copied))
+        return taken + self._taken_by_others()
+
+    def _taken_by_others(self) -> Counter[Site]:
+        return sum((other._reserved() for other in self._others()), Counter())
+
+    def _reserved(self) -> Counter[Site]:
+        """A model that has not been trained, such as a reference, needs only its weights."""
+        return self._needed | self.footprint((each.tensor for each in self._sites.values()), trains=False)
+
+    def reserve(self, plan: SitePlan) -> None:
+        self._needed |= (
+            Counter({site: int(size) for site, size in plan.needed_bytes.items()}) - self._taken_by_others()
+        )
+
+    def _place_by_structure(self, model: Module) -> None:
+        costs = estimated_costs(model, len(self.fleet.live_sites), self.fleet.home.flops_per_s)
+        if costs is None:
+            return
+        self._sites, self._needed = {}, Counter()
+        taken = self._taken_by_others()
+        plan = self.planner.plan(costs, taken, {"microbatches": costs.batch, "recompute": "none"})
+        self._assign(costs, plan)
+        weights = self.footprint(weights_of(model), trains=False) + taken
+        if error := self.planner.shortage({site: weights[site] for site in plan.needed_bytes}, "the weights"):
+            raise error
+        self._apply(model)
+
+    def _assign(self, costs: LayerCosts, plan: SitePlan) -> None:
+        """A tied weight goes to the script if one of its layers is there, and else to the first one."""
+        chosen: dict[int, Move] = {}
+        for weights, site in zip(costs.weights, plan.sites, strict=True):
+            for each in weights:
+                if id(each) not in chosen or site is self.fleet.home:
+                    chosen[id(each)] = Move(each, site)
+        self._sites |= chosen
+        self.layer_names = list(zip(plan.sites, costs.names, strict=True))
+
+    def refresh(self) -> None:
+        """Places new weights, and those that the script has replaced or that a lost worker held."""
+        fleet, model = self.fleet, self._model()
+        if model is None:
+            return
+        fleet.notice_losses()
+        if self._live != fleet.live_sites:
+            self._place_after_loss(model)
+        moves.move_accumulators(fleet)
+        self._apply(model)
+
+    def _place_after_loss(self, model: Module) -> None:
+        for tensor, _ in self._sites.values():
+            if isinstance(tensor, Handle):
+                tensor.held.check()
+        costs, before = self._costs, self._sites
+        self._needed = Counter()
+        if costs is None or not before.keys() >= {id(each) for layer in costs.weights for each in layer}:
+            self._place_by_structure(model)
+        else:
+            self._sites = {key: each for key, each in before.items() if not each.site.is_lost}
+            self._assign(costs, self._best_plan(costs))
+        self._live = self.fleet.live_sites
+
+    def _best_plan(self, costs: LayerCosts) -> SitePlan:
+        taken = self.taken_beside(each for layer in costs.weights for each in layer)
+        plan = self.planner.plan(costs, taken, self._given)
+        if error := self.planner.shortage(plan.needed_bytes, "training"):
+            raise error
+        return plan
+
+    def _apply(self, model: Module) -> None:
+        fleet, sites = self.fleet, dict[int, Move]()
+        self._inherit(model, fleet.home, sites)
+        self._sites, self.keeps_trained = sites, self._should_keep_trained(sites.values())
+        wanted = [
+            Move(t, fleet.home if self.keeps_trained and t.requires_grad and s.link else s)
+            for t, s in sites.values()
+        ]
+        changes = [each for each in wanted if not self._is_at(*each)]
+        if changes:
+            for tensor in moves.move(fleet, changes):
+                if not self._pinned:
+                    warn(
+                        "millrace: some weights stay in the script's memory and are copied in every call, "
+                        "because they are views of a larger tensor that the script holds"
+                    )
+                self._pinned.add(_torch.storage_id(tensor))
+            fleet.epoch += 1
+        for tensor, site in sites.values():
+            if isinstance(tensor, Handle):
+                held = tensor.held
+                held.is_weight, held.is_frozen, held.leader = True, not tensor.requires_grad, None
+            elif site.link is not None:
+                copied_weights[tensor.untyped_storage()] = site
+            elif copied_weights:
+                copied_weights.pop(tensor.untyped_storage(), None)
+
+    def _is_at(self, tensor: Tensor, site: Site) -> bool:
+        if isinstance(tensor, Handle):
+            return tensor.held.site is site and site.link is not None
+        return site_of(tensor, self.fleet) is site or _torch.storage_id(tensor) in self._pinned
+
+    def _inherit(self, module: Module, outer: Site, sites: dict[int, Move]) -> None:
+        """Collects the weights' sites. A new weight, such as an adapter, joins the nearest known one."""
+        own = own_weights(module)
+        children = list(module.children())
+        near = [*own, *(each for child in children for each in own_weights(child))] if children else own
+        site = next((self._sites[id(each)].site for each in near if id(each) in self._sites), outer)
+        for each in own:
+            sites.setdefault(id(each), self._sites.get(id(each)) or Move(each, site))
+        for child in children:
+            self._inherit(child, site, sites)
+
+    def _should_keep_trained(self, sites: Collection[Move]) -> bool:
+        if self._mode != "auto":
+            return self._mode == "script"
+        sizes = Counter[bool]()
+        for tensor, site in sites:
+            sizes[tensor.requires_grad] += size_of(tensor) if site.link else 0
+        return sizes[True] <= sizes[False] and not self.is_copying_slow
+
+    def site_of_weight(self, tensor: Tensor) -> Site | None:
+        """Returns the site of the layers that read it, or None if it is not one of the model's weights."""
+        known = self._sites.get(id(tensor))
+        return None if known is None else known.site
+
+    def trained_bytes(self) -> Counter[Site]:
+        """Returns the bytes of the trained weights by the site that holds them."""
+        found = Counter[Site]()
+        for tensor, site in self._sites.values():
+            found[self.fleet.home if self.keeps_trained else site] += size_of(tensor) * tensor.requires_grad
+        return found
+
+    def site_of_module(self, module: Module) -> Site | None:
+        return next(filter(None, map(self.site_of_weight, module.parameters())), None)
+
+    def wants_review(self, weights: Iterable[Tensor]) -> bool:
+        """Whether to plan again for a training call that reads these weights: most of the model's."""
+        if self._reviewed is not None and self._reviewed >= self._trained():
+            return False
+        total = sum(size_of(each.tensor) for each in self._sites.values())
+        return 2 * sum(size_of(each) for each in weights if id(each) in self._sites) > total
+
+    def review(self, costs: LayerCosts, sites: list[Site], given: Mapping[str, object]) -> None:
+        """Plans for a profiled training call whose layers are at ``sites``, and moves what is worth it."""
+        model = self._model()
+        assert model is not None
+        own = [[each for each in layer if id(each) in self._sites] for layer in costs.weights]
+        self._costs, self._given = replace(costs, weights=own), given
+        self._warn_of_other_models()
+        plan = self._best_plan(self._costs)
+        if any(isinstance(each, Handle) and each.held.number for each, _ in self._sites.values()):
+            taken = self.taken_beside(each for layer in own for each in layer)
+            now = self.planner.plan(costs, taken, given, sites)
+            fits = self.planner.shortage(now.needed_bytes, "") is None
+            plan = now if fits and plan.step_s >= _WORTH_MOVING * now.step_s else plan
+        self._assign(self._costs, plan)
+        self.is_copying_slow = False
+        if self._mode == "auto" and self._should_keep_trained(self._sites.values()):
+            self.is_copying_slow = self._copying_s() > _COPYING_SHARE * plan.step_s
+        self._apply(model)
+        self._reviewed = self._trained()
+
+    def _copying_s(self) -> float:
+        trained = (each for each in self._sites.values() if each.tensor.requires_grad and each.site.link)
+        rates = (
+            (each, self.planner.link(self.fleet.home, each.site)["bandwidth_bytes_per_s"]) for each in trained
+        )
+        return sum(2 * size_of(each.tensor) / rate for each, rate in rates)
+
+    def _warn_of_other_models(self) -> None:
+        """Warns if models without a placement take much of the script's memory."""
+        home, memory = self.fleet.home, self.planner.memory_bytes
+        if self._reviewed is not None:
+            return
+        placed = {key for each in (self, *self._others()) for key in each._sites}
+        found = (
+            each
+            for each in moves.plain_tensors()
+            if type(each) is torch.nn.Parameter and id(each) not in placed
+        )
+        foreign = {
+            _torch.storage_id(each): size_of(each)
+            for each in found
+            if each.device == home.device and _torch.has_storage(each)
+        }
+        own = {_torch.storage_id(each.tensor) for each in self._sites.values()}
+        size = sum(size for key, size in foreign.items() if key not in own)
+        if size > _LARGE_SHARE * memory[home]:
+            warn(
+                f"millrace: another model, such as a reference, takes {byte_count(size)} of the "
+                f"{byte_count(memory[home])} on {home.name}; pass it to millrace.parallelize too"
+            )
+
+    def upload(self, progress: Progress) -> None:
+        """Sends the weights that the workers lack."""
+        handles = (each.tensor for each in self._sites.values() if isinstance(each.tensor, Handle))
+        upload((each.held for each in handles), progress)
+
+    def release(self) -> None:
+        """Brings back the weights and what follows them. The last model brings back all handles."""
+        fleet, model = self.fleet, self._model()
+        weights = (
+            [each for each in weights_of(model) if isinstance(each, Handle)] if model is not None else []
+        )
+        others = {key for other in self._others() for key in other._sites}
+        moves.move(fleet, [Move(each, fleet.home) for each in weights if id(each) not in others])
+        for storage in () if self._others() else storages_of(fleet):
+            if not storage.is_lost:
+                storage.move(fleet.home)
+
+    def close(self) -> bool:
+        """Returns whether this was the fleet's last placement."""
+        _placements.discard(self)
+        self._sites, self._costs = {}, None
+        if is_last := not self._others():
+            forget_copies(self.fleet)
+        return is_last

@@ -1,0 +1,109 @@
+"""Asks the native planner how to divide layers among sites, and describes its answer."""
+
+import itertools
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from .. import _native
+from .._errors import Error, invalid
+from .._formats import PlanFile
+from .._wording import byte_count
+from .fleet import Fleet, Site
+from .structure import LayerCosts
+
+_USABLE_MEMORY = 0.9  # of what was free
+_EQUAL_SPEED = 0.1  # a smaller difference is noise, and would make placements differ from run to run
+_WITHIN_PROCESS = {"bandwidth_bytes_per_s": 1e10, "latency_s": 1e-5}  # assumed between a process's GPUs
+
+
+@dataclass
+class SitePlan:
+    """``sites`` are those of the layers. The dicts have an entry for each site that is not lost."""
+
+    fields: PlanFile
+    sites: list[Site]
+    step_s: float
+    needed_bytes: dict[Site, float]
+    sent_bytes: dict[Site, float]
+
+
+class SitePlanner:
+    """Plans with the fleet's measurements, or with what the keys of ``parallel`` put in their place."""
+
+    def __init__(self, fleet: Fleet, parallel: Mapping[str, Any], config: str) -> None:
+        self._fleet, self._config = fleet, config
+        home = fleet.home.flops_per_s
+        ratios = (site.flops_per_s / home for site in fleet.sites)
+        speeds = [1.0 if abs(ratio - 1) < _EQUAL_SPEED else ratio for ratio in ratios]
+        memory = [_USABLE_MEMORY * site.memory_bytes for site in fleet.sites]
+        self._given_link: dict[str, float] | None = None
+        if parallel.get("cluster", "auto") != "auto":
+            speeds, memory, self._given_link = _read_cluster(parallel["cluster"], len(fleet.sites))
+        if "memory_bytes" in parallel:
+            memory = [float(parallel["memory_bytes"])] * len(fleet.sites)
+        self._speeds = dict(zip(fleet.sites, speeds, strict=True))
+        self.memory_bytes = dict(zip(fleet.sites, memory, strict=True))
+        self.is_memory_measured = "memory_bytes" not in parallel and self._given_link is None
+
+    def link(self, one: Site, other: Site) -> dict[str, float]:
+        return self._given_link or self._fleet.link_between(one, other) or _WITHIN_PROCESS
+
+    def plan(
+        self,
+        costs: LayerCosts,
+        taken: Mapping[Site, float],
+        given: Mapping[str, object],
+        sites: Sequence[Site] | None = None,
+    ) -> SitePlan:
+        """Chooses the layers' sites unless they are given. ``taken`` is the memory that others use."""
+        live = self._fleet.live_sites
+        links = [
+            {"from": one, "to": other, **self.link(live[one], live[other])}
+            for one, other in [*itertools.pairwise(range(len(live))), (len(live) - 1, 0)][
+                : len(live) - (len(live) < 3)
+            ]
+        ]
+        slowest = min([_WITHIN_PROCESS, *links], key=lambda link: link["bandwidth_bytes_per_s"])
+        cluster = {
+            "level": [{"size": len(live)} | {key: slowest[key] for key in _WITHIN_PROCESS}],
+            "link": links,
+            "device": {
+                "memory_bytes": [max(1.0, self.memory_bytes[site] - taken.get(site, 0)) for site in live],
+                "relative_speed": [self._speeds[site] for site in live],
+            },
+        }
+        request = {"profile": costs.profile, "cluster": cluster, "config": self._config, **given}
+        request |= {key: getattr(costs, key) for key in ("batch", "schedule", "first_layers", "last_layers")}
+        request |= {"devices": list(map(live.index, sites))} if sites else {}
+        plan, devices, step_s, memory, sent = _native.plan_placement(json.dumps(request))
+        needed = {site: own + taken.get(site, 0) for site, own in zip(live, memory, strict=True)}
+        chosen = [live[device] for device in devices]
+        return SitePlan(json.loads(plan), chosen, step_s, needed, dict(zip(live, sent, strict=True)))
+
+    def shortage(self, needed: Mapping[Site, float], what: str) -> Error | None:
+        """Returns the error that says which site lacks the most memory, if any does."""
+        site = max(needed, key=lambda site: needed[site] - self.memory_bytes[site])
+        if needed[site] <= self.memory_bytes[site]:
+            return None
+        available = sum(self.memory_bytes[each] for each in needed)
+        return Error(
+            f"{site.name} would need {byte_count(needed[site])} for {what}, and has "
+            f"{byte_count(self.memory_bytes[site])} free (all together: "
+            f"{byte_count(sum(needed.values()))} of {byte_count(available)}); add a host, train fewer "
+            'weights or use a smaller batch, or set parallel["memory_bytes"] if there is more',
+            code="out-of-memory",
+        )
+
+
+def _read_cluster(path: str, count: int) -> tuple[list[float], list[float], dict[str, float]]:
+    """Returns the speeds, the memory and the slowest link of a cluster file."""
+    cluster = json.loads(_native.read_cluster(path))
+    columns = (cluster["device"][key] for key in ("relative_speed", "memory_bytes"))
+    speeds, memory = (each if isinstance(each, list) else [each] for each in columns)
+    if {len(speeds), len(memory)} - {1, count}:
+        raise invalid(f"expected one value for all devices, or one for each of {count}", "parallel.cluster")
+    link = min([*cluster["level"], *cluster.get("link", [])], key=lambda each: each["bandwidth_bytes_per_s"])
+    relative = [speed / speeds[0] for speed in speeds] * (count // len(speeds))
+    return relative, memory * (count // len(memory)), {key: link[key] for key in _WITHIN_PROCESS}

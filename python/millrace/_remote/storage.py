@@ -1,0 +1,275 @@
+"""Memory that a worker holds for the script, and its transfer in both directions."""
+
+import ctypes
+import itertools
+import weakref
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from typing import Protocol
+
+import torch
+from torch import Tensor
+
+from .. import _native
+from .._errors import Error
+from . import files
+from .fleet import Fleet, Regrouped, Site
+from .link import WorkerLink
+
+_CHUNK_BYTES = 4 << 20
+_FETCHED_BYTES = 16 << 20  # in one reply
+_LEAST_CACHED_BYTES = 16 << 10
+
+Progress = Callable[[Site, int, int, int], None]  # the bytes sent, those that were cached, and all
+
+
+class WriteWatcher(Protocol):
+    def before_write(self, storage: "RemoteStorage") -> None: ...
+
+
+class RemoteStorage:
+    """Bytes at a site. They are valid on its worker if ``number`` is not 0, and in ``copy`` if that is set.
+
+    They are sent only when the worker first needs them. At the script's own site, ``copy`` is the memory
+    itself. ``example`` has the values of some earlier time, on which conversions are checked. A storage that
+    was made like a weight, as an optimizer's state is, has that weight as its ``leader`` and moves with it.
+    """
+
+    copy: Tensor | None = None
+    example: Tensor | None = None
+    leader: "RemoteStorage | None" = None
+    number = writes = 0
+    is_weight = is_frozen = False
+    is_copy_shared = False  # with a clone
+    was_cloned = False
+    _followers: "weakref.WeakSet[RemoteStorage] | None" = None
+    _watchers: "weakref.WeakSet[WriteWatcher] | None" = None
+
+    def __init__(self, fleet: Fleet, site: Site, size: int) -> None:
+        self.fleet, self.site, self.size = fleet, site, size
+        _storages.add(self)
+
+    def __del__(self) -> None:
+        self._free()
+
+    def _free(self) -> None:
+        if self.number and self.site.link is not None:
+            self.site.link.forgotten.append(self.number)
+        self.number = 0
+
+    @property
+    def is_lost(self) -> bool:
+        return self.copy is None and self.site.is_lost and self.size > 0
+
+    def location(self) -> Site:
+        """Returns its site, which is the script's if its worker was lost and there is a copy."""
+        if self.site.is_lost:
+            self.move(self.fleet.home)
+        return self.site
+
+    def check(self) -> None:
+        if self.is_lost:
+            raise Error(
+                f"the only copy of a tensor was on {self.site.name}, which was lost; start again from a "
+                "checkpoint. Training continues after such a loss if the trained weights stay with the "
+                'script, as with train={"trained_weights": "script"}',
+                code="peer-lost",
+            )
+
+    def follow(self, other: "RemoteStorage") -> None:
+        leader = other if other.is_weight else other.leader
+        if leader is not None and leader is not self:
+            self.leader = leader
+            leader._followers = leader._followers or weakref.WeakSet()
+            leader._followers.add(self)
+
+    def followers(self) -> list["RemoteStorage"]:
+        return [each for each in self._followers or () if each.leader is self]
+
+    def watch(self, watcher: WriteWatcher) -> None:
+        self._watchers = self._watchers or weakref.WeakSet()
+        self._watchers.add(watcher)
+
+    def _tell_watchers(self) -> None:
+        self.writes += 1
+        watchers, self._watchers = self._watchers, None
+        for watcher in watchers or ():
+            watcher.before_write(self)
+
+    def before_write(self) -> None:
+        """Call it before the memory at its site is written. A worker must have the values."""
+        self._tell_watchers()
+        if self.site.link is not None:
+            self.copy = None
+        elif self.is_copy_shared and self.copy is not None:
+            self.copy = self.copy.clone()
+        self.is_copy_shared = False
+
+    def replace(self, values: Tensor) -> None:
+        """Takes these bytes as its new values. Its site must be a worker's."""
+        self._tell_watchers()
+        self._free()
+        self.copy, self.is_copy_shared = values, False
+        if self.example is not None:
+            self.example = values
+
+    def clone(self) -> "RemoteStorage":
+        """Returns a storage at the same site, which shares the script's copy if there is one."""
+        clone, link = RemoteStorage(self.fleet, self.location(), self.size), self.site.link
+        clone.follow(self)
+        clone.example = self.example
+        if link is None and self.copy is not None:
+            clone.copy = self.copy.clone()
+        elif link is None or not self.number:
+            clone.copy, clone.is_copy_shared, self.is_copy_shared = self.copy, True, True
+        else:
+            clone.number = next(self.fleet.numbers)
+            source, target = ([each.number, "uint8", 0, [self.size], [1]] for each in (self, clone))
+            command = {"do": "op", "op": "aten::clone", "args": [{"value": "0"}, None]}
+            self.fleet.send(link, command | {"in": [source], "out": [target], "device": self.site.index})
+        return clone
+
+    def values(self) -> Tensor:
+        """Returns the current bytes in the script, which are not to be written."""
+        if self.copy is None:
+            fetch([self])
+        assert self.copy is not None
+        return self.copy
+
+    def move(self, site: Site) -> None:
+        """Gives it another site, through the script."""
+        if site is self.site:
+            return
+        values = self.values()
+        self._free()
+        self.site = site
+        if site.link is None:
+            if self.is_copy_shared or values.device != site.device:
+                self.copy = files.in_file(values, may_share=False).to(site.device)
+            self.example, self.is_copy_shared = None, False
+
+
+_storages = weakref.WeakSet[RemoteStorage]()
+
+
+def storages_of(fleet: Fleet) -> list[RemoteStorage]:
+    return [each for each in _storages if each.fleet is fleet]
+
+
+def _by_worker(storages: Iterable[RemoteStorage]) -> dict[WorkerLink, list[RemoteStorage]]:
+    groups = defaultdict(list)
+    for storage in dict.fromkeys(storages):
+        storage.check()
+        if storage.site.link is not None:
+            groups[storage.site.link].append(storage)
+    return groups
+
+
+def upload(storages: Iterable[RemoteStorage], progress: Progress | None = None) -> None:
+    """Sends those that are neither on their workers nor in their caches. May raise ``Regrouped``."""
+    for link, group in _by_worker(each for each in storages if not each.number).items():
+        fleet, total = group[0].fleet, sum(each.size for each in group)
+        frozen = (each for each in group if each.is_frozen and each.size >= _LEAST_CACHED_BYTES)
+        checksums = {each: _native.checksum(each.values().cpu()) for each in frozen}
+        _open_cached(link, checksums)
+        sent, cached = 0, sum(each.size for each in group if each.number)
+        for storage in (each for each in group if not each.number):
+            number = next(fleet.numbers)
+            for count in _write(link, storage, number):
+                sent += count
+                if progress is not None and sent + cached < total:
+                    progress(storage.site, sent, cached, total)
+            if storage in checksums:
+                fleet.send(link, {"do": "cache", "storage": number, "checksum": checksums[storage]})
+            storage.number = number
+            _release_copy(storage)
+        for storage in checksums:
+            _release_copy(storage)
+        if progress is not None:
+            fleet.ask(link)
+            progress(group[0].site, sent, cached, total)
+
+
+def _open_cached(link: WorkerLink, checksums: dict[RemoteStorage, str]) -> None:
+    if not checksums:
+        return
+    fleet = next(iter(checksums)).fleet
+    numbers = {each: next(fleet.numbers) for each in checksums}
+    commands = (
+        {"do": "open", "storage": number, "device": each.site.index, "size": each.size}
+        | {"checksum": checksums[each]}
+        for each, number in numbers.items()
+    )
+    for (storage, number), is_cached in zip(numbers.items(), fleet.ask(link, *commands).answers, strict=True):
+        storage.number = number if is_cached else 0
+
+
+def _write(link: WorkerLink, storage: RemoteStorage, number: int) -> Iterator[int]:
+    """Sends the bytes in chunks, and yields the size of each."""
+    command = {"do": "write", "storage": number, "device": storage.site.index, "size": storage.size}
+    for offset in range(0, storage.size or 1, _CHUNK_BYTES):
+        chunk = storage.values()[offset : offset + _CHUNK_BYTES].cpu()
+        payload = ctypes.string_at(chunk.const_data_ptr(), chunk.numel()) if chunk.numel() else b""
+        storage.fleet.send(link, command | {"offset": offset}, payload)
+        yield len(payload)
+
+
+def _release_copy(storage: RemoteStorage) -> None:
+    """Frees the script's memory. A weight stays in a file, to be saved or sent again."""
+    if storage.example is None and not storage.is_weight:
+        storage.copy = None
+    else:
+        storage.copy = storage.example = files.in_file(storage.values(), may_share=True)
+
+
+def fetch(storages: Iterable[RemoteStorage]) -> None:
+    """Gives each a current copy. Small ones take one round trip for all workers together."""
+    wanted = [each for each in storages if each.copy is None]
+    for attempt in itertools.count(1):
+        try:
+            return _fetch([each for each in wanted if each.copy is None])
+        except Regrouped:
+            if attempt > len(wanted[0].fleet.links):
+                raise
+
+
+def _fetch(storages: list[RemoteStorage]) -> None:
+    for storage in (each for each in storages if not each.size):
+        storage.copy = files.empty_in_file(0)
+    rounds = {link: _read_rounds(group) for link, group in _by_worker(s for s in storages if s.size).items()}
+    targets: dict[RemoteStorage, Tensor] = {}
+    while asked := {link: parts for link, each in rounds.items() if (parts := next(each, None))}:
+        fleet = storages[0].fleet
+        for link, parts in asked.items():
+            reads = ({"do": "read", "storage": s.number, "offset": at, "count": n} for s, at, n in parts)
+            fleet.start_asking(link, *reads)
+        for link, parts in asked.items():
+            pieces = fleet.reply(link).payload.split_with_sizes([count for *_, count in parts])
+            for (storage, offset, count), piece in zip(parts, pieces, strict=True):
+                if offset == 0:
+                    targets[storage] = _empty_copy(storage)
+                targets[storage][offset : offset + count] = piece
+                if offset + count == storage.size:
+                    storage.copy = targets.pop(storage)
+
+
+def _empty_copy(storage: RemoteStorage) -> Tensor:
+    with torch.inference_mode(False):
+        if storage.is_weight or storage.leader is not None or storage.size > _FETCHED_BYTES:
+            return files.empty_in_file(storage.size)
+        return torch.empty(storage.size, dtype=torch.uint8, device="cpu")
+
+
+def _read_rounds(storages: list[RemoteStorage]) -> Iterator[list[tuple[RemoteStorage, int, int]]]:
+    """Yields the storages, offsets and counts of each reply."""
+    parts, room = [], _FETCHED_BYTES
+    for storage in storages:
+        offset = 0
+        while offset < storage.size:
+            count = min(room, storage.size - offset)
+            parts.append((storage, offset, count))
+            offset, room = offset + count, room - count
+            if room == 0:
+                yield parts
+                parts, room = [], _FETCHED_BYTES
+    yield parts

@@ -1,0 +1,94 @@
+"""Estimates a model's layers from its submodules, for placing weights before any call has been profiled."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+
+from .moves import can_move
+from .sites import size_of
+
+_LEAST_BUFFER_BYTES = 1 << 20  # a smaller buffer stays with the script
+_TOKENS, _SAMPLES = 128, 64  # of the assumed batch
+
+
+@dataclass
+class LayerCosts:
+    """A profile of a chain of layers, the weights that each reads, and the batch to plan for.
+
+    The script's host keeps the ``first_layers`` and the ``last_layers``.
+    """
+
+    profile: dict[str, object]
+    names: list[str]
+    weights: list[list[Tensor]]
+    batch: int
+    schedule: str
+    first_layers: int = 1
+    last_layers: int = 1
+
+
+def own_weights(module: Module) -> list[Tensor]:
+    """Returns the parameters and large buffers of the module itself that could live on a worker."""
+    buffers = (each for each in module.buffers(recurse=False) if can_move(each))
+    large = [each for each in buffers if size_of(each) >= _LEAST_BUFFER_BYTES]
+    return [*filter(can_move, module.parameters(recurse=False)), *large]
+
+
+def weights_of(module: Module) -> list[Tensor]:
+    return list({id(each): each for part in module.modules() for each in own_weights(part)}.values())
+
+
+def _blocks_in(module: Module) -> list[Module]:
+    """Returns the children that are repeated blocks, as in a transformer's list of layers."""
+    numbered = [child for name, child in module.named_children() if name[-1].isdigit() and weights_of(child)]
+    composite = [child for child in numbered if any(map(weights_of, child.children()))]
+    return composite if len(composite) > 1 else []
+
+
+def _units(module: Module, path: str, limit: float) -> Iterator[tuple[str, list[Module], bool]]:
+    """Yields each unit's name and modules, and whether it is a block. One above ``limit`` is divided."""
+    if own_weights(module):
+        yield path or "model", [module], False
+    blocks = _blocks_in(module)
+    for name, child in module.named_children():
+        inner = f"{path}.{name}".lstrip(".")
+        is_large = sum(map(size_of, weights_of(child))) > limit
+        if child in blocks and not (is_large and any(map(_blocks_in, child.modules()))):
+            yield inner, list(child.modules()), True
+        else:
+            yield from _units(child, inner, limit)
+
+
+def estimated_costs(model: Module, num_sites: int, flops_per_s: float) -> LayerCosts | None:
+    """Assumes that a layer's work follows the size of its matrices. Returns None without weights."""
+    total = sum(map(size_of, weights_of(model)))
+    units = list(_units(model, "", total / (2 * num_sites)))
+    if not units:
+        return None
+    layers, weights, seen = [], [], set[int]()
+    for name, modules, _ in units:
+        weights.append([each for module in modules for each in own_weights(module)])
+        new = [each for each in weights[-1] if id(each) not in seen]
+        seen.update(map(id, new))
+        multiplying = (module for module in modules if not isinstance(module, torch.nn.Embedding))
+        elements = sum(each.numel() for module in multiplying for each in own_weights(module))
+        seconds = 2 * _TOKENS * (elements + 1) / flops_per_s
+        layers.append(
+            {"name": name, "output_bytes": 0, "stash_bytes": 0}
+            | dict.fromkeys(("forward_s", "input_gradient_s", "weight_gradient_s"), seconds)
+            | {"parameter_bytes": sum(size_of(each) for each in new if each.requires_grad)}
+            | {"frozen_bytes": sum(size_of(each) for each in new if not each.requires_grad)}
+        )
+    blocks = [index for index, (*_, is_block) in enumerate(units) if is_block] or [1, len(units) - 2]
+    profile = {
+        "artifact": "profile",
+        "version": 1,
+        "model": "",
+        "samples_per_microbatch": 1,
+        "layers": layers,
+    }
+    first, last = max(1, blocks[0]), max(1, len(units) - 1 - blocks[-1])
+    return LayerCosts(profile, [name for name, *_ in units], weights, _SAMPLES, "1f1b-placed", first, last)

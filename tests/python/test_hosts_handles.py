@@ -1,0 +1,156 @@
+"""A tensor that a worker holds behaves like any other."""
+
+import copy
+import pickle
+
+import pytest
+import torch
+from hosting import HOSTS, LanguageModel, fleet, remote_sites, tokens  # noqa: F401
+from torch import nn
+from torch.nn import functional as F
+
+import millrace
+from millrace._remote import moves
+
+
+def on_worker(fleet, tensor, worker=1):  # noqa: F811
+    assert not moves.move(fleet, [moves.Move(tensor, fleet.sites[worker])])
+    assert remote_sites([tensor]) == {fleet.sites[worker]}
+    return tensor
+
+
+def written_through_views(a, b):
+    a[1:, ::2].mul_(b[:-1, :2])
+    a.t()[0] = 7
+    a.view(-1)[3:5].zero_()
+    return a
+
+
+def changed_views(a, b):
+    a.t_().unsqueeze_(0)
+    return a, torch.add(b, 1, out=b.new_empty(0)), b.resize_(2, 2)
+
+
+def normalized(a, b):
+    mean, variance = torch.zeros(4), b[0].abs()
+    return F.batch_norm(a, mean, variance, training=True), mean, variance
+
+
+def assigned(a, b):
+    plain, flat = torch.zeros(2), torch.zeros(12)
+    plain.data, a.data = b, flat.view(3, 4)
+    b.add_(1)
+    flat.add_(2)
+    a.mul_(b)
+    return a, plain, flat
+
+
+def unscaled(a, b):
+    found, plain = torch.zeros(()), torch.ones(3)
+    b[0, 0] = torch.inf
+    torch._amp_foreach_non_finite_check_and_unscale_([a, plain, b], found, torch.tensor(0.5))
+    return a, plain, found
+
+
+def differentiated(a, b):
+    recurrent = nn.LSTM(4, 2)
+    a.requires_grad_()
+    (recurrent(a * b)[0].sum() + torch.fft.rfft(a).conj().imag.sum() + a[a > 0].sum()).backward()
+    return a.grad, recurrent.weight_ih_l0.grad
+
+
+CASES = {
+    "across sites": lambda a, b: (a @ b.T + torch.ones(3), torch.cat([a, b]), torch.where(a > 0, b, 1.5)),
+    "several results": lambda a, b: (*a.max(1), *a.sort(0), *torch.linalg.qr(a), *a.chunk(2, 1)),
+    "sizes from values": lambda a, b: (a.nonzero(), a[b > 0], a.round().unique()),
+    "values": lambda a, b: (
+        a[1, 2].item(),
+        a.tolist(),
+        a.numpy().copy(),
+        bool(a.sum()),
+        a.equal(b),
+        f"{a.sum():.3f}" == f"{a.sum().item():.3f}",
+    ),
+    "lists": lambda a, b: torch._foreach_norm(
+        torch._foreach_add([a, torch.ones(2), b], [b, torch.ones(2), a])
+    ),
+    "dtypes": lambda a, b: (
+        a.bfloat16(),
+        a.view(torch.int32),
+        a.to(torch.float8_e4m3fn).float(),
+        a.to_sparse().to_dense(),
+    ),
+    "copies": lambda a, b: (*pickle.loads(pickle.dumps([a, a[1]])), copy.deepcopy(a).add_(1), a, a[:0] + 1),
+    "the script's tensor": lambda a, b: (torch.ones(3, 4).add_(a), torch.zeros(4).copy_(b[0])),
+    **{
+        each.__name__: each
+        for each in (written_through_views, changed_views, normalized, assigned, unscaled, differentiated)
+    },
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_same_as_plain(fleet, case):  # noqa: F811
+    millrace.release(millrace.parallelize(nn.Linear(1, 1), hosts=HOSTS))
+    results = []
+    for is_remote in (False, True):
+        torch.manual_seed(0)
+        a, b = torch.randn(3, 4), torch.randn(3, 4)
+        results.append(CASES[case](*((on_worker(fleet, a), on_worker(fleet, b, 2)) if is_remote else (a, b))))
+    torch.testing.assert_close(results[1], results[0])
+
+
+def test_errors_are_pytorchs(fleet):  # noqa: F811
+    a = on_worker(fleet, torch.randn(3, 40))
+    with pytest.raises(RuntimeError, match="shapes cannot be multiplied"):
+        a @ a
+    result = F.embedding(torch.tensor([5]), a) + 1
+    with pytest.raises(IndexError, match=r"out of range.*earlier operator on localhost"):
+        result.tolist()
+    with pytest.raises(millrace.Error, match="has no values"):
+        result.tolist()
+    with pytest.raises(ValueError, match="read-only"):
+        a.numpy()[0] = 1
+    assert a.sum().isfinite()
+
+
+def test_random_operators_follow_the_scripts_generator(fleet):  # noqa: F811
+    a, draws = on_worker(fleet, torch.ones(50)), []
+    for seed in (0, 0, 1):
+        torch.manual_seed(seed)
+        draws.append((F.dropout(a).tolist(), F.dropout(a).tolist()))
+    assert draws[0] == draws[1] != draws[2] and draws[0][0] != draws[0][1]
+    state = torch.get_rng_state()
+    F.scaled_dot_product_attention(*[a.view(1, 1, 10, 5)] * 3)
+    assert torch.get_rng_state().equal(state)
+
+
+def test_aliases_from_before_the_line_stay_aliases(fleet):  # noqa: F811
+    model = LanguageModel()
+    weight = model.blocks[0].up.weight
+    state, row, seen = model.state_dict(), weight.detach()[1], []
+    weight.register_hook(seen.append)
+    millrace.parallelize(model, hosts=HOSTS)
+    model(tokens())[0].backward()
+    assert remote_sites([weight]) and weight is model.blocks[0].up.weight and len(seen) == 1
+    with torch.no_grad():
+        weight.fill_(3)
+    assert state["blocks.0.up.weight"].eq(3).all() and row.eq(3).all()
+    millrace.release(model)
+    assert {type(each) for each in model.parameters()} == {nn.Parameter}
+    row.zero_()
+    assert weight[1].eq(0).all() and weight.grad.equal(seen[0])
+
+
+def test_views_of_one_buffer_stay_in_the_script(fleet):  # noqa: F811
+    model = LanguageModel()
+    flat = nn.utils.parameters_to_vector(model.parameters()).detach()
+    nn.utils.vector_to_parameters(flat, model.parameters())
+    plain, batch = copy.deepcopy(model), tokens()
+    with pytest.warns(UserWarning, match="views of a larger tensor"):
+        millrace.parallelize(model, hosts=HOSTS)
+    torch.testing.assert_close(model(batch)[0], plain(batch)[0])
+    flat.mul_(0.5)
+    nn.utils.vector_to_parameters(flat.clone(), plain.parameters())
+    torch.testing.assert_close(model(batch)[0], plain(batch)[0])
+    millrace.release(model)
