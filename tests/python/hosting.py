@@ -1,7 +1,10 @@
 """Models and fixtures for tests whose weights are on worker processes of this machine."""
 
+import contextlib
 import os
 import signal
+import socket
+import struct
 from pathlib import Path
 
 import pytest
@@ -132,23 +135,37 @@ def kill_worker(index=0):
 
 
 class Traffic:
-    """Counts the script's waits and the bytes of its commands and replies."""
+    """Counts the script's waits, the bytes of its commands and replies, and those of tensors among them."""
 
     def __init__(self, fleet, monkeypatch):
-        self.waits = self.bytes = 0
+        self.waits = self.bytes = self.tensor_bytes = 0
         job, reply = fleet.job, fleet.reply
 
         def counted_reply(link):
             found = reply(link)
             self.waits, self.bytes = self.waits + 1, self.bytes + found.payload.numel()
+            self.tensor_bytes += found.payload.numel()
             return found
 
         class CountedJob:
             @staticmethod
             def send(process, message):
                 self.bytes += len(message)
+                self.tensor_bytes += len(message) - 4 - int.from_bytes(message[:4], "little")
                 job.send(process, message)
 
         monkeypatch.setattr(fleet, "reply", counted_reply)
         for link in fleet.links:
             monkeypatch.setattr(link, "_job", CountedJob)
+
+
+def socket_bytes():
+    """What this process's open TCP connections have sent and received, which includes the pipeline's."""
+    total = 0
+    for path in Path("/proc/self/fd").iterdir():
+        with contextlib.suppress(OSError):
+            if path.is_socket():
+                with socket.fromfd(int(path.name), socket.AF_INET, socket.SOCK_STREAM) as connection:
+                    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 136)
+                total += sum(struct.unpack_from("QQ", info, 120))  # tcpi_bytes_acked, tcpi_bytes_received
+    return total
