@@ -1,9 +1,14 @@
 #include "millrace/model/frozen_tensors.h"
 
 #include <algorithm>
+#include <fstream>
+#include <map>
+#include <sstream>
+#include <string>
 #include <string_view>
 
 #include "millrace/model/compact_tensor.h"
+#include "millrace/model/convert/converted.h"
 #include "millrace/model/exec/graph_layer.h"
 
 namespace millrace {
@@ -18,6 +23,25 @@ int64_t held_bytes(const LayerGraphs& graphs, const at::Tensor& stored) {
     }
   }
   return stored.numel() * stored.element_size();
+}
+
+// The first address of each of this process's mappings of a file, by its end.
+std::map<std::uintptr_t, std::uintptr_t> file_mappings() {
+  std::map<std::uintptr_t, std::uintptr_t> begins;
+  std::ifstream maps("/proc/self/maps");
+  for (std::string line; std::getline(maps, line);) {
+    std::uintptr_t begin = 0;
+    std::uintptr_t end = 0;
+    char dash = 0;
+    std::string skipped;  // permissions, offset and device
+    std::string inode;
+    std::istringstream fields(line);
+    if (fields >> std::hex >> begin >> dash >> end >> skipped >> skipped >> skipped >> inode &&
+        inode != "0") {
+      begins[end] = begin;
+    }
+  }
+  return begins;
 }
 
 }  // namespace
@@ -43,6 +67,22 @@ std::vector<FrozenTensor> frozen_tensors(const Layer& layer) {
     }
   }
   return frozen;
+}
+
+int64_t anonymous_frozen_bytes(const Model& model) {
+  if (model.converted == nullptr) {
+    return 0;
+  }
+  const std::map<std::uintptr_t, std::uintptr_t> files = file_mappings();
+  int64_t bytes = 0;
+  for (const auto& [name, tensor] : model.converted->tensors_of_kind(TensorKind::kConstant)) {
+    const auto address = reinterpret_cast<std::uintptr_t>(tensor.const_data_ptr());
+    const auto file = files.upper_bound(address);
+    if (tensor.is_cpu() && (file == files.end() || address < file->second)) {
+      bytes += tensor.numel() * tensor.element_size();
+    }
+  }
+  return bytes;
 }
 
 }  // namespace millrace

@@ -6,7 +6,7 @@
 #include <cstdint>
 #include <vector>
 
-#include "millrace/model/layer.h"
+#include "millrace/model/model.h"
 
 namespace millrace {
 
@@ -17,5 +17,8 @@ struct FrozenTensor {
 
 // Each tensor once. Empty for a layer that was not converted from PyTorch.
 std::vector<FrozenTensor> frozen_tensors(const Layer& layer);
+
+// The bytes of a converted model's constants that are in host memory which no file backs.
+int64_t anonymous_frozen_bytes(const Model& model);
 
 }  // namespace millrace

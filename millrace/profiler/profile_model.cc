@@ -203,18 +203,19 @@ class LayerProfiler {
     return key;
   }
 
-  // Weights, gradients, optimizer state and outputs.
+  // Weights, gradients, optimizer state and outputs. A pass may copy or cast the frozen weights.
   int64_t training_bytes(int index) const {
     const auto l = static_cast<std::size_t>(index);
-    int64_t bytes = weight_bytes(*model_.layers[l], model_.dtype()) *
-                    (2 + std::ssize(optimizer_state(request_.train).buffers));
+    int64_t bytes =
+        layers_[l].frozen_bytes + weight_bytes(*model_.layers[l], model_.dtype()) *
+                                      (2 + std::ssize(optimizer_state(request_.train).buffers));
     for (const TensorSpec& output : outputs_[l]) {
       bytes += output.sample_bytes() * request_.samples;
     }
     return bytes;
   }
 
-  // A converted layer's size does not show its frozen weights and inner activations. One with this
+  // A converted layer's size does not show its inner activations. One with this
   // much work fills a group, so that its twins are not timed with it.
   int64_t bytes_for_work(int index) const {
     constexpr double kGroupFlops = 5e8;

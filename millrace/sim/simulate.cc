@@ -20,6 +20,7 @@
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
+#include "millrace/sim/frozen_memory.h"
 #include "millrace/sim/internal/engine.h"
 #include "millrace/sim/internal/memory.h"
 #include "millrace/sim/internal/run_list.h"
@@ -410,6 +411,11 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
     }
     if (run.keeps_weight_casts && plan.shard != Shard::kZero3) {
       cost.workspace_bytes += cost.parameter_bytes / 2 * (schedule.flush ? 1 : 2);
+    }
+  }
+  for (std::size_t s = 0; s < plan.stages.size(); ++s) {
+    if (int64_t& frozen = input.costs[s].frozen_bytes; frozen > 0) {
+      frozen /= frozen_weight_sharers(plan.stages[s], run);
     }
   }
   input.batch = static_cast<double>(batch);

@@ -13,6 +13,7 @@
 #include "millrace/schedule/registry.h"
 #include "millrace/train/coordination.h"
 #include "millrace/train/membership.h"
+#include "millrace/train/prepare/memory_limits.h"
 #include "millrace/train/session.h"
 #include "millrace/verify/comparison.h"
 #include "millrace/verify/internal/compare_steps.h"
@@ -76,7 +77,9 @@ std::vector<VerifiedMemory> gather_memory(const VerifiedRun& run, const Session&
   for (const std::vector<VerifiedMemory>& of_process : all_gather(run.world, own, kPatienceS)) {
     for (VerifiedMemory memory : of_process) {
       memory.predicted = run.job.predicted.ranks.at(static_cast<std::size_t>(memory.rank)).memory;
-      memory.predicted.border_bytes = 0;  // these two are not measured
+      // Frozen weights, boundary tensors and the workspace are not measured.
+      memory.predicted.weight_bytes -= internal::predicted_frozen_bytes(run.job, memory.rank);
+      memory.predicted.border_bytes = 0;
       memory.predicted.workspace_bytes = 0;
       all.push_back(memory);
     }

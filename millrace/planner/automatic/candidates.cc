@@ -17,6 +17,7 @@
 #include "millrace/planner/placed.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/registry.h"
+#include "millrace/sim/frozen_memory.h"
 
 namespace millrace::internal {
 namespace {
@@ -321,11 +322,16 @@ class Collector {
       double compute_s = 0;
       double first_s = 0;
       double bytes = 0;
+      double frozen_bytes = 0;
       for (const std::string& name : stage.layers) {
         const LayerProfile& layer = *layers_.at(name);
         compute_s += layer.compute_s();
         first_s += layer.forward_s + layer.input_gradient_s;
         bytes += static_cast<double>(layer.parameter_bytes);
+        frozen_bytes += static_cast<double>(first_read_frozen_bytes(layer));
+      }
+      if (frozen_bytes > 0) {
+        frozen_bytes /= static_cast<double>(frozen_weight_sharers(stage, request_.run));
       }
       const auto replicas = static_cast<int64_t>(stage.ranks.size());
       // Replicas that are threads may share one optimizer state.
@@ -341,6 +347,7 @@ class Collector {
         slowest_s = std::max(slowest_s, busy_s[at(rank)]);
         weight_bytes[at(rank)] += (2.0 + state_buffers) * bytes /
                                   static_cast<double>(plan.shard == Shard::kNothing ? 1 : replicas);
+        weight_bytes[at(rank)] += frozen_bytes;
         candidate.weight_bytes = std::max(candidate.weight_bytes, weight_bytes[at(rank)]);
       }
       const bool in_line = entry.builtin->deals && flush;

@@ -10,6 +10,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/planner/internal/search_size.h"
+#include "millrace/sim/frozen_memory.h"
 
 namespace millrace::internal {
 namespace {
@@ -28,6 +29,7 @@ Line::Line(const Profile& profile, double parts)
   seconds.assign(count, 0.0);
   forward_seconds.assign(count, 0.0);
   parameter_bytes.assign(count, 0.0);
+  frozen_bytes.assign(count, 0.0);
   stash_bytes.assign(count, 0.0);
   output_bytes.assign(count, 0.0);
   std::unordered_map<std::string, std::size_t> indices;
@@ -45,6 +47,7 @@ Line::Line(const Profile& profile, double parts)
     seconds[i + 1] = seconds[i] + layer.compute_s() * time_factor;
     forward_seconds[i + 1] = forward_seconds[i] + layer.forward_s * time_factor;
     parameter_bytes[i + 1] = parameter_bytes[i] + static_cast<double>(layer.parameter_bytes);
+    frozen_bytes[i + 1] = frozen_bytes[i] + static_cast<double>(first_read_frozen_bytes(layer));
     stash_bytes[i + 1] = stash_bytes[i] + static_cast<double>(layer.stash_bytes) / parts;
     for (std::size_t cut = i + 1; cut <= last_use[i]; ++cut) {
       output_bytes[cut] += static_cast<double>(layer.output_bytes) / parts;
@@ -194,6 +197,7 @@ void ChainSolver::stage_row(int place, int idle, double limit_s, Aim aim) {
     return (line.seconds[last] - line.seconds[first]) / speed <= limit_s &&
            (!with_memory ||
             weight_copies * (line.parameter_bytes[last] - line.parameter_bytes[first]) +
+                    (line.frozen_bytes[last] - line.frozen_bytes[first]) +
                     stash_copies * (line.stash_bytes[last] - line.stash_bytes[first]) <=
                 problem_.cluster.memory_bytes);
   };

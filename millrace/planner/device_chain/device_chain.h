@@ -24,6 +24,7 @@ struct Line {
   std::vector<double> seconds;  // of all layers before the cut, on a device of speed 1
   std::vector<double> forward_seconds;
   std::vector<double> parameter_bytes;
+  std::vector<double> frozen_bytes;
   std::vector<double> stash_bytes;
   // That cross the cut forwards: each tensor with a consumer behind it, once.
   std::vector<double> output_bytes;

@@ -6,6 +6,7 @@
 #include <unordered_map>
 
 #include "millrace/planner/memory/trial.h"
+#include "millrace/sim/frozen_memory.h"
 
 namespace millrace::internal {
 namespace {
@@ -106,6 +107,7 @@ StageBalance::StageBalance(const Plan& plan, const std::vector<MemoryUse>& memor
   for (const LayerProfile& layer : request.profile.layers) {
     parameter_bytes_.push_back(parameter_bytes_.back() +
                                static_cast<double>(layer.parameter_bytes));
+    frozen_bytes_.push_back(frozen_bytes_.back() + static_cast<double>(layer.frozen_bytes));
     activation_bytes_.push_back(activation_bytes_.back() +
                                 activation_measure(layer, plan.recompute));
     compute_s_.push_back(compute_s_.back() + layer.compute_s());
@@ -135,23 +137,29 @@ void StageBalance::calibrate(const Plan& plan, const std::vector<MemoryUse>& mem
   for (std::size_t stage = 0; stage < stages_.size(); ++stage) {
     double parameters = 0;
     double shared = 0;  // tied weights that the profile counts again, but the stage holds once
+    double frozen = 0;
     double activations = 0;
     for (const std::string& name : plan.stages[stage].layers) {
       const LayerProfile& layer = request.profile.layers[index_of.at(name)];
       parameters += static_cast<double>(layer.parameter_bytes);
       shared += static_cast<double>(layer.parameter_bytes -
                                     tied.layers[index_of.at(name)].parameter_bytes);
+      frozen += static_cast<double>(layer.frozen_bytes);
       activations += activation_measure(layer, plan.recompute);
     }
     const MemoryUse& use = memory[stage];
     const auto state =
-        static_cast<double>(use.weight_bytes + use.gradient_bytes + use.optimizer_bytes);
+        static_cast<double>(use.weight_bytes + use.gradient_bytes + use.optimizer_bytes -
+                            frozen_bytes_of_rank(plan.stages[stage], request.profile, request.run));
     StageModel& model = stages_[stage];
-    model.per_parameter_byte = parameters > shared ? state / (parameters - shared) : 0;
+    model.per_frozen_byte =
+        1 / static_cast<double>(frozen_weight_sharers(plan.stages[stage], request.run));
+    model.per_parameter_byte =
+        parameters > shared ? std::max(0.0, state) / (parameters - shared) : 0;
     model.per_activation_byte =
         activations > 0 ? static_cast<double>(use.stash_bytes) / activations : 0;
     model.fixed_bytes = static_cast<double>(use.total()) - model.per_parameter_byte * parameters -
-                        model.per_activation_byte * activations;
+                        model.per_frozen_byte * frozen - model.per_activation_byte * activations;
   }
   // A stage without parameters shows nothing of their cost, so it takes the largest of the others.
   const double largest =
@@ -164,6 +172,7 @@ void StageBalance::calibrate(const Plan& plan, const std::vector<MemoryUse>& mem
 double StageBalance::stage_load(int stage, int first, int end) const {
   const StageModel& model = stages_[stage];
   return (model.per_parameter_byte * (parameter_bytes_[end] - parameter_bytes_[first]) +
+          model.per_frozen_byte * (frozen_bytes_[end] - frozen_bytes_[first]) +
           model.per_activation_byte * (activation_bytes_[end] - activation_bytes_[first]) +
           model.fixed_bytes) /
          model.relative_memory;

@@ -31,9 +31,10 @@ class StageBalance {
   std::optional<StageEnds> fastest(double max_load) const;
 
  private:
-  // A stage's bytes are linear in its layers' parameter bytes and activation bytes.
+  // A stage's bytes are linear in its layers' parameter bytes, frozen bytes and activation bytes.
   struct StageModel {
     double per_parameter_byte = 0;
+    double per_frozen_byte = 0;
     double per_activation_byte = 0;
     double fixed_bytes = 0;
     double relative_memory = 1;
@@ -47,6 +48,7 @@ class StageBalance {
   std::vector<StageModel> stages_;
   // Sums over the layers before each index.
   std::vector<double> parameter_bytes_{0};
+  std::vector<double> frozen_bytes_{0};
   std::vector<double> activation_bytes_{0};
   std::vector<double> compute_s_{0};
 };

@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/sim/frozen_memory.h"
 
 namespace millrace::internal {
 namespace {
@@ -121,6 +122,7 @@ void Cuts::add_up(const Profile& profile) {
       }
       const LayerProfile& layer = profile.layers[i];
       cut.parameter_bytes += layer.parameter_bytes;
+      cut.frozen_bytes += first_read_frozen_bytes(layer);
       cut.stash_bytes += layer.stash_bytes;
       const auto& after = successors_[i];
       if (std::any_of(after.begin(), after.end(),

@@ -47,6 +47,10 @@ class Cuts {
     return cuts_[static_cast<std::size_t>(outer)].parameter_bytes -
            cuts_[static_cast<std::size_t>(inner)].parameter_bytes;
   }
+  int64_t frozen_bytes(int inner, int outer) const {
+    return cuts_[static_cast<std::size_t>(outer)].frozen_bytes -
+           cuts_[static_cast<std::size_t>(inner)].frozen_bytes;
+  }
   int64_t stash_bytes(int inner, int outer) const {
     return cuts_[static_cast<std::size_t>(outer)].stash_bytes -
            cuts_[static_cast<std::size_t>(inner)].stash_bytes;
@@ -62,6 +66,7 @@ class Cuts {
     std::vector<bool> holds;  // by layer
     int num_layers = 0;
     int64_t parameter_bytes = 0;
+    int64_t frozen_bytes = 0;
     int64_t stash_bytes = 0;
     int64_t output_bytes = 0;
   };

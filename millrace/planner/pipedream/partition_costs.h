@@ -76,7 +76,7 @@ class PartitionCosts {
       const int in_flight = (replicas + after + outside + replicas - 1) / replicas;
       const double bytes =
           in_flight * (parameter_bytes + static_cast<double>(cuts().stash_bytes(first, last))) +
-          parameter_bytes;
+          parameter_bytes + static_cast<double>(cuts().frozen_bytes(first, last));
       if (aim_ == Aim::kMemory) {
         return bytes;
       }

@@ -62,7 +62,8 @@ class ShapeSearch {
   double memory_bytes(int stage, int first, int last, int microbatches) const {
     const double weight_bytes =
         (kVersions + 1 + problem_.optimizer_buffers) *
-        (line_.parameter_bytes[at(last)] - line_.parameter_bytes[at(first)]);
+            (line_.parameter_bytes[at(last)] - line_.parameter_bytes[at(first)]) +
+        (line_.frozen_bytes[at(last)] - line_.frozen_bytes[at(first)]);
     const double stash_bytes = line_.stash_bytes[at(last)] - line_.stash_bytes[at(first)];
     const double in_flight = shape_.depth - stage;
     const double shares = static_cast<double>(shape_.width) * microbatches;

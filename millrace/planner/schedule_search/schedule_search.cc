@@ -16,6 +16,7 @@
 #include "millrace/planner/schedule_search/timed_order.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/validate.h"
+#include "millrace/sim/frozen_memory.h"
 #include "millrace/sim/simulate.h"
 
 namespace millrace {
@@ -257,7 +258,8 @@ class Search {
         output = static_cast<double>(part.output_bytes);
         pipeline.update_s[index] += part.update_s / speed;
         pipeline.stash_limit_bytes[index] -=
-            kParameterCopies * static_cast<double>(part.parameter_bytes);
+            kParameterCopies * static_cast<double>(part.parameter_bytes) +
+            static_cast<double>(first_read_frozen_bytes(part));
       }
       for (double& part : seconds) {
         part += cluster.action_overhead_s;

@@ -274,6 +274,9 @@ std::string Measurements::profile_file(int64_t samples, int busy_ranks,
   if (!config.train.method_options.object.empty()) {
     others += fmt::format(" methods {:08x}", crc32_of(to_json(config.train.method_options, -1)));
   }
+  if (job_.model().converted != nullptr) {
+    others += " with frozen bytes";  // which the profiles of earlier releases lack
+  }
   if (config.train.device != "cpu") {
     others += fmt::format(" on {} {}", config.train.device,
                           device_name(compute_device(config.train.device, first_place())));

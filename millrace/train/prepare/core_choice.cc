@@ -12,6 +12,7 @@
 #include "millrace/config/parse.h"
 #include "millrace/profiler/padded_samples.h"
 #include "millrace/train/prepare/hooks.h"
+#include "millrace/train/prepare/memory_limits.h"
 #include "millrace/train/prepare/placement.h"
 
 namespace millrace::internal {
@@ -168,8 +169,9 @@ double required_speedup(const ResolvedRun& single, int workers) {
   constexpr double kPriceOfMemory = 0.5;  // 10% more memory must buy 5% of speed
   constexpr double kMostForMemory = 0.2;
   const MemoryUse& memory = single.plan.memory.at(0);
+  const int64_t shared = predicted_frozen_bytes(single, 0);
   const double added = (workers - 1) *
-                       static_cast<double>(memory.weight_bytes + memory.gradient_bytes) /
+                       static_cast<double>(memory.weight_bytes - shared + memory.gradient_bytes) /
                        static_cast<double>(std::max<int64_t>(1, memory.total()));
   const std::vector<int64_t> lengths =
       unmasked_lengths(single.model(), *single.data().train, single.config.train.batch);

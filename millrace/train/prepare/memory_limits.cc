@@ -5,7 +5,9 @@
 #include <algorithm>
 #include <utility>
 
+#include "millrace/model/frozen_tensors.h"
 #include "millrace/profiler/rank_memory.h"
+#include "millrace/sim/frozen_memory.h"
 
 namespace millrace::internal {
 
@@ -19,6 +21,13 @@ void set_memory_limits(ResolvedRun& job, World* world) {
     return;
   }
   std::vector<double> bytes = measure_rank_memory(world, parallel.workers, job.config.train.device);
+  // The plan counts the frozen weights, which the measurement has subtracted already.
+  if (job.config.train.device == "cpu" && (world == nullptr || !world->spans_processes())) {
+    const auto held = static_cast<double>(anonymous_frozen_bytes(job.model()));
+    for (double& own : bytes) {
+      own += held / parallel.workers;
+    }
+  }
   for (int rank = 0; parallel.cluster != "auto" && rank < parallel.workers; ++rank) {
     double& own = bytes[static_cast<std::size_t>(rank)];
     own = std::min(own, job.cluster.memory_of(rank));
@@ -42,6 +51,15 @@ std::vector<TiedWeight> tied_weights(const Model& model) {
     }
   }
   return ties;
+}
+
+int64_t predicted_frozen_bytes(const ResolvedRun& job, int rank) {
+  int64_t bytes = 0;
+  for (const int stage : job.plan.stages_of_rank(rank)) {
+    bytes += frozen_bytes_of_rank(job.plan.stages[static_cast<std::size_t>(stage)], job.profile,
+                                  job.simulated_as);
+  }
+  return bytes;
 }
 
 }  // namespace millrace::internal

@@ -18,4 +18,7 @@ bool must_fit_memory(const RunConfig& config);
 
 std::vector<TiedWeight> tied_weights(const Model& model);
 
+// The part of a rank's predicted weight_bytes that is frozen.
+int64_t predicted_frozen_bytes(const ResolvedRun& job, int rank);
+
 }  // namespace millrace::internal

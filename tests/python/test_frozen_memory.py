@@ -1,0 +1,63 @@
+"""Frozen weights count in memory plans."""
+
+import itertools
+
+import pytest
+import torch
+from parallelizing import STRICT
+from torch import nn
+from torch.nn import functional as F
+
+import millrace
+
+pytestmark = pytest.mark.usefixtures("isolated")
+
+
+def frozen_trainer(parallel, widths=(256,) * 7):
+    model = nn.Sequential(*itertools.starmap(nn.Linear, itertools.pairwise(widths)))
+    for layer in model:
+        layer.weight.requires_grad_(False)
+    optimizer = torch.optim.SGD([layer.bias for layer in model], 0.1)
+    return model, millrace.Trainer(model, optimizer, loss=F.mse_loss, parallel=parallel, verbose=False)
+
+
+FROZEN_BYTES, BATCH = 6 * 4 * 256**2, (torch.ones(4, 256),) * 2
+
+
+@pytest.mark.parametrize("parallel", [{"workers": 1}, {"stages": 2}, {"replicas": 2}])
+def test_frozen_weights_count_once_in_a_process(parallel):
+    with frozen_trainer(parallel)[1] as trainer:
+        memory = trainer.plan(BATCH).to_dict()["memory"]
+    assert FROZEN_BYTES <= sum(rank["weight_bytes"] for rank in memory) < 1.02 * FROZEN_BYTES
+
+
+def test_frozen_weights_must_fit():
+    parallel = {"stages": 2, "memory_bytes": FROZEN_BYTES // 3}
+    model, trainer = frozen_trainer(parallel)
+    with trainer, pytest.raises(millrace.Error, match="fits in memory"):
+        trainer.plan(BATCH)
+    with pytest.raises(millrace.Error, match="fits in memory"):
+        millrace.parallelize(model, parallel=parallel, train=STRICT)(BATCH[0])
+
+
+def test_layers_move_so_that_frozen_weights_fit():
+    tables = nn.ModuleList(nn.Embedding(20_000, 8).requires_grad_(False) for _ in range(2))
+
+    class Lookups(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.heavy, self.tables = nn.Sequential(nn.Linear(8, 64), nn.Linear(64, 8)), tables
+            self.blocks = nn.ModuleList(nn.Linear(8, 8) for _ in tables)
+
+        def forward(self, rows):
+            x = self.heavy(rows[:, None].expand(-1, 8).float())
+            for table, block in zip(self.tables, self.blocks, strict=True):
+                x = block(x) + table(rows)
+            return x
+
+    model, table_bytes = Lookups(), tables[0].weight.nbytes
+    optimizer = torch.optim.SGD([each for each in model.parameters() if each.requires_grad], 0.1)
+    parallel = {"stages": 2, "memory_bytes": 3 * table_bytes // 2}
+    with millrace.Trainer(model, optimizer, loss=F.mse_loss, parallel=parallel, verbose=False) as trainer:
+        memory = trainer.plan((torch.arange(4), torch.ones(4, 8))).to_dict()["memory"]
+    assert [rank["weight_bytes"] // table_bytes for rank in memory] == [1, 1]
