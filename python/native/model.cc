@@ -1,6 +1,9 @@
 // _native.Model: a converted model, run layer by layer to compare it with its PyTorch module;
 // and the files that hold its weights.
+#include <c10/core/DeviceGuard.h>
+
 #include <map>
+#include <memory>
 #include <tuple>
 #include <utility>
 
@@ -13,6 +16,7 @@
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/report/input_files.h"
 #include "python/native/bindings.h"
+#include "python/native/calls.h"
 
 namespace millrace {
 namespace {
@@ -25,10 +29,12 @@ struct Microbatch {
 struct SavedForward {
   LayerContext context;
   Tensors saved;
+  std::shared_ptr<ParameterStore> store;  // of `context`; Python copies this struct
 };
 
 // The layer's initial weights with their names, in the order that its passes take them.
-std::pair<std::vector<std::string>, Tensors> weights_of(const Model& model, const Layer& layer) {
+std::pair<std::vector<std::string>, Tensors> weights_of(const Model& model, const Layer& layer,
+                                                        at::Device device) {
   std::vector<std::string> names;
   for (const ParameterSpec& own : layer.parameters()) {
     names.push_back(own.name);
@@ -40,50 +46,101 @@ std::pair<std::vector<std::string>, Tensors> weights_of(const Model& model, cons
   weights.reserve(names.size());
   for (const std::string& name : names) {
     const ConvertedTensor& tensor = model.converted->tensors.at(name);
-    weights.push_back(as_operand(tensor.value, tensor.dtype).contiguous());
+    weights.push_back(as_operand(tensor.value, tensor.dtype).contiguous().to(device));
   }
   return {names, weights};
 }
 
+Tensors tensors_on(at::Device device, Tensors tensors) {
+  for (at::Tensor& tensor : tensors) {
+    if (tensor.defined()) {
+      tensor = tensor.resolve_conj().resolve_neg().to(device);  // DLPack has no such flags
+    }
+  }
+  return tensors;
+}
+
+// Arguments and results are on the host. On another device, `buffers` stay as they are.
 std::pair<Tensors, SavedForward> run_forward(const Model& model, std::size_t index,
                                              const Microbatch& microbatch, Tensors inputs,
-                                             const StateDict& buffers, uint64_t seed,
-                                             int64_t step) {
+                                             const StateDict& buffers, uint64_t seed, int64_t step,
+                                             const std::string& device_name) {
   const Layer& layer = *model.layers.at(index);
+  const at::Device device(device_name);
+  const c10::DeviceGuard guard(device);
   for (at::Tensor& input : inputs) {
     input = input.contiguous();
   }
   inputs.insert(inputs.end(), microbatch.inputs.begin(), microbatch.inputs.end());
+  for (std::size_t k = 0; k < inputs.size(); ++k) {
+    inputs[k] = layer.reads_on_host(k) ? inputs[k] : inputs[k].to(device);
+  }
   Tensors own;
   for (const BufferSpec& buffer : layer.buffers()) {
-    own.push_back(buffers.at(buffer.name));
+    own.push_back(buffers.at(buffer.name).to(device));
   }
   SavedForward pass{{.training = model.converted->purpose == ModelPurpose::kTrain,
                      .seed = seed,
                      .step = step,
                      .first_place = microbatch.first},
-                    {}};
+                    {},
+                    nullptr};
+  if (!device.is_cpu()) {
+    pass.store = std::make_shared<ParameterStore>(model.dtype(), device);
+    pass.context.store = pass.store.get();
+    pass.context.host_batch = microbatch.inputs;
+  }
   LayerContext context = pass.context;
   context.buffers = own;
-  Tensors outputs = layer.forward_all(context, inputs, weights_of(model, layer).second, pass.saved);
-  return {std::move(outputs), std::move(pass)};
+  Tensors outputs =
+      layer.forward_all(context, inputs, weights_of(model, layer, device).second, pass.saved);
+  return {tensors_on(at::kCPU, std::move(outputs)), std::move(pass)};
 }
 
+// Returns the gradients of the previous layer's outputs, and the others by name: those of the
+// parameters, added to their `sums` if there are any, and those of the model's inputs as "input 1".
 std::pair<Tensors, StateDict> run_backward(const Model& model, std::size_t index, SavedForward pass,
-                                           const Tensors& gradients) {
+                                           const Tensors& gradients, const StateDict& sums) {
   const Layer& layer = *model.layers.at(index);
-  const auto [names, weights] = weights_of(model, layer);
+  const at::Device device = pass.context.device();
+  const c10::DeviceGuard guard(device);
+  const auto [names, weights] = weights_of(model, layer, device);
   Tensors kept;
   Tensors inputs =
-      layer.backward_input_all(pass.context, pass.saved, weights, gradients, true, kept);
-  inputs.resize(inputs.size() - model.input_specs().size());
-  Tensors sums;
+      tensors_on(at::kCPU, layer.backward_input_all(pass.context, pass.saved, weights,
+                                                    tensors_on(device, gradients), true, kept));
+  const std::size_t num_previous = inputs.size() - model.input_specs().size();
   StateDict named;
-  for (std::size_t w = 0; w < weights.size(); ++w) {
-    named[names[w]] = sums.emplace_back(weights[w].new_zeros(weights[w].sizes()));
+  for (std::size_t k = num_previous; k < inputs.size(); ++k) {
+    if (inputs[k].defined()) {
+      named["input " + std::to_string(k - num_previous)] = inputs[k];
+    }
   }
-  layer.backward_weight(pass.context, kept, sums);
+  inputs.resize(num_previous);
+  Tensors added;
+  for (std::size_t w = 0; w < weights.size(); ++w) {
+    const auto sum = sums.find(names[w]);
+    added.push_back(sum == sums.end() ? weights[w].new_zeros(weights[w].sizes())
+                                      : sum->second.to(device));
+  }
+  layer.backward_weight(pass.context, kept, added);
+  for (std::size_t w = 0; w < weights.size(); ++w) {
+    named[names[w]] = added[w].cpu();
+  }
   return {inputs, named};
+}
+
+// The layers share the tensor objects, so replacing their data reaches every graph.
+void rebind_tensors(const Model& model, const StateDict& values) {
+  for (const auto& [name, value] : values) {
+    if (const auto own = model.converted->tensors.find(name);
+        own != model.converted->tensors.end()) {
+      MILLRACE_CHECK(
+          value.is_same_size(own->second.value) && value.dtype() == own->second.value.dtype(),
+          name);
+      own->second.value.set_data(value);
+    }
+  }
 }
 
 Batch all_samples_of(const Model& model, const Tensors& inputs) {
@@ -165,6 +222,8 @@ void bind_model(py::module_& module) {
       .def(py::init([](const std::string& manifest, const StateDict& tensors) {
         return converted_model(parse_json(manifest, "the converted model"), tensors);
       }))
+      .def_static("for_calls", &model_of)
+      .def("rebind", &rebind_tensors)
       .def("check",
            [](const Model& model, const Batch& batch) { model.converted->signature.check(batch); })
       .def(
@@ -178,9 +237,10 @@ void bind_model(py::module_& module) {
       .def("trimmed_sample", &trimmed_sample_of, py::arg("inputs"), py::arg("sample"),
            py::arg("length"), WithoutGil())
       .def("forward", &run_forward, py::arg("layer"), py::arg("microbatch"), py::arg("previous"),
-           py::arg("buffers"), py::arg("seed"), py::arg("step"), WithoutGil())
+           py::arg("buffers"), py::arg("seed"), py::arg("step"), py::arg("device") = "cpu",
+           WithoutGil())
       .def("backward", &run_backward, py::arg("layer"), py::arg("saved"), py::arg("gradients"),
-           WithoutGil());
+           py::arg("sums") = StateDict(), WithoutGil());
 }
 
 }  // namespace millrace

@@ -7,8 +7,7 @@ from torch import nn
 from torch.nn import functional
 
 from millrace._convert import convert_training, eager_step
-from millrace._convert.check.check import add_microbatch
-from millrace._convert.check.eager import Outcome
+from millrace._convert.check.layer_runner import LayerRunner
 
 
 def shapes_of(conversion):
@@ -16,10 +15,10 @@ def shapes_of(conversion):
 
 
 def assert_right_on(conversion, model, batch, loss):
-    inputs, found = conversion.flatten(batch), Outcome([])
+    inputs = conversion.flatten(batch)
     conversion.native.check(inputs)
     microbatch = conversion.native.microbatch(inputs, 0, len(inputs[0]))
-    add_microbatch(conversion.native, conversion.manifest, conversion.weights, microbatch, found)
+    found = LayerRunner(conversion.native, conversion.manifest, conversion.tensors).step([microbatch], {})
     value, gradients = eager_step(model, batch, loss, conversion, seed=0, step=0, part_sizes=[len(inputs[0])])
     assert float(found.outputs[0]) == pytest.approx(value, rel=1e-5)
     torch.testing.assert_close(found.gradients, gradients)

@@ -12,18 +12,21 @@ from torch import Tensor
 
 from .. import _native, _torch
 from .._errors import invalid, warn
+from .._mapped import copies_in_file
 from . import cache
 from .capture import dimensions, effects
 from .capture.task import Task
 from .capture.tracer import TraceError
 from .check import eager
 from .check.check import Checker, Mismatch, divided_if_correct
+from .check.device_check import DeviceChecker, only_device
 from .check.half_check import HalfChecker
+from .check.layer_runner import LayerRunner, runner_of
 from .check.repeats import Repeats
 from .ir import half, sizes
 from .ir.model_format import LayerEntry, Manifest, changing_tensors, parameter_layers
 from .ir.trace import Trace
-from .module import autocast, host, lazy, state
+from .module import autocast, host, lazy, stand_ins, state
 from .module.batch import Loss, Signature
 from .module.guards import Guards
 from .passes import manifest, pipeline, shares
@@ -36,7 +39,7 @@ class Conversion:
     """A manifest, its tensors, and its native interpreter.
 
     The tensors share the module's storage, or are read-only mappings of ``weights``' files. Those of a
-    module on a GPU are copies on the host.
+    module on a GPU are copies on the host, in a temporary file if they are large.
     """
 
     manifest: Manifest = field(repr=False)
@@ -92,6 +95,8 @@ def convert_training(
         held = every if trained is None else trained
         task.trained = {names[id(every[name])] for name in held if id(every[name]) in names}
         conversion = _convert(task, like, earlier_shapes, can_fall_back)
+    if conversion._from_device:
+        _check_on_device(task, conversion, batch)
     conversion.guards.freeze()
     return conversion
 
@@ -160,17 +165,30 @@ def repeat_check(
         task.trained = set(parameter_layers(training.manifest))
         held = state.named_tensors(model)
         tensors = {n: held.get(n, t) for n, t in conversion._trace.tensors.items()}
-        _checker(task, replace(conversion._trace, tensors=tensors), own).repeat(wanted)
-
-
-def _native_tensors(task: Task, trace: Trace) -> dict[str, Tensor]:
-    return {name: task.weights.source(name, tensor) for name, tensor in trace.tensors.items()}
+        checker = _checker(task, replace(conversion._trace, tensors=tensors), own)
+        weights.checking(lambda: checker.repeat(wanted))
 
 
 def _checker(task: Task, trace: Trace, result: Manifest) -> Checker:
     if half.compute_dtype(trace):
         return HalfChecker(task, trace, result)
-    return Checker(task, trace, result, _native.Model(json.dumps(result), _native_tensors(task, trace)))
+    return Checker(task, trace, result, runner_of(result, trace.tensors, task.weights))
+
+
+def _check_on_device(task: Task, conversion: Conversion, batch: object) -> None:
+    """Compares one step with a module that holds its own tensors again, if they are all on one device."""
+    if (device := only_device(task.model)) is None:
+        return
+    places = [tensor.device for tensor in conversion.flatten(batch)]
+    if all(place.type == "cpu" for place in places):
+        places = [device] * len(places)
+    runner = LayerRunner(conversion.native, conversion.manifest, conversion.tensors, device=device)
+    trace = replace(conversion._trace, tensors=conversion.tensors)
+    try:
+        with effects.undone(task.roots), torch.inference_mode(False), autocast.disabled():
+            task.weights.checking(DeviceChecker(task, trace, conversion.manifest, runner, places).check_step)
+    except Mismatch as error:
+        raise error.rejection from error.__cause__
 
 
 def eager_step(
@@ -202,7 +220,9 @@ def eager_step(
         host.on_host(model) if conversion._from_device else contextlib.nullcontext(),
         effects.undone(task.roots),
     ):
-        result = eager.run(task, inputs, conversion._trace.batch_dims, part_sizes, seed, step, jitter)
+        result = eager.run(
+            task, inputs, conversion._trace.batch_dims, part_sizes, seed, step, jitter, in_full=True
+        )
     return float(result.outputs[0]), result.gradients
 
 
@@ -262,18 +282,26 @@ def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversi
     if result is None:
         build = functools.partial(_build, task, trace, training.manifest["layers"] if training else [])
         with _after_effects(task, trace) if trace.effects else contextlib.nullcontext():
-            # Each comparison reuses the pages of the one before, unless the model may not fit into memory.
-            result = build() if task.weights.in_files else _native.call_with_pool(build)
+            result = task.weights.checking(build)
         cache.store(key, result)
     for effect in dict.fromkeys(each.message.removeprefix("cannot convert ") for each in trace.effects):
         warn(f"millrace: the converted model leaves out a side effect of {effect}")
     result = task.weights.with_formats(result)
     result["example"] = trace.sizes_of(task.example)
-    tensors = _native_tensors(task, trace)
+    tensors = task.weights.sources(trace.tensors)
+    tensors |= _host_copies({name: each for name, each in tensors.items() if stand_ins.is_stand_in(each)})
     native = _native.Model(json.dumps(result), tensors)
     return Conversion(
         result, tensors, native, task.weights, trace.watched, task.signature, trace, task.from_device
     )
+
+
+def _host_copies(weights: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Loads the stand-ins of a GPU's weights: into a temporary file, or else into memory."""
+    copies = None
+    with contextlib.suppress(RuntimeError):  # there may be no home folder
+        copies = copies_in_file(list(weights.values()), cache.folder(), stand_ins.load)
+    return dict(zip(weights, copies or map(stand_ins.load, weights.values()), strict=True))
 
 
 @contextlib.contextmanager

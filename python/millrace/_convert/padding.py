@@ -10,11 +10,12 @@ from torch import Tensor
 
 from .. import _native
 from .._errors import Error
-from .check.check import add_microbatch
-from .check.eager import Outcome
+from .check.layer_runner import LayerRunner
+from .check.outcome import Outcome
 from .conversion import Conversion
 from .ir import half
 from .ir.model_format import Manifest, can_divide, graphs_of, has_batch_norm, parameter_layers
+from .module import stand_ins
 
 # Relative to the loss, or to the norm of a layer's gradients. Rounding in float32 stays well below it.
 _TOLERANCE = 1e-3
@@ -36,20 +37,22 @@ class PaddingCheck:
     def check(self, inputs: list[Tensor]) -> None:
         if self._settled:
             return
-        padded = self._padded_samples(inputs)
-        if not padded:
-            return
+        if padded := self._padded_samples(inputs):
+            self._training.weights.checking(lambda: self._compare(inputs, padded))
+
+    def _compare(self, inputs: list[Tensor], padded: list[tuple[int, int]]) -> None:
         manifest, tensors = _without_randomness(self._training.manifest), dict(self._training.tensors)
         if half.manifest_dtype(manifest):
             manifest = half.float32_manifest(manifest)
             for name in parameter_layers(manifest):
                 if not (self._training.weights.in_files and tensors[name].dim() > 1):  # else it is mapped
-                    tensors[name] = half.widened(tensors[name])
+                    tensors[name] = stand_ins.cast(tensors[name], half.widened(tensors[name].dtype))
         native = _native.Model(json.dumps(manifest), tensors)
+        runner = LayerRunner(native, manifest, tensors, self._training.weights.in_files)
         differences = []
         for length, sample in padded:
-            expected = self._run(native, native.microbatch(inputs, sample, 1))
-            difference = self._difference(native, native.trimmed_sample(inputs, sample, length), expected)
+            expected = runner.step([native.microbatch(inputs, sample, 1)], {})
+            difference = self._difference(runner, native.trimmed_sample(inputs, sample, length), expected)
             if difference:
                 differences.append(difference)
             elif 0 < _norm(expected.gradients.values()) < math.inf:  # else the sample proves nothing
@@ -75,15 +78,10 @@ class PaddingCheck:
         full = inputs[names.index("attention_mask")].shape[1]
         return sorted((length, sample) for sample, length in enumerate(lengths) if length < full)
 
-    def _run(self, native: _native.Model, microbatch: _native.Microbatch) -> Outcome:
-        result = Outcome([])
-        add_microbatch(native, self._training.manifest, self._training.weights, microbatch, result)
-        return result
-
-    def _difference(self, native: _native.Model, trimmed: _native.Microbatch, expected: Outcome) -> str:
+    def _difference(self, runner: LayerRunner, trimmed: _native.Microbatch, expected: Outcome) -> str:
         """Describes the first result that differs, or returns "" if none does."""
         try:
-            found = self._run(native, trimmed)
+            found = runner.step([trimmed], {})
         except Error as error:
             return f"its graphs fail ({error.message})"
         compared = {"the loss": [(found.outputs[0], expected.outputs[0])]}

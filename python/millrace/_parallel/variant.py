@@ -18,7 +18,7 @@ from .._convert.ir import half
 from .._convert.ir.graph import Value, carries_gradient, dependents, needed
 from .._convert.module.elsewhere import with_examples
 from .._convert.rejection import rejecting_failures
-from .._devices import Tree, device_among, moved
+from .._devices import device_among
 from .._errors import Error
 from .deferred import Deferral
 from .layout import CallPlan, Layout
@@ -167,7 +167,7 @@ class Variant:
         def compare() -> None:
             trained = self.computation.trained
             with converting():
-                check_graphs(graphs, _on_host(inputs), _on_host(tensors), trained, self.seeded, at)
+                check_graphs(graphs, with_examples(inputs), with_examples(tensors), trained, self.seeded, at)
 
         if at := self._repeats.count_call(symbols, device_among(tensors.values()).type == "cpu"):
             self.runtime.repeat_check(self.path, compare)
@@ -224,7 +224,7 @@ class Variant:
             try:
                 with rejecting_failures():
                     self._graphs[key] = built = computation.graphs(
-                        outputs, seeded, _on_host(inputs), _on_host(tensors)
+                        outputs, seeded, with_examples(inputs), with_examples(tensors)
                     )
                 if self.runtime.layout.processes > 1 or self.runtime.layout.is_placed:
                     extensions.reject_in_other_processes(built.manifest)
@@ -263,10 +263,6 @@ class Variant:
             program = self._programs[key] = PlannedProgram(graphs, plan, loaded)
             runtime.report.planned(self.path, graphs, plan, self.is_block)
         return program
-
-
-def _on_host(tree: Tree) -> Tree:
-    return moved(with_examples(tree), "cpu")
 
 
 def _union(masks: Iterable[int]) -> int:

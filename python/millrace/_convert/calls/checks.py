@@ -1,8 +1,8 @@
 """Compares a call's trace with the eager module, and its graphs with the trace, on a few samples."""
 
 import contextlib
-import json
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+import functools
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 import torch
@@ -11,14 +11,15 @@ from torch import Tensor
 from ... import _native, _torch
 from ..check import check, eager, reference
 from ..check.check import Mismatch
-from ..check.eager import Outcome
+from ..check.layer_runner import LayerRunner
+from ..check.outcome import Outcome
 from ..ir import half
 from ..ir.graph import Value
 from ..ir.model_format import can_divide, parameter_layers
 from ..ir.trace import Trace
-from ..module import state
+from ..module import host, stand_ins, state
 from ..passes import shares
-from .graphs import CallGraphs
+from .graphs import CallGraphs, join_input_gradients
 from .tracing import CallTask, run_eagerly
 
 Values = dict[Value, Tensor]
@@ -47,7 +48,8 @@ class _Reference:
         self._in_float32 = in_float32
         self._trace, self._outputs = trace, outputs
         self._seeded = [value for value in outputs if value in seeded]
-        self.tensors = {name: tensors[name].detach().contiguous() for name in trace.sources}
+        with stand_ins.loading(tensors[name] for name in trace.sources):
+            self.tensors = {name: tensors[name].detach().contiguous() for name in trace.sources}
         self.leaves = [*trace.differentiated, *(v for name, v in trace.sources.items() if name in trained)]
         mixes = any(map(shares.mixes_samples, trace.nodes))
 
@@ -64,39 +66,38 @@ class _Reference:
     def seeds(self, outputs: Values) -> Values:
         generator = torch.Generator().manual_seed(0)
         return {
-            v: torch.randn(outputs[v].shape, dtype=outputs[v].dtype, generator=generator)
+            v: torch.randn(outputs[v].shape, dtype=outputs[v].dtype, generator=generator, device="cpu")
             for v in self._seeded
         }
 
-    def result(self, values: Values) -> Outcome:
-        """Collects the outputs and gradients. ``values`` maps each leaf to its gradient."""
-        gradients = {_leaf_name(v): values[v] for v in self.leaves if v in values}
-        return Outcome([values[value].detach() for value in self._outputs], gradients)
+    def result(self, outputs: Values) -> Outcome:
+        return Outcome([stand_ins.load(outputs[value].detach()).cpu() for value in self._outputs])
 
     def with_gradients(self, outputs: Values, given: Values) -> Outcome:
+        result = self.result(outputs)
         seeds = {value: seed for value, seed in self.seeds(outputs).items() if outputs[value].requires_grad}
         if seeds and self.leaves:
-            roots, leaves = [outputs[value] for value in seeds], [given[value] for value in self.leaves]
-            found = torch.autograd.grad(roots, leaves, list(seeds.values()), allow_unused=True)
-            outputs = outputs | {
-                v: each for v, each in zip(self.leaves, found, strict=True) if each is not None
-            }
-        return self.result(outputs)
+            inputs = {_leaf_name(value): given[value] for value in self._trace.differentiated}
+            weights = {_leaf_name(v): given[v] for v in self.leaves if _leaf_name(v) not in inputs}
+            roots = [outputs[value] for value in seeds]
+            placed = [seed.to(root.device) for seed, root in zip(seeds.values(), roots, strict=True)]
+            result.add_gradients(roots, placed, weights, inputs)
+        return result
 
     def _run(self, jitter: int) -> Outcome:
         given = reference.given_values(self._trace, self.inputs, self.tensors, 0)
         given |= {value: given[value].detach().requires_grad_() for value in self.leaves}
         precision = half.InFloat32() if self._in_float32 else _float32_sums(self._trace)
-        with torch.enable_grad(), precision, eager.jittered(jitter):
+        with torch.enable_grad(), stand_ins.loading(self.tensors.values()), precision, eager.jittered(jitter):
             found = reference.evaluate(self._trace, self._outputs, given, self.symbols, self.parts)
             found = list(map(half.widened, found)) if self._in_float32 else found
             return self.with_gradients(dict(zip(self._outputs, found, strict=True)), given)
 
-    def compare(self, actual: Outcome, group_of: Callable[[str], str]) -> None:
+    def compare(self, actual: Outcome, group_of: Callable[[str], str], factor: float = 1) -> None:
         """Raises ``Mismatch``. The gradients of one group are measured on one scale."""
         dtypes = {value.dtype for value in (*self._outputs, *self.leaves)}
         dtype = torch.float32 if torch.float32 in dtypes else torch.float64
-        allowed = self._factor * check.tolerance(self._trace, dtype, self._in_float32)
+        allowed = factor * self._factor * check.tolerance(self._trace, dtype, self._in_float32)
         check.compare_results(
             actual, self.expected, self._run, allowed, "an output", lambda n: ("", group_of(n))
         )
@@ -113,18 +114,31 @@ def _float32_sums(trace: Trace) -> contextlib.AbstractContextManager[object]:
 
 
 def check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None = None) -> None:
-    """Compares a trace with the module, whose state and hooks notice nothing. Raises ``Mismatch``."""
+    """Compares a trace with the module, whose state and hooks notice nothing. Raises ``Mismatch``.
+
+    The trace runs on the CPU. The module runs where ``trace.tensors`` and ``task.example`` are.
+    """
+    _native.call_with_pool(lambda: _check_trace(task, trace, at))
+
+
+def _check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None) -> None:
     model, structure = task.model, trace.structure
     seeded = [value for value, flag in zip(trace.outputs, structure.differentiable, strict=True) if flag]
     updates = trace.updates
     outputs = [v for v in dict.fromkeys([*trace.outputs, *updates.values()]) if v not in structure.violations]
-    expected = _Reference(
-        trace, task.example, trace.tensors, task.trained, outputs, seeded, divides=False, at=at
-    )
-    pairs = zip(expected.inputs, trace.inputs, strict=True)
-    inputs = [tensor.clone().requires_grad_(value in trace.differentiated) for tensor, value in pairs]
+    example, tensors = host.to_host(task.example), _on_host(trace, trace.tensors)
+    expected = _Reference(trace, example, tensors, task.trained, outputs, seeded, divides=False, at=at)
+    inputs = [
+        tensor.to(own.device, copy=True).requires_grad_(value in trace.differentiated)
+        for tensor, own, value in zip(expected.inputs, task.example, trace.inputs, strict=True)
+    ]
     given = reference.given_values(trace, inputs, trace.tensors, 0)
-    with state.isolated(model, task.training), without_hooks(trace.tensors.values()), _float32_sums(trace):
+    with (
+        state.isolated(model, task.training),
+        without_hooks(trace.tensors.values()),
+        stand_ins.loading(model.parameters()),
+        _float32_sums(trace),
+    ):
         state.copy_buffers(model)
         try:
             arguments, _ = task.place(inputs)
@@ -134,7 +148,16 @@ def check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None = None) 
             result = expected.with_gradients(actual, given)
         except Exception as error:
             raise Mismatch("", f"on a few samples it raises {type(error).__name__}: {error}") from error
-    expected.compare(result, lambda name: "gradients")
+    on_device = any(map(host.is_on_device, trace.tensors.values()))
+    expected.compare(result, lambda name: "gradients", check.DEVICE_FACTOR if on_device else 1)
+
+
+def _on_host(trace: Trace, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Returns the tensors that the trace reads. A device's large weights become stand-ins."""
+    return {
+        name: stand_ins.on_host(tensors[name]) if name in trace.weights else tensors[name].detach().cpu()
+        for name in trace.sources
+    }
 
 
 @contextlib.contextmanager
@@ -146,12 +169,29 @@ def without_hooks(tensors: Collection[Tensor]) -> Iterator[None]:
         yield
 
 
-def _varied(tensor: Tensor) -> Tensor:
-    """Disturbs a constant tensor, such as a gate of zeros, which would hide what depends on other samples."""
-    if not tensor.is_floating_point() or not tensor.numel() or not torch.equal(*tensor.aminmax()):
-        return tensor
-    noise = torch.rand(tensor.shape, dtype=tensor.dtype, generator=torch.Generator().manual_seed(0)) / 10
-    return tensor * (1 - noise) if tensor.any() else noise
+def _varied(tensors: Iterable[Tensor]) -> Iterator[Tensor]:
+    """Disturbs constant tensors, such as a gate of zeros, which would hide what depends on other samples."""
+
+    @functools.cache  # those of equal blocks share their memory
+    def disturbed(shape: torch.Size, dtype: torch.dtype, value: float) -> Tensor:
+        noise = torch.rand(shape, dtype=dtype, generator=torch.Generator().manual_seed(0)) / 10
+        return value * (1 - noise) if value else noise
+
+    for tensor in tensors:
+        value = _only_value(tensor)
+        yield tensor if value is None else disturbed(tensor.shape, tensor.dtype, value)
+
+
+def _only_value(tensor: Tensor) -> float | None:
+    """Returns the value of a floating-point tensor whose elements are all equal."""
+    if not tensor.is_floating_point() or not tensor.numel():
+        return None
+    whole = tensor.detach()
+    for part in (whole[:1] if whole.dim() else whole, whole):  # the first row usually decides
+        low, high = stand_ins.load(part).aminmax()
+        if low != high:
+            return None
+    return float(low)
 
 
 def check_graphs(
@@ -162,25 +202,44 @@ def check_graphs(
     seeded: Collection[Value],
     at: dict[str, int] | None = None,
 ) -> None:
-    """Compares the graphs, run on two unequal microbatches, with the trace. Raises ``Mismatch``."""
-    divides = can_divide(graphs.manifest)
-    example, tensors = list(map(_varied, example)), {name: _varied(each) for name, each in tensors.items()}
+    """Compares the graphs, run on two unequal microbatches, with the trace. Raises ``Mismatch``.
+
+    Both run on the CPU, wherever the tensors are.
+    """
+    divides, own = can_divide(graphs.manifest), _on_host(graphs.trace, tensors)
+    example = list(_varied(host.to_host(example)))
+    own = dict(zip(own, _varied(own.values()), strict=True))
     if in_float32 := half.compute_dtype(graphs.trace) is not None:
         graphs = replace(graphs, manifest=half.float32_manifest(graphs.manifest))
         dtypes = {entry["name"]: getattr(torch, entry["dtype"]) for entry in graphs.manifest["tensors"]}
-        tensors = {name: tensors[name].detach().to(dtype) for name, dtype in dtypes.items()}
+        own = {name: stand_ins.cast(own[name], dtype) for name, dtype in dtypes.items()}
         example = list(map(half.widened, example))
-    expected = _Reference(
-        graphs.trace, example, tensors, trained, graphs.outputs, seeded, divides, in_float32, at
-    )
-    parts, symbols = expected.parts, expected.symbols
-    with check.running_graphs(also=RuntimeError):
-        runner = _native.Runner(json.dumps({"parallel": {"workers": 1}}), None)
-        program = runner.load(graphs.native, expected.tensors, None)
-        call = _native.Call(program, expected.tensors, expected.inputs, parts, 0, None)
-        actual = graphs.join(runner.run(call, _native.Phase.FORWARD, []).outputs, parts, symbols)
-        if seeded:
-            seeds = graphs.split(expected.seeds(actual), parts, symbols)
-            actual |= graphs.gradients(runner.run(call, _native.Phase.BACKWARD, seeds))
     layers = parameter_layers(graphs.manifest)
-    expected.compare(expected.result(actual), lambda name: f"layer {layers.get(name, name)}")
+
+    def compare() -> None:
+        expected = _Reference(
+            graphs.trace, example, own, trained, graphs.outputs, seeded, divides, in_float32, at
+        )
+        with check.running_graphs(also=RuntimeError):
+            actual = _run_graphs(graphs, expected, bool(seeded))
+        expected.compare(actual, lambda name: f"layer {layers.get(name, name)}")
+
+    _native.call_with_pool(compare)
+
+
+def _run_graphs(graphs: CallGraphs, expected: _Reference, differentiates: bool) -> Outcome:
+    """Runs the graphs on the inputs, microbatches and output gradients of the reference."""
+    parts, symbols = list(filter(None, expected.parts)), expected.symbols
+    native = _native.Model.for_calls(graphs.native, expected.tensors)
+    runner = LayerRunner(native, graphs.manifest, expected.tensors)
+    native.check(expected.inputs)
+    found = runner.forward(runner.microbatches(expected.inputs, parts), {})
+    outputs = graphs.join(dict(enumerate(found)), parts, symbols)
+    result = expected.result(outputs)
+    if differentiates:
+        of_inputs = runner.backward(graphs.split(expected.seeds(outputs), parts, symbols), result)
+        for value in graphs.trace.differentiated:
+            key = f"input {graphs.trace.inputs.index(value)}"
+            if terms := [each[key] for each in of_inputs if key in each]:
+                result.gradients[_leaf_name(value)] = join_input_gradients(value, terms)
+    return result

@@ -16,6 +16,7 @@ from ..capture import dimensions, effects
 from ..capture.packages import package_of
 from ..capture.tracer import TraceError
 from ..check.check import Mismatch
+from ..check.device_check import only_device
 from ..check.repeats import Repeats
 from ..ir import sizes
 from ..ir.graph import torch_name
@@ -72,7 +73,7 @@ class CallConversion:
             task, trace, [task.training, task.batch_dims, flags, [v.name for v in trace.differentiated]]
         )
         if cache.load(key) is None:
-            _native.call_with_pool(lambda: checks.check_trace(task, trace))
+            checks.check_trace(task, trace)
             cache.store(key, {})
         trained = [name for name in trace.sources if name in task.trained]
         checkpoints = self.structure.checkpoints or bool(task.around and task.around.checkpoints)
@@ -85,7 +86,25 @@ class CallConversion:
         self, model: torch.nn.Module, tensors: list[Tensor], objects: list[object], at: dict[str, int]
     ) -> None:
         """Compares the trace with the module on a later call's arguments. Raises ``Mismatch``."""
-        with converting(), _on_host(model, tensors), effects.undone({"model": model}), state.quiet():
+        with converting(), _on_host(model, tensors):
+            self._compare(model, tensors, objects, at)
+
+    def check_on_device(self, model: torch.nn.Module, tensors: list[Tensor], objects: list[object]) -> None:
+        """Compares the trace with a module on its GPU, where it may take other branches. Raises ``Rejected``.
+
+        A trace with random draws is not compared, because a GPU has its own random numbers.
+        """
+        if self.trace.draws or only_device(model) is None:
+            return
+        try:
+            _native.call_exactly(lambda: self._compare(model, tensors, objects, None))
+        except Mismatch as error:
+            raise Rejected(error.on_device().rejection, self.trace.watched) from error
+
+    def _compare(
+        self, model: torch.nn.Module, tensors: list[Tensor], objects: list[object], at: dict[str, int] | None
+    ) -> None:
+        with effects.undone({"model": model}), state.quiet():
             example = graph_inputs([tensor.detach() for tensor in tensors], self.batch_dims)
             task = replace(self._task, model=model, example=example, tensors=tensors, objects=objects)
             trace = replace(self.trace, tensors={name: self.tensor(name) for name in self.trace.sources})
@@ -187,6 +206,7 @@ def convert_call(
             search.watched.freeze()
             raise Rejected(error, search.watched) from error
         conversion.finish(copies.original)
+        conversion.check_on_device(model, *search.flattened)
     return conversion
 
 
@@ -266,11 +286,13 @@ class _Search:
         self._earlier = [torch.empty(shape, device="meta") for shape in earlier]
         self._records_gradients = torch.is_grad_enabled()
         self._failures: list[Error] = []
+        self.flattened: tuple[list[Tensor], list[object]] = [], []  # the call's tensors and objects
 
     def run(self, carried: list[Attribute]) -> CallConversion:
         model, tensors, objects = self._model, list[Tensor](), list[object]()
         values = tuple(vars(model.get_submodule(path))[name] for path, name in carried)
         form = arguments.flatten((*self._given, values), tensors, objects)
+        self.flattened = tensors, objects
         has_earlier = [t.dim() for t in self._earlier] == [t.dim() for t in tensors]
         named = (*model.named_parameters(), *model.named_buffers())
         trained = {name for name, tensor in named if tensor.requires_grad and self._records_gradients}

@@ -16,6 +16,7 @@ from ... import _torch
 from ..._errors import Error
 from ..ir import sizes
 from ..ir.graph import Node, Value, dependents, needed, replay
+from ..module import stand_ins
 from .tracer import Tracer
 
 
@@ -38,8 +39,9 @@ class _ConstantGraph:
             return None
         values = dict(self.constants)
         try:
-            replay(needed(self.nodes, [value]), values, lambda expr: sizes.evaluate(expr, self.hints))
-            return values[value].clone()
+            with stand_ins.loading(self.constants.values()):
+                replay(needed(self.nodes, [value]), values, lambda expr: sizes.evaluate(expr, self.hints))
+                return values[value].clone()
         except Exception:
             return None
 

@@ -23,7 +23,7 @@ from ..ir import half, sizes
 from ..ir.graph import ModuleCall, Node, Size, Value, leaves, needed, replay
 from ..ir.sizes import Shape
 from ..ir.trace import Trace
-from ..module import state, threads
+from ..module import stand_ins, state, threads
 from ..module.guards import Guards
 from ..rejection import source_line, unsupported
 from ..weights.weights import Weights
@@ -271,7 +271,7 @@ class Tracer:
             self.decided[name] = self.recorder.reject(
                 f"Python reads '{name}', which training changes", advice
             )
-        values = {self.sources[name]: self.task.weights.load(self.tensors[name]) for name in names}
+        values = {self.sources[name]: stand_ins.load(self.tensors[name]) for name in names}
         replay(nodes, values, lambda size: size)  # they have no symbolic size
         return values[value]
 

@@ -2,7 +2,9 @@
 
 import contextlib
 import itertools
+import json
 import math
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
@@ -14,16 +16,17 @@ from ... import _native
 from ..._errors import Error
 from ..capture.task import Task
 from ..ir import half, sizes, traits
-from ..ir.graph import Value, needed, replay
-from ..ir.model_format import Manifest, can_divide, has_batch_norm, parameter_layers
+from ..ir.graph import Value, needed, replay, to_json
+from ..ir.model_format import LayerEntry, Manifest, can_divide, graphs_of, has_batch_norm, parameter_layers
 from ..ir.sizes import Shape
 from ..ir.trace import Trace
+from ..module import stand_ins
 from ..passes.cuts import Layer
 from ..passes.shares import MicrobatchProgram
 from ..rejection import module_name, reporting_bad_batch, unsupported
-from ..weights.weights import Weights
 from . import eager
-from .eager import Outcome
+from .layer_runner import LayerRunner
+from .outcome import Outcome, magnitude, pieces
 
 # Relative to the largest element of a tensor or, for gradients, of the layer's gradients.
 _TOLERANCE = {torch.float32: 1e-4, torch.float64: 1e-9} | {
@@ -31,6 +34,8 @@ _TOLERANCE = {torch.float32: 1e-4, torch.float64: 1e-9} | {
 }
 # A repeated check has far more samples and longer sequences, and with them longer sums.
 REPEAT_FACTOR = 10
+# On a device, the two sides use different kernels.
+DEVICE_FACTOR = 10
 _SHORT_LENGTH = 12
 _SMALL_IMAGE = 65  # strides would reduce a smaller one to a pixel or two
 
@@ -41,6 +46,9 @@ class Mismatch(Exception):
     def __init__(self, path: str, what: str) -> None:
         super().__init__(what)
         self.path = path
+
+    def on_device(self) -> "Mismatch":
+        return Mismatch(self.path, f"on the model's device, {self}")
 
     @property
     def rejection(self) -> Error:
@@ -58,12 +66,7 @@ class Compared:
     what: str
     group: str
     tensor: Tensor
-
-
-def _pieces(tensor: Tensor) -> Sequence[Tensor]:
-    """Splits a tensor, because small temporaries are reused and large ones are mapped afresh."""
-    tensor = torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
-    return torch.split(tensor.reshape(-1), 1 << 18) if tensor.numel() else ()
+    magnitude: float | None = None  # if ``tensor`` is a summary: the largest element of what it summarizes
 
 
 def _distance(left: Tensor, right: Tensor) -> float:
@@ -72,26 +75,13 @@ def _distance(left: Tensor, right: Tensor) -> float:
     if not (left.is_floating_point() or left.is_complex()):
         left, right = left.double(), right.double()
     largest = 0.0
-    for ours, theirs in zip(_pieces(left), _pieces(right), strict=True):
+    for ours, theirs in zip(pieces(left), pieces(right), strict=True):
         difference = (half.widened(ours) - theirs).abs_()
         most = float(difference.max())
         if math.isnan(most):
             difference[(ours == theirs) | (ours.isnan() & theirs.isnan())] = 0
             most = float(difference.nan_to_num_(math.inf, math.inf).max())
         largest = max(largest, most)
-    return largest
-
-
-def _magnitude(tensor: Tensor) -> float:
-    """Returns the largest finite element; 0 for integers, which must be equal."""
-    pieces = _pieces(tensor) if tensor.is_floating_point() or tensor.is_complex() else ()
-    largest = 0.0
-    for piece in pieces:
-        low, high = map(float, piece.aminmax())
-        is_finite = math.isfinite(high - low)
-        largest = max(
-            largest, max(-low, high) if is_finite else float(piece.abs().nan_to_num_(0, 0, 0).max())
-        )
     return largest
 
 
@@ -110,20 +100,25 @@ def compare(
         return
     scales: dict[str, float] = {}
     for entry in expected:
-        scales[entry.group] = max(scales.get(entry.group, 0.0), _magnitude(entry.tensor))
+        own = magnitude(entry.tensor) if entry.magnitude is None else entry.magnitude
+        scales[entry.group] = max(scales.get(entry.group, 0.0), own)
     allowed = {group: tolerance * scale for group, scale in scales.items()}
+    # A summary's rounding errors add up as its elements do.
+    least = [0.0 if entry.magnitude is None else tolerance * magnitude(entry.tensor) for entry in expected]
     for strength in (0, 1, -1, 2, -2, 4, -4, 8, -8, 16, -16, None):
-        pairs = zip(distances, expected, strict=True)
-        failures = [(distance, entry) for distance, entry in pairs if distance > allowed[entry.group]]
+        limits = [max(own, allowed[entry.group]) for own, entry in zip(least, expected, strict=True)]
+        failures = [index for index, limit in enumerate(limits) if distances[index] > limit]
         if not failures:
             return
-        for entry, other in () if strength is None else zip(expected, repeat(strength), strict=True):
+        for entry, limit, other in (
+            zip(expected, limits, repeat(strength), strict=True) if strength is not None else ()
+        ):
             noise = _distance(entry.tensor, other.tensor)
-            if strength == 0 and noise > allowed[entry.group]:
+            if strength == 0 and noise > limit:
                 raise Mismatch(entry.path, f"{entry.what} changes between two equal calls of the model")
             if strength and math.isfinite(noise):
                 allowed[entry.group] = max(allowed[entry.group], 4 * noise)
-    distance, entry = failures[0]
+    distance, entry = distances[failures[0]], expected[failures[0]]
     raise Mismatch(
         entry.path, f"{entry.what} differs by {distance / (scales[entry.group] or 1):.2g} of its size"
     )
@@ -148,7 +143,8 @@ def compare_results(
         ]
         for name in actual.gradients:
             path, group = place_of(name)
-            entries.append(Compared(path, f"the gradient of '{name}'", group, result.gradients[name]))
+            what = f"the gradient of '{name}'"
+            entries.append(Compared(path, what, group, result.gradients[name], result.magnitudes.get(name)))
         return entries + [Compared(n.rpartition(".")[0], f"'{n}'", n, result.buffers[n]) for n in buffers]
 
     tensors = [entry.tensor for entry in listed(actual)]
@@ -269,42 +265,23 @@ def tolerance(trace: Trace, dtype: torch.dtype, widened: bool = False) -> float:
     return _TOLERANCE[torch.float32 if rounds and dtype == torch.float64 else dtype]
 
 
-def add_microbatch(
-    native: _native.Model,
-    manifest: Manifest,
-    weights: Weights,
-    microbatch: _native.Microbatch,
-    result: Outcome,
-) -> None:
-    """Runs a microbatch natively, and adds its loss and gradients to ``result``.
-
-    With weights in files, a forward pass is repeated, because what it saves may hold weights.
-    """
-    outputs: list[Tensor] = []
-    stash = []
-    for index, layer in enumerate(manifest["layers"]):
-        previous, buffers = outputs, {name: result.buffers[name].clone() for name in layer["buffers"]}
-        outputs, saved = native.forward(index, microbatch, previous, result.buffers, 0, 0)
-        stash.append((index, previous, buffers, None if weights.in_files else saved))
-        weights.release()
-    result.outputs = [result.outputs[0] + outputs[0]] if result.outputs else outputs
-    flowing: list[Tensor | None] = [torch.ones_like(outputs[0])]
-    while stash and manifest["purpose"] == "train":
-        index, previous, buffers, kept = stash.pop()
-        saved = native.forward(index, microbatch, previous, buffers, 0, 0)[1] if kept is None else kept
-        flowing, gradients = native.backward(index, saved, flowing)
-        weights.release()
-        for name in list(gradients):
-            summary = weights.summary(gradients.pop(name))
-            result.gradients[name] = (
-                result.gradients[name].add_(summary) if name in result.gradients else summary
-            )
-            del summary  # before the next layer allocates
+def _layer_form(layer: Layer, entry: LayerEntry, program: MicrobatchProgram) -> str:
+    """Returns a text that is equal for layers that differ only in the names and values of their tensors."""
+    graphs = [*graphs_of(entry), to_json(layer.unfused, layer.results, layer.given_names(program))]
+    held = [f"tensor.{name}" for name in (*entry["parameters"], *entry["buffers"])]
+    numbers: dict[str, int] = {}
+    text = re.sub(
+        r'"tensor\.([^"]*)"',
+        lambda found: str(numbers.setdefault(found[1], len(numbers))),
+        json.dumps([graphs, held, entry["outputs"]]),
+    )
+    read = sorted(layer.reads, key=lambda name: numbers.get(name, -1))
+    return text + str([(v.dtype, v.shape) for v in (*layer.previous, *map(layer.reads.__getitem__, read))])
 
 
 class Checker:
-    def __init__(self, task: Task, trace: Trace, manifest: Manifest, native: _native.Model) -> None:
-        self._task, self._trace, self._manifest, self._native = task, trace, manifest, native
+    def __init__(self, task: Task, trace: Trace, manifest: Manifest, runner: LayerRunner) -> None:
+        self._task, self._trace, self._manifest, self._runner = task, trace, manifest, runner
         self._tolerance = tolerance(trace, getattr(torch, manifest["dtype"]), widened=True)
         self._trials = list(trials(trace, trace.sizes_of(task.example), has_batch_norm(manifest)))
 
@@ -349,7 +326,7 @@ class Checker:
         return unequal_parts(count, has_batch_norm(self._manifest), divides)
 
     def _replaying(self) -> contextlib.AbstractContextManager[object]:
-        return self._task.weights.loading()
+        return stand_ins.loading(self._trace.tensors[name] for name in self._trace.sources)
 
     def _reference(self, inputs: Sequence[Tensor], parts: Sequence[int], jitter: int) -> Outcome:
         return eager.run(self._task, inputs, self._trace.batch_dims, parts, jitter=jitter)
@@ -358,12 +335,12 @@ class Checker:
         names = [name for layer in self._manifest["layers"] for name in layer["buffers"]]
         return {name: self._trace.tensors[name].detach().clone() for name in names}
 
+    def _step(self, inputs: list[Tensor], parts: Sequence[int]) -> Outcome:
+        with running_graphs():
+            return self._runner.step(self._runner.microbatches(inputs, parts), self._buffers())
+
     def _check_whole(self, inputs: list[Tensor], parts: Sequence[int], expected: Outcome) -> None:
-        actual = Outcome([], buffers=self._buffers())
-        for first, count in zip(itertools.accumulate([0, *parts]), parts, strict=False):
-            with running_graphs():
-                microbatch = self._native.microbatch(inputs, first, count)
-                add_microbatch(self._native, self._manifest, self._task.weights, microbatch, actual)
+        actual = self._step(inputs, parts)
         if len(parts) > 1:  # batch normalization counts microbatches, and the reference counts batches
             actual.buffers = {name: each for name, each in actual.buffers.items() if each.is_floating_point()}
         self._compare(actual, expected, lambda sign: self._reference(inputs, parts, sign), self._tolerance)
@@ -385,7 +362,11 @@ class Checker:
         wanted: dict[str, int],
         count: int,
     ) -> None:
-        """Compares each layer with autograd, on the first ``count`` samples and with random gradients."""
+        """Compares each distinct layer with autograd, on the first ``count`` samples and random gradients.
+
+        A layer with the graphs and the traced operators of an earlier one would only repeat that comparison
+        on other values. The comparison of the whole covers its own values, and its place in the model.
+        """
         trace = self._trace
         whole = wanted | {"N": wanted["B"]}
         given = {value: trace.tensors[name].detach() for name, value in trace.sources.items()}
@@ -395,12 +376,21 @@ class Checker:
         given |= {value: given[value][:count] for value in trace.inputs if value.shape[:1] == ("B",)}
         given[trace.key] = torch.tensor([0, 0, 0, count])
         with running_graphs():
-            microbatch = self._native.microbatch(inputs, 0, count)
+            (microbatch,) = self._runner.microbatches(inputs, [count])
         previous: list[Tensor] = []
+        checked = set[str]()
         for index, layer in enumerate(layers):
-            values = given | dict(zip(layer.previous, previous, strict=True))
-            previous = self._check_layer(index, layer, microbatch, values, whole | {"B": count})
-            self._task.weights.release()
+            form = _layer_form(layer, self._manifest["layers"][index], program)
+            with self._runner.layer(index):
+                if form in checked:
+                    with running_graphs(layer.name):
+                        previous, _ = self._runner.native.forward(
+                            index, microbatch, previous, self._buffers(), 0, 0
+                        )
+                else:
+                    values = given | dict(zip(layer.previous, previous, strict=True))
+                    previous = self._check_layer(index, layer, microbatch, values, whole | {"B": count})
+            checked.add(form)
 
     def _check_layer(
         self,
@@ -414,14 +404,14 @@ class Checker:
         previous = [given[value] for value in layer.previous]
         generator = torch.Generator().manual_seed(index)
         with running_graphs(layer.name):
-            outputs, saved = self._native.forward(index, microbatch, previous, buffers, 0, 0)
+            outputs, saved = self._runner.native.forward(index, microbatch, previous, buffers, 0, 0)
             seeds = [
                 torch.randn(output.shape, dtype=output.dtype, generator=generator)
                 if kind["gradient"]
                 else None
                 for output, kind in zip(outputs, entry["outputs"], strict=True)
             ]
-            flowing, weights = self._native.backward(index, saved, seeds)
+            flowing, weights = self._runner.native.backward(index, saved, seeds)
         gradients = {value: g for value, g in zip(layer.previous, flowing, strict=True) if g is not None}
         gradients |= {layer.reads[name]: gradient for name, gradient in weights.items()}
 

@@ -1,10 +1,8 @@
 """Runs the user's module in PyTorch with Millrace's random numbers, as the reference for the checks."""
 
 import contextlib
-import functools
 import itertools
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -15,7 +13,8 @@ from ... import _torch
 from ..capture import randomness
 from ..capture.task import Task
 from ..ir.operators import uniform
-from ..module import autocast, state
+from ..module import autocast, stand_ins, state
+from .outcome import Outcome
 
 _PRODUCTS = {"addmm", "bmm", "convolution", "mm"}
 _FUSED_NORMS = {
@@ -25,13 +24,6 @@ _FUSED_NORMS = {
     "_native_batch_norm_legit_no_training",
     "native_group_norm",
 }
-
-
-@dataclass
-class Outcome:
-    outputs: list[Tensor]
-    gradients: dict[str, Tensor] = field(default_factory=dict)
-    buffers: dict[str, Tensor] = field(default_factory=dict)
 
 
 class MillraceDraws(_torch.DispatchMode):
@@ -90,7 +82,7 @@ class Jitter(ExactSoftmax):
         return result
 
     def _disturb(self, tensor: Tensor, scaled: bool) -> None:
-        noise = torch.randn(tensor.shape, dtype=tensor.dtype, generator=self._generator)
+        noise = torch.randn(tensor.shape, dtype=tensor.dtype, generator=self._generator).to(tensor.device)
         units = 4 if tensor.element_size() > 2 else 1 / 4  # 16-bit products are summed in float32
         strength = self._strength if scaled else self._strength / abs(self._strength)
         scale = units * strength * torch.finfo(tensor.dtype).eps
@@ -116,22 +108,10 @@ class _NormalizeParts(TorchFunctionMode):
         return func(*args, **kwargs)
 
 
-def gradients(task: Task, loss: Tensor) -> dict[str, Tensor]:
-    """Differentiates the loss. Summarizes each gradient at once, so that autograd does not hold them all."""
+def add_gradients(task: Task, loss: Tensor, result: Outcome, in_full: bool = False) -> None:
+    """Adds the trained parameters' gradients to ``result``. Large ones are summarized, unless ``in_full``."""
     trained = {name: tensor for name, tensor in task.model.named_parameters() if name in task.trained}
-    summaries = {}
-
-    def summarize(name: str, gradient: Tensor | None) -> Tensor | None:
-        if gradient is None:
-            return None
-        summaries[name] = task.weights.summary(gradient.to_dense())
-        return None if gradient.is_sparse else gradient.new_zeros(()).expand_as(gradient)
-
-    with contextlib.ExitStack() as hooks:
-        for name, tensor in trained.items():
-            hooks.enter_context(tensor.register_hook(functools.partial(summarize, name)))  # type: ignore[no-untyped-call]
-        torch.autograd.grad(loss, list(trained.values()), allow_unused=True)
-    return summaries
+    result.add_gradients([loss], None, *(({}, trained) if in_full else (trained, {})))
 
 
 def run(
@@ -142,13 +122,14 @@ def run(
     seed: int = 0,
     step: int = 0,
     jitter: int = 0,
+    in_full: bool = False,
 ) -> Outcome:
     """Runs the task on a batch. ``batch_dims`` has the batch dimension of each random site."""
     model = task.model
     inputs = [tensor.detach().clone() for tensor in inputs]  # the model may write into them
     with state.borrowed(model, task.training), autocast.disabled(), contextlib.ExitStack() as stack:
         state.copy_buffers(model)
-        stack.enter_context(task.weights.loading())
+        stack.enter_context(stand_ins.loading(model.parameters()))
         stack.enter_context(jittered(jitter))
         with (
             MillraceDraws(batch_dims, torch.tensor([seed, step, 0, sum(part_sizes)])),
@@ -158,8 +139,8 @@ def run(
             if task.purpose != "predict":
                 output = loss = task.signature.loss(output, task.loss, inputs)
         parts = [part for part in _torch.tree_leaves(output) if isinstance(part, Tensor)]
-        result = Outcome([task.weights.load(part.detach()) for part in parts])
+        result = Outcome([stand_ins.load(part.detach()) for part in parts])
         if task.training:
-            result.gradients = gradients(task, loss)
+            add_gradients(task, loss, result, in_full)
             result.buffers = {name: buffer.detach() for name, buffer in model.named_buffers()}
     return result

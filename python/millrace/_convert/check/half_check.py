@@ -1,45 +1,46 @@
 """Checks a conversion that computes in 16 bits. ``ir.half`` explains the two comparisons."""
 
 import contextlib
-import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 import torch
 from torch import Tensor
 
-from ... import _native
 from ..capture.task import Task
 from ..ir import half
 from ..ir.model_format import Manifest, changing_tensors
 from ..ir.trace import Trace
-from ..module import state
+from ..module import stand_ins, state
 from ..rejection import reporting_bad_batch
 from . import eager, reference
 from .check import Checker, tolerance
-from .eager import Outcome
+from .layer_runner import runner_of
+from .outcome import Outcome
 
 
 class HalfChecker(Checker):
     """Runs the graphs in float32, with the trace in place of the eager module."""
 
     def __init__(self, task: Task, trace: Trace, manifest: Manifest) -> None:
-        self._stored, weights = trace, task.weights
-        tensors = trace.tensors | {n: weights.widened(trace.tensors[n]) for n in changing_tensors(manifest)}
+        self._stored = trace
+        changing = {name: trace.tensors[name] for name in changing_tensors(manifest)}
+        tensors = trace.tensors | {n: stand_ins.cast(t, half.widened(t.dtype)) for n, t in changing.items()}
         manifest = half.float32_manifest(manifest)
-        native = _native.Model(json.dumps(manifest), {n: weights.source(n, t) for n, t in tensors.items()})
-        super().__init__(task, replace(trace, tensors=tensors), manifest, native)
+        super().__init__(
+            task, replace(trace, tensors=tensors), manifest, runner_of(manifest, tensors, task.weights)
+        )
 
     def _batch(self, wanted: Mapping[str, int]) -> list[Tensor]:
         return list(map(half.widened, super()._batch(wanted)))
 
     @contextlib.contextmanager
     def _replaying(self) -> Iterator[None]:
-        with half.InFloat32(), self._task.weights.loading():
+        with super()._replaying(), half.InFloat32():
             yield
 
     def _reference(self, inputs: Sequence[Tensor], parts: Sequence[int], jitter: int) -> Outcome:
-        with half.InFloat32():
+        with self._replaying():
             result = self._run_trace(self._trace, inputs, parts, jitter)
         return replace(result, outputs=list(map(half.widened, result.outputs)))
 
@@ -50,7 +51,8 @@ class HalfChecker(Checker):
         def module(jitter: int) -> Outcome:
             return eager.run(self._task, stored, self._trace.batch_dims, whole, jitter=jitter)
 
-        with reporting_bad_batch(RuntimeError), half.Float32Sums():
+        loading = stand_ins.loading(self._stored.tensors[name] for name in self._stored.sources)
+        with reporting_bad_batch(RuntimeError), loading, half.Float32Sums():
             self._compare(self._run_trace(self._stored, stored, whole, 0), module(0), module, allowed)
         super()._check_whole(inputs, parts, expected)
 
@@ -63,12 +65,13 @@ class HalfChecker(Checker):
         with (
             state.substituted(task.model, trace.tensors),
             torch.set_grad_enabled(task.training),
-            task.weights.loading(),
             eager.jittered(jitter),
         ):
             tensors = trace.tensors | dict(task.model.named_parameters())
             given = reference.given_values(trace, inputs, tensors, 0)
             found = reference.evaluate(trace, [*trace.outputs, *updates.values()], given, symbols, parts)
-            gradients = eager.gradients(task, found[0]) if task.training else {}
-            values, count = [task.weights.load(value.detach()) for value in found], len(trace.outputs)
-        return Outcome(values[:count], gradients, dict(zip(updates, values[count:], strict=True)))
+            values, count = [stand_ins.load(value.detach()) for value in found], len(trace.outputs)
+            result = Outcome(values[:count], buffers=dict(zip(updates, values[count:], strict=True)))
+            if task.training:
+                eager.add_gradients(task, found[0], result)
+        return result

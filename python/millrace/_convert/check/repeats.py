@@ -3,6 +3,7 @@
 The first comparison cannot see what only later batches show, nor a change that no guard has noticed.
 """
 
+import heapq
 import math
 from collections.abc import Callable, Iterable, Mapping
 
@@ -17,6 +18,7 @@ FIRST_CALL = 100
 # Of the calls' FLOPs, for one kind of comparison. A call of `parallelize` has two kinds.
 _SHARE = 0.01
 _SIDES = 2
+_LAYER_TENSORS = 8  # about as many large weights as a layer has
 
 
 class Repeats:
@@ -48,15 +50,16 @@ class Repeats:
         return int(sizes.evaluate(self._flops, symbols)) or symbols["B"]
 
     def _fits_in_memory(self, symbols: Mapping[str, int], on_cpu: bool) -> bool:
-        """Returns whether the activations and gradients of both sides fit into half of the free memory."""
-        weights = 0 if on_cpu else _wide_bytes(self._trace.sources.values())
-        each_side = activation_bytes(self._trace, symbols) + _wide_bytes(self._trained)
+        """Returns whether both sides' activations and a layer's gradients fit into half the free memory."""
+        weights = 0 if on_cpu else _layer_bytes(self._trace.sources.values())
+        each_side = activation_bytes(self._trace, symbols) + _layer_bytes(self._trained)
         return weights + _SIDES * each_side <= _native.free_memory_bytes() / 2
 
 
-def _wide_bytes(values: Iterable[Value]) -> int:
-    """Sums the values' bytes as the checks hold them, with 16 bits widened."""
-    return sum(math.prod(value.shape_at({})) * max(4, value.dtype.itemsize) for value in values)
+def _layer_bytes(weights: Iterable[Value]) -> int:
+    """Estimates the largest layer's share of the weights as the checks hold it, with 16 bits widened."""
+    each = (math.prod(value.shape_at({})) * max(4, value.dtype.itemsize) for value in weights)
+    return sum(heapq.nlargest(_LAYER_TENSORS, each))
 
 
 def activation_bytes(trace: Trace, symbols: Mapping[str, int]) -> int:

@@ -97,6 +97,18 @@ def graphs_of(layer: LayerEntry) -> list[GraphEntry]:
     return list(filter(None, (layer["forward"], layer.get("input_gradient"), layer.get("weight_gradient"))))
 
 
+def tensors_read(graph: GraphEntry) -> set[str]:
+    """Returns the names of the model's tensors that a graph reads or returns."""
+    values = set(filter(None, graph["outputs"]))
+    pending: list[JsonArgument] = [node["args"] for node in graph["nodes"]]
+    while pending:
+        if isinstance(argument := pending.pop(), list | tuple):
+            pending += argument
+        else:
+            values.add(value_name(argument))
+    return {name.removeprefix("tensor.") for name in values if name.startswith("tensor.")}
+
+
 def value_name(argument: JsonArgument) -> str:
     """Returns the name of the value that an argument refers to, or "" for any other argument."""
     return str(argument.get("value", "")) if isinstance(argument, dict) else ""

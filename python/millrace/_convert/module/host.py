@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from ... import _torch
-from . import device_autocast, state
+from . import device_autocast, stand_ins, state
 from .elsewhere import HeldElsewhere, example_of
 
 
@@ -72,19 +72,25 @@ def _host_device(argument: object) -> object:
 
 @contextlib.contextmanager
 def on_host(model: torch.nn.Module, earlier: Mapping[str, Tensor] | None = None) -> Iterator[HostCopies]:
-    """Gives the model host copies of its tensors for a while. Parameters reuse those of ``earlier``."""
+    """Gives the model host copies of its tensors for a while. Parameters reuse those of ``earlier``.
+
+    Other large parameters get ``stand_ins``, which are valid only for that while.
+    """
 
     def copy_of(name: str, tensor: Tensor) -> Tensor:
         known = (earlier or {}).get(name) if isinstance(tensor, torch.nn.Parameter) else None
         if known is not None and (known.shape, known.dtype) == (tensor.shape, tensor.dtype):
             return known
-        return example_of(tensor).detach().cpu().requires_grad_(tensor.requires_grad)
+        plain = example_of(tensor)
+        copy = stand_ins.on_host(plain) if isinstance(tensor, torch.nn.Parameter) else plain.detach().cpu()
+        return copy.requires_grad_(tensor.requires_grad)
 
     originals = {name: each for name, each in state.named_tensors(model).items() if is_on_device(each)}
     copies = HostCopies()
     with contextlib.ExitStack() as stack:
         with torch.inference_mode(False):
             values = {name: copy_of(name, tensor) for name, tensor in originals.items()}
+            stack.callback(stand_ins.forget, values.values())
             stack.enter_context(state.substituted(model, values))
         for name, copy in state.named_tensors(model).items():
             if name in originals and copy.is_cpu:

@@ -9,7 +9,7 @@ import torch
 
 from ..ir import sizes
 from ..ir.graph import ModuleCall, Node, Value, aten, bind, dependents, flops, leaves, needed, readers
-from ..ir.model_format import LayerEntry, value_name
+from ..ir.model_format import LayerEntry, tensors_read
 from ..ir.trace import Trace
 from ..rejection import unsupported
 from .shares import MicrobatchProgram
@@ -168,7 +168,7 @@ class _Cutter:
 
     def follow(self, training: Sequence[LayerEntry]) -> dict[Node, int]:
         """Puts each node into the training layer that holds its weights."""
-        reads = [_tensors_read(layer) for layer in training]
+        reads = [{*each["parameters"], *each["buffers"], *tensors_read(each["forward"])} for each in training]
         owned = {name for layer in training for name in (*layer["parameters"], *layer["buffers"])}
         places: dict[Node | None, int] = {}
         current = 0
@@ -228,11 +228,6 @@ def _repeats_blocks(nodes: Sequence[Node], depth: int) -> bool:
     )
     kinds = Counter(call.kind for call, count in products.items() if call and count > 1)
     return max(kinds.values(), default=0) > 1
-
-
-def _tensors_read(layer: LayerEntry) -> set[str]:
-    values = map(value_name, leaves([node["args"] for node in layer["forward"]["nodes"]]))
-    return {*layer["parameters"], *layer["buffers"], *(name.removeprefix("tensor.") for name in values)}
 
 
 def cut(trace: Trace, program: MicrobatchProgram) -> list[Layer]:

@@ -1,29 +1,23 @@
 """Where a conversion finds the values of a model's tensors: in the model, or in safetensors files."""
 
 import contextlib
-import ctypes
-import math
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
 import torch
 from torch import Tensor
 
-from ... import _native, _torch
+from ... import _native
 from ..._errors import invalid
 from ..._mapped import InFile, read
-from ..ir import half
-from ..ir.graph import aten
 from ..ir.model_format import Manifest
-from ..module import state
+from ..module import stand_ins, state
 from . import meta_buffers, quantization, weight_names
 
-_SUMMARY_ELEMENTS = 8191  # a prime, so that the rows and columns of a matrix spread over all sums
-_BLOCK_ELEMENTS = 1 << 20
-_trim_heap = getattr(ctypes.CDLL(None), "malloc_trim", lambda pad: 0)
+_T = TypeVar("_T")
 
 
 class Weights:
@@ -32,32 +26,17 @@ class Weights:
     in_files = False
 
     def attached(self, model: torch.nn.Module) -> AbstractContextManager[None]:
-        """Puts the model's tensors on the CPU for a while. Their values are valid only under ``loading``."""
+        """Puts the model's tensors on the CPU for a while. Its matrices may be ``stand_ins``."""
         return contextlib.nullcontext()
 
-    def loading(self) -> AbstractContextManager[object]:
-        """Lets operators read the values of the attached model's tensors."""
-        return contextlib.nullcontext()
-
-    def load(self, tensor: Tensor) -> Tensor:
-        """Returns the values of an attached tensor, or of a view of one."""
-        return tensor
-
-    def widened(self, tensor: Tensor) -> Tensor:
-        """Returns an attached tensor with the same values, in float32 if this one has 16 bits."""
-        return tensor.detach().to(half.widened(tensor.dtype))
-
-    def release(self) -> None:
-        """Frees what has been loaded."""
-
-    def source(self, name: str, tensor: Tensor) -> Tensor:
-        """Returns what the native model keeps for an attached tensor."""
+    def sources(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Returns what a native model keeps for the attached model's tensors."""
         # Unlike detach(), `data` hides Millrace's own writes from the tensor's version counter.
-        return tensor.data
+        return {name: tensor.data for name, tensor in tensors.items()}
 
-    def summary(self, gradient: Tensor) -> Tensor:
-        """Returns what the check keeps of a gradient, which is a linear function of it."""
-        return gradient
+    def checking(self, work: Callable[[], _T]) -> _T:
+        """Runs a check, in which each layer reuses the pages of the one before."""
+        return _native.call_with_pool(work)
 
     def with_formats(self, manifest: Manifest) -> Manifest:
         """Adds to a checked manifest which of its constants are quantized."""
@@ -88,7 +67,6 @@ class FileWeights(Weights):
         self._stored = _native.map_weights(self.path)
         self._values = meta_buffers.recompute(model)
         self._keys: dict[str, str] = {}  # of the mapped tensors
-        self._placeholders: dict[int, tuple[Tensor, Tensor]] = {}  # with their mapped tensors, by address
         names = {id(tensor): name for name, tensor in tensors.items()}
         entries = model.state_dict(keep_vars=True)
         for entry, key in weight_names.match(model, self._stored, self.path).items():
@@ -101,65 +79,21 @@ class FileWeights(Weights):
     @contextlib.contextmanager
     def attached(self, model: torch.nn.Module) -> Iterator[None]:
         tensors = state.named_tensors(model)
-        blank = {name: _untouched_like(tensors[name]) for name in self._keys}
-        self._placeholders = {t.data_ptr(): (t, self._stored[self._keys[name]]) for name, t in blank.items()}
+        blank = {
+            n: stand_ins.for_mapped(self._stored[key], tensors[n].dtype) for n, key in self._keys.items()
+        }
         try:
             with state.substituted(model, self._values | blank):
                 yield
         finally:
-            self._placeholders = {}
-            self.release()
+            stand_ins.release_files()
 
-    def loading(self) -> AbstractContextManager[object]:
-        return _LoadOperands(self)
+    def sources(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        return {n: self._stored[self._keys[n]] if n in self._keys else t.data for n, t in tensors.items()}
 
-    def is_placeholder(self, tensor: object) -> bool:
-        if not isinstance(tensor, Tensor) or tensor.layout != torch.strided:
-            return False
-        return tensor.untyped_storage().data_ptr() in self._placeholders
-
-    def stored_view(self, tensor: Tensor) -> Tensor:
-        """Loads a placeholder like ``load``, but in the file's dtype."""
-        placeholder, stored = self._placeholders[tensor.untyped_storage().data_ptr()]
-        if tensor.dtype != placeholder.dtype:
-            return self.load(tensor)
-        with _torch.disable_current_modes():
-            whole = _native.as_operand(stored, stored)
-            return whole.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
-
-    def load(self, tensor: Tensor) -> Tensor:
-        if not self.is_placeholder(tensor):
-            return tensor
-        placeholder, stored = self._placeholders[tensor.untyped_storage().data_ptr()]
-        with _torch.disable_current_modes():
-            whole = _native.as_operand(stored, placeholder).view(tensor.dtype)
-            return whole.as_strided(tensor.shape, tensor.stride(), tensor.storage_offset())
-
-    def widened(self, tensor: Tensor) -> Tensor:
-        if not self.is_placeholder(tensor):
-            return super().widened(tensor)
-        wide = _untouched_like(torch.empty(tensor.shape, dtype=half.widened(tensor.dtype), device="meta"))
-        self._placeholders[wide.data_ptr()] = (wide, self._placeholders[tensor.data_ptr()][1])
-        return wide
-
-    def release(self) -> None:
-        _native.release_mapped_memory()
-        _trim_heap(0)  # small results between freed gradients keep glibc from reusing their memory
-
-    def source(self, name: str, tensor: Tensor) -> Tensor:
-        return self._stored[self._keys[name]] if name in self._keys else tensor.data
-
-    def summary(self, gradient: Tensor) -> Tensor:
-        """Sums a gradient's elements with random signs, scaled to the size of one element."""
-        rows, rest = divmod(gradient.numel(), _SUMMARY_ELEMENTS)
-        if rows == 0:
-            return gradient
-        with _torch.disable_current_modes():
-            signs = torch.randint(2, (rows,), generator=torch.Generator().manual_seed(0)) * 2 - 1
-            body, tail = gradient.reshape(-1).split_with_sizes([rows * _SUMMARY_ELEMENTS, rest])
-            sums = signs.to(gradient.dtype) @ body.view(rows, -1)
-            sums[:rest] += tail
-            return sums / math.sqrt(rows)
+    def checking(self, work: Callable[[], _T]) -> _T:
+        """Keeps no freed pages, because the model may not fit into memory."""
+        return work()
 
     def with_formats(self, manifest: Manifest) -> Manifest:
         if self._quantize is None:
@@ -180,37 +114,6 @@ class FileWeights(Weights):
         return {name: read(value, tensors[name].dtype) for name, value in (self._values | mapped).items()}
 
 
-class _LoadOperands(_torch.DispatchMode):
-    """Loads one operator's weights at a time, also in the backward pass, as autograd saves placeholders."""
-
-    def __init__(self, weights: FileWeights) -> None:
-        super().__init__()
-        self._weights = weights
-
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        weights, kwargs = self._weights, kwargs or {}
-        if getattr(func, "is_view", True) or not any(
-            map(weights.is_placeholder, _torch.tree_leaves((args, kwargs)))
-        ):
-            return func(*args, **kwargs)
-
-        def operand(tensor: Tensor) -> Tensor:  # mapped memory is read-only
-            return weights.load(tensor).clone() if _torch.schema(func).is_mutable else weights.load(tensor)
-
-        try:
-            # These two never convert a whole matrix, which can take gigabytes.
-            if func is aten.embedding.default and not weights.is_placeholder(args[1]):
-                return func(weights.stored_view(args[0]), *args[1:], **kwargs).to(args[0].dtype)
-            if func is aten.mm.default and not weights.is_placeholder(args[0]) and args[1].numel():
-                left, right = args
-                blocks = torch.split(weights.stored_view(right), max(_BLOCK_ELEMENTS // len(right), 64), 1)
-                return torch.cat([func(left, block.to(right.dtype)) for block in blocks], 1)
-            args, kwargs = _torch.tree_map_only(weights.is_placeholder, operand, (args, kwargs))
-            return func(*args, **kwargs)
-        finally:
-            weights.release()
-
-
 def open_weights(
     model: torch.nn.Module, path: str | os.PathLike[str] | None, quantize: str | None = None
 ) -> Weights:
@@ -227,9 +130,3 @@ def open_weights(
     if not isinstance(path, str | os.PathLike):
         raise invalid(f"weights must be the path of a file or folder, not a {type(path).__name__}")
     return FileWeights(model, path, quantize)
-
-
-def _untouched_like(tensor: Tensor) -> Tensor:
-    """Allocates address space but no memory, even in deterministic mode, where ``torch.empty`` fills."""
-    storage = torch.UntypedStorage(tensor.numel() * tensor.element_size(), device="cpu")  # type: ignore[no-untyped-call]
-    return torch.empty(0, dtype=tensor.dtype, device="cpu").set_(storage).view(tensor.shape).detach()

@@ -1,15 +1,11 @@
 """The workers train a copy of the weights, so the model's own need no memory until they are used again.
 
-They move into a private mapping of a temporary file. Such a tensor is read and written like any other,
-and the system can drop the pages that have not been written.
+They move into a private mapping of a temporary file.
 """
 
 import contextlib
 import ctypes
-import itertools
 import mmap
-import shutil
-import tempfile
 from collections.abc import Iterable
 
 import torch
@@ -17,10 +13,9 @@ from torch import Tensor
 
 from ... import _native, _torch
 from ..._convert import cache
+from ..._mapped import copies_in_file
 
 _LEAST_TENSOR_BYTES = 64 << 10
-_LEAST_TOTAL_BYTES = 8 << 20
-_SPARE_COPIES = 16  # the disk must keep room for checkpoints
 _MADV_PAGEOUT = 21  # Linux 5.4; unlike MADV_DONTNEED, it keeps what has been written
 _madvise = ctypes.CDLL(None).madvise
 _madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
@@ -41,25 +36,11 @@ def move_to_file(parameters: Iterable[Tensor]) -> None:
         for each in parameters
         if type(each) is torch.nn.Parameter and is_dense(each) and owns_large_storage(each)
     ]
-    pages = (-(-each.nbytes // mmap.PAGESIZE) for each in moved)
-    *offsets, total = itertools.accumulate((count * mmap.PAGESIZE for count in pages), initial=0)
-    if total < _LEAST_TOTAL_BYTES:
-        return
-    with contextlib.suppress(OSError, RuntimeError), torch.inference_mode(False):
-        folder = cache.folder()
-        folder.mkdir(parents=True, exist_ok=True)
-        if shutil.disk_usage(folder).free < _SPARE_COPIES * total:
-            return
-        with tempfile.TemporaryFile(dir=folder) as file:
-            for each, offset in zip(moved, offsets, strict=True):
-                file.seek(offset)
-                file.write((ctypes.c_char * each.nbytes).from_address(each.data_ptr()))
-            file.flush()
-            mapping = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
-        for each, offset in zip(moved, offsets, strict=True):
-            flat = torch.frombuffer(mapping, dtype=each.dtype, count=each.numel(), offset=offset)
-            each.data = flat.as_strided(each.shape, each.stride())
-        _native.return_freed_memory()
+    with contextlib.suppress(RuntimeError), torch.inference_mode(False):  # there may be no home folder
+        if copies := copies_in_file(moved, cache.folder()):
+            for each, copy in zip(moved, copies, strict=True):
+                each.data = copy
+            _native.return_freed_memory()
 
 
 def page_out(tensor: Tensor) -> None:

@@ -9,6 +9,7 @@ from ...ir.graph import Argument, Node, Operator, Value, aten, bind, flops, map_
 from ...ir.sizes import Shape
 from ...ir.trace import Trace
 from ...ir.traits import Trait
+from ...module import stand_ins
 
 _COPIES = {"clone", "detach"}
 # Their results are scores or biases, which are far smaller than the numbers that mask a key.
@@ -109,9 +110,9 @@ class Known:
 
 def _is_bias(table: torch.Tensor | None) -> bool:
     """Returns whether it is a small table of small numbers, as that of relative positions is."""
-    if table is None or not table.is_cpu or not table.is_contiguous() or table.numel() > _LARGEST_BIAS:
+    if table is None or table.is_meta or not table.is_contiguous() or table.numel() > _LARGEST_BIAS:
         return False
-    return bool((table.detach().abs() < _LARGEST_BIAS).all())
+    return bool((stand_ins.load(table).detach().cpu().abs() < _LARGEST_BIAS).all())
 
 
 class _MayMask(Exception):

@@ -1,0 +1,252 @@
+"""Stand-ins: CPU tensors without memory, whose values are loaded for one operator at a time.
+
+A stand-in takes the place of a weight that is in a file or on a GPU, or of a weight's copy in another dtype.
+Autograd saves it like any tensor, so a forward and backward pass hold only the operands of one operator.
+Outside ``loading``, a stand-in reads as zeros; ``load`` gives its values.
+"""
+
+import contextlib
+import ctypes
+import mmap
+import weakref
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ... import _native, _torch
+
+_LEAST_ELEMENTS = 1 << 14  # a smaller tensor is simply copied
+_BLOCK_ELEMENTS = 1 << 20
+
+aten = torch.ops.aten
+_trim_heap = getattr(ctypes.CDLL(None), "malloc_trim", lambda pad: 0)
+
+
+@dataclass(frozen=True)
+class _Source:
+    """The elements in the order of the stand-in's storage, and the dtypes that they are cast to in turn."""
+
+    flat: Tensor
+    dtypes: tuple[torch.dtype, ...]
+    is_mapped: bool = False  # from ``_native.map_weights``
+
+    def convert(self, part: Tensor) -> Tensor:
+        with _unobserved():
+            part = part.cpu()
+            for dtype in self.dtypes:
+                part = part.to(dtype)
+            return part
+
+    def stored_view(self, like: Tensor) -> Tensor:
+        """Returns the stored elements of a stand-in's view, before ``convert``."""
+        with _unobserved():
+            return _view_like(_native.as_operand(self.flat, self.flat) if self.is_mapped else self.flat, like)
+
+    def load(self, like: Tensor) -> Tensor:
+        with _unobserved():
+            if like.dtype == self.dtypes[-1] and like.numel() < self.flat.numel():
+                return self.convert(self.stored_view(like))
+            first = torch.empty(0, dtype=self.dtypes[0], device="cpu")
+            whole = _native.as_operand(self.flat, first) if self.is_mapped else self.flat
+            return _view_like(self.convert(whole).view(like.dtype), like)
+
+
+_sources: "weakref.WeakKeyDictionary[object, _Source]" = weakref.WeakKeyDictionary()  # by storage
+
+
+@contextlib.contextmanager
+def _unobserved() -> Iterator[None]:
+    with _torch.DisableTorchFunction(), _torch.disable_current_modes(), _torch.DisableAutocast():
+        yield
+
+
+def _view_like(flat: Tensor, like: Tensor) -> Tensor:
+    return flat.as_strided(like.shape, like.stride(), flat.storage_offset() + like.storage_offset())
+
+
+def _storage(part: object) -> object:
+    """Returns None for anything but a plain dense tensor."""
+    with _torch.DisableTorchFunction():
+        if not isinstance(part, Tensor) or type(part) not in (Tensor, torch.nn.Parameter):
+            return None
+        return part.untyped_storage() if part.layout == torch.strided and _torch.has_storage(part) else None
+
+
+def _source_of(part: object) -> _Source | None:
+    storage = _storage(part) if _sources else None
+    return None if storage is None else _sources.get(storage)
+
+
+def _fills_its_span(tensor: Tensor) -> bool:
+    """Returns whether the elements lie next to each other in memory, in any order of the dimensions."""
+    span = 1
+    for stride, size in sorted(zip(tensor.stride(), tensor.shape, strict=True)):
+        if size > 1 and stride != span:
+            return False
+        span *= size
+    return True
+
+
+def _is_large(tensor: Tensor) -> bool:
+    return tensor.is_floating_point() and tensor.numel() >= _LEAST_ELEMENTS and _fills_its_span(tensor)
+
+
+def _flat(tensor: Tensor) -> Tensor:
+    with _unobserved():
+        return tensor.detach().as_strided([tensor.numel()], [1])
+
+
+def _create(source: _Source, like: Tensor) -> Tensor:
+    """Reserves addresses only. Memory from the heap might be resident already."""
+    memory = mmap.mmap(-1, source.flat.numel() * source.dtypes[-1].itemsize, flags=mmap.MAP_PRIVATE)
+    with _unobserved():
+        flat = torch.frombuffer(memory, dtype=source.dtypes[-1])
+        _sources[flat.untyped_storage()] = source
+        return flat.new_empty(0).set_(flat.untyped_storage(), 0, like.shape, like.stride())
+
+
+def is_stand_in(part: object) -> bool:
+    """Also true for a view of one."""
+    return _source_of(part) is not None
+
+
+def for_mapped(stored: Tensor, dtype: torch.dtype) -> Tensor:
+    """Returns a stand-in for a tensor of ``_native.map_weights``, which must not be empty."""
+    return _create(_Source(_flat(stored), (dtype,), is_mapped=True), stored)
+
+
+def on_host(tensor: Tensor) -> Tensor:
+    """Returns a stand-in for a large weight that is on a device, and a copy of a small one."""
+    if tensor.is_cpu or not _is_large(tensor):
+        return tensor.detach().cpu()
+    return _create(_Source(_flat(tensor), (tensor.dtype,)), tensor)
+
+
+def _cast_source(tensor: Tensor, dtype: torch.dtype) -> _Source | None:
+    """Returns the source of a copy in another dtype, or None if that copy has to be made at once."""
+    if not _is_large(tensor) or not dtype.is_floating_point:
+        return None
+    if (source := _source_of(tensor)) is None:
+        return _Source(_flat(tensor), (dtype,))
+    is_whole = (tensor.dtype, tensor.numel()) == (source.dtypes[-1], source.flat.numel())
+    return replace(source, dtypes=(*source.dtypes, dtype)) if is_whole else None
+
+
+def cast(tensor: Tensor, dtype: torch.dtype) -> Tensor:
+    """Returns a weight in another dtype, as a stand-in if it is large.
+
+    A weight in a file is read in that dtype directly, as the workers read it.
+    """
+    if tensor.dtype == dtype:
+        return tensor.detach()
+    if (source := _source_of(tensor)) is not None and source.is_mapped:
+        return _create(replace(source, dtypes=(dtype,)), tensor)
+    source = _cast_source(tensor, dtype)
+    return load(tensor).detach().to(dtype) if source is None else _create(source, tensor)
+
+
+def load(tensor: Tensor) -> Tensor:
+    """Returns the values of a stand-in, which must not be written, and any other tensor as it is."""
+    source = _source_of(tensor)
+    return tensor if source is None else source.load(tensor)
+
+
+def forget(tensors: Iterable[Tensor]) -> None:
+    """Makes these stand-ins ordinary tensors of zeros, so that they keep no weight alive."""
+    for tensor in filter(is_stand_in, tensors):
+        del _sources[_storage(tensor)]
+
+
+def loading(weights: Iterable[Tensor]) -> contextlib.AbstractContextManager[object]:
+    """Lets operators read stand-ins, and makes stand-ins of the casts of ``weights``, as under autocast.
+
+    ``weights`` must not change meanwhile, and must include a stand-in if any is read. Enter this before a
+    dispatch mode that changes the dtypes of operators.
+    """
+    large = [each for each in weights if each.is_cpu and (_is_large(each) or is_stand_in(each))]
+    return _Loader(large) if large else contextlib.nullcontext()
+
+
+class _Loader(_torch.DispatchMode):
+    def __init__(self, weights: list[Tensor]) -> None:
+        super().__init__()
+        self._storages = set(map(_storage, weights)) - {None}
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if (source := self._cast_of_weight(func, args, kwargs)) is not None:
+            return _create(source, args[0])
+        leaves = _torch.tree_leaves((args, kwargs)) if _sources else []
+        sources = list(filter(None, map(_source_of, leaves)))
+        if not sources:
+            return func(*args, **kwargs)
+        if getattr(func, "is_view", False):
+            result = func(*args, **kwargs)
+            if all(map(is_stand_in, _torch.tree_leaves(result))):  # `to` and `reshape` may copy instead
+                return result
+        try:
+            return _call_loaded(func, args, kwargs)
+        finally:
+            if any(each.is_mapped for each in sources):
+                release_files()
+
+    def _cast_of_weight(self, func: Any, args: Any, kwargs: dict[str, Any]) -> _Source | None:
+        if func is aten.to.dtype and len(args) == 2 and args[1] != args[0].dtype:  # from a mode above
+            dtype = args[1]
+        elif func is aten._to_copy.default:
+            dtype = kwargs.get("dtype") or args[0].dtype
+        else:
+            return None
+        if kwargs.get("memory_format") not in (None, torch.preserve_format):
+            return None
+        if str(kwargs.get("device") or "cpu") != "cpu":
+            return None
+        is_weight = is_stand_in(args[0]) or _storage(args[0]) in self._storages
+        return _cast_source(args[0], dtype) if is_weight else None
+
+
+def _call_loaded(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    # Lookups and products never convert a whole matrix, which can take gigabytes.
+    if func is aten.embedding.default and not is_stand_in(args[1]) and (source := _typed_source(args[0])):
+        with _unobserved():
+            table = source.stored_view(args[0]).cpu()
+        return source.convert(func(table, *args[1:], **kwargs))
+    if func is aten.mm.default and not is_stand_in(args[0]) and (source := _typed_source(args[1])):
+        left, right = args
+        with _unobserved():
+            blocks = torch.split(source.stored_view(right), max(_BLOCK_ELEMENTS // right.shape[0], 64), 1)
+        return torch.cat([func(left, source.convert(block)) for block in blocks], 1)
+    for tensor in _written(func, args, kwargs):
+        _materialize(tensor)
+    args, kwargs = _torch.tree_map_only(is_stand_in, load, (args, kwargs))
+    return func(*args, **kwargs)
+
+
+def _typed_source(tensor: Tensor) -> _Source | None:
+    """Returns None also for an empty view, and for one that reinterprets the bits."""
+    source = _source_of(tensor)
+    return source if source and tensor.numel() and tensor.dtype == source.dtypes[-1] else None
+
+
+def _written(func: Any, args: Any, kwargs: dict[str, Any]) -> Iterator[Tensor]:
+    for index, argument in enumerate(_torch.schema(func).arguments if hasattr(func, "is_view") else ()):
+        if argument.alias_info is not None and argument.alias_info.is_write:
+            yield from _torch.tree_leaves(args[index] if index < len(args) else kwargs.get(argument.name))
+
+
+def _materialize(tensor: Tensor) -> None:
+    """Fills a stand-in's own memory, after which it is an ordinary tensor."""
+    if (source := _source_of(tensor)) is not None:
+        with _unobserved():
+            flat = torch.empty(0, dtype=source.dtypes[-1], device="cpu").set_(tensor.untyped_storage())
+            flat.copy_(source.load(flat))
+        forget([tensor])
+
+
+def release_files() -> None:
+    """Frees what has been loaded from files."""
+    _native.release_mapped_memory()
+    _trim_heap(0)  # small results between freed gradients keep glibc from reusing their memory
