@@ -39,17 +39,18 @@ GlooDevice make_gloo_device(const std::string& address) {
   if (::sigaction(SIGPIPE, nullptr, &action) == 0 && action.sa_handler == SIG_DFL) {
     std::signal(SIGPIPE, SIG_IGN);
   }
-  const std::optional<PortRange> range = allowed_ports();
+  GlooDevice device;
   try {
-    return range ? make_gloo_device_in(address, *range)
-                 : c10d::ProcessGroupGloo::createDeviceForHostname(address);
-  } catch (const Error&) {
-    throw;
+    device = c10d::ProcessGroupGloo::createDeviceForHostname(address);
   } catch (const std::exception& error) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("Gloo cannot listen at {}: {}; name an interface in GLOO_SOCKET_IFNAME",
                             address, first_line_of(error)));
   }
+  if (const std::optional<PortRange> range = allowed_ports()) {
+    move_to_port(device, *range);
+  }
+  return device;
 }
 
 std::future<GlooPair> connect_gloo_pair(GlooDevice device, c10::intrusive_ptr<c10d::Store> store,

@@ -9,8 +9,6 @@
 namespace millrace {
 namespace {
 
-using TcpDevice = gloo::transport::tcp::Device;
-
 in_port_t& port_of(gloo::transport::tcp::attr& attributes) {
   sockaddr_storage& address = attributes.ai_addr;
   const bool is_ipv4 = address.ss_family == AF_INET;
@@ -24,18 +22,19 @@ in_port_t& port_of(gloo::transport::tcp::attr& attributes) {
 
 }  // namespace
 
-GlooDevice make_gloo_device_in(const std::string& address, const PortRange& range) {
-  gloo::transport::tcp::attr wanted;
-  wanted.hostname = address;
-  gloo::transport::tcp::attr attributes = gloo::transport::tcp::CreateDeviceAttr(wanted);
-  in_port_t& port = port_of(attributes);
+// Gloo's constructor cannot take the port, because it compares the whole socket address with those
+// of the interfaces.
+void move_to_port(const GlooDevice& device, const PortRange& range) {
+  auto& members = *reinterpret_cast<gloo::transport::tcp::DeviceLayout*>(device.get());
+  port_of(members.attributes);  // checks the layout before anything is copied
+  gloo::transport::tcp::attr attributes = members.attributes;
+  attributes.bound_fd = -1;
   for (const int candidate : range.candidates()) {
-    port = htons(static_cast<uint16_t>(candidate));
+    port_of(attributes) = htons(static_cast<uint16_t>(candidate));
     try {
       // Not make_shared: libtorch exports that instantiation, for the class's real size.
-      const std::shared_ptr<TcpDevice> device(std::make_unique<TcpDevice>(attributes, false));
-      // The interface is the first base class.
-      return std::reinterpret_pointer_cast<gloo::transport::Device>(device);
+      members.listener = std::make_unique<gloo::transport::tcp::Listener>(members.loop, attributes);
+      return;
     } catch (const std::exception&) {
       continue;  // the port is in use
     }

@@ -1,5 +1,5 @@
-// Lets gloo_port.cc construct Gloo's TCP device. Unlike the other declarations, these must match
-// the layout in libtorch; tests/comm/c10d/gloo_port_test.cc checks that.
+// Lets gloo_port.cc replace the listener of Gloo's TCP device. Unlike the other declarations, these
+// must match the layout in libtorch; tests/comm/c10d/gloo_port_test.cc checks that.
 #pragma once
 
 #include <sys/socket.h>
@@ -9,30 +9,37 @@
 #include <memory>
 #include <string>
 
-// NOLINTBEGIN(readability-identifier-naming)
 namespace gloo::transport::tcp {
 
-struct attr {
+struct attr {  // NOLINT(readability-identifier-naming)
   std::string hostname;
   std::string iface;
-  int ai_family = AF_UNSPEC;
-  int ai_socktype = 0;
-  int ai_protocol = 0;
-  sockaddr_storage ai_addr{};
-  int ai_addrlen = 0;
-  std::array<std::byte, 256> room_for_new_members{};
+  int ai_family;
+  int ai_socktype;
+  int ai_protocol;
+  sockaddr_storage ai_addr;
+  int ai_addrlen;
+  int bound_fd;  // a socket that a Listener adopts; negative: it binds a new one to ai_addr
 };
 
-// Resolves `hostname` into the `ai_` members.
-attr CreateDeviceAttr(const attr& wanted);
+class Loop;
 
-class Device : public std::enable_shared_from_this<Device> {
+class Listener {
  public:
-  Device(const attr& attributes, bool connects_lazily);
-  virtual ~Device();
+  Listener(std::shared_ptr<Loop> loop, const attr& attributes);
+  ~Listener();
 
-  std::array<std::byte, 4096> room_for_members;  // PyTorch 2.16 needs 328 bytes
+  alignas(std::max_align_t) std::array<std::byte, 4096> room_for_members;  // far more than needed
+};
+
+// The first members of Gloo's tcp::Device.
+struct DeviceLayout {
+  const void* virtual_table;
+  std::weak_ptr<void> self;
+  attr attributes;
+  bool connects_lazily;
+  std::shared_ptr<Loop> loop;
+  std::shared_ptr<Listener> listener;
 };
 
 }  // namespace gloo::transport::tcp
-// NOLINTEND(readability-identifier-naming)
