@@ -17,7 +17,6 @@
 #include "millrace/launch/child.h"
 #include "millrace/launch/mpirun.h"
 #include "millrace/launch/secret_warning.h"
-#include "millrace/launch/torchrun_secret.h"
 #include "millrace/train/coordination.h"
 
 namespace millrace {
@@ -47,27 +46,9 @@ std::string variable_or_empty(const char* name) {
   return value == nullptr ? "" : value;
 }
 
-// Whether the launcher says that all processes are on this host, or that they are not.
-std::optional<bool> runs_on_one_host(const WorldPlace& place) {
-  const auto equals = [](const char* name, int count) {
-    const std::string value = variable_or_empty(name);
-    return value.empty() ? std::nullopt : std::optional(value == std::to_string(count));
-  };
-  if (place.started_by == "torchrun") {
-    return equals("LOCAL_WORLD_SIZE", place.num_processes);
-  }
-  if (place.started_by == "mpirun") {
-    return equals("OMPI_COMM_WORLD_LOCAL_SIZE", place.num_processes);
-  }
-  return place.started_by == "slurm" ? equals("SLURM_STEP_NUM_NODES", 1) : std::nullopt;
-}
-
 // Warns if there is none. MPI admits its processes itself.
 std::string secret_of(const WorldPlace& place) {
-  std::string secret = place.secret;
-  if (secret.empty() && place.started_by == "torchrun" && runs_on_one_host(place).value_or(false)) {
-    secret = torchrun_secret(variable_or_empty("TORCHELASTIC_ERROR_FILE"));
-  }
+  std::string secret = find_secret(place, std::getenv);
   if (secret.empty() && place.process == 0 && place.engine != "mpi") {
     print_launcher_line(secret_warning(place.started_by));
   }
@@ -104,7 +85,7 @@ void Membership::join(int num_ranks, Timeout timeout, const std::string& config,
   options.interfaces = variable_or_empty("GLOO_SOCKET_IFNAME");
   WorldPlace place = place_;
   place.secret = secret_of(place_);
-  if (const std::optional<bool> one_host = runs_on_one_host(place_)) {
+  if (const std::optional<bool> one_host = runs_on_one_host(place_, std::getenv)) {
     options.several_hosts = !*one_host;
     if (*one_host && !is_loopback(place.store_host)) {
       place.store_host = "127.0.0.1";

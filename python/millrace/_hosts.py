@@ -13,6 +13,7 @@ import secrets
 import socket
 import subprocess
 from collections.abc import Sequence
+from pathlib import Path
 
 from . import _installation, _native
 from ._errors import Error, invalid
@@ -74,7 +75,7 @@ class StartedHosts:
         return error
 
     def stop(self) -> None:
-        """Ends the workers, and waits for that for a few seconds at most. Does nothing in a forked process."""
+        """Ends the workers, and waits a few seconds at most. Does nothing in a forked process."""
         if os.getpid() != self._owner or self._connection.fileno() < 0:
             return
         atexit.unregister(self.stop)
@@ -91,8 +92,8 @@ class StartedHosts:
 def start(hosts: Sequence[str] | str | os.PathLike[str]) -> StartedHosts:
     """Starts workers on ``hosts``: a host file, or a list of its lines in which a host may repeat.
 
-    Returns when all have the script's versions and reach each other. Otherwise raises an ``Error`` of one line,
-    with the host and a remedy. Ctrl-C interrupts it.
+    Returns when all have the script's versions and reach each other. Otherwise raises an ``Error`` of one
+    line, with the host and a remedy. Ctrl-C interrupts it.
     """
     socket_name = f"millrace-{secrets.token_hex(8)}"
     request = {"script": os.getpid(), "socket": socket_name, "json": True} | _host_request(hosts)
@@ -129,7 +130,7 @@ def _launched_hosts(socket_name: str) -> StartedHosts:
 
 def _host_request(hosts: Sequence[str] | str | os.PathLike[str]) -> dict[str, object]:
     if isinstance(hosts, str | os.PathLike):
-        if not os.path.exists(hosts):
+        if not Path(hosts).exists():
             raise invalid(
                 f"hosts: there is no host file {os.fspath(hosts)!r}; "
                 "give hosts' names in a list, such as ['localhost', 'node2']"

@@ -57,6 +57,14 @@ std::shared_ptr<ControlPlane> meet_for_standby(WorldPlace place, std::function<v
   options.interfaces = interfaces == nullptr ? "" : interfaces;
   options.several_hosts = !is_on_one_host(place);
   options.on_wait = std::move(on_wait);
+  if (place.started_by != "millrace") {  // which watches its processes
+    options.on_delay = [](const std::string& line) {
+      print_launcher_line(fmt::format(
+          "{}; every process must be started with the same MASTER_ADDR, MASTER_PORT and {}, and a "
+          "firewall must allow that port",
+          line, kPortsVariable));
+    };
+  }
   place.store_host = script_address(place);
   if (place.join_timeout_s == 0) {
     place.join_timeout_s = kClusterJoinTimeoutS;

@@ -22,6 +22,7 @@ namespace millrace {
 namespace {
 
 constexpr double kRetryS = 0.03;
+constexpr double kLongWaitS = 20;
 
 ControlMessage refusal(const Error& error) {
   return {.kind = ControlMessage::Kind::kRefused, .texts = {to_text(error, 4096)}};
@@ -47,12 +48,24 @@ struct JoinHandshake {
 
 bool is_nonce(const std::string& text) { return text.size() == kRandomTokenLength; }
 
+// Tells when to call RendezvousOptions::on_delay.
+class DelayNotice {
+ public:
+  bool is_due(const RendezvousOptions& options) {
+    return options.on_delay && monotonic_s() > due_s_ && !std::exchange(was_due_, true);
+  }
+
+ private:
+  const double due_s_ = monotonic_s() + kLongWaitS;
+  bool was_due_ = false;
+};
+
 // Process 0's side.
 class RendezvousServer {
  public:
   RendezvousServer(const WorldPlace& place, const RendezvousOptions& options)
       : place_(place),
-        on_wait_(options.on_wait),
+        options_(options),
         loopback_only_(is_loopback(place.store_host) && !options.several_hosts),
         listener_(place.listener_fd >= 0 ? TcpSocket(::fcntl(place.listener_fd, F_DUPFD_CLOEXEC, 0))
                                          : TcpSocket::listen(loopback_only_ ? place.store_host : "",
@@ -65,9 +78,14 @@ class RendezvousServer {
   }
 
   Rendezvous run(double deadline_s) {
+    DelayNotice notice;
     while (std::ssize(result_.connections) + 1 < place_.num_processes) {
       if (monotonic_s() > deadline_s) {
         give_up();
+      }
+      if (notice.is_due(options_)) {
+        options_.on_delay(fmt::format("still waiting at {}:{} for process {}", place_.store_host,
+                                      listener_.local_port(), missing_processes()));
       }
       wait(deadline_s);
       drop_departed();
@@ -99,8 +117,8 @@ class RendezvousServer {
     if ((descriptors.front().revents & POLLHUP) != 0) {
       throw Error(ErrorCode::kPeerLost, "a process failed before all processes had joined");
     }
-    if (on_wait_) {
-      on_wait_();
+    if (options_.on_wait) {
+      options_.on_wait();
     }
   }
 
@@ -198,13 +216,17 @@ class RendezvousServer {
     return std::nullopt;
   }
 
-  [[noreturn]] void give_up() {
+  std::string missing_processes() const {
     std::vector<std::string> missing;
     for (int process = 1; process < place_.num_processes; ++process) {
       if (!result_.connections.contains(process)) {
         missing.push_back(std::to_string(process));
       }
     }
+    return join(missing, ", ");
+  }
+
+  [[noreturn]] void give_up() {
     std::string hint;
     if (refused_secret_) {
       hint = " A process with another MILLRACE_SECRET was refused";
@@ -214,7 +236,7 @@ class RendezvousServer {
     const Error error(ErrorCode::kTimeout,
                       fmt::format("expected {} processes, but process {} has not joined in time; "
                                   "was it started, with the same address and port?{}",
-                                  place_.num_processes, join(missing, ", "), hint));
+                                  place_.num_processes, missing_processes(), hint));
     for (auto& [process, connection] : result_.connections) {
       connection.send(refusal(error));
     }
@@ -247,7 +269,7 @@ class RendezvousServer {
   }
 
   const WorldPlace& place_;
-  const std::function<void()> on_wait_;
+  const RendezvousOptions& options_;
   const bool loopback_only_;
   TcpSocket listener_;
   std::deque<Applicant> applicants_;  // connected, and not yet admitted
@@ -262,9 +284,14 @@ class RendezvousClient {
       : place_(place), options_(options) {}
 
   Rendezvous run(double deadline_s) {
+    DelayNotice notice;
     while (monotonic_s() < deadline_s) {
       if (!accepted_) {
         connect(deadline_s);
+      }
+      if (!accepted_ && port_ != 0 && notice.is_due(options_)) {
+        options_.on_delay(fmt::format("process {} cannot reach process 0 at {}:{} yet ({})",
+                                      place_.process, place_.store_host, port_, problem_));
       }
       if (const std::optional<ControlMessage> message = next_message()) {
         if (accepted_ && message->kind == ControlMessage::Kind::kStart) {

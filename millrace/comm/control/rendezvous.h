@@ -25,6 +25,8 @@ struct RendezvousOptions {
   bool several_hosts = false;  // known to be so, even if the place names a loopback address
   // Process 0 calls it several times a second while it waits. It may throw to give up.
   std::function<void()> on_wait{};
+  // Is called once if the wait is long, with a line that says for whom and at which port.
+  std::function<void(const std::string&)> on_delay{};
 };
 
 struct Rendezvous {
