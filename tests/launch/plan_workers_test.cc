@@ -16,7 +16,7 @@ namespace {
 using ::testing::ElementsAre;
 using ::testing::HasSubstr;
 
-// Other hosts are addresses for documentation, so that no name service is asked.
+// Other hosts are URLs, so that no name service is asked.
 class PlanWorkersTest : public ::testing::Test {
  protected:
   GetVariable get() const {
@@ -50,8 +50,8 @@ class PlanWorkersTest : public ::testing::Test {
 };
 
 TEST_F(PlanWorkersTest, ThisHostComesFirstAndIsAddedIfNoneNamesIt) {
-  EXPECT_THAT(processes({"192.0.2.1", "me@127.0.0.1", "localhost"}),
-              ElementsAre("me@127.0.0.1 0", "ssh 192.0.2.1 0", "localhost 1"));
+  EXPECT_THAT(processes({"ssh://a", "me@127.0.0.1", "localhost"}),
+              ElementsAre("me@127.0.0.1 0", "ssh ssh://a 0", "localhost 1"));
   EXPECT_THAT(processes({"ssh://localhost:2222"}),
               ElementsAre(own_host_name() + " 0", "ssh ssh://localhost:2222 0"));
   EXPECT_THAT(processes({own_host_name()}), ElementsAre(own_host_name() + " 0"));
@@ -60,15 +60,15 @@ TEST_F(PlanWorkersTest, ThisHostComesFirstAndIsAddedIfNoneNamesIt) {
 
 TEST_F(PlanWorkersTest, SlotsDivideTheDevicesOfTheirHost) {
   EXPECT_THAT(
-      processes({"localhost devices=cuda:3", "192.0.2.1 devices=cuda:0,cuda:1,cuda:2 slots=2",
-                 "192.0.2.2 slots=2 devices=cuda:1"}),
-      ElementsAre("localhost 0 cuda:3", "ssh 192.0.2.1 0 cuda:0", "ssh 192.0.2.1 1 cuda:1,cuda:2",
-                  "ssh 192.0.2.2 0 cuda:1", "ssh 192.0.2.2 1 cuda:1"));
+      processes({"localhost devices=cuda:3", "ssh://a devices=cuda:0,cuda:1,cuda:2 slots=2",
+                 "ssh://b slots=2 devices=cuda:1"}),
+      ElementsAre("localhost 0 cuda:3", "ssh ssh://a 0 cuda:0", "ssh ssh://a 1 cuda:1,cuda:2",
+                  "ssh ssh://b 0 cuda:1", "ssh ssh://b 1 cuda:1"));
 }
 
 TEST_F(PlanWorkersTest, ProcessesTakeTheFirstSlots) {
-  EXPECT_THAT(processes({"localhost", "192.0.2.1:4"}, {.processes = 2}),
-              ElementsAre("localhost 0", "ssh 192.0.2.1 0"));
+  EXPECT_THAT(processes({"localhost", "ssh://a slots=4"}, {.processes = 2}),
+              ElementsAre("localhost 0", "ssh ssh://a 0"));
   EXPECT_THAT(error_of([&] { processes({"localhost"}, {.processes = 2}); }), HasSubstr("2 slots"));
   EXPECT_THAT(error_of([&] { processes({"localhost slots=5000"}); }), HasSubstr("at most 4096"));
 }
@@ -86,10 +86,10 @@ TEST_F(PlanWorkersTest, OtherHostsGetAnAddressThatIsNotLoopback) {
     return plan_workers({}, lines, get()).address;
   };
   EXPECT_EQ(address({own_host_name(), "localhost"}), "127.0.0.1");
-  EXPECT_EQ(address({"localhost", "192.0.2.1"}), own_host_name());
-  variables_ = {{"MASTER_ADDR", "192.0.2.9"}, {"MASTER_PORT", "4000"}};
-  EXPECT_EQ(address({"localhost", "192.0.2.1"}), "192.0.2.9");
-  EXPECT_EQ(plan_workers({}, {"192.0.2.1"}, get()).port, 4000);
+  EXPECT_EQ(address({"localhost", "ssh://a"}), own_host_name());
+  variables_ = {{"MASTER_ADDR", "head"}, {"MASTER_PORT", "4000"}};
+  EXPECT_EQ(address({"localhost", "ssh://a"}), "head");
+  EXPECT_EQ(plan_workers({}, {"ssh://a"}, get()).port, 4000);
 }
 
 TEST_F(PlanWorkersTest, WorkersOfAnotherLauncherNeedASecret) {

@@ -5,27 +5,7 @@
 set -uo pipefail
 source "$(dirname "$0")/nodes.sh" slurmctld slurmd srun munged
 
-export SLURM_CONF=$work/slurm.conf
-cat > "$SLURM_CONF" << END
-ClusterName=test
-SlurmctldHost=node1(192.168.78.1)
-AuthInfo=socket=$work/munge
-StateSaveLocation=/run/state
-SlurmdSpoolDir=/run/spool
-ProctrackType=proctrack/linuxproc
-SlurmdParameters=config_overrides
-NodeName=node[1-2] NodeAddr=192.168.78.[1-2] CPUs=2
-PartitionName=all Nodes=ALL Default=YES
-END
-echo CgroupPlugin=cgroup/v1 > "$work/cgroup.conf"  # v2 would ask for systemd; neither is used
-mungekey --keyfile "$work/key"
-munged --force --key-file "$work/key" --socket "$work/munge" --pid-file "$work/munge.pid" \
-  --log-file "$work/munge.log" --seed-file "$work/munge.seed" 2> /dev/null
-on node1 slurmctld -D &> "$work/slurmctld.log" &
-for node in node1 node2; do
-  on $node slurmd -D &> "$work/$node.log" &
-done
-await Slurm on node1 sh -c "sinfo -h -t idle -o %D | grep -x 2 || ! tail '$work'/*.log"
+start_slurm
 
 train=("$MILLRACE" train "$config" --run-dir)
 on node1 srun -N 2 -n 3 "${train[@]}" "$work/srun" &> "$work/out" || complain "srun: status $?"

@@ -4,26 +4,7 @@
 set -uo pipefail
 source "$(dirname "$0")/nodes.sh" ssh sshd
 
-ssh-keygen -q -t ed25519 -N '' -f "$work/key"
-cat > "$work/sshd_config" << END
-HostKey $work/key
-AuthorizedKeysFile $work/key.pub
-PasswordAuthentication no
-StrictModes no
-SetEnv MILLRACE_CACHE=$MILLRACE_CACHE $(env | grep '^OPENBLAS_' | tr '\n' ' ')
-END
-echo "node1,node2 $(cat "$work/key.pub")" > "$work/known"
-cat > "$work/ssh" << END
-#!/bin/sh
-exec ssh -F none -i "$work/key" -o UserKnownHostsFile="$work/known" "\$@"
-END
-chmod +x "$work/ssh"
-export MILLRACE_SSH=$work/ssh
-for node in node1 node2; do
-  on $node mkdir /run/sshd
-  on $node "$(command -v sshd)" -f "$work/sshd_config"
-  await "sshd of $node" on node1 "$work/ssh" -o BatchMode=yes $node true
-done
+start_sshd
 printf 'node1 slots=2\nnode2\n' > "$work/hosts"
 
 train() {  # NAME OPTIONS...
