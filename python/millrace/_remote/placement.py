@@ -6,7 +6,7 @@ script's memory. The first training call replaces it from a profile, usually bef
 
 import weakref
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 import torch
@@ -48,6 +48,8 @@ class Placement:
         self._given: Mapping[str, object] = {}
         self._reviewed: set[int] | None = None  # the trained weights of that time
         self._needed, self._pinned = Counter[Site](), set[int]()
+        self._known_trained = set[int]()  # weights that count as trained, even while they are frozen
+        self._versions: dict[int, int] = {}  # of the weights that the last call with gradients could train
         self._live = fleet.live_sites
         hooks.install_for(fleet)
         if planner.is_memory_measured:  # what the model occupies in the script will be freed
@@ -61,7 +63,26 @@ class Placement:
         return [each for each in _placements if each is not self and each.fleet is self.fleet]
 
     def _trained(self) -> set[int]:
-        return {key for key, (tensor, _) in self._sites.items() if tensor.requires_grad}
+        return {key for key, (tensor, _) in self._sites.items() if self._is_trained(tensor)}
+
+    def _is_trained(self, weight: Tensor) -> bool:
+        return weight.requires_grad or id(weight) in self._known_trained
+
+    def _note_training(self) -> None:
+        """Remembers adapters, and weights that have been updated.
+
+        Scripts freeze those for single calls, as for DPO's reference or a GAN's other half, which must not
+        move them. A model that is frozen before it was trained, as for LoRA, does count as frozen.
+        """
+        weights = {key: tensor for key, (tensor, _) in self._sites.items()}
+        updated = {
+            key
+            for key, old in self._versions.items()
+            if key in weights and _torch.version(weights[key]) != old
+        }
+        self._known_trained = (self._known_trained | updated) & weights.keys()
+        if self._are_few_trained():
+            self._known_trained = self._trained()
 
     def footprint(self, weights: Iterable[Tensor], trains: bool = True) -> Counter[Site]:
         """Returns the bytes of these weights at their sites, with the state of training if it ``trains``."""
@@ -125,6 +146,9 @@ class Placement:
             self._place_after_loss(model)
         moves.move_accumulators(fleet)
         self._apply(model)
+        if torch.is_grad_enabled():
+            trained = (tensor for tensor, _ in self._sites.values() if tensor.requires_grad)
+            self._versions = {id(each): _torch.version(each) for each in trained}
 
     def _place_after_loss(self, model: Module) -> None:
         for tensor, _ in self._sites.values():
@@ -149,9 +173,11 @@ class Placement:
     def _apply(self, model: Module) -> None:
         fleet, sites = self.fleet, dict[int, Move]()
         self._inherit(model, fleet.home, sites)
-        self._sites, self.keeps_trained = sites, self._should_keep_trained(sites.values())
+        self._sites = sites
+        self._note_training()
+        self.keeps_trained = self._should_keep_trained()
         wanted = [
-            Move(t, fleet.home if self.keeps_trained and t.requires_grad and s.link else s)
+            Move(t, fleet.home if self.keeps_trained and self._is_trained(t) and s.link else s)
             for t, s in sites.values()
         ]
         changes = [each for each in wanted if not self._is_at(*each)]
@@ -167,7 +193,7 @@ class Placement:
         for tensor, site in sites.values():
             if isinstance(tensor, Handle):
                 held = tensor.held
-                held.is_weight, held.is_frozen, held.leader = True, not tensor.requires_grad, None
+                held.is_weight, held.is_frozen, held.leader = True, not self._is_trained(tensor), None
             elif site.link is not None:
                 copied_weights[tensor.untyped_storage()] = site
             elif copied_weights:
@@ -189,13 +215,17 @@ class Placement:
         for child in children:
             self._inherit(child, site, sites)
 
-    def _should_keep_trained(self, sites: Collection[Move]) -> bool:
+    def _should_keep_trained(self) -> bool:
         if self._mode != "auto":
             return self._mode == "script"
+        return self._are_few_trained() and not self.is_copying_slow
+
+    def _are_few_trained(self) -> bool:
+        """Whether the workers' layers have frozen weights, and no more trained ones than those."""
         sizes = Counter[bool]()
-        for tensor, site in sites:
-            sizes[tensor.requires_grad] += size_of(tensor) if site.link else 0
-        return sizes[True] <= sizes[False] and not self.is_copying_slow
+        for tensor, site in self._sites.values():
+            sizes[self._is_trained(tensor)] += size_of(tensor) if site.link else 0
+        return sizes[True] <= sizes[False] > 0
 
     def site_of_weight(self, tensor: Tensor) -> Site | None:
         """Returns the site of the layers that read it, or None if it is not one of the model's weights."""
@@ -234,7 +264,7 @@ class Placement:
             plan = now if fits and plan.step_s >= _WORTH_MOVING * now.step_s else plan
         self._assign(self._costs, plan)
         self.is_copying_slow = False
-        if self._mode == "auto" and self._should_keep_trained(self._sites.values()):
+        if self._mode == "auto" and self._should_keep_trained():
             self.is_copying_slow = self._copying_s() > _COPYING_SHARE * plan.step_s
         self._apply(model)
         self._reviewed = self._trained()
