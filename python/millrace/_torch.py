@@ -119,6 +119,7 @@ FUNCTION_CLASS = "_forward_cls"
 sequence_number: Callable[[torch.autograd.graph.Node], Callable[[], int]] = attrgetter("_sequence_nr")
 next_sequence_number, is_fwd_grad_enabled = _C._autograd._get_sequence_nr, _C._is_fwd_grad_enabled
 current_graph_task_id, current_autograd_node = _C._current_graph_task_id, _C._current_autograd_node
+set_fwd_grad_enabled = torch.autograd.forward_ad._set_fwd_grad_enabled
 keeps_graph = _C._autograd._get_current_graph_task_keep_graph
 top_saved_tensors_hooks = _C._autograd._top_saved_tensors_default_hooks
 queue_callback = torch.autograd.Variable._execution_engine.queue_callback

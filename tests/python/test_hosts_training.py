@@ -155,6 +155,32 @@ def test_unfreezing_and_a_reference_model():
     assert_same_on_hosts(script)
 
 
+@pytest.mark.parametrize("has_adapters", [True, False])
+def test_freezing_weights_for_some_calls_moves_nothing(fleet, has_adapters):  # noqa: F811
+    def script(wrap):
+        model, epochs = wrap(LanguageModel()), []
+        trained = [
+            p for p in (with_adapters(model) if has_adapters else model).parameters() if p.requires_grad
+        ]
+        optimizer = torch.optim.SGD(trained, 0.1)
+        for step in range(6):
+            frozen = [each for index, each in enumerate(trained) if (index % 3 == 0) == step % 2]
+            for each in trained:
+                each.requires_grad_(has_adapters or all(each is not other for other in frozen))
+            loss = model(tokens())[1].sin().mean()
+            with torch.no_grad():  # as for DPO's reference
+                flags = [each.requires_grad for each in trained]
+                yield model.requires_grad_(False)(tokens())[0]
+                list(map(torch.Tensor.requires_grad_, trained, flags))
+            optimizer.zero_grad()
+            loss.backward()
+            optimizer.step()
+            epochs.append(fleet.epoch)
+        assert len(set(epochs[0 if has_adapters else 2 :])) == 1
+
+    assert_same_on_hosts(script)
+
+
 def printing(block, hidden):
     print(end="")
     return block(hidden)
@@ -180,21 +206,46 @@ class Branching(nn.Module):
         return self.block(x) if x.abs().sum() > 0 else x
 
 
+class ConvertsWithoutGradients(Branching):
+    def forward(self, x):
+        return super().forward(x) if torch.is_grad_enabled() else self.block(x)
+
+
+def twice_with_dropout(block, hidden):
+    return block.dropout(printing(block, block(hidden).sin()))
+
+
+def checkpointed(run, *reentrant):
+    """The last checkpoint is the outermost."""
+    for flag in reentrant:
+        run = functools.partial(checkpoint, run, use_reentrant=flag)
+    return run
+
+
 @in_python
-@pytest.mark.parametrize("converted", ["whole", "blocks", "nothing"])
-def test_checkpointing_repeats_dropout(converted):
-    run = printing if converted == "blocks" else nn.Module.__call__
-    modes = [run] + [functools.partial(checkpoint, run, use_reentrant=flag) for flag in (False, True)]
+@pytest.mark.parametrize(
+    ("run", "around_block", "nested"),
+    [
+        (nn.Module.__call__, None, []),
+        (twice_with_dropout, None, [(False, True), (True, False)]),
+        (nn.Module.__call__, Branching, []),
+        (printing, ConvertsWithoutGradients, [(True, True)]),
+    ],
+    ids=["whole", "blocks", "nothing", "blocks without gradients"],
+)
+def test_checkpointing_repeats_dropout(run, around_block, nested):
     gradients = []
-    for mode in modes[: 2 if converted == "blocks" else 3]:  # in a reentrant one, blocks run in Python
+    for reentrant in [(), (False,), (True,), *nested]:
         torch.manual_seed(0)
-        model = LanguageModel(dropout=0.3, run_block=mode)
-        if converted == "nothing":
-            model.blocks = nn.ModuleList(map(Branching, model.blocks))
+        model = LanguageModel(blocks=3, dropout=0.3, run_block=checkpointed(run, *reentrant))
+        if around_block:
+            model.blocks = nn.ModuleList(map(around_block, model.blocks))
         millrace.parallelize(model, hosts=HOSTS)
-        model(tokens())[0].backward()
+        loss = model(tokens())[0]
+        loss.backward(retain_graph=True)
+        loss.backward()
         gradients.append([each.grad for each in model.parameters()])
-        assert len(remote_sites(gradients[-1])) == 2
+        assert remote_sites(gradients[-1])
         millrace.release(model)
     for other in gradients[1:]:
         torch.testing.assert_close(other, gradients[0])

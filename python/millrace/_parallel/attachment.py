@@ -181,7 +181,8 @@ class _Interceptor:
             return _AS_IT_IS
         around, runtime = python_call.this_thread.call, self.attachment.runtime
         runtime.workers.enter(module)
-        choice = self._choices.next(self._role(around))
+        follows_reentrant = thread.is_inside and around is not None and around.follows_reentrant
+        choice = self._choices.next(self._role(around), follows_reentrant)
         if choice.role is Role.PLAIN:
             return _AS_IT_IS
         runtime.report.is_called = True

@@ -24,6 +24,7 @@ from .report import FASTER_IN_PYTHON, elements
 from .variant import Runtime, is_fatal
 
 _RETIMED_GROWTH = 4  # a call is timed again once its input has grown by this factor
+_IN_FUNCTION = "an autograd.Function calls it; for checkpoints, set use_reentrant=False"
 
 
 class Dispatcher:
@@ -143,19 +144,43 @@ class Dispatcher:
     def _block(
         self, choice: Choice, around: PythonCall, module: Module, args: Args, kwargs: Kwargs
     ) -> object:
+        if choice.is_reentrant and is_in_function():
+            return self._reentrant_block(around, module, args, kwargs)
         if is_in_function() or (distributed.is_in_backward() and not choice.is_repeated):
-            raise InPython("an autograd.Function calls it; for checkpoints, set use_reentrant=False")
+            raise InPython(_IN_FUNCTION)
         follows = any(isinstance(tensor, Placeholder) for tensor in _tensors(args, kwargs))
         follows = follows and not around.surroundings().checkpoints
-        if not follows and not has_matrices(module):
+        if not follows and not has_matrices(module) and not self._is_placed_dropout(module):
             raise InPython("")
         invocation = self._find(module, args, kwargs, around)
-        if invocation.flops:
+        if invocation.flops or self._is_placed_dropout(module):
             return around.run(invocation)
         # An activation, a norm or a lookup is not worth a call, but must not end a chain.
         if follows and (outputs := around.chain.add(invocation, starts=False)) is not None:
             return around.result(invocation, outputs)
         raise InPython("")
+
+    def _is_placed_dropout(self, module: Module) -> bool:
+        """Such a module always runs on the workers, so that its draws do not depend on checkpoints."""
+        is_dropout = isinstance(module, torch.nn.Dropout) and module.training and module.p > 0
+        return is_dropout and self.runtime.layout.is_placed
+
+    def _reentrant_block(self, around: PythonCall, module: Module, args: Args, kwargs: Kwargs) -> object:
+        """Runs the first pass of a block that draws on the workers, so that it draws as without a checkpoint.
+
+        Any other block stays in Python, where its activations need not return to the script.
+        """
+        if not has_matrices(module) and not self._is_placed_dropout(module):
+            raise InPython("")
+        around.flush()
+        invocation = self._find(module, args, kwargs, around)
+        if not invocation.conversion.trace.draws:
+            raise InPython(_IN_FUNCTION)
+        with torch.enable_grad(), _torch.set_fwd_grad_enabled(True):  # the second pass must convert too
+            self._find(module, args, kwargs, around)
+        output = around.run(invocation)
+        around.flush()
+        return output
 
     def _find(self, module: Module, args: Args, kwargs: Kwargs, around: PythonCall | None) -> Invocation:
         """Returns a converted call. Raises ``InPython`` if the layout cannot use it, or Python is faster."""

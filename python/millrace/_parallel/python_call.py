@@ -16,6 +16,7 @@ from .._convert.module import state
 from .chain import Chain
 from .flop_counter import FlopCounter
 from .invocation import Invocation
+from .recomputation import is_in_function
 from .variant import Runtime
 
 _PROPERTIES = "shape ndim dtype device layout requires_grad is_cpu is_cuda is_meta is_nested is_sparse"
@@ -63,6 +64,8 @@ class PythonCall:
     def __init__(self, runtime: Runtime, trains: bool | None, measures: bool) -> None:
         self.runtime, self.chain = runtime, Chain(runtime, trains)
         self.takes_blocks, self.has_blocks = True, False
+        # Whether blocks that draw may use the workers within a reentrant checkpoint that this call opens.
+        self.follows_reentrant = runtime.layout.is_placed and not is_in_function()
         self.context = contextvars.copy_context()
         self._trains, self._first_use = trains, _FirstUse(self.chain)
         self._counter = FlopCounter() if measures else None
