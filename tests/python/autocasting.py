@@ -66,10 +66,19 @@ def sentences():
     return ["".join(f" w{index}" for index in row) + " " for row in rows]
 
 
-def assert_trl_trains_on_two_stages(make_model, make_trainer, steps):
+def sft_trainer(model, **arguments):
+    import datasets
+    import trl
+
+    data = datasets.Dataset.from_dict({"text": sentences()})
+    return trl.SFTTrainer(model, trl.SFTConfig(**arguments), train_dataset=data, processing_class=tokenizer())
+
+
+def assert_trl_trains_on_two_stages(make_model, make_trainer, steps, hosts=None):
     """`make_trainer(model, **arguments)` keeps TRL's default precision and checkpointing.
 
-    The learning rate is 0, so that all runs have the same weights in each step.
+    The learning rate is 0, so that all runs have the same weights in each step. Two `hosts` give
+    three stages, because the first keeps both ends.
     """
     import transformers
 
@@ -82,7 +91,8 @@ def assert_trl_trains_on_two_stages(make_model, make_trainer, steps):
         torch.manual_seed(0)
         model = make_model()
         if side == "ours":
-            parallel = millrace.parallelize(model, parallel={"stages": 2}, verbose=False)
+            layout = {"hosts": hosts} if hosts else {"parallel": {"stages": 2}}
+            parallel = millrace.parallelize(model, **layout, verbose=False)
         arguments = {"output_dir": tempfile.mkdtemp(dir="."), "max_steps": steps, "learning_rate": 0.0}
         arguments |= {"use_cpu": True, "report_to": [], "disable_tqdm": True, "save_strategy": "no"}
         arguments |= {"max_grad_norm": 0.0} | ({"bf16": False} if side == "exact" else {})
@@ -98,4 +108,4 @@ def assert_trl_trains_on_two_stages(make_model, make_trainer, steps):
         assert_as_exact(*gradients)
     explanation = millrace.explain(parallel)
     millrace.release(parallel)
-    assert explanation.stages == 2 and explanation.native_share >= 0.9, explanation
+    assert explanation.stages == 2 + bool(hosts) and explanation.native_share >= 0.9, explanation

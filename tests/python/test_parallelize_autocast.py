@@ -13,8 +13,7 @@ from autocasting import (
     assert_trains_as_pytorch,
     assert_trl_trains_on_two_stages,
     gradient,
-    sentences,
-    tokenizer,
+    sft_trainer,
 )
 from parallelizing import STRICT, Net
 from torch import nn
@@ -282,13 +281,4 @@ def test_microbatches_share_the_casts_of_the_weights():
 
 
 def test_trl_fine_tunes_with_its_defaults():
-    import datasets
-    import trl
-
-    def trainer(model, **arguments):
-        data = datasets.Dataset.from_dict({"text": sentences()})
-        return trl.SFTTrainer(
-            model, trl.SFTConfig(**arguments), train_dataset=data, processing_class=tokenizer()
-        )
-
-    assert_trl_trains_on_two_stages(lambda: ARCHITECTURES["llama"]().model, trainer, steps=3)
+    assert_trl_trains_on_two_stages(lambda: ARCHITECTURES["llama"]().model, sft_trainer, steps=3)

@@ -25,16 +25,17 @@ def llama_with_adapters():
     return peft.get_peft_model(llama(), lora)
 
 
+def dpo_trainer(model, **arguments):
+    data = datasets.Dataset.from_dict({key: sentences() for key in ("prompt", "chosen", "rejected")})
+    settings = trl.DPOConfig(**arguments)
+    return trl.DPOTrainer(model, args=settings, train_dataset=data, processing_class=tokenizer())
+
+
 def test_dpo():
-    def trainer(model, **arguments):
-        data = datasets.Dataset.from_dict({key: sentences() for key in ("prompt", "chosen", "rejected")})
-        settings = trl.DPOConfig(**arguments)
-        return trl.DPOTrainer(model, args=settings, train_dataset=data, processing_class=tokenizer())
-
-    assert_trl_trains_on_two_stages(llama_with_adapters, trainer, steps=4)
+    assert_trl_trains_on_two_stages(llama_with_adapters, dpo_trainer, steps=4)
 
 
-def test_grpo():
+def grpo_trainers():
     completions = []
 
     def reward(completion_ids, **_):
@@ -53,4 +54,8 @@ def test_grpo():
         settings = trl.GRPOConfig(max_completion_length=8, **arguments)
         return SameCompletions(model, reward, settings, train_dataset=data, processing_class=tokenizer())
 
-    assert_trl_trains_on_two_stages(llama, trainer, steps=4)
+    return trainer
+
+
+def test_grpo():
+    assert_trl_trains_on_two_stages(llama, grpo_trainers(), steps=4)

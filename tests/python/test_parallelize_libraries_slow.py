@@ -50,12 +50,24 @@ def lora():
     return peft.LoraConfig(r=4, target_modules="all-linear", task_type="CAUSAL_LM")
 
 
-def transformers_trainer(wrap):
+def gpt2():
+    return ARCHITECTURES["gpt2"]().model
+
+
+def llama():
+    return ARCHITECTURES["llama"]().model
+
+
+def adapted_llama():
+    return peft.get_peft_model(llama(), lora())
+
+
+def transformers_trainer(wrap, make=gpt2):
     data = datasets.Dataset.from_dict(text(42, 9, 0))
     settings = arguments(gradient_accumulation_steps=2, save_steps=12, eval_strategy="steps", eval_steps=10)
     for checkpoint in (None, f"{settings['output_dir']}/checkpoint-12"):
         trainer = transformers.Trainer(
-            wrap(ARCHITECTURES["gpt2"]().model),
+            wrap(make()),
             transformers.TrainingArguments(**settings),
             train_dataset=data,
             eval_dataset=data,
@@ -65,22 +77,22 @@ def transformers_trainer(wrap):
         yield logged(trainer, "loss", "grad_norm", "eval_loss", "eval_largest")
 
 
-def sft_trainer(wrap):
+def sft_trainer(wrap, make=llama, adapter=lora):
     """TRL adds the adapter, after the model is parallelized."""
     data = datasets.Dataset.from_dict({"text": sentences()})
-    model, settings = wrap(ARCHITECTURES["llama"]().model), trl.SFTConfig(**arguments())
+    model, settings = wrap(make()), trl.SFTConfig(**arguments())
     trainer = trl.SFTTrainer(
-        model, settings, train_dataset=data, processing_class=tokenizer(), peft_config=lora()
+        model, settings, train_dataset=data, processing_class=tokenizer(), peft_config=adapter and adapter()
     )
     trainer.train()
     yield logged(trainer, "loss", "entropy", "mean_token_accuracy")
 
 
-def dpo_trainer(wrap):
+def dpo_trainer(wrap, make=adapted_llama, **options):
     data = datasets.Dataset.from_dict({key: sentences() for key in ("prompt", "chosen", "rejected")})
-    model = wrap(peft.get_peft_model(ARCHITECTURES["llama"]().model, lora()))
+    model, settings = wrap(make()), trl.DPOConfig(**arguments())
     trainer = trl.DPOTrainer(
-        model, args=trl.DPOConfig(**arguments()), train_dataset=data, processing_class=tokenizer()
+        model, args=settings, train_dataset=data, processing_class=tokenizer(), **options
     )
     trainer.train()
     yield logged(trainer, "loss", "rewards/margins")
@@ -118,10 +130,10 @@ def lightning_trainer(wrap, **options):
     yield torch.load(trainer.checkpoint_callback.best_model_path)["state_dict"]
 
 
-def accelerate_loop(wrap):
+def accelerate_loop(wrap, make=gpt2, rate=0.1):
     accelerator = accelerate.Accelerator(cpu=True, gradient_accumulation_steps=2)
-    model = wrap(ARCHITECTURES["gpt2"]().model)
-    model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.1, momentum=0.9))
+    model = wrap(make())
+    model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), rate, momentum=0.9))
     folder = Path(tempfile.mkdtemp(dir="."))
     for step in range(2 * STEPS):
         with accelerator.accumulate(model):
@@ -152,7 +164,7 @@ def test_accelerate_saves_every_tensor_from_shared_memory():
 
 def test_trls_head_on_a_vocabulary_of_several_tiles():
     def script(wrap):
-        model = ARCHITECTURES["gpt2"]().model
+        model = gpt2()
         model.resize_token_embeddings(50257, mean_resizing=False)
         trl.trainer.utils.add_fused_lm_head(wrap(model), outputs=("log_probs", "entropy", "is_top1"))
         for seed in range(2):
