@@ -45,6 +45,7 @@ nav:
       - index.md
       - install.md
       - tutorial.md
+      - hosts.md
       - choosing.md
       - migrating.md
   - Guide:

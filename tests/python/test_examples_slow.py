@@ -8,6 +8,7 @@ import wave
 from pathlib import Path
 
 import pytest
+import safetensors.torch
 import timm
 import torch
 from example_versions import each_version
@@ -42,10 +43,21 @@ def accuracy_in(output):
     return float(re.search(r"test accuracy: (\S+)%", output)[1]) / 100
 
 
-@pytest.mark.parametrize("options", ["", ", processes=2"])
+def first_script_of(page):
+    return re.search(r"```python\n(.*?)```", (ROOT / page).read_text(), re.S)[1]
+
+
+def test_the_script_for_two_hosts():
+    script = first_script_of("docs/hosts.md").replace("max_steps=10", "max_steps=2")
+    Path("tune.py").write_text(script + "assert millrace.explain(model).stages == 3")
+    run("-m", "millrace", "run", "--processes", "2", "tune.py")
+    adapter = safetensors.torch.load_file("adapter/adapter_model.safetensors")
+    assert all(each.any() for each in adapter.values())
+
+
+@pytest.mark.parametrize("options", ["", ", processes=2", ", hosts=['localhost'] * 2"])
 def test_the_readme_example(options):
-    script = re.search(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.S)[1]
-    script = script.replace("parallelize(model)", f"parallelize(model{options})")
+    script = first_script_of("README.md").replace("parallelize(model)", f"parallelize(model{options})")
     Path("readme.py").write_text(script + "assert millrace.explain(model).native_share == 1")
     run("readme.py")
     tuned = AutoModelForCausalLM.from_pretrained("tuned")
