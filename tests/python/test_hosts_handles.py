@@ -5,9 +5,10 @@ import pickle
 
 import pytest
 import torch
-from hosting import HOSTS, LanguageModel, fleet, remote_sites, tokens  # noqa: F401
+from hosting import HOSTS, LanguageModel, fleet, remote_sites, tokens, train_step  # noqa: F401
 from torch import nn
 from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
 
 import millrace
 from millrace._remote import moves
@@ -59,6 +60,17 @@ def differentiated(a, b):
     return a.grad, recurrent.weight_ih_l0.grad
 
 
+def unusual_views_and_scalars(a, b):
+    copy.copy(a).add_(1)
+    b[0].view(torch.float8_e4m3fn).zero_()
+    sizes = [len(torch.arange(0.0, end, out=a.new_empty(3))) for end in (3.0, 5.0)]
+    counts, quotients = a.long(), []
+    for dtype in (torch.float64, torch.float32):
+        torch.set_default_dtype(dtype)
+        quotients.append(counts / 3)
+    return a + 2**63, b * 1, sizes, quotients
+
+
 CASES = {
     "across sites": lambda a, b: (a @ b.T + torch.ones(3), torch.cat([a, b]), torch.where(a > 0, b, 1.5)),
     "several results": lambda a, b: (*a.max(1), *a.sort(0), *torch.linalg.qr(a), *a.chunk(2, 1)),
@@ -84,11 +96,20 @@ CASES = {
     "the script's tensor": lambda a, b: (torch.ones(3, 4).add_(a), torch.zeros(4).copy_(b[0])),
     **{
         each.__name__: each
-        for each in (written_through_views, changed_views, normalized, assigned, unscaled, differentiated)
+        for each in (
+            written_through_views,
+            changed_views,
+            normalized,
+            assigned,
+            unscaled,
+            differentiated,
+            unusual_views_and_scalars,
+        )
     },
 }
 
 
+@pytest.mark.filterwarnings("ignore:.*(out tensor|was resized)")
 @pytest.mark.parametrize("case", CASES)
 def test_same_as_plain(fleet, case):  # noqa: F811
     millrace.release(millrace.parallelize(nn.Linear(1, 1), hosts=HOSTS))
@@ -111,7 +132,49 @@ def test_errors_are_pytorchs(fleet):  # noqa: F811
         result.tolist()
     with pytest.raises(ValueError, match="read-only"):
         a.numpy()[0] = 1
+    with pytest.raises(RuntimeError, match="conjugate view"):
+        torch.view_as_complex(a.view(-1, 2)).conj().zero_()
     assert a.sum().isfinite()
+    model = millrace.parallelize(LanguageModel(), hosts=HOSTS)
+    next(each for each in model.parameters() if remote_sites([each])).data.index_fill_(
+        0, torch.tensor([99]), 0
+    )
+    with pytest.raises(IndexError, match="earlier operator"):
+        model(tokens())
+    model(tokens())
+    assert millrace.explain(model).native_share == 1
+    millrace.release(model)
+
+
+def test_a_checkpointed_function_draws_where_it_drew_before(fleet):  # noqa: F811
+    weight, head = on_worker(fleet, nn.Parameter(torch.eye(16))), nn.Parameter(torch.eye(16))
+    weight.held.is_weight, x = True, torch.ones(16, 16, requires_grad=True)
+    y = checkpoint(lambda x, hidden: F.dropout(x + hidden.sin()), x, x.detach() @ weight, use_reentrant=False)
+    (y @ head).sum().backward()
+    assert x.grad.bool().equal(y.bool())
+
+
+def test_deferred_logits_outlive_a_release(fleet, monkeypatch):  # noqa: F811
+    monkeypatch.setattr("millrace._parallel.deferred.LEAST_FLOPS", 0)
+    model, batch = LanguageModel(), tokens()
+    expected = model(batch)[1]
+    loss, logits = millrace.parallelize(model, hosts=HOSTS)(batch)
+    loss.backward()
+    millrace.release(model)
+    torch.optim.SGD(model.parameters(), 1).step()
+    torch.testing.assert_close(logits + 0, expected)
+
+
+def test_a_numpy_array_keeps_its_weight_in_the_script(fleet):  # noqa: F811
+    model = LanguageModel()
+    arrays = [each.detach().numpy() for each in model.parameters()]
+    with pytest.warns(UserWarning, match="stay in the script's memory"):
+        millrace.parallelize(model, hosts=HOSTS)
+    train_step(model, torch.optim.SGD(model.parameters(), 0.1))
+    torch.testing.assert_close(
+        list(map(torch.from_numpy, arrays)), [each.data for each in model.parameters()]
+    )
+    millrace.release(model)
 
 
 def test_random_operators_follow_the_scripts_generator(fleet):  # noqa: F811
@@ -147,7 +210,7 @@ def test_views_of_one_buffer_stay_in_the_script(fleet):  # noqa: F811
     flat = nn.utils.parameters_to_vector(model.parameters()).detach()
     nn.utils.vector_to_parameters(flat, model.parameters())
     plain, batch = copy.deepcopy(model), tokens()
-    with pytest.warns(UserWarning, match="views of a larger tensor"):
+    with pytest.warns(UserWarning, match="a larger tensor"):
         millrace.parallelize(model, hosts=HOSTS)
     torch.testing.assert_close(model(batch)[0], plain(batch)[0])
     flat.mul_(0.5)

@@ -1,6 +1,7 @@
 """What happens when a worker ends, and what ends the workers."""
 
 import gc
+import signal
 
 import pytest
 import torch
@@ -8,6 +9,7 @@ from hosting import (
     HOSTS,
     LanguageModel,
     assert_same_on_hosts,
+    fleet_of,
     kill_worker,
     remote_sites,
     tokens,
@@ -17,8 +19,9 @@ from hosting import (
 )
 
 import millrace
+from millrace._remote import moves
 
-pytestmark = pytest.mark.filterwarnings("ignore:millrace. lost the worker")
+pytestmark = pytest.mark.filterwarnings("ignore:millrace. lost the worker", "error:millrace. some weights")
 
 
 def test_adapters_train_on_without_any_worker():
@@ -41,6 +44,23 @@ def test_adapters_train_on_without_any_worker():
 
     with pytest.warns(UserWarning, match=r"lost the worker on localhost \(process \d\)"):
         assert_same_on_hosts(script)
+
+
+def test_an_operator_runs_once_although_the_workers_regroup_and_ctrl_c_arrives(monkeypatch):
+    model = millrace.parallelize(LanguageModel(), hosts=HOSTS)
+    fleet, counts = fleet_of(model), torch.zeros(4, 3)
+    moves.move(fleet, [moves.Move(counts, fleet.sites[1])])
+    assert counts.add_(1).sum() == 12
+    kill_worker(1)
+    with pytest.raises(millrace.Error):  # until the script's connection has noticed
+        while True:
+            fleet.job.receive(1, 1)
+    rejoin = fleet.links[0].rejoin
+    monkeypatch.setattr(fleet.links[0], "rejoin", lambda to: (signal.raise_signal(signal.SIGINT), rejoin(to)))
+    with pytest.raises(KeyboardInterrupt):
+        counts.add_(1).tolist()
+    assert counts.add_(1).sum() == 36 and model(tokens())[0].isfinite()
+    millrace.release(model)
 
 
 def test_a_lost_trained_weight_raises_and_never_gives_old_values():

@@ -24,7 +24,7 @@ from .._convert.module import autocast
 from .._errors import Error
 from .._mapped import in_foreign_memory
 from .._remote.handle import Handle
-from .._remote.tensor import Preserved
+from .._remote.tensor import Preserved, fetched
 from .workers import Workers
 
 LEAST_FLOPS = 1 << 28  # of a forward pass; a smaller one would not repay a second program
@@ -79,7 +79,7 @@ class Deferral:
         tensors: dict[str, Tensor],
         forward: Forward,
     ) -> dict[Value, Tensor]:
-        repetition = _Repetition(tensors, forward)
+        repetition = _Repetition(tensors, forward, self._workers)
         self._pending.add(repetition)
 
         def deferred(index: int, value: Value) -> Tensor:
@@ -115,14 +115,15 @@ def _split(tensors: dict[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, Han
 class _Repetition:
     """Repeats a call's forward pass with the weights of that time. Only deferred outputs keep it alive."""
 
-    def __init__(self, tensors: dict[str, Tensor], forward: Forward) -> None:
+    def __init__(self, tensors: dict[str, Tensor], forward: Forward, workers: Workers) -> None:
         tensors, handles = _split(tensors)
         self._preserved = Preserved(handles)
         self._tensors = tensors = tensors | {
             name: tensors[name].clone() for name in in_foreign_memory(tensors)
         }
         self._snapshot: _native.Snapshot | None = _native.Snapshot(tensors)
-        self._forward, self._outputs, self._lock = forward, list[Tensor](), threading.Lock()
+        self._forward, self._outputs, self._workers = forward, list[Tensor](), workers
+        self._lock = workers.lock if handles else threading.RLock()  # handles would take the former anyway
 
     @property
     def is_pending(self) -> bool:
@@ -136,8 +137,8 @@ class _Repetition:
                 except Error as error:
                     message = f"cannot compute an output of an earlier call: {error.message}"
                     raise Error(f"{message}; read the output before that", code=error.code) from None
-                self._outputs, self._snapshot, self._tensors = self._forward(tensors), None, {}
-                self._preserved = Preserved({})
+                self._outputs = self._workers.repeating(lambda: list(map(fetched, self._forward(tensors))))
+                self._snapshot, self._tensors, self._preserved = None, {}, Preserved({})
         return self._outputs
 
 

@@ -208,7 +208,7 @@ class PlacedWorkers(Workers):
             placement.planner.memory_bytes,
             itertools.groupby(placement.layer_names, lambda pair: pair[0]),
         )
-        spans = [(site, span([name for _, name in run])) for site, run in runs]
+        spans = [(site, span([_layer_title(name) for _, name in run])) for site, run in runs]
         for site, needed in plan.needed_bytes.items():
             layers = " and ".join(text for own, text in spans if own is site) or "no layers"
             text = f"{site.name}: {layers}; {byte_count(needed)} of {byte_count(memory[site])}"
@@ -275,3 +275,8 @@ class PlacedWorkers(Workers):
         """The workers end once no handle needs them."""
         super().close()
         self.placement.close()
+
+
+def _layer_title(name: str) -> str:
+    """A layer that starts in the model's own code, as a loss does, is called "model"."""
+    return "(its own code)" if name == "model" else name

@@ -101,6 +101,10 @@ class PlacedProgram:
     def is_usable(self) -> bool:
         return self._epoch == self.fleet.epoch
 
+    def check_usable(self) -> None:
+        if not self.is_usable:
+            raise Regrouped("the workers have regrouped", code="peer-lost")
+
     def start(
         self, tensors: dict[str, Tensor], inputs: list[Tensor], seed: int, max_filled: int | None
     ) -> "PlacedCall":
@@ -140,6 +144,7 @@ class PlacedCall:
                 fleet, program.first_sites[link], [inputs[index] for index in read], keeps=False
             )
             refs = {index: each.ref for index, each in zip(read, sent, strict=True)}
+            program.check_usable()
             link.queue(
                 {
                     "do": "call",
@@ -161,8 +166,7 @@ class PlacedCall:
             [None if each is None else operands_at(fleet, last, [each], keeps=False)[0] for each in part]
             for part in (gradients if last.link else ())
         ]
-        if not program.is_usable:
-            raise Regrouped("the workers have regrouped", code="peer-lost")
+        program.check_usable()
         runs: dict[WorkerLink, Command] = {}
         for link in program.links:
             link.flush()

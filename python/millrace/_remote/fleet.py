@@ -2,6 +2,7 @@
 
 import atexit
 import builtins
+import contextlib
 import itertools
 import json
 import os
@@ -18,6 +19,7 @@ from torch import Tensor
 from .. import _native
 from .._errors import Error, is_process_loss, warn
 from .._hosts import StartedHosts
+from .._signals import on_stop_signal
 from .link import Command, WorkerLink
 
 _SIGNAL_S = 0.2  # between the moments at which a wait lets Python handle Ctrl-C
@@ -51,7 +53,7 @@ class Reply(NamedTuple):
 
 
 class Regrouped(Error):
-    """The workers have regrouped after a failure, so what was waited for has to be asked again."""
+    """Something was lost when the workers regrouped after a failure. Computing it again may succeed."""
 
 
 class Fleet:
@@ -101,7 +103,8 @@ class Fleet:
         if link.is_batch_full:
             link.flush()
             if link.is_far_ahead:
-                self.ask(link)
+                with contextlib.suppress(Regrouped):  # whoever reads a result finds that it is lost
+                    self.ask(link)
 
     def ask(self, link: WorkerLink, *commands: Command) -> Reply:
         """Returns the commands' answers, once the worker has run all that is queued."""
@@ -121,13 +124,15 @@ class Fleet:
             try:
                 message = None if link.is_lost else self.job.receive(link.process, _SIGNAL_S)
             except Error as error:
-                raise self.regroup(error) from None
+                failure, message = self.regroup(error), None
+                if not (isinstance(failure, Regrouped) and link.can_repeat_request):
+                    raise failure from None
             if link.is_lost:
                 raise Regrouped(f"{link.name} was lost", code="peer-lost")
             if message is None:
                 continue
             header = json.loads(message[0])
-            is_awaited = header["number"] == link.last_batch
+            is_awaited = header["number"] == link.awaited
             if is_awaited:
                 link.confirm()
             if not is_awaited or "error" in header:  # as after Ctrl-C, nobody takes its results
@@ -140,16 +145,30 @@ class Fleet:
         raise Error(text, code="timeout", key="parallel.timeout_s")
 
     def notice_losses(self) -> None:
-        """Regroups if a worker has failed since the last wait."""
+        """Regroups if a worker has failed since the last wait, and raises the error of a queued operator."""
         try:
             self.job.check()
         except Error as error:
             self.regroup(error)
+        busy = [link for link in self.links if link.may_have_failed and not link.is_lost]
+        for link in busy:
+            self.start_asking(link)
+        for link in busy:
+            with contextlib.suppress(Regrouped):
+                self.reply(link)
 
     def regroup(self, error: Error) -> Error:
         """Goes on with the workers that are left. Returns what to raise in place of ``error``."""
         if not is_process_loss(error):
             return error
+        signals: list[BaseException] = []
+        with on_stop_signal(signals.append):  # the links must get their new numbers
+            failure = self._regroup(error)
+        if signals:
+            raise signals[0]
+        return failure
+
+    def _regroup(self, error: Error) -> Error:
         lost, cause = self.job.regroup()
         newly_lost = [link for link in self.links if link.first_process in lost and not link.is_lost]
         for link in newly_lost:

@@ -38,9 +38,10 @@ class WorkerLink:
         self._job, self._generation = job, 0
         self._commands: list[Command] = []
         self._payload: list[bytes] = []
-        self._batches: list[bytes] = []
+        self._batches: list[tuple[int, bytes]] = []
         self._queued_bytes = self._kept_bytes = self._sent = 0
-        self.last_batch = 0
+        self._last_batch = self.awaited = 0  # the second is the last that wants a reply
+        self.may_have_failed = False  # whether an operator has been queued since then
 
     def queue(self, command: Command, payload: bytes | None = None) -> None:
         self._queue_forgotten()
@@ -68,33 +69,37 @@ class WorkerLink:
     def _close_batch(self, wants_reply: bool) -> None:
         """Turns the queued commands into the next batch, which is not sent yet."""
         self._queue_forgotten()
-        number = self.last_batch + 1
+        number = self._last_batch + 1
         batch = encode_batch(number, self._generation, wants_reply, self._commands, self._payload)
+        batches = [*self._batches, (number, batch)]
         # One statement, which Ctrl-C cannot divide.
-        self._commands, self._payload, self._batches, self.last_batch = (
-            [],
-            [],
-            [*self._batches, batch],
-            number,
-        )
+        self._commands, self._payload, self._batches, self._last_batch = [], [], batches, number
+        if wants_reply:
+            self.awaited, self.may_have_failed = number, False
         self._queued_bytes, self._kept_bytes = 0, self._kept_bytes + len(batch)
 
     def flush(self, wants_reply: bool = False) -> None:
         if wants_reply or self._commands or self.forgotten:
             self._close_batch(wants_reply)
         while self._sent < len(self._batches) and not self.is_lost:
-            self._job.send(self.process, self._batches[self._sent])
+            self._job.send(self.process, self._batches[self._sent][1])
             self._sent += 1
 
     def single_request(self, command: Command) -> bytes:
         """Returns a batch for the caller to send, after a ``flush``. It is never sent again."""
-        self.last_batch += 1
-        return encode_batch(self.last_batch, self._generation, True, [command], [])
+        self._last_batch = self.awaited = self._last_batch + 1
+        return encode_batch(self.awaited, self._generation, True, [command], [])
+
+    @property
+    def can_repeat_request(self) -> bool:
+        return any(number == self.awaited for number, _ in self._batches)
 
     def confirm(self) -> None:
-        """Call it when the last batch has been answered."""
-        self._batches, self._kept_bytes, self._sent = [], 0, 0
+        """Call it when the awaited batch has been answered."""
+        later = [each for each in self._batches if each[0] > self.awaited]
+        self._batches, self._kept_bytes, self._sent = later, 0, 0
 
     def rejoin(self, process: int) -> None:
+        self._close_batch(False)  # its programs and calls belong to the old generation
         self.process, self._generation, self._sent = process, self._generation + 1, 0
         self.flush()

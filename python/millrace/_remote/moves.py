@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from .. import _torch
+from .._mapped import in_foreign_memory
 from .fleet import Fleet, Site
 from .handle import DTYPE_NAMES, Handle, View, bytes_of, site_of
 from .operators import accumulators
@@ -33,7 +34,7 @@ def can_move(tensor: Tensor) -> bool:
 
 
 def move(fleet: Fleet, moves: Sequence[Move]) -> list[Tensor]:
-    """Returns the tensors that cannot leave the script, because a larger one of its tensors contains them.
+    """Returns the tensors that cannot leave the script, because a larger tensor or an array shares them.
 
     Nothing is sent yet. A handle that comes to the script becomes an ordinary tensor.
     """
@@ -41,7 +42,8 @@ def move(fleet: Fleet, moves: Sequence[Move]) -> list[Tensor]:
         leaving = []
         for tensor, site in moves:
             if isinstance(tensor, Handle):
-                _move_handle(tensor, site)
+                own = tensor.held.fleet
+                _move_handle(tensor, site if own is fleet else own.home)
             if not isinstance(tensor, Handle):
                 leaving += [Move(tensor, site)] if site.link is not None else []
                 if site.link is None and tensor.device != site.device:
@@ -85,6 +87,8 @@ def _leave(fleet: Fleet, tensor: Tensor, site: Site, aliases: dict[int, list[Ten
     others = (each for each in aliases[_torch.storage_id(tensor)] if not isinstance(each, Handle))
     views = [(each, View.of(each)) for each in (tensor, *(each for each in others if each is not tensor))]
     views = [(each, view) for each, view in views if view.begin < own.end and own.begin < view.end]
+    if any(view.dtype == own.dtype for _, view in views[1:]) and in_foreign_memory({"": tensor}):
+        return False  # that alias may be the base of a NumPy array
     for each, view in views:
         is_inside = own.begin <= view.begin and view.end <= own.end
         if not is_inside or not can_move(each) or own.begin % view.dtype.itemsize:

@@ -1,6 +1,7 @@
 """Brings tensors to a worker's site, for an operator or a call."""
 
 import weakref
+from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -9,10 +10,12 @@ from torch import Tensor
 
 from .. import _native
 from .fleet import Fleet, Site
-from .handle import Handle, Ref, View, bytes_of
+from .handle import DTYPE_NAMES, Handle, Ref, View, bytes_of
+from .sites import copied_weights
 from .storage import RemoteStorage, fetch, upload
 
 _LEAST_KEPT_BYTES = 1 << 10  # a smaller tensor is sent each time
+_RECENT_COPIES, _RECENT_BYTES = 256, 32 << 20  # of tensors other than weights, such as a mask
 
 
 class Operand(NamedTuple):
@@ -27,6 +30,7 @@ class Operand(NamedTuple):
 # The workers' copies of the script's tensors, with the checksum of each. Writes through `.data` or NumPy
 # leave no other trace.
 _copies = weakref.WeakKeyDictionary[torch.UntypedStorage, dict[Site, tuple[str, RemoteStorage]]]()
+_recent = deque[tuple["weakref.ref[torch.UntypedStorage]", Site, int]]()
 
 
 def operands_at(fleet: Fleet, site: Site, tensors: Sequence[Tensor], keeps: bool = True) -> list[Operand]:
@@ -54,7 +58,7 @@ def current_values(tensors: Sequence[Tensor]) -> list[Tensor]:
 
 def _is_small_part(tensor: Tensor) -> bool:
     """Whether to copy a handle on its worker, instead of fetching all of its storage."""
-    if not isinstance(tensor, Handle) or tensor.held.copy is not None:
+    if not isinstance(tensor, Handle) or tensor.held.copy is not None or tensor.dtype not in DTYPE_NAMES:
         return False
     return 4 * tensor.numel() * tensor.element_size() + (64 << 10) < tensor.held.size
 
@@ -72,7 +76,17 @@ def _copy_at(fleet: Fleet, site: Site, tensor: Tensor, keeps: bool) -> Operand:
         upload([held])
         if checksum:
             _copies.setdefault(memory, {})[site] = checksum, held
+            if memory not in copied_weights:
+                _limit_copies(memory, site, held.size)
     return Operand(held, View.of(tensor))
+
+
+def _limit_copies(memory: torch.UntypedStorage, site: Site, size: int) -> None:
+    _recent.append((weakref.ref(memory), site, size))
+    while len(_recent) > _RECENT_COPIES or sum(size for *_, size in _recent) > _RECENT_BYTES:
+        reference, site, _ = _recent.popleft()
+        if (oldest := reference()) is not None:
+            _copies[oldest].pop(site, None)
 
 
 def forget_copies(fleet: Fleet) -> None:

@@ -11,16 +11,17 @@ from torch import Tensor
 
 from .. import _torch
 from .._convert.ir.graph import aten, encode_argument, invoke, map_leaves
+from .._mapped import in_foreign_memory
 from . import files
 from .fleet import Fleet, Regrouped, Site
 from .handle import DTYPE_NAMES, Handle, View, bytes_of, site_of
 from .link import WorkerLink
 from .operands import Operand, current_values, operands_at
 from .results import OperatorInfo, Predicted, Prediction, info_of, on_meta, predict, tensors_in
-from .sites import choose_site, size_of
-from .storage import RemoteStorage, fetch, upload
+from .sites import choose_site, latest_origin, size_of
+from .storage import Origin, RemoteStorage, fetch, upload
 
-# A handle has no flags for these views.
+# A handle has no flags for these views, so they become read-only copies.
 _REPLACED = {aten._conj.default: aten._conj_physical.default, aten._neg_view.default: aten.neg.default}
 
 # The script's memory into which operators have accumulated a worker's weight, as for a moving average: how
@@ -31,7 +32,12 @@ accumulators = weakref.WeakKeyDictionary[torch.UntypedStorage, tuple[int, "weakr
 def dispatch(op: _torch.OpOverload, args: Sequence[Any], kwargs: Mapping[str, object]) -> object:
     if op is aten.detach.default:
         return _alias(args[0], View.of(args[0]))
-    info = info_of(_REPLACED.get(op, op))
+    if op in _REPLACED:
+        result = _REPLACED[op](args[0])
+        if isinstance(result, Handle):
+            result.held.is_read_only = True
+        return result
+    info = info_of(op)
     values = info.bind(args, kwargs)
     return _run_listwise(info, values) if info.is_listwise else _Operation(info, values).run()
 
@@ -83,13 +89,15 @@ class _Operation:
                 return self._returned(prediction, itertools.repeat(None))
             try:
                 return self._compute(prediction, site)
-            except Regrouped:  # the operands say whether anything is lost
+            except Regrouped:  # its worker was lost, so it has not run; the operands may be lost too
                 return self._compute(prediction, None)
 
     def _compute(self, prediction: Prediction | None, site: Site | None) -> object:
         info, tensors = self._info, self._tensors
         site = site if site and not site.is_lost else choose_site(self._fleet, tensors, self._written)
         can_go = info.runs_on_workers and all(each.dtype in DTYPE_NAMES for each in tensors)
+        if torch.get_default_dtype() is not torch.float32:  # the workers', which integers are divided in
+            can_go = can_go and any(each.is_floating_point() or each.is_complex() for each in tensors)
         if site.link is None or not can_go:
             return self._run_here()
         is_loading = info.op is aten.copy_.default and not isinstance(tensors[-1], Handle)
@@ -135,13 +143,18 @@ class _Operation:
                 each.held.before_write()
         command = {"do": "op", "op": info.name, "in": refs, "device": site.index} | self._arguments()
         made: list[Any]
+        origin = latest_origin(tensors)
         if prediction is not None and self._is_confirmed(prediction):
-            made = [self._new_handle(site, each) for each in prediction.tensors]
+            made = [self._new_handle(site, each, origin) for each in prediction.tensors]
             outputs = [None if each is None else View.of(each).ref(each.held.number) for each in made]
+            link.may_have_failed = True
             fleet.send(link, command | {"out": outputs})
         else:
             (found,) = fleet.ask(link, command).answers
             made = [ref and self._first.from_worker(fleet, site, ref) for ref in found]
+            for each in made:
+                if each is not None:
+                    each.held.origin = origin
             prediction = self._confirm(prediction, made)
         if (info.ignores_values or info.is_copy) and made[0] is not None:
             made[0].held.follow(self._first.held)
@@ -179,10 +192,10 @@ class _Operation:
             fields["seed"] = int(torch.randint(1 << 62, (), generator=generator, device=device))
         return fields
 
-    def _new_handle(self, site: Site, predicted: Predicted | None) -> Handle | None:
+    def _new_handle(self, site: Site, predicted: Predicted | None, origin: Origin) -> Handle | None:
         if predicted is None or predicted.operand is not None:
             return None
-        held = RemoteStorage(self._fleet, site, predicted.view.end)
+        held = RemoteStorage(self._fleet, site, predicted.view.end, origin)
         held.number = next(self._fleet.numbers)
         return self._first.create(held, predicted.view)
 
@@ -258,7 +271,8 @@ class _Operation:
             for target, source in zip(targets, sources, strict=True):
                 if not isinstance(source, Handle) or isinstance(target, Handle) or not source.held.is_weight:
                     continue
-                if _torch.has_storage(target) and size_of(target) == source.held.size:
+                is_own = _torch.has_storage(target) and not in_foreign_memory({"": target})
+                if is_own and size_of(target) == source.held.size:
                     count, _ = accumulators.get(target.untyped_storage(), (0, None))
                     accumulators[target.untyped_storage()] = count + 1, weakref.ref(source.held)
 

@@ -186,7 +186,7 @@ class Placement:
                 if not self._pinned:
                     warn(
                         "millrace: some weights stay in the script's memory and are copied in every call, "
-                        "because they are views of a larger tensor that the script holds"
+                        "because a larger tensor or a NumPy array shares that memory"
                     )
                 self._pinned.add(_torch.storage_id(tensor))
             fleet.epoch += 1

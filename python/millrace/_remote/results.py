@@ -42,7 +42,7 @@ class OperatorInfo:
         self.is_random = torch.Tag.nondeterministic_seeded in op.tags
         self.ignores_values = name.endswith("_like") or name.startswith("new_")
         self.is_copy = name in ("clone", "_to_copy")
-        self.ignores_floats = bool(self.written) or torch.Tag.pointwise in op.tags
+        self.ignores_floats = name.endswith("_") or self.is_listwise or torch.Tag.pointwise in op.tags
         self.checked: dict[Hashable, bool] = {}  # whether a worker has confirmed a prediction, by dtypes
 
     def bind(self, args: Sequence[object], kwargs: Mapping[str, object]) -> list[Any]:
@@ -87,7 +87,7 @@ _predictions: dict[Hashable, Prediction | None] = {}
 
 def predict(info: OperatorInfo, values: list[Any], tensors: Sequence[Tensor]) -> Prediction | None:
     """Returns None if the results depend on values, or if the call is wrong or changes an operand's shape."""
-    key = (info, *(_key(value, info.ignores_floats) for value in values))
+    key = (info, torch.get_default_dtype(), *(_key(value, info.ignores_floats) for value in values))
     if key not in _predictions:
         if len(_predictions) >= _MAX_PREDICTIONS:
             _predictions.clear()
@@ -124,6 +124,8 @@ def _predict(info: OperatorInfo, values: list[Any], tensors: Sequence[Tensor]) -
             return metas[-1]
         if isinstance(leaf, torch.device):
             return torch.device("meta")
+        if isinstance(leaf, int) and not -(1 << 63) <= leaf < 1 << 63:  # no message can hold it
+            raise OverflowError
         return None if isinstance(leaf, torch.Generator) else leaf
 
     found = invoke(info.op, map_leaves(values, argument))
@@ -134,9 +136,11 @@ def _predict(info: OperatorInfo, values: list[Any], tensors: Sequence[Tensor]) -
     def described(leaf: object) -> object:
         if not isinstance(leaf, Tensor):
             return leaf
-        if leaf.dtype not in DTYPE_NAMES or leaf.layout != torch.strided or not leaf.is_meta:
+        if leaf.layout != torch.strided or not leaf.is_meta:
             raise NotImplementedError
         if (operand := operands.get(_torch.storage_id(leaf))) is None:
+            if leaf.dtype not in DTYPE_NAMES:
+                raise NotImplementedError
             return Predicted(View.of(torch.empty_like(leaf)), None)
         if leaf.is_conj() or leaf.is_neg():
             raise NotImplementedError

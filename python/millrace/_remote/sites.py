@@ -10,6 +10,7 @@ from torch import Tensor
 from .. import _torch
 from .fleet import Fleet, Site
 from .handle import Handle, site_of
+from .storage import Origin
 
 _COMPARABLE = 8  # the ratio of bytes within which operands count as equally large
 
@@ -36,7 +37,8 @@ def choose_site(fleet: Fleet, tensors: Sequence[Tensor], written: Sequence[Tenso
     """Returns the site of a written operand, else that of a weight, else where most of the bytes are.
 
     Of sites with about as many bytes it prefers that of the latest weight, so that a residual connection
-    follows the activations to the next host.
+    follows the activations to the next host. Between the script and a worker, that choice is made only once
+    for handles of one origin: their random draws differ, and activation checkpointing must repeat them.
     """
     if written:
         return site_of(max(written, key=size_of), fleet)
@@ -50,5 +52,21 @@ def choose_site(fleet: Fleet, tensors: Sequence[Tensor], written: Sequence[Tenso
         return next(iter(sizes))
     if all(tensor.numel() == 1 for tensor in tensors):  # such as the norms of gradients
         return fleet.home
-    site, most = sizes.most_common(1)[0]
-    return fleet.current if _COMPARABLE * sizes[fleet.current] >= most > 0 else site
+    most = max(sizes.values())
+    close = [each for each, size in sizes.most_common() if _COMPARABLE * size >= most]
+    if fleet.home in close and len(close) > 1:
+        origin = latest_origin(tensors)
+        if origin.joins_script is None:
+            origin.joins_script = fleet.current is fleet.home
+        if origin.joins_script:
+            return fleet.home
+        close.remove(fleet.home)
+    return fleet.current if fleet.current in close else close[0]
+
+
+def latest_origin(tensors: Sequence[Tensor]) -> Origin:
+    """Returns the origin for the results of an operator on these, of which one is a handle."""
+    storages = [each.held for each in tensors if isinstance(each, Handle)]
+    if any(each.is_weight or each.leader is not None for each in storages):
+        return Origin()
+    return max((each.origin for each in storages), key=lambda origin: origin.number)

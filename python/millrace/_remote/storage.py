@@ -11,7 +11,6 @@ import torch
 from torch import Tensor
 
 from .. import _native
-from .._errors import Error
 from . import files
 from .fleet import Fleet, Regrouped, Site
 from .link import WorkerLink
@@ -25,6 +24,16 @@ Progress = Callable[[Site, int, int, int], None]  # the bytes sent, those that w
 
 class WriteWatcher(Protocol):
     def before_write(self, storage: "RemoteStorage") -> None: ...
+
+
+class Origin:
+    """Marks the results of one operator on weights, and what is computed from them without other weights."""
+
+    _numbers = itertools.count()
+
+    def __init__(self) -> None:
+        self.number = next(self._numbers)
+        self.joins_script: bool | None = None  # see `sites`
 
 
 class RemoteStorage:
@@ -41,12 +50,12 @@ class RemoteStorage:
     number = writes = 0
     is_weight = is_frozen = False
     is_copy_shared = False  # with a clone
-    was_cloned = False
+    was_cloned = is_read_only = False
     _followers: "weakref.WeakSet[RemoteStorage] | None" = None
     _watchers: "weakref.WeakSet[WriteWatcher] | None" = None
 
-    def __init__(self, fleet: Fleet, site: Site, size: int) -> None:
-        self.fleet, self.site, self.size = fleet, site, size
+    def __init__(self, fleet: Fleet, site: Site, size: int, origin: Origin | None = None) -> None:
+        self.fleet, self.site, self.size, self.origin = fleet, site, size, origin or Origin()
         _storages.add(self)
 
     def __del__(self) -> None:
@@ -69,7 +78,7 @@ class RemoteStorage:
 
     def check(self) -> None:
         if self.is_lost:
-            raise Error(
+            raise Regrouped(
                 f"the only copy of a tensor was on {self.site.name}, which was lost; start again from a "
                 "checkpoint. Training continues after such a loss if the trained weights stay with the "
                 'script, as with train={"trained_weights": "script"}',
@@ -91,14 +100,19 @@ class RemoteStorage:
         self._watchers.add(watcher)
 
     def _tell_watchers(self) -> None:
-        self.writes += 1
         watchers, self._watchers = self._watchers, None
         for watcher in watchers or ():
             watcher.before_write(self)
 
+    def _count_write(self) -> None:
+        if self.is_read_only:
+            raise RuntimeError("cannot write through a conjugate view of a tensor that a worker holds")
+        self.writes += 1
+        self._tell_watchers()
+
     def before_write(self) -> None:
         """Call it before the memory at its site is written. A worker must have the values."""
-        self._tell_watchers()
+        self._count_write()
         if self.site.link is not None:
             self.copy = None
         elif self.is_copy_shared and self.copy is not None:
@@ -107,7 +121,7 @@ class RemoteStorage:
 
     def replace(self, values: Tensor) -> None:
         """Takes these bytes as its new values. Its site must be a worker's."""
-        self._tell_watchers()
+        self._count_write()
         self._free()
         self.copy, self.is_copy_shared = values, False
         if self.example is not None:
@@ -141,6 +155,10 @@ class RemoteStorage:
         if site is self.site:
             return
         values = self.values()
+        if site.link is None:  # where an ordinary tensor may write it unnoticed
+            self._tell_watchers()
+        if site is self.site:
+            return
         self._free()
         self.site = site
         if site.link is None:
@@ -225,12 +243,12 @@ def _release_copy(storage: RemoteStorage) -> None:
 def fetch(storages: Iterable[RemoteStorage]) -> None:
     """Gives each a current copy. Small ones take one round trip for all workers together."""
     wanted = [each for each in storages if each.copy is None]
-    for attempt in itertools.count(1):
-        try:
-            return _fetch([each for each in wanted if each.copy is None])
-        except Regrouped:
-            if attempt > len(wanted[0].fleet.links):
-                raise
+    try:
+        _fetch(wanted)
+    except Regrouped:
+        for each in wanted:
+            each.check()
+        raise
 
 
 def _fetch(storages: list[RemoteStorage]) -> None:

@@ -86,6 +86,11 @@ class RemoteTensor(Handle):
         vars(plain).update(attributes_of(self))
         return plain.requires_grad_(self.requires_grad).__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
 
+    def __copy__(self) -> Tensor:
+        alias = self.data.requires_grad_(self.requires_grad)
+        vars(alias).update(vars(self))
+        return alias
+
     def __deepcopy__(self, memo: dict[Any, Any]) -> Tensor:
         """Copies it on its worker. Aliases stay aliases, except of parameters, as in PyTorch."""
         if not self.is_leaf:
