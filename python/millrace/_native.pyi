@@ -92,8 +92,7 @@ class Phase:
     FORWARD: Phase
     BACKWARD: Phase
     BOTH: Phase
-    @property
-    def value(self) -> int: ...
+    def __int__(self) -> int: ...
 
 class Program: ...
 

@@ -19,6 +19,10 @@ def definitions(scope):
     return {name: node for name, node in found.items() if name[0] != "_" or name == "__init__"}
 
 
+def constants_in(scope):
+    return {each.target.id for each in scope.body if isinstance(each, ast.AnnAssign)}
+
+
 def public_names(owner):
     return {name for name in vars(owner) if name[0] != "_"}
 
@@ -31,18 +35,18 @@ FUNCTIONS += [
 
 
 def test_it_has_the_names_of_the_module_and_its_classes():
-    assert definitions(STUB).keys() == public_names(_native)
+    assert definitions(STUB).keys() | constants_in(STUB) == public_names(_native)
     for name, node in CLASSES.items():
         real = getattr(_native, name)
-        constants = {each.target.id for each in node.body if isinstance(each, ast.AnnAssign)}
         expected = getattr(real, "__members__", None) or public_names(real)
-        assert (definitions(node).keys() - {"__init__"}) | constants == set(expected), name
+        assert (definitions(node).keys() - {"__init__"}) | constants_in(node) == set(expected), name
 
 
 def simple_type(annotation):
     """Returns "" for a container or a class, which pybind11 and the stub spell differently."""
     text = ast.unparse(annotation) if annotation else ""
     text = re.sub(r"^typing\.Supports(\w+) \| typing\.SupportsIndex$", lambda found: found[1].lower(), text)
+    text = "str" if text == "bytes" else text  # C++ takes both as a string
     return text if text in SIMPLE_TYPES else ""
 
 

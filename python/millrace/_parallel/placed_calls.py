@@ -171,7 +171,7 @@ class PlacedCall:
         for link in program.links:
             link.flush()
             refs = [[each.ref if each else None for each in part] for part in seeds if link is last.link]
-            runs[link] = {"do": "run", "call": self._number, "phase": phase.value, "gradients": refs}
+            runs[link] = {"do": "run", "call": self._number, "phase": int(phase), "gradients": refs}
         failures: list[Exception] = []
         try:
             requests = {link.process: link.single_request(command) for link, command in runs.items()}

@@ -48,8 +48,13 @@ def move(fleet: Fleet, moves: Sequence[Move]) -> list[Tensor]:
                 leaving += [Move(tensor, site)] if site.link is not None else []
                 if site.link is None and tensor.device != site.device:
                     tensor.data = tensor.data.to(site.device)
-        aliases = _aliases([tensor for tensor, _ in leaving])
-        return [tensor for tensor, site in leaving if not _leave(fleet, tensor, site, aliases)]
+        tensors = [tensor for tensor, _ in leaving]
+        exported, aliases = _exported_storages(tensors), _aliases(tensors)
+        return [
+            tensor
+            for tensor, site in leaving
+            if _torch.storage_id(tensor) in exported or not _leave(fleet, tensor, site, aliases)
+        ]
 
 
 def _move_handle(handle: Handle, site: Site) -> None:
@@ -63,13 +68,26 @@ def _move_handle(handle: Handle, site: Site) -> None:
         become(handle, handle.current())
 
 
+def _has_aliases(tensor: Tensor) -> bool:
+    return _torch.storage_use_count(tensor.untyped_storage()) > _USES_WITHOUT_ALIAS
+
+
+def _exported_storages(tensors: Sequence[Tensor]) -> set[int]:
+    """Finds the storages that NumPy arrays share. An array's base is an alias that no container refers to."""
+    shared = {str(_torch.storage_id(each)): each for each in tensors if _has_aliases(each)}
+    suspects = set(map(int, in_foreign_memory(shared)))
+    if not suspects:
+        return set()
+    contained = set(map(id, gc.get_referents(*gc.get_objects())))
+    bases = (each for each in plain_tensors() if id(each) not in contained and _torch.has_storage(each))
+    return suspects.intersection(map(_torch.storage_id, bases))
+
+
 def _aliases(tensors: Sequence[Tensor]) -> dict[int, list[Tensor]]:
     """Finds all plain tensors in the storages of these. It searches only if a storage has other users."""
     found = defaultdict(list)
-    storages = [each.untyped_storage() for each in tensors]
-    is_shared = any(_torch.storage_use_count(each) > _USES_WITHOUT_ALIAS for each in storages)
     wanted = set(map(_torch.storage_id, tensors))
-    for each in plain_tensors() if is_shared else tensors:
+    for each in plain_tensors() if any(map(_has_aliases, tensors)) else tensors:
         if _torch.has_storage(each) and _torch.storage_id(each) in wanted:
             found[_torch.storage_id(each)].append(each)
     return found
@@ -87,8 +105,6 @@ def _leave(fleet: Fleet, tensor: Tensor, site: Site, aliases: dict[int, list[Ten
     others = (each for each in aliases[_torch.storage_id(tensor)] if not isinstance(each, Handle))
     views = [(each, View.of(each)) for each in (tensor, *(each for each in others if each is not tensor))]
     views = [(each, view) for each, view in views if view.begin < own.end and own.begin < view.end]
-    if any(view.dtype == own.dtype for _, view in views[1:]) and in_foreign_memory({"": tensor}):
-        return False  # that alias may be the base of a NumPy array
     for each, view in views:
         is_inside = own.begin <= view.begin and view.end <= own.end
         if not is_inside or not can_move(each) or own.begin % view.dtype.itemsize:
