@@ -1,6 +1,7 @@
 """Network namespaces, joined by rate-limited veth pairs. Needs root, ip and tc."""
 
 import contextlib
+import json
 import os
 import subprocess
 import sys
@@ -15,9 +16,20 @@ def command(text: str) -> None:
     subprocess.run(text.split(), check=True, timeout=30)
 
 
-def _throttle(space: str, device: str, rate: str) -> None:
+def throttle(space: str, device: str, rate: str) -> None:
     command(f"ip -n {space} link set {device} gso_max_size 16384 up")
     command(f"tc -n {space} qdisc add dev {device} root tbf rate {rate} burst 32kb latency 50ms")
+
+
+def route(space: str, device: str) -> None:
+    """Sends a host's traffic through this device."""
+    command(f"ip -n {space} route replace 10.77.0.0/24 dev {device} congctl reno")
+
+
+def sent_bytes(space: str) -> int:
+    """Returns what a host has sent so far, headers included."""
+    text = subprocess.check_output(["ip", "-n", space, "-json", "-stats", "link", "show", DEVICE], timeout=30)
+    return int(json.loads(text)[0]["stats64"]["tx"]["bytes"])
 
 
 def _connect_to_switch(spaces: list[str], switch: str, rate: str) -> None:
@@ -25,7 +37,7 @@ def _connect_to_switch(spaces: list[str], switch: str, rate: str) -> None:
     for host, space in enumerate(spaces):
         command(f"ip link add {DEVICE} netns {space} type veth peer name port{host} netns {switch}")
         command(f"ip -n {switch} link set port{host} master bridge0")
-        _throttle(switch, f"port{host}", rate)
+        throttle(switch, f"port{host}", rate)
 
 
 @contextlib.contextmanager
@@ -51,6 +63,6 @@ def linked_namespaces(rate: str, hosts: int = 2) -> Iterator[list[str]]:
         for host, space in enumerate(spaces):
             command(f"ip -n {space} addr add {ADDRESSES[host]}/24 dev {DEVICE}")
             command(f"ip -n {space} link set lo up")
-            _throttle(space, DEVICE, rate)
-            command(f"ip -n {space} route replace 10.77.0.0/24 dev {DEVICE} congctl reno")
+            throttle(space, DEVICE, rate)
+            route(space, DEVICE)
         yield spaces
