@@ -3,6 +3,8 @@
 #include <ATen/ops/empty.h>
 #include <ATen/ops/zeros.h>
 
+#include <algorithm>
+
 #include "millrace/base/text.h"
 #include "millrace/model/convert/converted.h"
 #include "millrace/schedule/lower.h"
@@ -11,6 +13,21 @@
 #include "millrace/train/session/setup.h"
 
 namespace millrace {
+namespace {
+
+std::map<int, at::Device> on_device_of_tensors(const Model& model, const std::vector<int>& ranks) {
+  at::Device device = at::kCPU;
+  for (const auto& [name, own] : model.converted->tensors) {
+    device = own.value.is_cpu() ? device : own.value.device();
+  }
+  std::map<int, at::Device> devices;
+  for (const int rank : ranks) {
+    devices.emplace(rank, device);
+  }
+  return devices;
+}
+
+}  // namespace
 
 CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_ranks,
                          const CallOptions& options)
@@ -24,10 +41,13 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
                 "stale weights, custom operations, ZeRO and tensor parallelism need Trainer")
         .at_key("parallel");
   }
-  for (const auto& [name, own] : model_.converted->tensors) {
-    device_ = own.value.is_cpu() ? device_ : own.value.device();
+  devices_ = options.devices.empty() ? on_device_of_tensors(model_, local_ranks) : options.devices;
+  for (const auto& [rank, device] : devices_) {
+    if (!device.is_cpu() && std::ranges::count(gpus_, device) == 0) {
+      gpus_.push_back(device);
+    }
   }
-  skips_rows_ = device_.is_cpu() &&
+  skips_rows_ = gpus_.empty() &&
                 model_.converted->manifest.find(R"("millrace::live_rows")") != std::string::npos;
   schedule_ = lower(schedule, plan_, 1);
   if (const std::shared_ptr<const Codec> codec = make_link_codec(options.boundary_codec)) {
@@ -41,9 +61,10 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
   for (const int rank : local_ranks) {
     for (const int stage : plan_.stages_of_rank(rank)) {
       const ActionList& actions = schedule_.ranks[rank];
-      CallStage& own = stages_[rank]
-                           .try_emplace(stage, model_, layers[stage], stage_of_layer, device_)
-                           .first->second;
+      CallStage& own =
+          stages_[rank]
+              .try_emplace(stage, model_, layers[stage], stage_of_layer, device_of(rank))
+              .first->second;
       own.backward_follows = backward_follows_forward(actions, stage);
       for (const Action& action : actions) {
         const bool is_own = action.kind == ActionKind::kForward && action.stage == stage;
@@ -56,7 +77,7 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
       ranks_.push_back(rank);
     }
   }
-  MILLRACE_CHECK(device_.is_cpu() || ranks_.size() <= 1);
+  MILLRACE_CHECK(gpus_.empty() || ranks_.size() <= gpus_.size());
   unbind();
 }
 
@@ -67,9 +88,12 @@ CallProgram::Binding::Binding(const CallProgram& program, const StateDict& tenso
     if (program.bound_ && !program.bound_->contains(name)) {
       continue;
     }
+    const auto is_usable = [&program, first = own.value.device()](at::Device device) {
+      return first.is_cpu() ? device.is_cpu() : std::ranges::count(program.gpus_, device) > 0;
+    };
     const auto found = tensors.find(name);
     if (found == tensors.end() || found->second.scalar_type() != own.dtype ||
-        found->second.device() != own.value.device() || !found->second.is_same_size(own.value) ||
+        !is_usable(found->second.device()) || !found->second.is_same_size(own.value) ||
         !found->second.is_contiguous()) {
       program.unbind();
       throw Error(ErrorCode::kInvalidArgument,

@@ -31,20 +31,24 @@ struct CallOptions {
   BoundaryCodec boundary_codec{};
   // The tensors that this process's stages and the batch's statistics read, if not all.
   std::optional<std::set<std::string>> tensors{};
+  // By local rank, all of one type. A stage copies what it reads from another of them. If this is
+  // empty, the program computes on the device of the model's tensors, and a GPU gets one rank.
+  std::map<int, at::Device> devices{};
 };
 
 class CallProgram {
  public:
   // `local_ranks` are those of this process. Throws Error(kUnsupported) for a plan that needs to
   // own the weights: one without a flush, with ZeRO, or with tensor parallelism.
-  // It computes on the device of the model's tensors, where a process may have one rank.
   CallProgram(Model model, Plan plan, const std::vector<int>& local_ranks,
               const CallOptions& options = {});
   CallProgram(const CallProgram&) = delete;
   CallProgram& operator=(const CallProgram&) = delete;
 
   const Model& model() const { return model_; }
-  at::Device device() const { return device_; }
+  at::Device device_of(int rank) const { return devices_.at(rank); }
+  // Those on which the stages compute or the tensors may be. Empty on the CPU.
+  const std::vector<at::Device>& gpus() const { return gpus_; }
   const Plan& plan() const { return plan_; }
   const LoweredSchedule& schedule() const { return schedule_; }
   const LinkCodecs& codecs() const { return codecs_; }
@@ -56,7 +60,7 @@ class CallProgram {
 
   // While this lives, the graphs read their constants from `tensors`. Throws
   // Error(kInvalidArgument) unless these are contiguous and have the manifest's shapes and dtypes,
-  // and the devices that they had at first.
+  // and the devices that they had at first, or else are on the ranks' GPUs.
   class Binding {
    public:
     Binding(const CallProgram& program, const StateDict& tensors);
@@ -73,7 +77,8 @@ class CallProgram {
 
   Model model_;
   Plan plan_;
-  at::Device device_ = at::kCPU;
+  std::map<int, at::Device> devices_;  // by local rank
+  std::vector<at::Device> gpus_;
   bool skips_rows_ = false;
   LoweredSchedule schedule_;
   LinkCodecs codecs_;

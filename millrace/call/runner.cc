@@ -1,6 +1,7 @@
 #include "millrace/call/runner.h"
 
 #include <ATen/Parallel.h>
+#include <c10/core/DeviceGuard.h>
 #include <c10/core/StreamGuard.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
 
@@ -8,9 +9,24 @@
 #include <utility>
 
 #include "millrace/call/internal/rank_pass.h"
+#include "millrace/model/device.h"
 #include "millrace/runtime/pooled_tensors.h"
 
 namespace millrace {
+namespace {
+
+// Makes what is queued on `stream` from now on wait for what is queued on `earlier`.
+void order_after(const c10::Stream& stream, const c10::Stream& earlier) {
+  c10::Event event(earlier.device_type());
+  event.record(earlier);
+  event.block(stream);
+}
+
+c10::Stream current_stream_on(at::Device device) {
+  return c10::impl::VirtualGuardImpl(device.type()).getStream(device);
+}
+
+}  // namespace
 
 CallRunner::CallRunner(World& world) : world_(world) {
   for (const int rank : world.local_ranks()) {
@@ -23,9 +39,47 @@ void CallRunner::run_on(const std::vector<int>& ranks, const std::function<void(
       ranks, [this](const Error& cause) { world_.abort(cause); },
       [&](int rank) {
         const WorkScope working(world_.activity());
-        const c10::OptionalStreamGuard guard(stream_);
         work(rank);
       });
+}
+
+c10::Stream CallRunner::copy_stream(int rank, at::Device source) {
+  std::unordered_map<at::Device, c10::Stream>& streams = copy_streams_[rank];
+  if (!streams.contains(source)) {
+    streams.emplace(source, background_stream(source));
+  }
+  return streams.at(source);
+}
+
+// The copy streams read the caller's tensors, so they start after its streams and end before them.
+void CallRunner::run_on_gpus(const CallProgram& program, const std::function<void(int)>& work) {
+  std::map<int, std::vector<c10::Stream>> streams;  // by rank
+  std::vector<c10::Stream> copying;
+  for (const int rank : program.ranks()) {
+    for (const at::Device gpu : program.gpus()) {
+      const bool is_own = gpu == program.device_of(rank);
+      streams[rank].push_back(is_own ? current_stream_on(gpu) : copy_stream(rank, gpu));
+      if (!is_own) {
+        order_after(copying.emplace_back(streams[rank].back()), current_stream_on(gpu));
+      }
+    }
+  }
+  const auto join_streams = [&copying] {
+    for (const c10::Stream& stream : copying) {
+      order_after(current_stream_on(stream.device()), stream);
+    }
+  };
+  try {
+    run_on(program.ranks(), [&](int rank) {
+      const c10::MultiStreamGuard own_streams(streams.at(rank));
+      const c10::DeviceGuard own_device(program.device_of(rank));
+      work(rank);
+    });
+  } catch (...) {
+    join_streams();
+    throw;
+  }
+  join_streams();
 }
 
 CallResult CallRunner::run(Call& call, CallPhase phase, const std::vector<Tensors>& gradients) {
@@ -37,10 +91,6 @@ CallResult CallRunner::run(Call& call, CallPhase phase, const std::vector<Tensor
   const CallProgram& program = *call.program;
   const std::vector<int>& ranks = program.ranks();
   const CallProgram::Binding binding(program, call.tensors);
-  stream_.reset();
-  if (const at::Device device = program.device(); !device.is_cpu()) {
-    stream_ = c10::impl::VirtualGuardImpl(device.type()).getStream(device);
-  }
   for (const int rank : ranks) {
     if (std::unique_ptr<internal::RankPass>& pass = call.ranks[rank]; pass == nullptr) {
       pass = std::make_unique<internal::RankPass>(call, *communicators_.at(rank));
@@ -48,14 +98,22 @@ CallResult CallRunner::run(Call& call, CallPhase phase, const std::vector<Tensor
   }
   at::get_num_threads();  // settles the caller's count before the ranks change the default
   team_.set_threads(program.plan().threads, {});
-  run_on(ranks, [&](int rank) {
+  const auto run_pass = [&](int rank) {
     const PooledTensors pooled(pool_of_rank());
     call.ranks.at(rank)->run(phase, gradients);
-  });
+  };
+  program.gpus().empty() ? run_on(ranks, run_pass) : run_on_gpus(program, run_pass);
 
   std::vector<CallResult> parts;
   for (const auto& [rank, pass] : call.ranks) {
     pass->take_results(parts);
+  }
+  if (!program.gpus().empty()) {
+    CallResult joined = join_results(std::move(parts));
+    for (auto& [name, gradient] : joined.weight_gradients) {
+      move_to(gradient, call.tensors.at(name).device());
+    }
+    return joined;
   }
   return join_results(std::move(parts), [&](const ShareWork& work) {
     run_on(ranks, [&](int rank) {

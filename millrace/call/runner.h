@@ -1,5 +1,9 @@
 // CallRunner: runs the phases of calls on this process's ranks, one thread each. The threads sleep
 // in between. Every process of the world runs the same phases in the same order, one at a time.
+//
+// A rank on a GPU computes on the caller's current stream there, so the host need not wait. A copy
+// between two GPUs runs on a stream of the source. Each rank therefore has a stream of its own on
+// the other GPUs, or what it receives would wait for all that the sender has queued since.
 #pragma once
 
 #include <c10/core/Stream.h>
@@ -7,7 +11,7 @@
 #include <functional>
 #include <map>
 #include <memory>
-#include <optional>
+#include <unordered_map>
 #include <vector>
 
 #include "millrace/call/call.h"
@@ -20,7 +24,7 @@ class CallRunner {
  public:
   explicit CallRunner(World& world);  // which outlives it
 
-  // Returns what this process's ranks have computed.
+  // Returns what this process's ranks have computed. A weight's gradient is on the weight's device.
   // `gradients` has, per microbatch, one tensor for each output of the model: undefined where the
   // program takes none. kForward ignores it. Throws Error(kInvalidArgument) for a phase out of
   // order.
@@ -31,11 +35,12 @@ class CallRunner {
 
  private:
   void run_on(const std::vector<int>& ranks, const std::function<void(int)>& work);
+  void run_on_gpus(const CallProgram& program, const std::function<void(int)>& work);
+  c10::Stream copy_stream(int rank, at::Device source);
 
   World& world_;
-  std::map<int, std::unique_ptr<Communicator>> communicators_;  // by rank
-  // On a device the rank queues its work on the caller's stream, so neither waits for the other.
-  std::optional<c10::Stream> stream_;
+  std::map<int, std::unique_ptr<Communicator>> communicators_;               // by rank
+  std::map<int, std::unordered_map<at::Device, c10::Stream>> copy_streams_;  // by rank
   Team team_;
 };
 

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "millrace/model/device.h"
 #include "millrace/model/weight_casts.h"
 #include "millrace/runtime/failure.h"
 
@@ -110,7 +111,7 @@ void RankPass::prepare_stage(LocalStage& own) {
     while (stage.layer(layer).name() != slot.layer) {
       ++layer;
     }
-    const at::Tensor& weight = call_.tensors.at(slot.name);
+    const at::Tensor weight = on_device(call_.tensors.at(slot.name), stage.store().device());
     own.weights[layer].push_back(weight);
     if (phase_ != CallPhase::kForward) {
       const at::ScalarType dtype = microbatches > kMaxNarrowTerms
