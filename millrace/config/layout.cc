@@ -203,7 +203,7 @@ ChosenLayout layout_of_gpu_calls(const LayoutRequest& request, const ModelLimits
       given.has_any({"microbatch_size"}) ? microbatches_by_size(given, model.samples, 1) : 1);
   std::string note;
   if (call_workers(request) > 1 && given.has_any({"workers", "stages", "replicas"})) {
-    note = "a module on a GPU has one worker; for several GPUs, use torchrun or millrace.Trainer";
+    note = "a module on one GPU has one worker; for a pipeline over several, pass devices=\"all\"";
   }
   if (microbatches > 1 && !model.whole_batch.empty()) {
     microbatches = 1;

@@ -130,7 +130,6 @@ LoadProgram read_load(Reader& reader, std::string_view& payload) {
     reject_message("an unknown schedule");
   }
   return {reader.integer("program"),
-          read_device(reader),
           take_bytes(reader, payload),
           reader.integers("differentiated"),
           reader.integers("ranks"),

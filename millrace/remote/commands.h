@@ -86,7 +86,6 @@ struct RunOperator {
 // "load": builds this process's stages of a converted call. The bytes are its manifest.
 struct LoadProgram {
   int64_t program = 0;
-  int device = 0;
   std::string_view manifest{};
   std::vector<int64_t> differentiated{};  // the inputs that get gradients
   std::vector<int64_t> ranks{};           // by layer

@@ -1,11 +1,18 @@
 #include "millrace/remote/hardware.h"
 
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+#include <algorithm>
+#include <set>
 #include <string>
 #include <tuple>
+#include <utility>
 
 #include "millrace/base/cores.h"
 #include "millrace/base/host_name.h"
 #include "millrace/comm/world_collectives.h"
+#include "millrace/model/device.h"
 #include "millrace/profiler/fixed_costs.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/measure_peak.h"
@@ -46,6 +53,55 @@ Value ring_links(World& world) {
 }
 
 }  // namespace
+
+DeviceChoice read_devices(std::vector<std::string> names, int most) {
+  if (names.empty()) {
+    names.emplace_back(count_devices(at::kCUDA) > 0 ? "cuda" : "cpu");
+  }
+  const at::Device first = compute_device(names.front(), 0);
+  DeviceChoice choice;
+  choice.is_divided = names.size() == 1 && !first.is_cpu() && !at::Device(names[0]).has_index();
+  if (choice.is_divided) {
+    for (int index = 0; index < std::min(count_devices(first.type()), most); ++index) {
+      choice.devices.push_back(compute_device(names.front(), index));
+    }
+    return choice;
+  }
+  for (const std::string& name : names) {
+    const at::Device device = compute_device(name, 0);
+    if (device.type() != first.type() || std::ranges::count(choice.devices, device) > 0 ||
+        std::ssize(names) > (first.is_cpu() ? 1 : most)) {
+      throw Error(ErrorCode::kUnsupported,
+                  fmt::format("a process takes either the CPU or up to {} different GPUs, found {}",
+                              most, fmt::join(names, ", ")));
+    }
+    choice.devices.push_back(device);
+  }
+  return choice;
+}
+
+std::vector<at::Device> devices_of_process(World& world, const DeviceChoice& choice) {
+  std::pair own(choice.is_divided, std::vector<std::string>());
+  for (const at::Device device : choice.devices) {
+    own.second.push_back(device_identity(device));
+  }
+  const auto all = all_gather(world, own, kPatienceS);
+  if (!choice.is_divided) {
+    return choice.devices;
+  }
+  std::set<std::string> named;
+  for (const auto& [is_divided, identities] : all) {
+    named.insert(identities.begin(), is_divided ? identities.begin() : identities.end());
+  }
+  std::vector<at::Device> left = choice.devices;
+  std::erase_if(left, [&named](at::Device each) { return named.contains(device_identity(each)); });
+  left = left.empty() ? choice.devices : left;
+  const int64_t shares = std::ranges::count(all, own);
+  const int64_t share = std::count(all.begin(), all.begin() + world.process(), own);
+  const int64_t begin = share * std::ssize(left) / shares;
+  const int64_t end = std::max(begin + 1, (share + 1) * std::ssize(left) / shares);
+  return {left.begin() + begin, left.begin() + end};
+}
 
 int threads_of_process(World& world) {
   return internal::share_of_cores(all_gather(world, usable_cores_id(), kPatienceS));

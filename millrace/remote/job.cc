@@ -13,24 +13,11 @@
 #include "millrace/config/load.h"
 #include "millrace/model/convert/called_model.h"
 #include "millrace/model/convert/signature.h"
-#include "millrace/model/device.h"
 #include "millrace/planner/layer_placement.h"
 #include "millrace/remote/hardware.h"
 
 namespace millrace::remote {
 namespace {
-
-std::vector<at::Device> devices_named(const std::vector<std::string>& names) {
-  if (names.empty() || std::ssize(names) > kRanksPerProcess) {
-    throw Error(ErrorCode::kUnsupported, fmt::format("a process takes 1 to {} devices, found {}",
-                                                     kRanksPerProcess, names.size()));
-  }
-  std::vector<at::Device> devices;
-  for (const std::string& name : names) {
-    devices.push_back(compute_device(name, 0));
-  }
-  return devices;
-}
 
 // Workers join before they could learn the script's timeout, so theirs is the default. They outlast
 // that only if the script tells them of its progress, which a fixed limit does not do.
@@ -53,13 +40,13 @@ StateDict blank_tensors(const Document& manifest, const std::vector<std::string>
 }  // namespace
 
 Job::Job(const WorldPlace& place, const std::vector<std::string>& devices, Timeout timeout)
-    : devices_(devices_named(devices)),
-      timeout_(timeout_beside_workers(timeout)),
-      membership_(place) {
+    : timeout_(timeout_beside_workers(timeout)), membership_(place) {
+  const DeviceChoice choice = read_devices(devices, kRanksPerProcess);
   keep_freed_memory();
   membership_.join(place.num_processes * kRanksPerProcess, timeout_, "");
   enter_world();
   try {
+    devices_ = devices_of_process(world(), choice);
     threads_ = threads_of_process(world());
     hardware_ = measure_hardware(world(), devices_, threads_);
   } catch (...) {
@@ -126,9 +113,8 @@ std::shared_ptr<CallProgram> Job::load(const LoadProgram& command) {
   const Document manifest = parse_json(command.manifest, "the script's model");
   const RunConfig config =
       checked_document(parse_json(command.config, "the script's keys"), WorkloadSource::kCaller);
-  Model model =
-      called_model(manifest, blank_tensors(manifest, command.tensors, device(command.device)),
-                   {command.differentiated.begin(), command.differentiated.end()});
+  Model model = called_model(manifest, blank_tensors(manifest, command.tensors, devices_.front()),
+                             {command.differentiated.begin(), command.differentiated.end()});
   model.kernels = config.train.kernels;
   Plan plan = plan_with_ranks(model.layer_names(), {command.ranks.begin(), command.ranks.end()},
                               world().num_ranks());
@@ -136,10 +122,14 @@ std::shared_ptr<CallProgram> Job::load(const LoadProgram& command) {
   plan.microbatches = command.microbatches;
   plan.recompute = command.recompute;
   plan.threads = config.parallel.threads.value_or(threads_);
-  return std::make_shared<CallProgram>(
-      std::move(model), std::move(plan), world().local_ranks(),
-      CallOptions{boundary_codec_of(config.parallel),
-                  std::set(command.tensors.begin(), command.tensors.end())});
+  CallOptions options{boundary_codec_of(config.parallel),
+                      std::set(command.tensors.begin(), command.tensors.end())};
+  std::vector<int> ranks = world().local_ranks();
+  ranks.resize(devices_.size());
+  for (std::size_t index = 0; index < ranks.size(); ++index) {
+    options.devices.emplace(ranks[index], devices_[index]);
+  }
+  return std::make_shared<CallProgram>(std::move(model), std::move(plan), ranks, options);
 }
 
 Regrouping Job::regroup() {

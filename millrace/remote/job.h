@@ -30,7 +30,8 @@ inline constexpr int kRanksPerProcess = 16;
 class Job {
  public:
   // Joins the others, and measures the devices and links with them. Throws what Membership::join()
-  // throws, and Error(kUnsupported) for a device that this host lacks.
+  // throws, and Error(kUnsupported) for a device that this host lacks. remote/hardware.h explains
+  // the names of `devices`.
   Job(const WorldPlace& place, const std::vector<std::string>& devices, Timeout timeout);
   ~Job();
   Job(const Job&) = delete;
@@ -62,7 +63,7 @@ class Job {
   void enter_world();
   void exit_world();
 
-  const std::vector<at::Device> devices_;
+  std::vector<at::Device> devices_;
   const Timeout timeout_;
   std::mutex mutex_;
   std::condition_variable arrived_;

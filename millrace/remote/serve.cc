@@ -1,20 +1,11 @@
 #include "millrace/remote/serve.h"
 
-#include "millrace/model/device.h"
 #include "millrace/model/intra_op.h"
 #include "millrace/remote/executor.h"
 #include "millrace/train/prepare.h"
 
 namespace millrace {
 namespace {
-
-std::vector<std::string> default_worker_devices() {
-  std::vector<std::string> devices = compute_devices();
-  if (devices.size() > 1) {
-    devices.erase(devices.begin());  // the CPU
-  }
-  return devices;
-}
 
 void obey_until_dismissed(remote::Job& job, remote::Executor& executor) {
   constexpr double kIdleS = 3600;  // heartbeats end the wait for a script that is lost
@@ -30,8 +21,7 @@ void obey_until_dismissed(remote::Job& job, remote::Executor& executor) {
 }  // namespace
 
 void serve_script(const WorldPlace& place, const std::vector<std::string>& devices) {
-  remote::Job job(place, devices.empty() ? default_worker_devices() : devices,
-                  {kDefaultTimeoutS, true});
+  remote::Job job(place, devices, {kDefaultTimeoutS, true});
   set_intra_op_threads(job.threads());
   const std::string cache = default_cache_dir();
   remote::Executor executor(job, cache.empty() ? "" : cache + "/weights");

@@ -14,8 +14,8 @@
 namespace millrace {
 
 // Joins the script's job, and obeys the script until that has ended. It outlives the loss of other
-// workers. Without `devices` it uses the host's GPUs, or else its CPU. Throws an Error if it cannot
-// join, or if the script's host stops answering.
+// workers. Without `devices` it uses its share of the host's GPUs, or else its CPU. Throws an Error
+// if it cannot join, or if the script's host stops answering.
 void serve_script(const WorldPlace& place, const std::vector<std::string>& devices);
 
 }  // namespace millrace

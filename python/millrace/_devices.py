@@ -27,6 +27,13 @@ def device_of(module: torch.nn.Module) -> torch.device:
     return device_among(itertools.chain(module.parameters(), module.buffers()))
 
 
+def gpus_of(module: torch.nn.Module) -> list[torch.device]:
+    """Those that hold its parameters, in their order. Of a module that is partly on the CPU, the first."""
+    devices = list(dict.fromkeys(each.device for each in module.parameters()))
+    gpus = [each for each in devices if each != _CPU]
+    return gpus if gpus == devices else gpus[:1]
+
+
 def moved(tree: Tree, device: torch.device | str) -> Tree:
     """Moves the tensors in mappings, lists and tuples. A part that needs no move is returned itself."""
     return cast(Tree, _moved(tree, torch.device(device)))

@@ -9,6 +9,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import warnings
 from collections.abc import Callable, Iterator
 
 import torch
@@ -17,6 +18,7 @@ from torch.nn import functional
 
 from . import _native
 from ._devices import idle_time
+from ._explain import explain
 from ._parallel import parallelize, release
 from ._trainer import Trainer
 
@@ -138,6 +140,31 @@ def _check_parallelize(device: torch.device, rows: slice = slice(None)) -> str:
     return f"a transformer differs from eager PyTorch by {differences[0]:.2g}"
 
 
+def _check_placed(device: torch.device, hosts: list[str] | None) -> str:
+    """Trains a model that starts on the CPU, on two GPUs of this process or of two. It ends on the CPU."""
+    differences: list[float] = []
+    model, batch = _transformer(torch.device("cpu"), blocks=4)
+    gpus = [f"{device.type}:{index}" for index in range(1 if hosts else 2)]
+    with _compared(model, batch, differences):
+        devices = ["cpu"] if device.type == "cpu" else gpus
+        parallelize(model, hosts=hosts, devices=devices, verbose=False)
+        optimizer = _sgd(model)
+        for _ in range(_STEPS):
+            _step(model, optimizer, batch)
+        plan = explain(model)
+        hook = nn.modules.module.register_module_forward_hook(lambda *_: None)  # keeps calls in Python
+        with hook, torch.no_grad(), warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            in_python = model(batch[0])
+        release(model)
+    torch.testing.assert_close(in_python, model(batch[0]), rtol=_TOLERANCE, atol=_TOLERANCE)
+    if plan.stages < 2 or plan.native_share < 1:
+        raise RuntimeError("the model has not run as a pipeline")
+    return (
+        f"a transformer in {plan.stages} stages differs from eager PyTorch on the CPU by {differences[0]:.2g}"
+    )
+
+
 def _check_dropout(device: torch.device) -> str:
     """The gradient of a recomputed layer must have the output's mask."""
     width, keep = 256, 0.75
@@ -221,6 +248,8 @@ _CHECKS: dict[str, Callable[[torch.device], str]] = {
     "converted-processes": functools.partial(_check_trainer, processes=2),
     "converted-dropout": _check_dropout,
     "parallelize": _check_parallelize,
+    "parallelize-devices": functools.partial(_check_placed, hosts=None),
+    "parallelize-hosts": functools.partial(_check_placed, hosts=["localhost"] * 2),
     "parallelize-torchrun": _check_torchrun,
     "module-memory": _check_module_memory,
     "speed": _check_speed,

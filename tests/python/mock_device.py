@@ -18,12 +18,18 @@ from torch.utils.backend_registration import _DummyBackendModule
 NAME = "privateuseone"
 
 
+def _path():
+    return Path(os.environ["MILLRACE"]).parents[1] / "tests/libmillrace_mock_device.so"
+
+
 @functools.cache
 def _library():
-    library = ctypes.CDLL(str(Path(os.environ["MILLRACE"]).parents[1] / "tests/libmillrace_mock_device.so"))
+    library = ctypes.CDLL(str(_path()))
     library.millrace_register_mock_device()
     backend = _DummyBackendModule()
+    backend.device_count = lambda: 2
     backend.get_amp_supported_dtype = lambda: [torch.bfloat16, torch.float16]
+    torch.accelerator.empty_cache = lambda: None  # it needs a caching allocator
     torch._register_device_module(NAME, backend)
     return library
 
@@ -32,6 +38,11 @@ def load():
     """Returns the name of its device type."""
     _library()
     return NAME
+
+
+def load_in_workers():
+    """Makes the programs that this process starts load the device."""
+    os.environ["LD_PRELOAD"] = str(_path())
 
 
 def take_counts():

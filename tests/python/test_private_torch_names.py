@@ -83,7 +83,7 @@ OWNERS = {
     "_version _base _backward_hooks _post_accumulate_grad_hooks": lambda: torch.ones(1),
     "_cdata": lambda: torch.ones(1).untyped_storage(),
     "_is_param": lambda: nn.Parameter(torch.ones(1).as_subclass(type("Subclass", (torch.Tensor,), {}))),
-    "_parameters _buffers _modules _non_persistent_buffers_set _call_impl _compiled_call_impl": nn.Identity,
+    "_parameters _buffers _modules _non_persistent_buffers_set _apply _call_impl _compiled_call_impl": nn.Identity,
     "_forward_pre_hooks _forward_hooks _backward_pre_hooks _backward_hooks": nn.Identity,
     "_state_dict_pre_hooks _load_state_dict_pre_hooks": nn.Identity,
     "_initialize_hook": lambda: nn.LazyLinear(1),

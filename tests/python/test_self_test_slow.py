@@ -8,7 +8,15 @@ import pytest
 
 
 @pytest.mark.parametrize(
-    "check", ["converted", "converted-processes", "converted-dropout", "parallelize", "parallelize-torchrun"]
+    "check",
+    [
+        "converted",
+        "converted-processes",
+        "converted-dropout",
+        "parallelize",
+        "parallelize-hosts",
+        "parallelize-torchrun",
+    ],
 )
 def test_it_passes(check):
     command = [sys.executable, "-m", "millrace", "doctor", "--self-test", "--device=cpu", "--json"]

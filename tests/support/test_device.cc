@@ -9,6 +9,7 @@
 #include <ATen/ops/as_strided_native.h>
 #include <ATen/ops/empty.h>
 #include <ATen/ops/from_blob.h>
+#include <ATen/ops/set_native.h>
 #include <ATen/ops/view_native.h>
 #include <c10/core/Allocator.h>
 #include <c10/core/DeviceGuard.h>
@@ -442,6 +443,18 @@ const at::Tensor& resize(const at::Tensor& self, at::IntArrayRef sizes,
   return self;
 }
 
+// The storage must be large enough. Empty strides mean a contiguous tensor.
+at::Tensor& set_storage(at::Tensor& self, c10::Storage storage, int64_t offset,
+                        at::IntArrayRef sizes, at::IntArrayRef strides) {
+  TORCH_CHECK(storage.device() == self.device(), "test device: a tensor on ", self.device(),
+              " cannot take a storage on ", storage.device());
+  c10::TensorImpl* impl = self.unsafeGetTensorImpl();
+  impl->set_storage_keep_dtype(std::move(storage));
+  impl->set_storage_offset(offset);
+  strides.empty() ? impl->set_sizes_contiguous(sizes) : impl->set_sizes_and_strides(sizes, strides);
+  return self;
+}
+
 at::Tensor copy_from_and_resize(const at::Tensor& from, const at::Tensor& to) {
   return copy_from(from, to.is_cpu() ? to : resize(to, from.sizes(), std::nullopt), false);
 }
@@ -509,6 +522,9 @@ void register_device() {
   own.impl("_copy_from", &copy_from);
   own.impl("_copy_from_and_resize", &copy_from_and_resize);
   own.impl("resize_", &resize);
+  own.impl("set_.source_Storage", &at::native::set_);
+  own.impl("set_.source_Storage_storage_offset", &set_storage);
+  own.impl("set_.source_Tensor", &at::native::set_tensor_);
   own.impl("record_stream", &record_stream);
   own.impl("as_strided", &at::native::as_strided_tensorimpl);
   own.impl("view", &at::native::view);

@@ -56,6 +56,8 @@ std::vector<SelfTestCheck> python_checks() {
           python_check("converted-processes", 2),
           python_check("converted-dropout"),
           python_check("parallelize"),
+          python_check("parallelize-devices", 2, /*needs_device=*/true),
+          python_check("parallelize-hosts", 2),
           python_check("parallelize-torchrun", 2),
           python_check("module-memory", 1, /*needs_device=*/true),
           python_check("speed")};

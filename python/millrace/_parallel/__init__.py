@@ -10,7 +10,7 @@
 - ``variant``, ``call`` and ``nodes`` keep one program per set of differentiated outputs, run it, and
   connect it to autograd.
 - ``workers`` manages threads and local processes. ``placed`` and ``placed_calls`` take its place for a model
-  whose weights are on several hosts or devices (millrace/_remote).
+  whose weights are on several hosts or devices (millrace/_remote). ``device_map`` tells libraries so.
 - Under torchrun, ``distributed`` gives the model the interface of DistributedDataParallel. ``world`` connects
   the processes, ``reduction`` averages gradients, ``broadcasts`` sends parameters and buffers, and
   ``unwrapped`` is ``model.module``.
@@ -26,19 +26,20 @@
 
 import os
 from collections.abc import Sequence
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 import torch
 
 from .._config import Config, Table, split_fallback, split_key
 from .._convert.module.state import check_module, uncompiled
-from .._devices import device_of
+from .._devices import gpus_of
 from .._errors import invalid
 from .._native import ExecutionPath
-from .._remote.start import fleet_for, is_launched
+from .._remote.start import device_names, fleet_for, is_launched
 from . import world
 from .attachment import Attachment, attachment_of
 from .compilation import Bypass
+from .device_map import remove_device_map
 from .layout import Layout
 from .report import Explanation
 
@@ -54,6 +55,7 @@ def parallelize(
     train: Table | None = None,
     processes: int = 1,
     hosts: Sequence[str] | str | os.PathLike[str] | None = None,
+    devices: Sequence[str | int | torch.device] | Literal["all"] | None = None,
     verbose: bool = True,
 ) -> Model:
     """Changes the module in place so that its calls run as a pipeline or on replicas, and returns it.
@@ -61,7 +63,8 @@ def parallelize(
     The script keeps its loop, loss and optimizer, and gets the same result up to rounding and random draws.
     The first call converts, profiles and plans. A call that does not convert runs in Python, with a warning.
     Under torchrun each process passes its own batch and gets averaged gradients, as with DDP.
-    ``torch.manual_seed`` seeds Millrace's draws. A module on a GPU runs there, with one worker.
+    ``torch.manual_seed`` seeds Millrace's draws.
+    A module on a GPU runs there, and a ``device_map`` becomes a pipeline.
 
     Args:
         model: The module. Its class, parameters and state dict stay as they are.
@@ -74,6 +77,8 @@ def parallelize(
         processes: Local processes, this one included. They share the weights' memory.
         hosts: Hosts among which to divide the weights: a list of names for ssh, or a host file. The script
             runs here alone. Under ``millrace run`` the command's hosts are used instead.
+        devices: This process's GPUs among which to divide the weights, or ``"all"``. Results return to the
+            device of the inputs. No GPU has run this yet; see ``millrace doctor --self-test``.
         verbose: Whether to print the plan.
     """
     check_module(model)
@@ -88,6 +93,9 @@ def parallelize(
             else "a launcher's processes; start the script with `millrace run`, and leave out hosts"
         )
         raise invalid(f"hosts cannot be combined with {other}")
+    names = device_names(devices)
+    if names not in ([], ["cpu"]) and processes > 1:
+        raise invalid("devices cannot be combined with processes; for several pipelines, use torchrun")
     processes = 1 if is_launched() else processes
     config = Config(parallel, None, train, processes)
     layout = Layout(ExecutionPath.PARALLELIZE, config.parallel, config.train, processes, forbids_fallback)
@@ -96,9 +104,13 @@ def parallelize(
     if any(parameter.is_meta for parameter in model.parameters()):
         raise invalid("a model on the meta device needs millrace.Trainer, with weights=")
     release(model)
-    fleet = fleet_for(hosts, str(device_of(model)), layout.runner_config, layout.timeout_s)
+    held = list(map(str, gpus_of(model))) if processes == 1 else []
+    # The code of a model that was divided by hand decides where its results are.
+    held = held if hasattr(model, "hf_device_map") else held[:1]
+    fleet = fleet_for(hosts, names, held, layout.runner_config, layout.timeout_s)
     if fleet is not None:
-        layout.place(trained_weights)
+        remove_device_map(uncompiled(model))
+        layout.place(trained_weights, fleet.gpus, keeps_devices=not names and not fleet.links)
     attachment = Attachment(uncompiled(model), layout, verbose, fleet)
     if model is not uncompiled(model):
         attachment.compiler = vars(model)["dynamo_ctx"]

@@ -16,6 +16,7 @@ from torch.nn import Module
 
 from .. import _torch
 from .._convert.module import state, threads
+from .._remote import alignment
 from .._remote.fleet import Fleet
 from . import compilation, distributed, python_call, world
 from .dispatch import Dispatcher
@@ -59,6 +60,8 @@ class Attachment:
             for path, module in [("", model), *_called_parts(model, "")]
             if not path or vars(module).get(_torch.COMPILED_CALL) is None
         ]
+        if layout.gpus:  # any of them may be the first to run in Python, as when a checkpoint repeats it
+            self.reach_blocks()
 
     @property
     def dispatcher(self) -> Dispatcher:
@@ -159,9 +162,12 @@ class _Interceptor:
             _torch.set_eval_frame(callback)
         if output is not _AS_IT_IS:
             return output
-        if self._replaced is not None and module.__dict__ is self._attributes:
-            return self._replaced(*args, **kwargs)
-        return getattr(module, _torch.CALL)(*args, **kwargs)
+        is_replaced = self._replaced is not None and module.__dict__ is self._attributes
+        call: Any = self._replaced if is_replaced else getattr(module, _torch.CALL)
+        if (gpus := self.attachment.runtime.layout.gpus) and not state.this_thread.is_converting:
+            with alignment.aligned(gpus):
+                return call(*args, **kwargs)
+        return call(*args, **kwargs)
 
     def _compiled(self, module: Module, callback: object) -> compilation.Compiled | None:
         """Returns the compiled call that the script would make without Millrace, if there is one."""

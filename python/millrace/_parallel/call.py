@@ -1,5 +1,6 @@
 """One call of a converted module: its passes on the workers, and their repetition where needed."""
 
+import contextlib
 import time
 from collections.abc import Callable, Sequence
 
@@ -46,7 +47,12 @@ class ConvertedCall:
     ) -> None:
         self.variant, self._own, self._symbols, self._seed = variant, tensors, symbols, seed
         self._trace = trace = variant.computation.trace
-        self._device = device_among(tensors.values())
+        gpus = variant.runtime.layout.gpus
+        self._device = self._output_device = device_among([*tensors.values(), *(inputs if gpus else ())])
+        if gpus and not variant.is_block and len(inputs) > 1:  # the first is a counter
+            self._output_device = device_among(inputs)
+        self._draws_on_gpu = trace.draws and (self._device.type != "cpu" or variant.runtime.workers.has_gpus)
+        self._streams = [torch.accelerator.current_stream(gpu) for gpu in gpus]
         given = reference.given_values(trace, inputs, self._own, self._seed)
         # The script may refill its batch before the backward pass.
         self._inputs = [
@@ -113,7 +119,7 @@ class ConvertedCall:
         else:
             result = pending.run(Phase.FORWARD, [])
             self._saved = (program, pending)
-        return moved(graphs.join(result.outputs, self._parts, self._symbols), self._device)
+        return moved(graphs.join(result.outputs, self._parts, self._symbols), self._output_device)
 
     def _free_cores(self) -> None:
         """Ends this thread's OpenMP team before a long pass, so that it does not spin beside the workers."""
@@ -140,7 +146,7 @@ class ConvertedCall:
         program = self.variant.program(seeded, deferred, self._inputs, self._tensors, self._own)
         mixes, normalizes_parts = program.graphs.mixes_samples, program.plan.normalizes_parts
         # A GPU draws its random numbers per microbatch.
-        drawn = sum(map(bool, self._parts)) if self._trace.draws and self._device.type != "cpu" else 0
+        drawn = sum(map(bool, self._parts)) if self._draws_on_gpu else 0
         earlier = drawn or (len(self._normalized) if mixes and normalizes_parts else 0)
         pending = program.loaded.start(self._tensors, self._inputs, self._seed, earlier or None)
         filled = [samples for samples in pending.sizes if samples]
@@ -154,6 +160,12 @@ class ConvertedCall:
 
     def backward(self, seeds: Values, keeps_graph: bool) -> Values:
         """Returns the leaves' gradients, given ``seeds``, the gradients of some outputs."""
+        with contextlib.ExitStack() as stack:
+            for stream in self._streams:  # autograd restores that of one GPU at most
+                stack.enter_context(stream)
+            return self._backward(seeds, keeps_graph)
+
+    def _backward(self, seeds: Values, keeps_graph: bool) -> Values:
         variant = self.variant
         if torch.is_grad_enabled():
             gradients = self.repeat_in_python(seeds, [], "create_graph=True differentiates its backward pass")
@@ -171,6 +183,9 @@ class ConvertedCall:
                 if error.code != "unsupported" and not is_bad_value:
                     raise
                 gradients = self.repeat_in_python(seeds, [], error.message)
+        if self._streams:
+            devices = {value: leaf.device for value, leaf in self.leaves.items()}
+            gradients = {value: each.to(devices.get(value)) for value, each in gradients.items()}
         if not keeps_graph:
             self._differentiated.update(seeds)
             self._saved = self._unscaled = None
@@ -201,7 +216,9 @@ class ConvertedCall:
         if unscaled is not None:
             (scale,) = seeds.values()
             if unscaled and not scale.is_cpu:  # reading it would wait for the GPU
-                _torch.foreach_mul_(list(unscaled.values()), scale)
+                for device in {each.device for each in unscaled.values()}:
+                    own = [each for each in unscaled.values() if each.device == device]
+                    _torch.foreach_mul_(own, scale.to(device))
             elif unscaled and float(scale) != 1:
                 _torch.foreach_mul_(list(unscaled.values()), float(scale))
             return unscaled
@@ -242,7 +259,7 @@ class ConvertedCall:
     def _evaluate(self, wanted: Sequence[Value], given: Values, parts: Sequence[int]) -> list[Tensor]:
         """Computes ``wanted`` on the CPU, whose operators the trace holds, and moves it to the device."""
         found = reference.evaluate(self._trace, wanted, moved(given, "cpu"), self._symbols, parts)
-        return moved(found, self._device)
+        return moved(found, self._output_device)
 
     def repeat_in_python(self, seeds: Values, stops: Sequence[Value], reason: str) -> Values:
         """Repeats the forward pass in PyTorch, and returns the gradients of the leaves and of ``stops``.
@@ -250,7 +267,7 @@ class ConvertedCall:
         ``stops`` are outputs through which no gradient flows further. ``reason`` is for the report.
         """
         self._check(seeds, repeats=True)
-        if self._trace.draws and self._device.type != "cpu":
+        if self._draws_on_gpu:
             raise Error(
                 f"{reason}, which needs the call's random draws again, and those of a GPU cannot be "
                 "repeated; call millrace.release(model) first",
@@ -274,7 +291,7 @@ class ConvertedCall:
             found = torch.autograd.grad(
                 outputs,
                 list(ends.values()),
-                list(seeds.values()),
+                moved(list(seeds.values()), self._output_device),
                 create_graph=creates_graph,
                 allow_unused=True,
             )

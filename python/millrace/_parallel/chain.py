@@ -16,6 +16,7 @@ from .._convert.calls.chains import Output, Source, Wiring, tensor_name
 from .._convert.check import reference
 from .._convert.ir.graph import Value
 from .._convert.module import autocast
+from .._devices import device_among, moved
 from .._errors import Error
 from .._remote.handle import Handle
 from .call import ConvertedCall, Values
@@ -133,11 +134,12 @@ class Chain:
 
     def _new_placeholders(self, invocation: Invocation, leaves: dict[str, Tensor]) -> list[Placeholder]:
         outputs: dict[Value, Placeholder] = {}
+        device = device_among(leaves.values())  # that of the block's weights, if it has any
         for index, value in enumerate(invocation.conversion.trace.outputs):
             order = invocation.conversion.structure.orders.get(value) or range(len(value.shape))
             shape, place = value.shape_at(invocation.symbols), Output(len(self._blocks), index)
             like = torch.empty_permuted(shape, list(order), dtype=value.dtype, device="meta")
-            outputs[value] = Placeholder(like, place, self.run)
+            outputs[value] = Placeholder(like, device, place, self.run)
             self._placeholders[place] = weakref.ref(outputs[value])
         detour, earlier = self._detour
         arguments = (detour, list(leaves), [outputs[value] for value in invocation.variant.differentiable])
@@ -191,7 +193,7 @@ class Chain:
                 updates[name] = values[value].detach()
             for value, placeholder in zip(outputs, alive.values(), strict=True):
                 order = memory_order(placeholder)
-                values[value] = placeholder.become(in_order(values[value], order))
+                values[value] = placeholder.become(in_order(values[value].to(placeholder.device), order))
             return values
 
         self._run_call(given, finish)
@@ -247,7 +249,7 @@ def _in_python(arguments: _CallArguments) -> Values:
     trace = variant.computation.trace
     wanted = [*trace.outputs, *trace.updates.values()]
     tensors = tensors | {name: tensors[name].clone() for name in trace.updates}
-    given = reference.given_values(trace, inputs, tensors, seed)
+    given = reference.given_values(trace, moved(inputs, "cpu"), moved(tensors, "cpu"), seed)
     # An enclosing activation checkpoint must not count these among its own saved tensors.
     with torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda tensor: tensor):
         found = reference.evaluate(trace, wanted, given, symbols, [symbols["B"]])

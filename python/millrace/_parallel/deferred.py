@@ -64,6 +64,8 @@ class Deferral:
         tensors, _ = _split(tensors)
         if not chosen or not all(tensor.is_cpu for tensor in tensors.values()):  # as a Snapshot needs
             return ()
+        if self._computation.trace.draws and self._workers.has_gpus:  # Python could not repeat the draws
+            return ()
         copied = sum(tensors[name].nbytes for name in in_foreign_memory(tensors))
         return chosen if copied + _native.Snapshot.unwatchable_bytes(tensors) <= self._copy_budget else ()
 

@@ -14,6 +14,7 @@ from .._convert.module import state, threads
 from .._convert.rejection import rejecting_failures
 from .._devices import device_among, device_of
 from .._errors import Error
+from .._remote import alignment
 from . import compilation, distributed, timing
 from .conversions import Conversions, InPython, has_blocks, has_matrices
 from .invocation import Args, Invocation, Kwargs
@@ -45,7 +46,7 @@ class Dispatcher:
         kwargs: Kwargs,
     ) -> object:
         """Runs a call that the script makes."""
-        report, trains = self.runtime.report, torch.is_grad_enabled()
+        report, trains, gpus = self.runtime.report, torch.is_grad_enabled(), self.runtime.layout.gpus
 
         def natively() -> object:
             invocation = self._find(module, args, kwargs, None)
@@ -59,7 +60,7 @@ class Dispatcher:
         if fallback is None:
             return output
         if report.forbids_fallback:  # a bad batch still raises what PyTorch raises
-            with state.isolated(module, trains), effects.undone({"model": module}):
+            with state.isolated(module, trains), effects.undone({"model": module}), alignment.aligned(gpus):
                 state.copy_buffers(module)
                 module.forward(*args, **kwargs)
             report.check_fallback(self._path, str(fallback))
@@ -70,20 +71,22 @@ class Dispatcher:
         if opens := fallback.opens and not keeps_compiled:
             self._reach_blocks()
             self.runtime.chains.start_call()
-            with PythonCall(self.runtime, trains, report.measures(self._path, trains)) as around:
+            measures = report.measures(self._path, trains)
+            with PythonCall(self.runtime, trains, measures) as around, alignment.aligned(gpus):
                 output = module.forward(*args, **kwargs)
             report.count_around_blocks(self._path, tensors, trains, around.python_flops)
             self._lacks_blocks = not around.has_blocks
         else:
-            output = compilation.run_forward(
-                module, None if self.runtime.layout.is_placed else compiled, args, kwargs
-            )
+            with alignment.aligned(gpus):
+                output = compilation.run_forward(
+                    module, None if self.runtime.layout.is_placed else compiled, args, kwargs
+                )
             report.count_python(self._path, tensors, trains)
         self._remember(fallback)
         ran_blocks = opens and around.has_blocks
         is_uncompiled = ran_blocks and (compiled is not None or compilation.has_compiled_parts(module))
         report.fallback(self._path, str(fallback), time.perf_counter() - start, ran_blocks, is_uncompiled)
-        return self.runtime.workers.ordinary(output)
+        return self.runtime.workers.ordinary(output, tensors)
 
     def call_block(
         self, choice: Choice, around: PythonCall, module: Module, args: Args, kwargs: Kwargs
@@ -100,7 +103,7 @@ class Dispatcher:
             # While blocks wait, PyTorch's encoder would not take its path for padded batches.
             if isinstance(module, torch.nn.TransformerEncoder) or (is_heavy and not opens):
                 around.flush()
-        with state.patched(around, "takes_blocks", opens):
+        with state.patched(around, "takes_blocks", opens), alignment.aligned(self.runtime.layout.gpus):
             output = module.forward(*args, **kwargs)
         self._remember(fallback)
         if is_heavy and str(fallback):
@@ -124,7 +127,7 @@ class Dispatcher:
         try:
             if reason := self.runtime.workers.why_unavailable() or _why_not_here():
                 raise InPython(reason)
-            with self.runtime.workers.lock:
+            with self.runtime.workers.lock, alignment.suspended():
                 return natively(), None
         except InPython as fallback:
             reason, opens, rejection = str(fallback), fallback.opens, fallback.rejection
@@ -186,7 +189,7 @@ class Dispatcher:
         """Returns a converted call. Raises ``InPython`` if the layout cannot use it, or Python is faster."""
         layout, trains = self.runtime.layout, torch.is_grad_enabled()
         given = _tensors(args, kwargs)
-        if (device := device_among(given)).type != "cpu" and device != device_of(module):
+        if not layout.gpus and (device := device_among(given)).type != "cpu" and device != device_of(module):
             raise InPython(f"an argument is on {device}, and its weights are not")
         size = elements(given)
         has_choice = layout.is_open and not is_in_function() and not distributed.is_in_backward()

@@ -41,12 +41,13 @@ def connect(model: Module, layout: Layout) -> "Replica | None":
         world.warn_if_unconnected()
         return None
     has_sync_norm = any(isinstance(module, torch.nn.SyncBatchNorm) for module in model.modules())
-    if world.size() > 1 and has_sync_norm and device_of(model).type == "cpu":
+    if world.size() > 1 and has_sync_norm and device_of(model).type == "cpu" and not layout.gpus:
         warn(
             "millrace: on the CPU, SyncBatchNorm cannot span the processes of a launcher; run the script "
             "once with processes=N, whose replicas share their batch norm statistics"
         )
-    group = world.Group()
+    group = world.Group(len(layout.gpus))
+    layout.agree = group.of_first if len(layout.gpus) > 1 else None
     layout.share_cores(group.core_ids)
     return Replica(model, group)
 

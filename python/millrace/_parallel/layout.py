@@ -1,10 +1,11 @@
 """Keeps the keys that apply to a module's calls, and the plans that the native library makes of them."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from .. import _native
@@ -65,19 +66,26 @@ class Layout:
         self.parallel: dict[str, Any] = keys["parallel"]
         self.processes, self.forbids_fallback = processes, forbids_fallback
         self.is_placed, self.trained_weights = False, "auto"
+        self.gpus: list[torch.device] = []  # of this process, if weights are placed on them
+        self.keeps_devices = False  # the weights are on these GPUs already
+        # Under a launcher, returns process 0's numbers, collectively.
+        self.agree: Callable[[list[int]], list[int]] | None = None
         self.timeout_s: float | None = keys["parallel"].get("timeout_s")  # None: waits follow progress
         self._plans: dict[object, dict[str | None, CallPlan]] = {}
         self.share_cores([])
 
     def share_cores(self, core_ids: list[str]) -> None:
         """Leaves their part of the cores to the launcher's other processes. The ids are those of all."""
+        if self.is_placed:
+            return
         self._request = _native.LayoutRequest(self._path, self._parallel, self.processes, core_ids, 0)
         self._workers, self.divides = self._request.call_workers(), self._request.may_divide_calls()
         self.is_open = self._request.leaves_calls_open()  # Python may be chosen
 
-    def place(self, trained_weights: str) -> None:
+    def place(self, trained_weights: str, gpus: list[torch.device], keeps_devices: bool) -> None:
         """Leaves the stages to a placement of the weights, whose calls never go to Python for speed."""
         self.is_placed, self.trained_weights = True, trained_weights
+        self.gpus, self.keeps_devices = gpus, keeps_devices
         self._workers, self.divides, self.is_open = 1, True, False
 
     @property

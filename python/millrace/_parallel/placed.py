@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import weakref
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -16,17 +17,18 @@ from .._convert.calls.computation import Computation
 from .._convert.calls.conversion import ONE_SAMPLE
 from .._convert.calls.graphs import CallGraphs
 from .._convert.module.elsewhere import with_examples
-from .._devices import moved
+from .._devices import device_among, moved
 from .._errors import warn
-from .._remote import start
+from .._remote import hooks, start
 from .._remote.fleet import Fleet, Regrouped, Site
-from .._remote.handle import Handle
-from .._remote.placement import Placement
+from .._remote.handle import Handle, site_of
+from .._remote.placement import ChooseSites, Placement
 from .._remote.planning import SitePlan, SitePlanner
 from .._remote.sites import size_of
 from .._remote.structure import LayerCosts
 from .._remote.tensor import fetched
 from .._wording import byte_count, counted
+from .device_map import DeviceMap, remove_device_map
 from .layout import CallPlan, Layout
 from .placed_calls import PlacedProgram, tensors_of_layers
 from .report import Report, span
@@ -43,6 +45,18 @@ class PlacedPlan(CallPlan):
     sites: list[Site]  # by layer
 
 
+def _overruling(layout: Layout, fleet: Fleet) -> ChooseSites | None:
+    """Returns what takes the planner's place: the weights' present GPUs, or process 0's plan.
+
+    Processes that average gradients need equal placements, because a bucket holds those of one GPU.
+    """
+    if layout.keeps_devices:
+        return lambda costs, _: [site_of(weights[0], fleet) for weights in costs.weights]
+    if (agree := layout.agree) is not None:
+        return lambda _, sites: [fleet.sites[index] for index in agree([site.index for site in sites])]
+    return None
+
+
 class PlacedWorkers(Workers):
     """Each layer of a call runs where its weights are, so the placement decides the stages."""
 
@@ -56,9 +70,28 @@ class PlacedWorkers(Workers):
         self._supplied = set[Site]()  # those that have been sent weights
         if ignored := [key for key in _LAYOUT_KEYS if key in layout.parallel]:
             warn(f"millrace: parallel[{ignored[0]!r}] has no effect, because each host or GPU runs one stage")
+        self._model = weakref.ref(model)
         with self.lock:
             planner = SitePlanner(fleet, layout.parallel, layout.runner_config)
-            self.placement = Placement(model, fleet, planner, layout.trained_weights)
+            self.placement = Placement(
+                model, fleet, planner, layout.trained_weights, _overruling(layout, fleet)
+            )
+        self._device_map = DeviceMap.install(model, fleet.gpus) if fleet.gpus else None
+        self._update_device_map()
+        if fleet.gpus:
+            hooks.models_on_gpus[model] = self.before_call
+
+    def _update_device_map(self) -> None:
+        def name_of_site(weight: Tensor) -> str | None:
+            site = self.placement.site_of_weight(weight)
+            return None if site is None else site.name if site.link else str(site.device)
+
+        if self._device_map is not None:
+            self._device_map.describe(name_of_site)
+
+    @property
+    def has_gpus(self) -> bool:
+        return any(site.device.type != "cpu" for site in self._fleet.sites)
 
     @property
     def spare_bytes(self) -> int:
@@ -83,12 +116,13 @@ class PlacedWorkers(Workers):
         sites = set(map(self.placement.site_of_weight, module.parameters()))
         return len(sites) > 1 or not path[-1:].isdigit()
 
-    def ordinary(self, output: _R) -> _R:
+    def ordinary(self, output: _R, given: Sequence[Tensor]) -> _R:
         def is_result(leaf: object) -> bool:
             return isinstance(leaf, Handle) and not leaf.held.is_weight
 
         has_handles = any(map(is_result, _torch.tree_leaves(output)))
-        return _torch.tree_map_only(is_result, fetched, output) if has_handles else output
+        output = _torch.tree_map_only(is_result, fetched, output) if has_handles else output
+        return moved(output, device_among(given)) if self._fleet.gpus and given else output
 
     def repeating(self, work: Callable[[], _R]) -> _R:
         for _ in self._fleet.links:
@@ -118,6 +152,7 @@ class PlacedWorkers(Workers):
         costs = LayerCosts(profile, names, layers, samples, f"{order}-placed")
         if self.placement.wants_review(weights.values()):
             self.placement.review(costs, self._sites_of(layers), given)
+            self._update_device_map()
         sites = self._sites_of(layers)
         key = (kind, order, json.dumps(given), *sites)
         if key not in self._plans or not self._plans[key].suits(samples):
@@ -145,7 +180,11 @@ class PlacedWorkers(Workers):
         if (recompute := keys.get("recompute", "layer" if computation.checkpoints else "auto")) != "auto":
             given["recompute"] = recompute
         is_news = reason not in ("", ONE_SAMPLE)
-        return given, f"the hosts take turns, because the batch is not divided: {reason}" if is_news else ""
+        stages = "hosts" if self._fleet.links else "GPUs"
+        return (
+            given,
+            f"the {stages} take turns, because the batch is not divided: {reason}" if is_news else "",
+        )
 
     def _sites_of(self, layers: Sequence[Sequence[Tensor]]) -> list[Site]:
         """Returns where most of each layer's weights are. A layer without any joins the one before."""
@@ -173,8 +212,12 @@ class PlacedWorkers(Workers):
                 name: each.detach().contiguous() for name, each in with_examples(dict(weights)).items()
             }
             threads = self._layout.parallel.get("threads", self._fleet.home.threads)
-            config, example = self._layout.runner_config, moved(list(inputs), "cpu")
-            profile = _native.profile_call(graphs.native, tensors, example, samples, threads, config)
+            config, example = json.loads(self._layout.runner_config), moved(list(inputs), "cpu")
+            home = self._fleet.home.device
+            config["train"]["device"] = str(home) if home.type == "cuda" else home.type
+            profile = _native.profile_call(
+                graphs.native, tensors, example, samples, threads, json.dumps(config)
+            )
             self._profiles[kind] = batch, json.loads(profile)
         return self._profiles[kind][1]
 
@@ -268,6 +311,9 @@ class PlacedWorkers(Workers):
     def return_weights(self) -> None:
         with self.lock:
             self.placement.release()
+            if (model := self._model()) is not None:
+                hooks.models_on_gpus.pop(model, None)
+                remove_device_map(model)
             if self.placement.close() and not start.is_permanent(self._fleet):
                 self._fleet.close()
 

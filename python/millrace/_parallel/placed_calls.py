@@ -5,6 +5,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 
 from .. import _native
@@ -54,6 +55,11 @@ def _forget_with(owner: object, links: Iterable[WorkerLink], number: int) -> Non
         weakref.finalize(owner, link.forgotten.append, number)
 
 
+def _in_reach(tensor: Tensor, fleet: Fleet) -> Tensor:
+    """Moves a tensor from a GPU on which the ranks have no stream."""
+    return tensor if tensor.is_cpu or tensor.device in fleet.gpus else tensor.to(fleet.home.device)
+
+
 class PlacedProgram:
     """A program in the processes of its layers. ``reads`` has each one's tensors, and their sites."""
 
@@ -77,12 +83,7 @@ class PlacedProgram:
 
         def command(link: WorkerLink | None) -> Command:
             return (
-                {
-                    "do": "load",
-                    "program": self.number,
-                    "device": self.first_sites[link].index,
-                    "config": config,
-                }
+                {"do": "load", "program": self.number, "config": config}
                 | {"differentiated": differentiated, "ranks": [site.rank for site in sites]}
                 | {"tensors": sorted(self.reads[link]), "schedule": plan["schedule"]}
                 | {"microbatches": plan["microbatches"], "recompute": plan["recompute"]}
@@ -126,9 +127,10 @@ class PlacedCall:
         names = list(program.reads[None])
         own = zip(names, current_values([tensors[name] for name in names]), strict=True)
         here = {
-            name: each.to(program.reads[None][name].device) if isinstance(tensors[name], Handle) else each
+            name: each if each.device in fleet.gpus else each.to(program.reads[None][name].device)
             for name, each in own
         }
+        inputs = [_in_reach(each, fleet) for each in inputs]
         self._native = _native.Call(program.native, here, inputs, [], seed, max_filled)
         self.sizes, self._number = self._native.sizes, next(fleet.numbers)
         _forget_with(self, program.links, self._number)
@@ -160,7 +162,8 @@ class PlacedCall:
     def run(self, phase: _native.Phase, gradients: Gradients) -> JoinedResult:
         program, fleet, last = self._program, self._program.fleet, self._program.sites[-1]
         gradients = [
-            [None if each is None else current_values([each])[0] for each in part] for part in gradients
+            [None if each is None else _in_reach(current_values([each])[0], fleet) for each in part]
+            for part in gradients
         ]
         seeds = [
             [None if each is None else operands_at(fleet, last, [each], keeps=False)[0] for each in part]
@@ -221,8 +224,8 @@ class PlacedCall:
         ]
         fetch(each.held for each in leaving if isinstance(each, Handle))
 
-        def here(tensor: Tensor) -> Tensor:
-            return tensor.current().to(home, copy=True) if isinstance(tensor, Handle) else tensor
+        def here(tensor: Tensor, device: torch.device = home) -> Tensor:
+            return tensor.current().to(device, copy=True) if isinstance(tensor, Handle) else tensor.to(device)
 
         joined = JoinedResult({}, {}, {})
         for part in parts:
@@ -236,7 +239,7 @@ class PlacedCall:
                     term = (
                         weight.new_empty(weight.shape).copy_(here(term))
                         if isinstance(weight, Handle)
-                        else here(term)
+                        else here(term, weight.device)
                     )
                 elif isinstance(term, Handle) and isinstance(weight, Handle):
                     term.held.follow(weight.held)

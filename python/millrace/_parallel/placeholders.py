@@ -25,10 +25,10 @@ class Placeholder(StandIn):
     actual: Tensor | None = None
     __torch_function__: Any = _torch.disabled_torch_function
 
-    def __new__(cls, like: Tensor, place: Output, flush: Callable[[], None]) -> "Placeholder":
-        tensor = _torch.make_wrapper_subclass(
-            cls, like.shape, like.stride(), dtype=like.dtype, device=torch.device("cpu")
-        )
+    def __new__(
+        cls, like: Tensor, device: torch.device, place: Output, flush: Callable[[], None]
+    ) -> "Placeholder":
+        tensor = _torch.make_wrapper_subclass(cls, like.shape, like.stride(), dtype=like.dtype, device=device)
         tensor.place, tensor.flush = place, flush
         return tensor
 

@@ -111,7 +111,12 @@ class Workers:
             return "it is called in a forked process, which has no workers"
         return "the model was released" if self.is_closed else ""
 
-    # The next seven matter only where weights are placed.
+    # The next eight matter only where weights are placed.
+    @property
+    def has_gpus(self) -> bool:
+        """Whether any stage may run on a GPU that the call's tensors do not show."""
+        return False
+
     @property
     def spare_bytes(self) -> int:
         """The bytes of weights that may be copied, beyond what a call's activations take."""
@@ -130,8 +135,8 @@ class Workers:
         """Whether the submodules of a block that does not convert should be converted."""
         return True
 
-    def ordinary(self, output: _R) -> _R:
-        """Returns a result of Python with ordinary tensors."""
+    def ordinary(self, output: _R, given: Sequence[Tensor]) -> _R:
+        """Returns a result of Python with ordinary tensors, on the device of the ``given`` ones."""
         return output
 
     def repeating(self, work: Callable[[], _R]) -> _R:

@@ -57,10 +57,11 @@ class Group:
     """One model's connection to all processes. Making it and calling its methods are collective.
 
     It is separate from the default process group, which the script may make before, afterwards or never.
+    ``num_gpus`` are those among which this process divides the model, if any.
     """
 
-    def __init__(self) -> None:
-        self.rank, self.size = rank(), size()
+    def __init__(self, num_gpus: int = 0) -> None:
+        self.rank, self.size, self._num_gpus = rank(), size(), num_gpus
         if dist.is_initialized():
             store = _torch.get_default_store()
         else:
@@ -76,9 +77,9 @@ class Group:
         return dist.group.WORLD if dist.is_initialized() else self._default_substitute or self.gloo
 
     def for_tensors(self, tensors: Sequence[Tensor]) -> ProcessGroup:
-        """The process group that suits their devices: NCCL if every process has its own GPU."""
+        """The process group that suits their devices: NCCL if every process has one GPU of its own."""
         device = device_among(tensors)
-        if device.type != "cuda":
+        if device.type != "cuda" or self._num_gpus > 1:
             return self.gloo
         # Two NCCL communicators that work at once can deadlock, as with SyncBatchNorm's in a backward pass.
         has_default = dist.is_initialized() and "cuda:nccl" in dist.get_backend_config()
@@ -95,6 +96,13 @@ class Group:
         tensor = torch.tensor(values, dtype=torch.int64, device="cpu")
         dist.all_reduce(tensor, dist.ReduceOp.MAX, self.gloo)
         return tensor.tolist()
+
+    def of_first(self, values: list[int]) -> list[int]:
+        """Returns process 0's values, none of which is negative. Raises unless all have equally many GPUs."""
+        most, negated_least = self.maximum([self._num_gpus, -self._num_gpus])
+        if most != -negated_least:
+            raise invalid(f"every process needs equally many devices, found {-negated_least} and {most}")
+        return self.maximum([0] * len(values) if self.rank else values)
 
     def check_equal(self, tensors: Iterable[tuple[int, Tensor]], what: str) -> None:
         """Raises in every process unless all have tensors of the same sizes at the same positions."""

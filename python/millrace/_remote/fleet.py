@@ -60,7 +60,7 @@ class Fleet:
     """Hold ``lock`` while using it. It ends its workers when it is closed or dropped.
 
     ``epoch`` counts the events after which calls need new plans. ``current`` is the site of the weights that
-    were used last.
+    were used last. ``gpus`` are those of the script's process, which has either these or its CPU as sites.
     """
 
     def __init__(
@@ -77,6 +77,7 @@ class Fleet:
         self.links = [WorkerLink(self.job, process, names[process]) for process in range(1, len(names))]
         self.sites = [_site(each, names, self.links) for each in hardware["devices"]]
         self.home = self.current = self.sites[0]
+        self.gpus = [site.device for site in self.sites if not site.link and site.device.type != "cpu"]
         self._ring: list[dict[str, float]] = hardware["links"]
         self.lock, self.numbers, self.epoch = threading.RLock(), itertools.count(1), 0
         self._timeout_s, self._pid = timeout_s or _WHILE_ALIVE_S, os.getpid()

@@ -39,15 +39,14 @@ def move(fleet: Fleet, moves: Sequence[Move]) -> list[Tensor]:
     Nothing is sent yet. A handle that comes to the script becomes an ordinary tensor.
     """
     with torch.inference_mode(False), torch.no_grad():
-        leaving = []
+        leaving, local = list[Move](), list[Move]()
         for tensor, site in moves:
             if isinstance(tensor, Handle):
                 own = tensor.held.fleet
                 _move_handle(tensor, site if own is fleet else own.home)
             if not isinstance(tensor, Handle):
-                leaving += [Move(tensor, site)] if site.link is not None else []
-                if site.link is None and tensor.device != site.device:
-                    tensor.data = tensor.data.to(site.device)
+                (local if site.link is None else leaving).append(Move(tensor, site))
+        move_to_devices([(tensor, site.device) for tensor, site in local if tensor.device != site.device])
         tensors = [tensor for tensor, _ in leaving]
         exported, aliases = _exported_storages(tensors), _aliases(tensors)
         return [
@@ -57,8 +56,26 @@ def move(fleet: Fleet, moves: Sequence[Move]) -> list[Tensor]:
         ]
 
 
+def move_to_devices(pairs: Sequence[tuple[Tensor, torch.device]]) -> None:
+    """Makes each tensor an ordinary one on its device, with its gradient and its optimizers' state."""
+    has_parameters = any(isinstance(tensor, torch.nn.Parameter) for tensor, _ in pairs)
+    objects = gc.get_objects() if has_parameters else []
+    optimizers = [each for each in objects if issubclass(type(each), torch.optim.Optimizer)]
+    with torch.inference_mode(False), torch.no_grad():
+        for tensor, device in pairs:
+            states = [getattr(each, "state", {}).get(tensor) for each in optimizers]
+            own = [each for state in states if isinstance(state, dict) for each in state.values()]
+            beside = [each for each in own if isinstance(each, Tensor) and each.device == tensor.device]
+            for each in (tensor, *(each for each in beside if each.dim() or not each.is_cpu)):
+                if isinstance(each, Handle):
+                    become(each, each.current().to(device, copy=True))
+                elif each.device != device:
+                    become(each, each.detach().to(device))
+
+
 def _move_handle(handle: Handle, site: Site) -> None:
     held = handle.held
+    site = site if site.link else held.fleet.home  # the device that handles report
     if held.site.link is not None or site.link is None:
         group = [held, *(each for each in held.followers() if not each.is_lost)]
         fetch(each for each in group if each.site is not site)
@@ -119,7 +136,7 @@ def _leave(fleet: Fleet, tensor: Tensor, site: Site, aliases: dict[int, list[Ten
 
 
 def become(tensor: Tensor, other: Tensor) -> None:
-    """Gives a leaf the memory of ``other``, which is used up. One of the two is a handle."""
+    """Gives a leaf the memory of ``other``, which is used up."""
     gradient, version, attributes = tensor.grad, _torch.version(tensor), attributes_of(tensor)
     hooks = {name: own for name in _torch.ALL_TENSOR_HOOKS if (own := getattr(tensor, name)) is not None}
     is_parameter, old_class = isinstance(tensor, torch.nn.Parameter), type(tensor)
@@ -137,7 +154,7 @@ def become(tensor: Tensor, other: Tensor) -> None:
     new.__class__ = old_class
     tensor.__dict__, new.__dict__ = attributes, old_own
     _torch.set_versions([tensor], [version])
-    tensor.grad = gradient
+    tensor.grad = None if gradient is None else gradient.to(tensor.device)
     for name, own in hooks.items():
         setattr(tensor, name, own)
     if is_in_graph:
@@ -150,7 +167,7 @@ def _forwarder(tensor: Tensor) -> Callable[[Tensor], None]:
     def forward(old: Tensor) -> None:
         gradient, old.grad = old.grad, None
         if gradient is not None:
-            torch.autograd.backward(tensor, gradient)
+            torch.autograd.backward(tensor, gradient.to(tensor.device))
 
     return forward
 

@@ -98,6 +98,10 @@ class _Operation:
         can_go = info.runs_on_workers and all(each.dtype in DTYPE_NAMES for each in tensors)
         if torch.get_default_dtype() is not torch.float32:  # the workers', which integers are divided in
             can_go = can_go and any(each.is_floating_point() or each.is_complex() for each in tensors)
+        if site.device.type == "cpu" and self._fleet.gpus:  # a GPU's worker finds this out by itself
+            can_go = (
+                can_go and _torch.has_computed_kernel(info.name, "CPU") and "overrideable" not in info.name
+            )
         if site.link is None or not can_go:
             return self._run_here()
         is_loading = info.op is aten.copy_.default and not isinstance(tensors[-1], Handle)
@@ -144,7 +148,7 @@ class _Operation:
         command = {"do": "op", "op": info.name, "in": refs, "device": site.index} | self._arguments()
         made: list[Any]
         origin = latest_origin(tensors)
-        if prediction is not None and self._is_confirmed(prediction):
+        if prediction is not None and self._is_confirmed(site, prediction):
             made = [self._new_handle(site, each, origin) for each in prediction.tensors]
             outputs = [None if each is None else View.of(each).ref(each.held.number) for each in made]
             link.may_have_failed = True
@@ -155,7 +159,7 @@ class _Operation:
             for each in made:
                 if each is not None:
                     each.held.origin = origin
-            prediction = self._confirm(prediction, made)
+            prediction = self._confirm(site, prediction, made)
         if (info.ignores_values or info.is_copy) and made[0] is not None:
             made[0].held.follow(self._first.held)
         for tensor, operand in zip(tensors, operands, strict=False) if away else ():
@@ -201,20 +205,22 @@ class _Operation:
 
     # The meta device does not know the shapes and dtypes of a kernel's side results, such as a workspace. So
     # the first call of an operator with several results waits for them.
-    def _kind_of_call(self) -> tuple[object, ...]:
+    def _kind_of_call(self, site: Site) -> tuple[object, ...]:
         flags = (each for each in self._values if each is None or isinstance(each, bool))
-        return (*(each.dtype for each in self._tensors), *flags)
+        return (site.device.type, *(each.dtype for each in self._tensors), *flags)
 
-    def _is_confirmed(self, prediction: Prediction) -> bool:
-        return len(prediction.results) <= 1 or self._info.checked.get(self._kind_of_call(), False)
+    def _is_confirmed(self, site: Site, prediction: Prediction) -> bool:
+        return len(prediction.results) <= 1 or self._info.checked.get(self._kind_of_call(site), False)
 
-    def _confirm(self, prediction: Prediction | None, made: list[Handle | None]) -> Prediction | None:
+    def _confirm(
+        self, site: Site, prediction: Prediction | None, made: list[Handle | None]
+    ) -> Prediction | None:
         """Returns the prediction if the results have its dtypes and shapes."""
         if prediction is None:
             return None
         found = [None if each is None else View.of(each)[:2] for each in made]
         is_right = found == [each and each.view[:2] for each in prediction.tensors]
-        self._info.checked.setdefault(self._kind_of_call(), is_right)
+        self._info.checked.setdefault(self._kind_of_call(site), is_right)
         return prediction if is_right else None
 
     def _run_here(self) -> object:
@@ -339,6 +345,7 @@ def adopt_values(handle: Handle, values: Tensor) -> None:
     if isinstance(values, Handle):
         held = values.held
     else:
+        values = values.to(handle.device)
         held = RemoteStorage(old.fleet, old.fleet.home, values.untyped_storage().nbytes())
         held.copy = bytes_of(values)
     with torch.inference_mode(handle.is_inference()):

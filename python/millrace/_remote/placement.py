@@ -2,11 +2,13 @@
 
 The first placement comes from the model's structure, so that a copy or a cast of the model never fills the
 script's memory. The first training call replaces it from a profile, usually before anything has been sent.
+With several GPUs in the script's process it does so only if memory is short, because the script may have made
+tensors beside the weights.
 """
 
 import weakref
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 
 import torch
@@ -14,6 +16,7 @@ from torch import Tensor
 from torch.nn import Module
 
 from .. import _torch
+from .._devices import device_of
 from .._errors import warn
 from .._wording import byte_count
 from . import hooks, moves
@@ -32,13 +35,27 @@ _COPYING_SHARE = 0.1  # of a step, that sending trained weights and their gradie
 _WORTH_MOVING = 0.9  # of the step's time, after weights that were sent have moved
 _LARGE_SHARE = 0.25  # of the script's memory
 
+ChooseSites = Callable[[LayerCosts, list[Site]], list[Site]]
+
 _placements = weakref.WeakSet["Placement"]()
 
 
 class Placement:
-    """``trained_weights`` is "script", "workers" or "auto". ``layer_names`` are those of each site."""
+    """``trained_weights`` is "script", "workers" or "auto". ``layer_names`` are those of each site.
 
-    def __init__(self, model: Module, fleet: Fleet, planner: SitePlanner, trained_weights: str) -> None:
+    ``overrule`` gets the first plan's layers and their sites, and returns the sites that they keep for good.
+    """
+
+    def __init__(
+        self,
+        model: Module,
+        fleet: Fleet,
+        planner: SitePlanner,
+        trained_weights: str,
+        overrule: ChooseSites | None = None,
+    ) -> None:
+        self._overrule = overrule
+        self._origins = weakref.WeakKeyDictionary({each: device_of(each) for each in model.modules()})
         self.fleet, self.planner, self._model = fleet, planner, weakref.ref(model)
         self.layer_names: list[tuple[Site, str]] = []
         self.keeps_trained = False  # whether the script holds the trained weights of the workers' layers
@@ -53,9 +70,9 @@ class Placement:
         self._live = fleet.live_sites
         hooks.install_for(fleet)
         if planner.is_memory_measured:  # what the model occupies in the script will be freed
-            own = (each for each in weights_of(model) if type(each) is torch.nn.Parameter and each.is_cpu)
-            resident = sum(size_of(each) for each in own if not is_in_file(each))
-            planner.memory_bytes[fleet.home] += resident * (fleet.home.device.type == "cpu")
+            for each in (each for each in weights_of(model) if type(each) is torch.nn.Parameter):
+                if (site := site_of(each, fleet)).device == each.device and not is_in_file(each):
+                    planner.memory_bytes[site] += size_of(each)
         self._place_by_structure(model)
         _placements.add(self)
 
@@ -120,6 +137,8 @@ class Placement:
         self._sites, self._needed = {}, Counter()
         taken = self._taken_by_others()
         plan = self.planner.plan(costs, taken, {"microbatches": costs.batch, "recompute": "none"})
+        if self._overrule is not None:
+            plan.sites = self._overrule(costs, plan.sites)
         self._assign(costs, plan)
         weights = self.footprint(weights_of(model), trains=False) + taken
         if error := self.planner.shortage({site: weights[site] for site in plan.needed_bytes}, "the weights"):
@@ -180,6 +199,8 @@ class Placement:
             Move(t, fleet.home if self.keeps_trained and self._is_trained(t) and s.link else s)
             for t, s in sites.values()
         ]
+        if fleet.gpus:
+            self._move_small_buffers(model)
         changes = [each for each in wanted if not self._is_at(*each)]
         if changes:
             for tensor in moves.move(fleet, changes):
@@ -199,10 +220,22 @@ class Placement:
             elif copied_weights:
                 copied_weights.pop(tensor.untyped_storage(), None)
 
+    def _move_small_buffers(self, model: Module) -> None:
+        """Puts the buffers that have no site beside their module's weights, or else on a GPU."""
+        for module in model.modules():
+            for each in _torch.buffers(module).values():
+                if each is not None and id(each) not in self._sites and moves.can_move(each):
+                    site = self.site_of_module(module) or site_of(each, self.fleet)
+                    device = self.fleet.home.device if site.link else site.device
+                    if each.device != device and not isinstance(each, Handle):
+                        moves.move_to_devices([(each, device)])
+
     def _is_at(self, tensor: Tensor, site: Site) -> bool:
         if isinstance(tensor, Handle):
             return tensor.held.site is site and site.link is not None
-        return site_of(tensor, self.fleet) is site or _torch.storage_id(tensor) in self._pinned
+        return (site.link is None and tensor.device == site.device) or _torch.storage_id(
+            tensor
+        ) in self._pinned
 
     def _inherit(self, module: Module, outer: Site, sites: dict[int, Move]) -> None:
         """Collects the weights' sites. A new weight, such as an adapter, joins the nearest known one."""
@@ -244,7 +277,7 @@ class Placement:
 
     def wants_review(self, weights: Iterable[Tensor]) -> bool:
         """Whether to plan again for a training call that reads these weights: most of the model's."""
-        if self._reviewed is not None and self._reviewed >= self._trained():
+        if self._overrule is not None or (self._reviewed is not None and self._reviewed >= self._trained()):
             return False
         total = sum(size_of(each.tensor) for each in self._sites.values())
         return 2 * sum(size_of(each) for each in weights if id(each) in self._sites) > total
@@ -257,11 +290,12 @@ class Placement:
         self._costs, self._given = replace(costs, weights=own), given
         self._warn_of_other_models()
         plan = self._best_plan(self._costs)
-        if any(isinstance(each, Handle) and each.held.number for each, _ in self._sites.values()):
+        stays = len(self.fleet.gpus) > 1
+        if stays or any(isinstance(each, Handle) and each.held.number for each, _ in self._sites.values()):
             taken = self.taken_beside(each for layer in own for each in layer)
             now = self.planner.plan(costs, taken, given, sites)
             fits = self.planner.shortage(now.needed_bytes, "") is None
-            plan = now if fits and plan.step_s >= _WORTH_MOVING * now.step_s else plan
+            plan = now if fits and (stays or plan.step_s >= _WORTH_MOVING * now.step_s) else plan
         self._assign(self._costs, plan)
         self.is_copying_slow = False
         if self._mode == "auto" and self._should_keep_trained():
@@ -305,13 +339,24 @@ class Placement:
         handles = (each.tensor for each in self._sites.values() if isinstance(each.tensor, Handle))
         upload((each.held for each in handles), progress)
 
+    def _with_origins(self, module: Module, outer: torch.device) -> Iterator[tuple[Tensor, torch.device]]:
+        """Yields each tensor with the device that its module had at first, or else with its parent's."""
+        device = self._origins.get(module, outer)
+        for each in filter(moves.can_move, (*module.parameters(False), *module.buffers(False))):
+            yield each, device
+        for child in module.children():
+            yield from self._with_origins(child, device)
+
     def release(self) -> None:
         """Brings back the weights and what follows them. The last model brings back all handles."""
         fleet, model = self.fleet, self._model()
+        others = {key for other in self._others() for key in other._sites}
+        if model is not None and fleet.gpus:
+            pairs = self._with_origins(model, fleet.home.device)
+            moves.move_to_devices([pair for pair in pairs if id(pair[0]) not in others])
         weights = (
             [each for each in weights_of(model) if isinstance(each, Handle)] if model is not None else []
         )
-        others = {key for other in self._others() for key in other._sites}
         moves.move(fleet, [Move(each, fleet.home) for each in weights if id(each) not in others])
         for storage in () if self._others() else storages_of(fleet):
             if not storage.is_lost:

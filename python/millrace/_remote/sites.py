@@ -12,7 +12,7 @@ from .fleet import Fleet, Site
 from .handle import Handle, site_of
 from .storage import Origin
 
-_COMPARABLE = 8  # the ratio of bytes within which operands count as equally large
+COMPARABLE = 8  # the ratio of bytes within which operands count as equally large
 
 # The memory of weights that stay with the script and are copied to a worker, with that worker's site.
 copied_weights = weakref.WeakKeyDictionary[torch.UntypedStorage, Site]()
@@ -22,6 +22,10 @@ def size_of(tensor: Tensor) -> int:
     return tensor.numel() * tensor.element_size()
 
 
+def is_parameter_or_view(tensor: Tensor) -> bool:
+    return any(isinstance(each, torch.nn.Parameter) for each in (tensor, _torch.view_base(tensor)))
+
+
 def _site_of_weight(tensor: Tensor, fleet: Fleet) -> Site | None:
     """Returns the site of a weight's layer. None unless the tensor is a weight, or was made like one."""
     if isinstance(tensor, Handle):
@@ -29,7 +33,7 @@ def _site_of_weight(tensor: Tensor, fleet: Fleet) -> Site | None:
     elif (site := copied_weights.get(tensor.untyped_storage())) and not site.is_lost and site in fleet.sites:
         return site
     else:
-        is_weight = torch.nn.Parameter in (type(tensor), type(_torch.view_base(tensor)))
+        is_weight = is_parameter_or_view(tensor)
     return site_of(tensor, fleet) if is_weight else None
 
 
@@ -53,7 +57,7 @@ def choose_site(fleet: Fleet, tensors: Sequence[Tensor], written: Sequence[Tenso
     if all(tensor.numel() == 1 for tensor in tensors):  # such as the norms of gradients
         return fleet.home
     most = max(sizes.values())
-    close = [each for each, size in sizes.most_common() if _COMPARABLE * size >= most]
+    close = [each for each, size in sizes.most_common() if COMPARABLE * size >= most]
     if fleet.home in close and len(close) > 1:
         origin = latest_origin(tensors)
         if origin.joins_script is None:

@@ -5,32 +5,84 @@ import weakref
 from collections.abc import Hashable, Sequence
 from pathlib import Path
 
+import torch
+
 from .. import _hosts
-from .._errors import invalid
+from .._errors import Error, invalid
+from .._wording import counted
 from .fleet import Fleet
 
 Hosts = Sequence[str] | str | os.PathLike[str]
+Devices = Sequence[str | int | torch.device] | str
 
 _fleets = weakref.WeakValueDictionary[Hashable, Fleet]()
 _launched: list[Fleet] = []  # the workers of `millrace run` cannot be started again, so it is never dropped
 
 
-def fleet_for(hosts: Hosts | None, device: str, config: str, timeout_s: float | None) -> Fleet | None:
-    """Returns None if there are no workers. Those of ``millrace run`` take the place of ``hosts``."""
+def device_names(devices: Devices | None) -> list[str]:
+    """Checks the argument ``devices``. Every GPU among the results has an index."""
+    if devices is None:
+        return []
+    accelerator = torch.accelerator.current_accelerator()
+    kind, count = (accelerator.type, torch.accelerator.device_count()) if accelerator else ("cuda", 0)
+    if devices == "all":
+        if not count:
+            text = 'devices="all" finds no GPU; `millrace doctor` says why, or leave out devices for the CPU'
+            raise Error(text, code="unsupported")
+        return [f"{kind}:{index}" for index in range(count)]
+    wrong = invalid(f'devices must be "all" or a list such as ["cuda:0", "cuda:1"], not {devices!r}')
+    if isinstance(devices, str) or not isinstance(devices, Sequence) or not devices:
+        raise wrong
+    try:
+        found = [torch.device(kind, each) if type(each) is int else torch.device(each) for each in devices]
+    except (RuntimeError, TypeError):
+        raise wrong from None
+    if [each.type for each in found] == ["cpu"]:
+        return ["cpu"]
+    if len(set(found)) < len(found) or any(each.type != kind or each.index is None for each in found):
+        raise invalid(f'devices must be different GPUs with an index, or ["cpu"] alone, not {devices!r}')
+    if missing := [each for each in found if each.index >= count]:
+        text = f"devices names {missing[0]}, but PyTorch sees {counted(count, 'GPU')}"
+        raise Error(text, code="unsupported")
+    return list(map(str, found))
+
+
+def fleet_for(
+    hosts: Hosts | None, devices: list[str], held: list[str], config: str, timeout_s: float | None
+) -> Fleet | None:
+    """Returns None if there is nothing to place. The workers of ``millrace run`` take the place of ``hosts``.
+
+    The script uses ``devices``, else those of the host file, else the GPUs that have ``held`` the model so
+    far. Beside workers it otherwise takes its share of its host's GPUs, as they do.
+    """
+    wants_gpus = devices not in ([], ["cpu"])
+
+    def if_useful(fleet: Fleet) -> Fleet | None:
+        return fleet if len(fleet.sites) > 1 or wants_gpus else None
+
     if (launched := _hosts.launched()) is not None:
         if not _launched:
-            _launched.append(Fleet(launched, launched.devices or [device], config, timeout_s))
-        return _launched[0] if len(_launched[0].sites) > 1 else None
+            _launched.append(Fleet(launched, devices or launched.devices or held, config, timeout_s))
+        own = [str(site.device) for site in _launched[0].sites if not site.link]
+        if devices not in ([], own):
+            raise invalid(f"under `millrace run` all models share the devices of the first, which are {own}")
+        return if_useful(_launched[0])
     if hosts is None:
-        return None
+        if not wants_gpus and (devices or len(held) < 2):
+            return None
+        key: Hashable = tuple(devices or held)
+        if (fleet := _fleets.get(key)) is None or not fleet.close.alive:
+            fleet = _fleets[key] = Fleet(None, devices or held, config, timeout_s)
+        return fleet
     if not isinstance(hosts, str | os.PathLike | Sequence):
         raise invalid(f"hosts must be a list of names or a host file, not {hosts!r}")
-    key = Path(hosts).resolve() if isinstance(hosts, str | os.PathLike) else tuple(map(str, hosts))
+    names = Path(hosts).resolve() if isinstance(hosts, str | os.PathLike) else tuple(map(str, hosts))
+    key = (names, *devices)
     fleet = _fleets.get(key)
     if fleet is None or not fleet.close.alive or len(fleet.live_sites) < len(fleet.sites):
         started = _hosts.start(hosts)
-        fleet = _fleets[key] = Fleet(started, started.devices or [device], config, timeout_s)
-    return fleet if len(fleet.sites) > 1 else None
+        fleet = _fleets[key] = Fleet(started, devices or started.devices or held, config, timeout_s)
+    return if_useful(fleet)
 
 
 def is_launched() -> bool:

@@ -79,8 +79,8 @@ class RemoteTensor(Handle):
         return f"Parameter containing:\n{text}" if isinstance(self, torch.nn.Parameter) else text
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        """Pickles an ordinary tensor or parameter."""
-        values = self._fetched().to(self.device)
+        """Pickles an ordinary tensor or parameter on the CPU, because one GPU may not hold them all."""
+        values = self._fetched().cpu()
         is_parameter = isinstance(self, torch.nn.Parameter)
         plain = torch.nn.Parameter(values, self.requires_grad) if is_parameter else values
         vars(plain).update(attributes_of(self))

@@ -1,4 +1,4 @@
-// The test device as a library that tests/python/mock_device.py loads.
+// The test device as a library that tests/python/mock_device.py loads, and that workers preload.
 #include <ATen/ATen.h>
 #include <ATen/autocast_mode.h>
 #include <torch/library.h>
@@ -31,7 +31,9 @@ TORCH_LIBRARY_IMPL(_, AutocastPrivateUse1, m) {
 
 }  // namespace at::autocast
 
-extern "C" void millrace_register_mock_device() { millrace::testing::test_device(); }
+extern "C" [[gnu::constructor]] void millrace_register_mock_device() {
+  millrace::testing::test_device();
+}
 
 // `kind` is an IgnoredDeviceCalls::Kind, and holds until the next call.
 extern "C" void millrace_ignore_mock_calls(int kind) {
@@ -53,6 +55,9 @@ extern "C" void millrace_take_mock_counts(void (*visit)(const char* name, int64_
   visit("causal_attention", attention.causal);
   visit("masked_attention", attention.masked);
   visit("grouped_attention", attention.grouped);
+  for (const auto& [device, stream] : millrace::testing::take_used_streams()) {
+    visit(("streams of device " + std::to_string(device)).c_str(), 1);
+  }
   for (const auto& [name, count] : counts.calls) {
     visit(name.c_str(), count);
   }
