@@ -1,7 +1,10 @@
 """Frozen weights count in memory plans."""
 
 import itertools
+import json
+from pathlib import Path
 
+import commanding
 import pytest
 import torch
 from parallelizing import STRICT
@@ -13,12 +16,14 @@ import millrace
 pytestmark = pytest.mark.usefixtures("isolated")
 
 
-def frozen_trainer(parallel, widths=(256,) * 7):
+def frozen_trainer(parallel, widths=(256,) * 7, **options):
     model = nn.Sequential(*itertools.starmap(nn.Linear, itertools.pairwise(widths)))
     for layer in model:
         layer.weight.requires_grad_(False)
     optimizer = torch.optim.SGD([layer.bias for layer in model], 0.1)
-    return model, millrace.Trainer(model, optimizer, loss=F.mse_loss, parallel=parallel, verbose=False)
+    return model, millrace.Trainer(
+        model, optimizer, loss=F.mse_loss, parallel=parallel, verbose=False, **options
+    )
 
 
 FROZEN_BYTES, BATCH = 6 * 4 * 256**2, (torch.ones(4, 256),) * 2
@@ -38,6 +43,32 @@ def test_frozen_weights_must_fit():
         trainer.plan(BATCH)
     with pytest.raises(millrace.Error, match="fits in memory"):
         millrace.parallelize(model, parallel=parallel, train=STRICT)(BATCH[0])
+
+
+@pytest.mark.parametrize("processes", [1, 2])
+def test_frozen_weights_that_are_in_memory_raise_a_measured_limit(processes):
+    _, trainer = frozen_trainer({"stages": 2}, (256, 64, 256, 256), processes=processes, run_dir="run")
+    with trainer:
+        trainer.fit([BATCH])
+    limits = json.loads(Path("run/cluster.json").read_text())["device"]["memory_bytes"]
+    first, second = (rank["weight_bytes"] for rank in json.loads(Path("run/plan.json").read_text())["memory"])
+    assert limits[1] - limits[0] == pytest.approx(second - first, rel=0.05)
+
+
+@pytest.mark.parametrize("planner", ["auto", "one"])
+def test_only_a_given_limit_refuses_frozen_weights(planner):
+    Path("run.toml").write_text(
+        f'[model]\nname = "mlp"\n[data]\nname = "synthetic"\n[parallel]\nworkers = 1\nplan = "{planner}"\n'
+    )
+    commanding.millrace("profile run.toml")
+    profile = json.loads(Path("profile.json").read_text())
+    profile["layers"][0]["frozen_bytes"] = 10**14
+    Path("profile.json").write_text(json.dumps(profile))
+    command = "train run.toml --profile profile.json --dry-run"
+    done = commanding.millrace(command)
+    assert "memory may run out" in done.stdout + done.stderr
+    refused = commanding.millrace(command, "--set", "parallel.memory_bytes=1000000000", status=2)
+    assert "fits in memory" in refused.stderr
 
 
 def test_layers_move_so_that_frozen_weights_fit():

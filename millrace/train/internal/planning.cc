@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cmath>
 #include <set>
 #include <utility>
 #include <vector>
@@ -11,9 +12,13 @@
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/collective/boundary_codec.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/config/parse.h"
 #include "millrace/core/lr_schedule.h"
 #include "millrace/core/optimizer_keys.h"
+#include "millrace/model/convert/converted.h"
+#include "millrace/model/device.h"
+#include "millrace/model/frozen_tensors.h"
 #include "millrace/model/split.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/planner/flexflow/flexflow.h"
@@ -38,6 +43,65 @@ AllReduceSeconds all_reduce_s(const std::shared_ptr<const Reductions>& reduction
   return [reductions](const std::vector<int>& ranks, double bytes) {
     return reductions->seconds(ranks, bytes);
   };
+}
+
+bool has_measured_limit(const RunConfig& config) {
+  return must_fit_memory(config) && !config.parallel.memory_bytes &&
+         config.parallel.cluster == "auto";
+}
+
+// The share of the frozen weights that is already in the memory of the devices that compute, so
+// that a measured limit excludes it. Collective.
+double resident_frozen_share(const ResolvedRun& job, World* world) {
+  constexpr double kExchangeS = 24 * 3600;  // heartbeats end the wait for a lost process
+  if (!has_measured_limit(job.config) || job.model().converted == nullptr) {
+    return 0;
+  }
+  const bool spans = world != nullptr && world->spans_processes();
+  std::vector<at::Device> devices;
+  for (int rank = 0; rank < job.config.parallel.workers; ++rank) {
+    if (!spans || std::ranges::count(world->local_ranks(), rank) > 0) {
+      devices.push_back(
+          compute_device(job.config.train.device, spans ? world->device_place(rank) : rank));
+    }
+  }
+  const auto all_compute_on = [&devices](at::Device device) {
+    return std::ranges::count(devices, device) == std::ssize(devices);
+  };
+  int64_t resident = all_compute_on(at::kCPU) ? anonymous_frozen_bytes(job.model()) : 0;
+  int64_t total = 0;
+  for (const auto& [name, tensor] : job.model().converted->tensors_of_kind(TensorKind::kConstant)) {
+    const int64_t bytes = tensor.numel() * tensor.element_size();
+    total += bytes;
+    resident += !tensor.is_cpu() && all_compute_on(tensor.device()) ? bytes : 0;
+  }
+  const double share =
+      static_cast<double>(resident) / static_cast<double>(std::max<int64_t>(1, total));
+  return all_reduce_min(spans ? world : nullptr, share, kExchangeS);
+}
+
+Profile with_frozen_share(Profile profile, double share) {
+  const auto scale = [share](int64_t& bytes) {
+    bytes = static_cast<int64_t>(share * static_cast<double>(bytes));
+  };
+  for (LayerProfile& layer : profile.layers) {
+    scale(layer.frozen_bytes);
+    for (SharedFrozenBytes& shared : layer.shared_frozen) {
+      scale(shared.bytes);
+    }
+  }
+  return profile;
+}
+
+// Raises each rank's limit by the resident frozen weights that the job's prediction counts.
+void add_resident_frozen_bytes(ResolvedRun& job, double share) {
+  std::vector<double> limits(static_cast<std::size_t>(job.cluster.num_devices()));
+  for (int rank = 0; rank < std::ssize(limits); ++rank) {
+    const auto frozen = static_cast<double>(predicted_frozen_bytes(job, rank));
+    limits[static_cast<std::size_t>(rank)] =
+        job.cluster.memory_of(rank) + std::ceil(share * frozen);
+  }
+  job.cluster.set_memory(std::move(limits));
 }
 
 // Describes a weight that the first and the last layer with weights share, so that every useful
@@ -317,11 +381,27 @@ void Planning::plan() {
   }
   microbatch_ = profile_of_(first_profile_samples());
   weigh_sizes();
-  minibatch_ = with_samples(microbatch_, train().batch);
-  make_stages(whole_request());
+  // A job that is planned again has a profile, and limits that include its resident weights.
+  const double resident = job_.profile.layers.empty() ? resident_frozen_share(job_, world_) : 0;
+  minibatch_ = with_frozen_share(with_samples(microbatch_, train().batch), 1 - resident);
+  // The system can drop the pages of a file and read them again. So if no plan fits a measured
+  // limit, the frozen weights are left out, and note_memory() warns.
+  const auto tolerating_frozen = [this](const auto& step) {
+    try {
+      step();
+    } catch (const Error&) {
+      const auto has_frozen = [](const LayerProfile& layer) { return layer.frozen_bytes > 0; };
+      if (!has_measured_limit(job_.config) || std::ranges::none_of(minibatch_.layers, has_frozen)) {
+        throw;
+      }
+      minibatch_ = with_frozen_share(std::move(minibatch_), 0);
+      step();
+    }
+  };
+  tolerating_frozen([this] { make_stages(whole_request()); });
   adopt_choices();
   check_constraints(features_of(job_.plan));
-  fit_to_memory();
+  tolerating_frozen([this] { fit_to_memory(); });
   job_.plan.threads = job_.threads;
   check_rule(job_, note_);
   job_.config.train.lr_replicas = job_.plan.max_replicas();
@@ -336,6 +416,9 @@ void Planning::plan() {
                      ? microbatch_
                      : profile_of_(samples_per_part(replicas));
   job_.simulated_as = of_this_run();
+  if (resident > 0) {
+    add_resident_frozen_bytes(job_, resident);
+  }
   predict();
   share_cores();
   plan_buckets(job_, world_, keeps_plan_ || parallel().plan_is_file());

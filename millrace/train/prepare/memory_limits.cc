@@ -21,8 +21,9 @@ void set_memory_limits(ResolvedRun& job, World* world) {
     return;
   }
   std::vector<double> bytes = measure_rank_memory(world, parallel.workers, job.config.train.device);
-  // The plan counts the frozen weights, which the measurement has subtracted already.
-  if (job.config.train.device == "cpu" && (world == nullptr || !world->spans_processes())) {
+  // With a cluster file, plans count all frozen weights, which the measurement has subtracted.
+  if (parallel.cluster != "auto" && job.config.train.device == "cpu" &&
+      (world == nullptr || !world->spans_processes())) {
     const auto held = static_cast<double>(anonymous_frozen_bytes(job.model()));
     for (double& own : bytes) {
       own += held / parallel.workers;
