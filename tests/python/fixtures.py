@@ -28,5 +28,6 @@ def isolated(tmp_path, monkeypatch):
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     torch.manual_seed(0)
+    torch.distributions.Distribution.set_default_validate_args(True)  # torch.compile turns it off
     yield
     torch.set_num_threads(threads)  # other files run in the same interpreter

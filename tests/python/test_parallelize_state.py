@@ -131,6 +131,7 @@ def test_a_first_batch_of_equal_samples_hides_no_order(rearrange, divides):
     assert (assert_same_script(script)[0].microbatches > 1) == divides
 
 
+@pytest.mark.usefixtures("isolated")
 def test_checks_of_values_raise_as_in_pytorch():
     def forward(self, batch):
         mean = self.b(self.a(F.one_hot(batch["label"], 4).double()))
