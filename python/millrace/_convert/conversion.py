@@ -289,7 +289,9 @@ def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversi
     result = task.weights.with_formats(result)
     result["example"] = trace.sizes_of(task.example)
     tensors = task.weights.sources(trace.tensors)
-    tensors |= _host_copies({name: each for name, each in tensors.items() if stand_ins.is_stand_in(each)})
+    copies = _host_copies({name: each for name, each in tensors.items() if stand_ins.is_stand_in(each)})
+    tensors |= copies
+    trace.tensors = trace.tensors | copies  # or the trace would keep the GPU's weights alive
     native = _native.Model(json.dumps(result), tensors)
     return Conversion(
         result, tensors, native, task.weights, trace.watched, task.signature, trace, task.from_device

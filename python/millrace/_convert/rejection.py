@@ -71,3 +71,14 @@ def source_line(frames: Iterable[tuple[FrameType, int]] | None = None) -> str:
         if not file.startswith(_LIBRARIES):
             return f"{Path(file).name}:{number}: `{linecache.getline(file, number).strip()}`"
     return ""
+
+
+def clear_frames(failure: BaseException | None, earlier: BaseException | None) -> None:
+    """Drops the variables that a failure and its causes hold, up to an ``earlier`` one of the caller's."""
+    while failure is not None and failure is not earlier:
+        traceback.clear_frames(failure.__traceback__)
+        for frame, _ in list(traceback.walk_tb(failure.__traceback__))[1:]:
+            frame.f_locals.keys()  # reading them updates a copy that the frame may have made
+        if isinstance(failure, Error):  # it names its line, and the frames' closures would hold tensors
+            failure.__traceback__ = None
+        failure = failure.__cause__ or failure.__context__

@@ -113,6 +113,7 @@ def _float32_sums(trace: Trace) -> contextlib.AbstractContextManager[object]:
     return half.Float32Sums() if half.compute_dtype(trace) else contextlib.nullcontext()
 
 
+@host.cpu_by_default()
 def check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None = None) -> None:
     """Compares a trace with the module, whose state and hooks notice nothing. Raises ``Mismatch``.
 
@@ -133,19 +134,24 @@ def _check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None) -> Non
         for tensor, own, value in zip(expected.inputs, task.example, trace.inputs, strict=True)
     ]
     given = reference.given_values(trace, inputs, trace.tensors, 0)
+
+    def run_module() -> Outcome:
+        arguments, _ = task.place(inputs)
+        with eager.MillraceDraws(trace.batch_dims, given[trace.key]):
+            actual = run_eagerly(model, arguments, task.objects, trace)
+        actual = {value: model.get_buffer(name) for name, value in updates.items()} | actual
+        return expected.with_gradients(actual, given)
+
     with (
+        host.users_default_device(),
+        stand_ins.lending(model.parameters()),
         state.isolated(model, task.training),
         without_hooks(trace.tensors.values()),
-        stand_ins.loading(model.parameters()),
         _float32_sums(trace),
     ):
         state.copy_buffers(model)
         try:
-            arguments, _ = task.place(inputs)
-            with eager.MillraceDraws(trace.batch_dims, given[trace.key]):
-                actual = run_eagerly(model, arguments, task.objects, trace)
-            actual = {value: model.get_buffer(name) for name, value in updates.items()} | actual
-            result = expected.with_gradients(actual, given)
+            result = run_module()
         except Exception as error:
             raise Mismatch("", f"on a few samples it raises {type(error).__name__}: {error}") from error
     on_device = any(map(host.is_on_device, trace.tensors.values()))
@@ -194,6 +200,7 @@ def _only_value(tensor: Tensor) -> float | None:
     return float(low)
 
 
+@host.cpu_by_default()
 def check_graphs(
     graphs: CallGraphs,
     example: Sequence[Tensor],

@@ -15,10 +15,10 @@ from ..ir.sizes import Shape
 from ..ir.trace import Trace
 from ..module import state
 from ..module.guards import Guards
-from ..rejection import unsupported
+from ..rejection import clear_frames, unsupported
 from . import budget
 from .changes import Setting
-from .leftovers import Leftovers, clear_frames
+from .leftovers import Leftovers
 from .tracer import Traceable, Tracer
 from .watcher import Watcher
 

@@ -3,7 +3,6 @@
 import contextlib
 import functools
 import gc
-import traceback
 import types
 import weakref
 from collections.abc import Sequence
@@ -13,7 +12,6 @@ import torch
 from torch import Tensor
 
 from ... import _torch
-from ..._errors import Error
 from ..ir import sizes
 from ..ir.graph import Node, Value, dependents, needed, replay
 from ..module import stand_ins
@@ -81,17 +79,6 @@ class Leftovers:
             for fake in held:
                 _become(fake, torch.zeros(_shape(fake), dtype=fake.dtype))
         return bool(held)
-
-
-def clear_frames(failure: BaseException | None, earlier: BaseException | None) -> None:
-    """Drops the variables that a failure and its causes hold, up to an ``earlier`` one of the caller's."""
-    while failure is not None and failure is not earlier:
-        traceback.clear_frames(failure.__traceback__)
-        for frame, _ in list(traceback.walk_tb(failure.__traceback__))[1:]:
-            frame.f_locals.keys()  # reading them updates a copy that the frame may have made
-        if isinstance(failure, Error):  # it names its line, and the frames' closures would hold tensors
-            failure.__traceback__ = None
-        failure = failure.__cause__ or failure.__context__
 
 
 def _shape(fake: Tensor) -> list[int]:

@@ -144,7 +144,15 @@ def compare_results(
         for name in actual.gradients:
             path, group = place_of(name)
             what = f"the gradient of '{name}'"
-            entries.append(Compared(path, what, group, result.gradients[name], result.magnitudes.get(name)))
+            values = result.gradients[name]
+            if name in actual.non_finite or name in expected.non_finite:
+                counts = result.non_finite.get(name, torch.zeros_like(values, dtype=torch.int64))
+                if name in actual.summed | expected.summed:
+                    # One side may have added a finite term where the other has only the non-finite sum.
+                    values = values.masked_fill(counts > 0, math.nan)
+                else:
+                    entries.append(Compared(path, f"the non-finite part of {what}", what, counts))
+            entries.append(Compared(path, what, group, values, result.magnitudes.get(name)))
         return entries + [Compared(n.rpartition(".")[0], f"'{n}'", n, result.buffers[n]) for n in buffers]
 
     tensors = [entry.tensor for entry in listed(actual)]
@@ -333,7 +341,7 @@ class Checker:
 
     def _buffers(self) -> dict[str, Tensor]:
         names = [name for layer in self._manifest["layers"] for name in layer["buffers"]]
-        return {name: self._trace.tensors[name].detach().clone() for name in names}
+        return {name: stand_ins.load(self._trace.tensors[name].detach()).clone() for name in names}
 
     def _step(self, inputs: list[Tensor], parts: Sequence[int]) -> Outcome:
         with running_graphs():

@@ -13,7 +13,7 @@ from ... import _torch
 from ..capture import randomness
 from ..capture.task import Task
 from ..ir.operators import uniform
-from ..module import autocast, stand_ins, state
+from ..module import autocast, host, stand_ins, state
 from .outcome import Outcome
 
 _PRODUCTS = {"addmm", "bmm", "convolution", "mm"}
@@ -82,11 +82,11 @@ class Jitter(ExactSoftmax):
         return result
 
     def _disturb(self, tensor: Tensor, scaled: bool) -> None:
-        noise = torch.randn(tensor.shape, dtype=tensor.dtype, generator=self._generator).to(tensor.device)
+        noise = torch.randn(tensor.shape, dtype=tensor.dtype, generator=self._generator, device="cpu")
         units = 4 if tensor.element_size() > 2 else 1 / 4  # 16-bit products are summed in float32
         strength = self._strength if scaled else self._strength / abs(self._strength)
         scale = units * strength * torch.finfo(tensor.dtype).eps
-        tensor.addcmul_(noise, tensor.abs() + tensor.abs().mean(), value=scale)
+        tensor.addcmul_(noise.to(tensor.device), tensor.abs() + tensor.abs().mean(), value=scale)
 
 
 def jittered(strength: int) -> contextlib.AbstractContextManager[object]:
@@ -127,14 +127,10 @@ def run(
     """Runs the task on a batch. ``batch_dims`` has the batch dimension of each random site."""
     model = task.model
     inputs = [tensor.detach().clone() for tensor in inputs]  # the model may write into them
-    with state.borrowed(model, task.training), autocast.disabled(), contextlib.ExitStack() as stack:
-        state.copy_buffers(model)
-        stack.enter_context(stand_ins.loading(model.parameters()))
-        stack.enter_context(jittered(jitter))
-        with (
-            MillraceDraws(batch_dims, torch.tensor([seed, step, 0, sum(part_sizes)])),
-            _NormalizeParts(part_sizes),
-        ):
+    draws = MillraceDraws(batch_dims, torch.tensor([seed, step, 0, sum(part_sizes)], device="cpu"))
+
+    def step_model() -> Outcome:
+        with draws, _NormalizeParts(part_sizes):
             output = task.signature.call(model, inputs)
             if task.purpose != "predict":
                 output = loss = task.signature.loss(output, task.loss, inputs)
@@ -143,4 +139,14 @@ def run(
         if task.training:
             add_gradients(task, loss, result, in_full)
             result.buffers = {name: buffer.detach() for name, buffer in model.named_buffers()}
-    return result
+        return result
+
+    with (
+        host.users_default_device(),
+        stand_ins.lending(model.parameters()),
+        state.borrowed(model, task.training),
+        autocast.disabled(),
+    ):
+        state.copy_buffers(model)
+        with jittered(jitter):
+            return step_model()

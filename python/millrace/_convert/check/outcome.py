@@ -3,6 +3,7 @@
 A summary is a linear sketch: each of its elements is a sum, with random signs, of elements of the gradient.
 It is not scaled, so an error in a single element reaches it undiminished, and it has about the gradient's
 norm. The summaries of a gradient's terms add up to that of their sum, so no term is kept either.
+Elements that are not finite would hide the others of their sum, so they are counted instead.
 """
 
 import contextlib
@@ -24,12 +25,18 @@ _ROWS_AT_ONCE = 32
 
 @dataclass
 class Outcome:
-    """``magnitudes`` has the largest element of each gradient of which ``gradients`` has a summary."""
+    """``magnitudes`` has the largest element of each gradient of which ``gradients`` has a summary.
+
+    ``non_finite`` counts the elements that each sum of a summary leaves out, if there are any. ``summed``
+    names the gradients that came in several terms.
+    """
 
     outputs: list[Tensor]
     gradients: dict[str, Tensor] = field(default_factory=dict)
     buffers: dict[str, Tensor] = field(default_factory=dict)
     magnitudes: dict[str, float] = field(default_factory=dict)
+    non_finite: dict[str, Tensor] = field(default_factory=dict)
+    summed: set[str] = field(default_factory=set)
 
     def add_gradient(self, name: str, term: Tensor, in_full: bool = False) -> None:
         """Adds a term of a gradient, on the host. A large one is summarized, unless ``in_full``."""
@@ -38,9 +45,14 @@ class Outcome:
             if in_full or term.numel() < 2 * _SUMMARY_ELEMENTS or term.is_complex():
                 term = term.to("cpu", copy=True)  # a view would keep its whole base
             else:
-                term, largest = _summarize(term)
+                term, counts, largest = _summarize(term)
                 self.magnitudes[name] = max(self.magnitudes.get(name, 0.0), largest)
-            self.gradients[name] = self.gradients[name].add_(term) if name in self.gradients else term
+                if counts.any():
+                    self.non_finite[name] = counts + self.non_finite.get(name, 0)
+            if name in self.gradients:
+                self.summed.add(name)
+                term = self.gradients[name].add_(term)
+            self.gradients[name] = term
 
     def add_gradients(
         self,
@@ -82,18 +94,23 @@ def _autograd_nodes(roots: Sequence[Tensor]) -> Iterator[Any]:
             yield node
 
 
-def _summarize(gradient: Tensor) -> tuple[Tensor, float]:
-    """Returns the summary, in at least float32, and the gradient's ``magnitude``."""
+def _summarize(gradient: Tensor) -> tuple[Tensor, Tensor, float]:
+    """Returns the summary, in at least float32, its counts of non-finite elements, and the ``magnitude``."""
     sums = torch.zeros(_SUMMARY_ELEMENTS, dtype=half.widened(gradient.dtype), device="cpu")
+    counts = torch.zeros_like(sums, dtype=torch.int64)
     generator, largest = torch.Generator().manual_seed(0), 0.0
     for stored in torch.split(gradient.reshape(-1), _ROWS_AT_ONCE * _SUMMARY_ELEMENTS):
         piece = half.widened(stored.cpu())
+        if not piece.sum().isfinite():
+            places = piece.isfinite().logical_not_().nonzero()[:, 0]
+            counts += torch.bincount(places % _SUMMARY_ELEMENTS, minlength=_SUMMARY_ELEMENTS)
+            piece = piece.nan_to_num(0, 0, 0)
         rows, rest = divmod(len(piece), _SUMMARY_ELEMENTS)
         signs = torch.randint(2, (rows,), generator=generator, dtype=sums.dtype, device="cpu") * 2 - 1
         sums += signs @ piece[: len(piece) - rest].view(rows, _SUMMARY_ELEMENTS)
         sums[:rest] += piece[len(piece) - rest :]
         largest = max(largest, magnitude(piece))
-    return sums, largest
+    return sums, counts, largest
 
 
 def pieces(tensor: Tensor) -> Sequence[Tensor]:

@@ -1,6 +1,7 @@
 """Lets a module that is on a GPU be traced and checked on the CPU. Graphs name no device."""
 
 import contextlib
+import threading
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -65,6 +66,28 @@ class HostCopies(TorchFunctionMode):
         return self._pairs[id(part)][1]
 
 
+class _Checking(threading.local):
+    users_device: torch.device | None = None
+
+
+_checking = _Checking()
+
+
+@contextlib.contextmanager
+def cpu_by_default() -> Iterator[None]:
+    """Creates a check's tensors on the CPU, although the user's default device may be a GPU."""
+    with contextlib.ExitStack() as stack:
+        if (device := torch.get_default_device()).type != "cpu":
+            stack.enter_context(state.patched(_checking, "users_device", device))
+            stack.enter_context(torch.device("cpu"))
+        yield
+
+
+def users_default_device() -> contextlib.AbstractContextManager[object]:
+    """Undoes ``cpu_by_default`` for the user's code."""
+    return _checking.users_device or contextlib.nullcontext()
+
+
 def _host_device(argument: object) -> object:
     is_device = isinstance(argument, torch.device | str | int)
     return "cpu" if is_device and str(argument) != "meta" else argument
@@ -90,7 +113,6 @@ def on_host(model: torch.nn.Module, earlier: Mapping[str, Tensor] | None = None)
     with contextlib.ExitStack() as stack:
         with torch.inference_mode(False):
             values = {name: copy_of(name, tensor) for name, tensor in originals.items()}
-            stack.callback(stand_ins.forget, values.values())
             stack.enter_context(state.substituted(model, values))
         for name, copy in state.named_tensors(model).items():
             if name in originals and copy.is_cpu:

@@ -9,7 +9,7 @@ from torch.nn.modules.lazy import LazyModuleMixin
 from torch.nn.parameter import is_lazy
 
 from ... import _torch
-from . import state
+from . import stand_ins, state
 
 
 class _AllInitialized(BaseException):
@@ -47,6 +47,7 @@ def initialize(
     generators = state.GeneratorStates(model)
     try:
         with (
+            stand_ins.lending_from(model),
             contextlib.suppress(_AllInitialized),
             state.patched(state.this_thread, "is_converting", True),
             state.without_compilation(),

@@ -3,11 +3,16 @@
 A stand-in takes the place of a weight that is in a file or on a GPU, or of a weight's copy in another dtype.
 Autograd saves it like any tensor, so a forward and backward pass hold only the operands of one operator.
 Outside ``loading``, a stand-in reads as zeros; ``load`` gives its values.
+
+So the user's code must never keep one. It runs under ``lending``, which fills every cast and view that it has
+kept. The stand-ins in the module itself end with ``retire``.
 """
 
 import contextlib
 import ctypes
+import gc
 import mmap
+import sys
 import weakref
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
@@ -15,11 +20,19 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.overrides import TorchFunctionMode
 
 from ... import _native, _torch
+from ..rejection import clear_frames
 
 _LEAST_ELEMENTS = 1 << 14  # a smaller tensor is simply copied
 _BLOCK_ELEMENTS = 1 << 20
+# The methods of a tensor that reach its memory without an operator.
+_RAW_READERS = {
+    *("__array__", "__deepcopy__", "__dlpack__", "__format__", "__reduce_ex__", "__repr__"),
+    *("apply_", "const_data_ptr", "data_ptr", "map2_", "map_", "numpy", "share_memory_"),
+    *("storage", "tolist", "untyped_storage"),
+}
 
 aten = torch.ops.aten
 _trim_heap = getattr(ctypes.CDLL(None), "malloc_trim", lambda pad: 0)
@@ -54,7 +67,7 @@ class _Source:
             return _view_like(self.convert(whole).view(like.dtype), like)
 
 
-_sources: "weakref.WeakKeyDictionary[object, _Source]" = weakref.WeakKeyDictionary()  # by storage
+_sources: "weakref.WeakKeyDictionary[torch.UntypedStorage, _Source]" = weakref.WeakKeyDictionary()
 
 
 @contextlib.contextmanager
@@ -67,7 +80,7 @@ def _view_like(flat: Tensor, like: Tensor) -> Tensor:
     return flat.as_strided(like.shape, like.stride(), flat.storage_offset() + like.storage_offset())
 
 
-def _storage(part: object) -> object:
+def _storage(part: object) -> torch.UntypedStorage | None:
     """Returns None for anything but a plain dense tensor."""
     with _torch.DisableTorchFunction():
         if not isinstance(part, Tensor) or type(part) not in (Tensor, torch.nn.Parameter):
@@ -154,31 +167,87 @@ def load(tensor: Tensor) -> Tensor:
     return tensor if source is None else source.load(tensor)
 
 
-def forget(tensors: Iterable[Tensor]) -> None:
-    """Makes these stand-ins ordinary tensors of zeros, so that they keep no weight alive."""
-    for tensor in filter(is_stand_in, tensors):
-        del _sources[_storage(tensor)]
+def retire(installed: Tensor, original: Tensor) -> None:
+    """Makes a stand-in that has been in a module an alias of the tensor whose place it took."""
+    with _unobserved(), torch.inference_mode(False):
+        _torch.swap_tensor_impl(installed, original.detach().requires_grad_(installed.requires_grad))
 
 
 def loading(weights: Iterable[Tensor]) -> contextlib.AbstractContextManager[object]:
     """Lets operators read stand-ins, and makes stand-ins of the casts of ``weights``, as under autocast.
 
-    ``weights`` must not change meanwhile, and must include a stand-in if any is read. Enter this before a
-    dispatch mode that changes the dtypes of operators.
+    ``weights`` must include a stand-in if any is read. Enter this before a dispatch mode that changes the
+    dtypes of operators. The user's code needs ``lending`` instead.
     """
     large = [each for each in weights if each.is_cpu and (_is_large(each) or is_stand_in(each))]
     return _Loader(large) if large else contextlib.nullcontext()
 
 
+@contextlib.contextmanager
+def lending(weights: Iterable[Tensor]) -> Iterator[None]:
+    """Like ``loading``, for code that may keep any tensor, or read its memory directly.
+
+    At the end, the stand-ins of which a new alias is left get their values. That takes memory, so the caller
+    drops its own outputs and their autograd graph first.
+    """
+    loader = loading(weights)
+    if not isinstance(loader, _Loader):
+        yield
+        return
+    uses = {each: _torch.storage_use_count(each) for each in loader.storages if each in _sources}
+
+    def kept() -> list[torch.UntypedStorage]:
+        viewed = (each for each, count in uses.items() if _torch.storage_use_count(each) > count)
+        return [each for each in (*loader.casts, *viewed) if each in _sources]
+
+    handled = sys.exc_info()[1]
+    try:
+        with loader, _RawReads():
+            yield
+    except BaseException as failure:
+        if kept():
+            clear_frames(failure, handled)
+        raise
+    finally:
+        for generation in (1, 2):
+            if kept():
+                gc.collect(generation)
+        for storage in kept():
+            _fill(storage)
+
+
+def lending_from(model: torch.nn.Module) -> contextlib.AbstractContextManager[None]:
+    """``lending`` for a module's hooks and methods. It does nothing unless the module holds stand-ins."""
+    return lending(filter(is_stand_in, model.parameters()) if _sources else ())
+
+
+class _RawReads(TorchFunctionMode):
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if getattr(func, "__name__", None) in _RAW_READERS:
+            for each in args:
+                _fill(_storage(each))
+        return func(*args, **(kwargs or {}))
+
+
 class _Loader(_torch.DispatchMode):
     def __init__(self, weights: list[Tensor]) -> None:
         super().__init__()
-        self._storages = set(map(_storage, weights)) - {None}
+        self.storages = {each for each in map(_storage, weights) if each is not None}
+        self.casts = weakref.WeakSet[torch.UntypedStorage]()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         if (source := self._cast_of_weight(func, args, kwargs)) is not None:
-            return _create(source, args[0])
+            result = _create(source, args[0])
+            with _unobserved():
+                self.casts.add(result.untyped_storage())
+            return result
+        if self.casts and (
+            written := self.storages.intersection(map(_storage, _written(func, args, kwargs)))
+        ):
+            for each in list(self.casts):  # they keep the values from before the write
+                if each in _sources and _storage(_sources[each].flat) in written:
+                    _fill(each)
         leaves = _torch.tree_leaves((args, kwargs)) if _sources else []
         sources = list(filter(None, map(_source_of, leaves)))
         if not sources:
@@ -204,7 +273,7 @@ class _Loader(_torch.DispatchMode):
             return None
         if str(kwargs.get("device") or "cpu") != "cpu":
             return None
-        is_weight = is_stand_in(args[0]) or _storage(args[0]) in self._storages
+        is_weight = is_stand_in(args[0]) or _storage(args[0]) in self.storages
         return _cast_source(args[0], dtype) if is_weight else None
 
 
@@ -220,7 +289,7 @@ def _call_loaded(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
             blocks = torch.split(source.stored_view(right), max(_BLOCK_ELEMENTS // right.shape[0], 64), 1)
         return torch.cat([func(left, source.convert(block)) for block in blocks], 1)
     for tensor in _written(func, args, kwargs):
-        _materialize(tensor)
+        _fill(_storage(tensor))
     args, kwargs = _torch.tree_map_only(is_stand_in, load, (args, kwargs))
     return func(*args, **kwargs)
 
@@ -232,18 +301,19 @@ def _typed_source(tensor: Tensor) -> _Source | None:
 
 
 def _written(func: Any, args: Any, kwargs: dict[str, Any]) -> Iterator[Tensor]:
-    for index, argument in enumerate(_torch.schema(func).arguments if hasattr(func, "is_view") else ()):
+    is_mutable = hasattr(func, "is_view") and _torch.schema(func).is_mutable
+    for index, argument in enumerate(_torch.schema(func).arguments if is_mutable else ()):
         if argument.alias_info is not None and argument.alias_info.is_write:
             yield from _torch.tree_leaves(args[index] if index < len(args) else kwargs.get(argument.name))
 
 
-def _materialize(tensor: Tensor) -> None:
-    """Fills a stand-in's own memory, after which it is an ordinary tensor."""
-    if (source := _source_of(tensor)) is not None:
+def _fill(storage: torch.UntypedStorage | None) -> None:
+    """Fills a stand-in's own memory, after which it and its views are ordinary tensors."""
+    if storage is not None and (source := _sources.get(storage)) is not None:
         with _unobserved():
-            flat = torch.empty(0, dtype=source.dtypes[-1], device="cpu").set_(tensor.untyped_storage())
+            flat = torch.empty(0, dtype=source.dtypes[-1], device="cpu").set_(storage)
             flat.copy_(source.load(flat))
-        forget([tensor])
+        del _sources[storage]
 
 
 def release_files() -> None:

@@ -20,8 +20,8 @@ from torch.nn.modules import transformer
 from ... import _torch
 from ..._errors import invalid
 from ..rejection import unsupported
-from . import autocast, threads
-from .elsewhere import plain_type
+from . import autocast, stand_ins, threads
+from .elsewhere import example_of, plain_type
 from .guards import refill
 
 
@@ -98,7 +98,8 @@ class ModuleSnapshot:
 def named_tensors(model: torch.nn.Module) -> dict[str, Tensor]:
     """Returns the parameters, buffers and other tensors of the state dict, each under its first name."""
     first: dict[int, tuple[str, Tensor]] = {}
-    entries = model.state_dict(keep_vars=True).items()
+    with stand_ins.lending_from(model):
+        entries = model.state_dict(keep_vars=True).items()
     for name, tensor in (*model.named_parameters(), *model.named_buffers(), *entries):
         if isinstance(tensor, Tensor):
             first.setdefault(id(tensor), (name, tensor))
@@ -108,10 +109,8 @@ def named_tensors(model: torch.nn.Module) -> dict[str, Tensor]:
 @contextlib.contextmanager
 def substituted(model: torch.nn.Module, values: Mapping[str, Tensor]) -> Iterator[None]:
     """Puts these values, named as by ``named_tensors``, into the model for a while. Ties are kept."""
-    replacements = {}
-    for name, tensor in named_tensors(model).items():
-        if name in values:
-            replacements[id(tensor)] = _in_place_of(tensor, values[name].detach())
+    originals = {name: tensor for name, tensor in named_tensors(model).items() if name in values}
+    replacements = {id(each): _in_place_of(each, values[name].detach()) for name, each in originals.items()}
     before = ModuleSnapshot(model)
     try:
         for module in model.modules():
@@ -120,6 +119,9 @@ def substituted(model: torch.nn.Module, values: Mapping[str, Tensor]) -> Iterato
         yield
     finally:
         before.restore()
+        for original in originals.values():
+            if stand_ins.is_stand_in(installed := replacements[id(original)]):
+                stand_ins.retire(installed, example_of(original))
 
 
 def _in_place_of(tensor: Tensor, value: Tensor) -> Tensor:
@@ -247,10 +249,15 @@ def borrowed(model: torch.nn.Module, training: bool) -> Iterator[None]:
     """Isolates the model, puts it into training or evaluation mode, and turns off key-value caches."""
     with isolated(model, training), contextlib.ExitStack() as stack:
         if not training or not model.training:
-            stack.callback(model.train, model.training)  # an override may do more than set flags
-            model.train(training)
+            stack.callback(_set_mode, model, model.training)
+            _set_mode(model, training)
         with without_caches(model):
             yield
+
+
+def _set_mode(model: torch.nn.Module, training: bool) -> None:
+    with stand_ins.lending_from(model):  # an override may do more than set flags
+        model.train(training)
 
 
 @contextlib.contextmanager

@@ -14,7 +14,7 @@ from ..ir.graph import Value, carries_gradient, dependents, flops, needed, to_js
 from ..ir.model_format import GraphEntry, GuardEntry, Header, LayerEntry, Manifest, TypeEntry
 from ..ir.sizes import Expr
 from ..ir.trace import Trace
-from ..module import state
+from ..module import stand_ins, state
 from ..rejection import unsupported
 from .backward import Differentiator
 from .cuts import Layer
@@ -121,7 +121,9 @@ def state_names(model: torch.nn.Module, tensors: Mapping[str, torch.Tensor]) -> 
     """Returns each tensor's keys in the state dict of the model without ``torch.compile``."""
     names = defaultdict(list)
     first = {id(tensor): name for name, tensor in tensors.items()}
-    for key, tensor in model.state_dict(keep_vars=True).items():
+    with stand_ins.lending_from(model):
+        entries = model.state_dict(keep_vars=True)
+    for key, tensor in entries.items():
         if isinstance(tensor, torch.Tensor):
             names[first.get(id(tensor), key)].append(state.uncompiled_name(key))
     return names

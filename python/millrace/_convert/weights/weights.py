@@ -14,7 +14,7 @@ from ... import _native
 from ..._errors import invalid
 from ..._mapped import InFile, read
 from ..ir.model_format import Manifest
-from ..module import stand_ins, state
+from ..module import host, stand_ins, state
 from . import meta_buffers, quantization, weight_names
 
 _T = TypeVar("_T")
@@ -36,7 +36,8 @@ class Weights:
 
     def checking(self, work: Callable[[], _T]) -> _T:
         """Runs a check, in which each layer reuses the pages of the one before."""
-        return _native.call_with_pool(work)
+        with host.cpu_by_default():
+            return _native.call_with_pool(work)
 
     def with_formats(self, manifest: Manifest) -> Manifest:
         """Adds to a checked manifest which of its constants are quantized."""
@@ -93,7 +94,8 @@ class FileWeights(Weights):
 
     def checking(self, work: Callable[[], _T]) -> _T:
         """Keeps no freed pages, because the model may not fit into memory."""
-        return work()
+        with host.cpu_by_default():
+            return work()
 
     def with_formats(self, manifest: Manifest) -> Manifest:
         if self._quantize is None:
