@@ -15,6 +15,9 @@ from .structure import LayerCosts
 
 _USABLE_MEMORY = 0.9  # of what was free
 _EQUAL_SPEED = 0.1  # a smaller difference is noise, and would make placements differ from run to run
+_RATHER_FULL = 1 / 3  # of a site's memory
+_LEAST_RELIEF, _MOST_RELIEFS = 0.03, 6  # of the fullest site's bytes, and how often
+_PRICE_OF_RELIEF = 1.05  # of the fastest plan's time
 _WITHIN_PROCESS = {"bandwidth_bytes_per_s": 1e10, "latency_s": 1e-5}  # assumed between a process's GPUs
 
 
@@ -57,7 +60,34 @@ class SitePlanner:
         given: Mapping[str, object],
         sites: Sequence[Site] | None = None,
     ) -> SitePlan:
-        """Chooses the layers' sites unless they are given. ``taken`` is the memory that others use."""
+        """Chooses the layers' sites unless they are given. ``taken`` is the memory that others use.
+
+        A plan does not count the optimizer's temporaries, or copies of weights. So while a site is rather
+        full, layers leave it if that costs little time.
+        """
+        fastest = plan = self._fastest(costs, taken, given, sites, 1.0)
+        for _ in range(0 if sites else _MOST_RELIEFS):
+            if not _RATHER_FULL < (share := self._largest_share(plan)) <= 1:
+                break
+            limit = share * (1 - _LEAST_RELIEF)
+            other = self._fastest(costs, taken, {**given, "recompute": plan.fields["recompute"]}, None, limit)
+            if self._largest_share(other) > limit or other.step_s > _PRICE_OF_RELIEF * fastest.step_s:
+                break
+            plan = other
+        return plan
+
+    def _largest_share(self, plan: SitePlan) -> float:
+        return max(needed / self.memory_bytes[site] for site, needed in plan.needed_bytes.items())
+
+    def _fastest(
+        self,
+        costs: LayerCosts,
+        taken: Mapping[Site, float],
+        given: Mapping[str, object],
+        sites: Sequence[Site] | None,
+        share: float,
+    ) -> SitePlan:
+        """Plans within this share of each site's memory, if it can."""
         live = self._fleet.live_sites
         links = [
             {"from": one, "to": other, **self.link(live[one], live[other])}
@@ -70,7 +100,9 @@ class SitePlanner:
             "level": [{"size": len(live)} | {key: slowest[key] for key in _WITHIN_PROCESS}],
             "link": links,
             "device": {
-                "memory_bytes": [max(1.0, self.memory_bytes[site] - taken.get(site, 0)) for site in live],
+                "memory_bytes": [
+                    max(1.0, share * self.memory_bytes[site] - taken.get(site, 0)) for site in live
+                ],
                 "relative_speed": [self._speeds[site] for site in live],
             },
         }
