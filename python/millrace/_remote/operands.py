@@ -51,6 +51,8 @@ def operands_at(fleet: Fleet, site: Site, tensors: Sequence[Tensor], keeps: bool
 
 def current_values(tensors: Sequence[Tensor]) -> list[Tensor]:
     """Returns plain tensors in place of handles, which are not to be written."""
+    if not any(isinstance(each, Handle) for each in tensors):
+        return list(tensors)
     parts = [each.clone() if _is_small_part(each) else each for each in tensors]
     fetch(each.held for each in parts if isinstance(each, Handle))
     return [each.current() if isinstance(each, Handle) else each for each in parts]

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 from torch.nn import Module
 
+from .. import _torch
 from .moves import can_move
 from .sites import size_of
 
@@ -32,9 +33,12 @@ class LayerCosts:
 
 def own_weights(module: Module) -> list[Tensor]:
     """Returns the parameters and large buffers of the module itself that could live on a worker."""
-    buffers = (each for each in module.buffers(recurse=False) if can_move(each))
-    large = [each for each in buffers if size_of(each) >= _LEAST_BUFFER_BYTES]
-    return [*filter(can_move, module.parameters(recurse=False)), *large]
+    # Module's own iterators take many times as long, and every call of the model comes here for each module.
+    found = [each for each in _torch.parameters(module).values() if each is not None and can_move(each)]
+    for each in _torch.buffers(module).values():
+        if each is not None and can_move(each) and size_of(each) >= _LEAST_BUFFER_BYTES:
+            found.append(each)
+    return list({id(each): each for each in found}.values()) if len(found) > 1 else found
 
 
 def weights_of(module: Module) -> list[Tensor]:
