@@ -66,6 +66,11 @@ def parse_arguments() -> argparse.Namespace:
     tokens.add_argument("--tokens", type=positive, default=16, help="per round")
     for command in (peaks, tokens):
         command.add_argument("--hosts", type=int, choices=range(2, 9), default=4)
+        command.add_argument(
+            "--equal-speeds",
+            action="store_true",
+            help="plan for equal hosts, if other work disturbs the cores",
+        )
 
     args = parser.parse_args()
     for side in args.sides if args.command == "speed" else ():

@@ -22,7 +22,8 @@ def _measure(network: Network, job: ResidentJob, message: object = None) -> dict
 
 def _compare(args: argparse.Namespace, network: Network, shape: Shape, lora: bool) -> dict[str, Any]:
     hosts, jobs = len(network.spaces), {}
-    setup = {"script": "generate", "shape": shape, "tokens": args.tokens, "lora": lora}
+    setup: dict[str, Any] = {"script": "generate", "shape": shape, "tokens": args.tokens, "lora": lora}
+    setup["speeds"] = [1.0] * hosts if args.equal_speeds else None
     with contextlib.ExitStack() as stack:
         for name, is_millrace in (("millrace", True), ("torch-one", False)):
             jobs[name] = stack.enter_context(network.job(hosts if is_millrace else 1, is_millrace))

@@ -18,7 +18,7 @@ from .shapes import Shape
 from .speed import LOSS_TOLERANCE
 
 STATE_BYTES = 16  # per parameter: itself, its gradient and two moments
-SAMPLING_S = 0.002  # the kernel keeps no peak of anonymous memory
+SAMPLING_S = 0.01  # the kernel keeps no peak of anonymous memory
 
 
 def _held_bytes(processes: list[int]) -> int:
@@ -62,10 +62,11 @@ def run(args: argparse.Namespace, network: Network, shape: Shape) -> dict[str, A
     print(
         "| script | phase | peak MB by host | largest share of the state | sent MB |\n" + "| --- " * 5 + "|"
     )
+    speeds = [1.0] * hosts if args.equal_speeds else None
     phases: dict[str, dict[str, Any]] = {}
     for script in ("train-and-save", "resume", "trainer-resume"):
         with network.job(hosts, is_millrace=True) as job:
-            for phase in _phases(network, job, {"script": script, "shape": shape}):
+            for phase in _phases(network, job, {"script": script, "shape": shape, "speeds": speeds}):
                 phases.setdefault(script, {})[phase["phase"]] = phase
                 peaks = ", ".join(f"{each / 1e6:.0f}" for each in phase["peak_bytes"])
                 share, sent_mb = max(phase["peak_bytes"]) / state_bytes, phase["sent_bytes"] / 1e6

@@ -64,7 +64,11 @@ def _setups(args: argparse.Namespace, shape: Shape) -> dict[str, dict[str, Any]]
         name: common | {"side": name, "is_millrace": SIDES[name].is_millrace} for name in args.sides
     }
     for speed in args.assumed_speeds:
-        setups[f"millrace@{speed}"] = common | {"side": "millrace", "is_millrace": True, "speed": speed}
+        setups[f"millrace@{speed}"] = common | {
+            "side": "millrace",
+            "is_millrace": True,
+            "speeds": [1.0, speed],
+        }
     return setups
 
 

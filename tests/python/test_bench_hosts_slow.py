@@ -39,9 +39,9 @@ def test_every_side_trains_the_same_adapters_beside_a_slow_host():
 
 
 def test_a_step_sends_little_but_the_boundary_tensors_also_after_resuming():
-    found = measure("memory")
+    found = measure("memory --equal-speeds")
     for script in ("train-and-save", "resume"):
-        step = found["phases"][script]["step 5"]
+        step = found["phases"][script]["step 4"]
         assert found["boundary_bytes"] <= step["sent_bytes"] <= 1.2 * found["boundary_bytes"] + 1e6
         assert len(step["peak_bytes"]) == 4 and min(step["peak_bytes"]) > 0
 

@@ -6,22 +6,22 @@ from typing import Any
 import torch
 import transformers
 
-from .common import LEARNING_RATE, Report, Setup, await_workers, llama, tokens
+from .common import LEARNING_RATE, Report, Setup, await_workers, llama, parallelized, tokens
 
-_STEPS_BEFORE, _STEPS_AFTER = 3, 2  # saving
+_STEPS_BEFORE, _STEPS_AFTER = 2, 2  # saving
 
 
 def create(setup: Setup, report: Report) -> None:
     llama(setup["shape"]).save_pretrained("model")
 
 
-def _load(folder: str, report: Report) -> tuple[Any, torch.optim.Optimizer]:
+def _load(folder: str, setup: Setup, report: Report) -> tuple[Any, torch.optim.Optimizer]:
     from transformers import LlamaForCausalLM
 
-    from millrace import parallelize
+    from millrace import parallelize  # noqa: F401 (it counts among the imports)
 
     report(phase="imports")
-    model = parallelize(LlamaForCausalLM.from_pretrained(folder).train())
+    model = parallelized(LlamaForCausalLM.from_pretrained(folder).train(), setup)
     return model, torch.optim.AdamW(model.parameters(), LEARNING_RATE)
 
 
@@ -41,7 +41,7 @@ def _constant(optimizer: torch.optim.Optimizer) -> Any:
 
 
 def train_and_save(setup: Setup, report: Report) -> None:
-    model, optimizer = _load("model", report)
+    model, optimizer = _load("model", setup, report)
     report(phase="from_pretrained")
     _train(model, optimizer, range(_STEPS_BEFORE), setup, report)
     model.save_pretrained("saved")
@@ -56,7 +56,7 @@ def train_and_save(setup: Setup, report: Report) -> None:
 
 
 def resume(setup: Setup, report: Report) -> None:
-    model, optimizer = _load("saved", report)
+    model, optimizer = _load("saved", setup, report)
     optimizer.load_state_dict(torch.load("saved/optimizer.pt", mmap=True))
     report(phase="loading")
     _train(model, optimizer, range(_STEPS_BEFORE, _STEPS_BEFORE + _STEPS_AFTER), setup, report)
@@ -67,7 +67,7 @@ def trainer_resume(setup: Setup, report: Report) -> None:
 
     shape, steps = setup["shape"], _STEPS_BEFORE + _STEPS_AFTER
     data: Any = [{"input_ids": row, "labels": row} for step in range(steps) for row in tokens(shape, step)]
-    model, optimizer = _load("saved", report)
+    model, optimizer = _load("saved", setup, report)
     arguments = TrainingArguments(
         max_steps=steps, per_device_train_batch_size=shape.samples, save_strategy="no", use_cpu=True
     )

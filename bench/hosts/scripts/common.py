@@ -1,6 +1,8 @@
 """The model, the batches and the loop that the scripts share."""
 
+import os
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -10,6 +12,8 @@ from torch import Tensor
 from ..shapes import Shape
 
 LEARNING_RATE = 1e-4
+_ASSUMED_BYTES_PER_S = 125e6
+_FREE_SHARE = 0.8  # of the machine's memory, which the hosts divide
 
 Setup = dict[str, Any]
 Report = Callable[..., object]  # sends its keyword arguments, and returns the message of the next turn
@@ -29,6 +33,20 @@ def llama(shape: Shape) -> Any:
     }
     kind: Any = transformers.LlamaForCausalLM
     return kind(transformers.LlamaConfig(**sizes))
+
+
+def parallelized(model: Any, setup: Setup) -> Any:
+    """The setup's ``speeds``, one per host, take the place of all measurements of the hosts."""
+    import millrace
+
+    parallel = {}
+    if speeds := setup.get("speeds"):
+        level = f"size = {len(speeds)}\nbandwidth_bytes_per_s = {_ASSUMED_BYTES_PER_S}"
+        memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * _FREE_SHARE // len(speeds)
+        device = f"relative_speed = {speeds}\nmemory_bytes = {memory}"
+        Path("cluster.toml").write_text(f"[device]\n{device}\n[[level]]\n{level}\n")
+        parallel["cluster"] = "cluster.toml"
+    return millrace.parallelize(model, parallel=parallel)
 
 
 def lora_config() -> Any:

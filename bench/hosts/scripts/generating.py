@@ -7,7 +7,7 @@ from unittest import mock
 import torch
 import transformers
 
-from .common import Report, Setup, lora_config, tokens
+from .common import Report, Setup, lora_config, parallelized, tokens
 
 _PROMPT_TOKENS = 4
 
@@ -16,7 +16,6 @@ def generate(setup: Setup, report: Report) -> None:
     model: Any = transformers.LlamaForCausalLM.from_pretrained("model")
     waits = 0
     if setup["is_millrace"]:
-        import millrace
         from millrace._remote.fleet import Fleet
 
         def counted(*args: Any, reply: Any = Fleet.reply) -> Any:
@@ -25,7 +24,7 @@ def generate(setup: Setup, report: Report) -> None:
             return reply(*args)
 
         mock.patch.object(Fleet, "reply", counted).start()
-        model = millrace.parallelize(model)
+        model = parallelized(model, setup)
     if setup["lora"]:
         import peft
 

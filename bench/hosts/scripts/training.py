@@ -3,7 +3,6 @@
 import importlib
 import itertools
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -12,13 +11,12 @@ import transformers
 from speed.allocator import check_tcmalloc
 from torch import Tensor
 
-from .common import LEARNING_RATE, Report, Setup, await_workers, llama, lora_config, tokens
+from .common import LEARNING_RATE, Report, Setup, await_workers, llama, lora_config, parallelized, tokens
 from .pipeline import Pipeline
 
 Backward = Callable[[Tensor], float | None]  # computes a batch's gradients, and returns its loss if it has it
 
 _ENDLESS_STEPS = 200
-_ASSUMED_BYTES_PER_S = 125e6
 
 
 def _model(setup: Setup) -> Any:
@@ -29,15 +27,7 @@ def _model(setup: Setup) -> Any:
         for block in model.model.layers if setup["compile"] else ():
             block.compile()
         return model
-    import millrace
-
-    parallel = {}
-    if "speed" in setup:  # in place of the measured one, which moves the cut
-        level = f"size = 2\nbandwidth_bytes_per_s = {_ASSUMED_BYTES_PER_S}"
-        speeds = [1.0, setup["speed"]]
-        Path("cluster.toml").write_text(f"[device]\nrelative_speed = {speeds}\n[[level]]\n{level}\n")
-        parallel["cluster"] = "cluster.toml"
-    return millrace.parallelize(model, parallel=parallel)
+    return parallelized(model, setup)
 
 
 def _plain(model: Any) -> Backward:
