@@ -168,11 +168,7 @@ RunPhase read_run(Reader& reader) {
   return command;
 }
 
-Command read_command(Reader& reader, std::string_view& payload) {
-  const std::string kind = reader.text("do");
-  if (kind == "op") {
-    return read_operator(reader);
-  }
+Command read_other_command(const std::string& kind, Reader& reader, std::string_view& payload) {
   if (kind == "forget") {
     return Forget{reader.integers("numbers")};
   }
@@ -206,6 +202,21 @@ Command read_command(Reader& reader, std::string_view& payload) {
   return Exit{};
 }
 
+Command read_command(Reader& reader, std::string_view& payload) {
+  const std::string kind = reader.text("do");
+  try {
+    Command command =
+        kind == "op" ? Command(read_operator(reader)) : read_other_command(kind, reader, payload);
+    reader.finish();
+    return command;
+  } catch (const std::exception&) {
+    if (kind != "op") {
+      throw;
+    }
+    return RejectedOperator{std::current_exception()};
+  }
+}
+
 }  // namespace
 
 MessageParts split_message(std::string_view message) {
@@ -227,7 +238,6 @@ CommandBatch read_commands(std::string_view message) {
                      reader.boolean("reply")};
   for (Reader& command : reader.objects("commands")) {
     batch.commands.push_back(read_command(command, payload));
-    command.finish();
   }
   reader.finish();
   if (!payload.empty()) {

@@ -12,6 +12,7 @@
 #include <ATen/core/Tensor.h>
 
 #include <cstdint>
+#include <exception>
 #include <map>
 #include <optional>
 #include <string>
@@ -83,6 +84,12 @@ struct RunOperator {
   std::optional<int64_t> seed{};  // of its random draws
 };
 
+// An "op" that is malformed, or names no tensor operator of libtorch or Millrace. It fails when its
+// turn comes, as an operator does, so that the worker keeps its weights.
+struct RejectedOperator {
+  std::exception_ptr failure{};
+};
+
 // "load": builds this process's stages of a converted call. The bytes are its manifest.
 struct LoadProgram {
   int64_t program = 0;
@@ -117,7 +124,7 @@ struct RunPhase {
 struct Exit {};
 
 using Command = std::variant<WriteBytes, ReadBytes, Forget, OpenCached, AddToCache, RunOperator,
-                             LoadProgram, StartCall, RunPhase, Exit>;
+                             RejectedOperator, LoadProgram, StartCall, RunPhase, Exit>;
 
 struct CommandBatch {
   int64_t number = 0;      // ascending; a batch may be sent again after a regrouping
@@ -131,8 +138,8 @@ struct MessageParts {
   std::string_view payload;
 };
 
-// The results refer to `message`. Both throw an Error for one that is malformed, and
-// read_commands() for an operator that is not a tensor operator of libtorch or Millrace.
+// The results refer to `message`. Both throw an Error for one that is malformed outside of its
+// "op" commands.
 MessageParts split_message(std::string_view message);
 CommandBatch read_commands(std::string_view message);
 

@@ -154,6 +154,8 @@ void Executor::run(const RunOperator& command) {
   }
 }
 
+void Executor::run(const RejectedOperator& command) { std::rethrow_exception(command.failure); }
+
 void Executor::run(const LoadProgram& command) { programs_[command.program] = job_.load(command); }
 
 void Executor::run(const StartCall& command) {

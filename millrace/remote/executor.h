@@ -37,6 +37,7 @@ class Executor {
   void run(const OpenCached& command);
   void run(const AddToCache& command);
   void run(const RunOperator& command);
+  static void run(const RejectedOperator& command);
   void run(const LoadProgram& command);
   void run(const StartCall& command);
   void run(const RunPhase& command);

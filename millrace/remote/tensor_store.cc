@@ -1,5 +1,6 @@
 #include "millrace/remote/tensor_store.h"
 
+#include <ATen/EmptyTensor.h>
 #include <ATen/ops/empty.h>
 #include <ATen/ops/empty_strided.h>
 #include <ATen/ops/from_blob.h>
@@ -7,6 +8,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include <algorithm>
 #include <utility>
 
 #include "millrace/model/layer.h"
@@ -26,6 +28,20 @@ at::Tensor tensor_in(const c10::Storage& storage, const TensorRef& ref) {
 
 at::Tensor byte_range(const c10::Storage& storage, int64_t offset, int64_t count) {
   return tensor_in(storage, {0, at::kByte, offset, {count}, {1}, offset + count});
+}
+
+// Some view operators, such as aten::_reshape_alias, trust the sizes and strides that they get.
+void check_within_storage(const at::Tensor& result) {
+  if (!result.has_storage() || result.numel() == 0) {
+    return;
+  }
+  const auto is_negative = [](int64_t each) { return each < 0; };
+  if (result.storage_offset() < 0 || std::ranges::any_of(result.sizes(), is_negative) ||
+      std::ranges::any_of(result.strides(), is_negative) ||
+      at::detail::computeStorageNbytes(result.sizes(), result.strides(), result.itemsize(),
+                                       result.storage_offset()) > result.storage().nbytes()) {
+    throw Error(ErrorCode::kInvalidArgument, "a result reaches beyond its storage");
+  }
 }
 
 bool can_take_memory(const at::Tensor& tensor) {
@@ -95,6 +111,7 @@ void TensorStore::put(const TensorRef& wanted, at::Tensor tensor) {
                             fmt::join(wanted.sizes, ", "), dtype_name(tensor.scalar_type()),
                             fmt::join(tensor.sizes(), ", ")));
   }
+  check_within_storage(tensor);
   if (!can_take_memory(tensor) || !has_strides(tensor, wanted.strides)) {
     tensor = at::empty_strided(wanted.sizes, wanted.strides, tensor.options()).copy_(tensor);
   }
@@ -105,6 +122,7 @@ Value TensorStore::add(at::Tensor tensor) {
   if (!tensor.defined()) {
     return {};
   }
+  check_within_storage(tensor);
   if (!can_take_memory(tensor)) {
     tensor = tensor.clone();
   }

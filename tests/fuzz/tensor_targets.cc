@@ -114,6 +114,8 @@ void parse_worker_commands(const std::string& input) {
       }
     } else if (const auto* read = std::get_if<remote::ReadBytes>(&command)) {
       store.read(*read, payload);
+    } else if (const auto* rejected = std::get_if<remote::RejectedOperator>(&command)) {
+      std::rethrow_exception(rejected->failure);
     } else if (const auto* call = std::get_if<remote::RunOperator>(&command)) {
       for (const remote::TensorRef& ref : call->inputs) {
         const at::Tensor tensor = store.view(ref);

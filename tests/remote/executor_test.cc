@@ -65,14 +65,35 @@ TEST_F(WorkerCommands, NothingOutsideAStorageIsReadOrWritten) {
   EXPECT_EQ(split_message(reply).payload, "abcd");
 }
 
-TEST_F(WorkerCommands, OnlyTensorOperatorsAndWellFormedMessagesAreAccepted) {
+TEST_F(WorkerCommands, AResultThatReachesBeyondItsStorageIsRejected) {
+  obey(1, kWrite, "abcd");
+  const std::string alias = R"({"do": "op", "op": "aten::_reshape_alias.default",
+      "args": [{"value": "0"}, [12], [1]], "in": [[1, "uint8", 0, [4], [1]]])";
+  EXPECT_THAT(obey(2, alias + "}"), HasSubstr("a result reaches beyond its storage"));
+  EXPECT_THAT(obey(3, alias + R"(, "out": [[2, "uint8", 0, [12], [1]]]})"),
+              HasSubstr("a result reaches beyond its storage"));
+}
+
+TEST_F(WorkerCommands, AMalformedOrForbiddenOperatorFailsAlone) {
+  obey(1, kWrite, "abcd");
+  int number = 1;
   const std::string ref = R"([1, "uint8", 0, [4], [1]])";
   for (const std::string& command :
-       {operator_on(ref, "aten::from_file", R"(["/etc/passwd", false, 4, null, null, null, null])"),
+       {operator_on(ref, "aten::from_file", R"(["absent", false, 4, null, null, null, null])"),
         operator_on(ref, "aten::_print", R"(["text"])"), operator_on(ref, "os::system", "[]"),
         increment(R"([1, "uint8", 0, [4], [-1]])"),
-        increment(R"([1, "uint8", 0, [4294967296, 4294967296], [1, 1]])"), kWrite,
-        std::string(R"({"do": "cache", "storage": 1, "checksum": "../../.profile"})"),
+        increment(R"([1, "uint8", 0, [4294967296, 4294967296], [1, 1]])"),
+        std::string(R"({"do": "op"})")}) {
+    const std::string reply = obey(++number, fmt::format("{},{}", command, kRead));
+    EXPECT_THAT(reply, HasSubstr(R"("error")")) << command;
+    EXPECT_EQ(split_message(reply).payload, "abcd") << command;
+  }
+  EXPECT_THAT(obey(++number, increment()), ::testing::Not(HasSubstr("error")));
+}
+
+TEST_F(WorkerCommands, AMalformedMessageThrows) {
+  for (const std::string& command :
+       {kWrite, std::string(R"({"do": "cache", "storage": 1, "checksum": "../../.profile"})"),
         std::string(R"({"do": "shell"})")}) {
     EXPECT_THROW(obey(1, command), Error) << command;
   }
