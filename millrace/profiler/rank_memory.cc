@@ -7,6 +7,7 @@
 #include <tuple>
 #include <utility>
 
+#include "millrace/base/free_memory.h"
 #include "millrace/base/host_memory.h"
 #include "millrace/comm/world_collectives.h"
 #include "millrace/model/device.h"
@@ -91,8 +92,7 @@ std::vector<double> measure_rank_memory(World* world, int workers, const std::st
 }
 
 std::vector<double> measure_available_memory(World& world, const std::vector<at::Device>& devices) {
-  std::vector<MemoryPool> host = host_memory_pools(1);
-  host.push_back(available_memory_pool());
+  const std::vector<MemoryPool> host = free_memory_pools();
   PoolsOfRanks own;
   for (const at::Device device : devices) {
     const std::optional<MemoryPool> pool = device_pool(device);

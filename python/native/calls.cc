@@ -12,8 +12,8 @@
 #include <vector>
 
 #include "millrace/api/trainer.h"
+#include "millrace/base/free_memory.h"
 #include "millrace/base/heap.h"
-#include "millrace/base/host_memory.h"
 #include "millrace/call/runner.h"
 #include "millrace/call/snapshot.h"
 #include "millrace/comm/inproc/inproc.h"
@@ -145,11 +145,7 @@ std::vector<Tensors> output_gradients(const std::vector<std::vector<py::object>>
 void bind_calls(py::module_& module) {
   const py::call_guard<py::gil_scoped_release> without_gil;
   module.def("plan_calls", &plan_graphs, without_gil);
-  module.def("free_memory_bytes", [] {
-    std::vector<MemoryPool> pools = host_memory_pools(1);
-    pools.push_back(available_memory_pool());
-    return memory_shares({pools}).front();
-  });
+  module.def("free_memory_bytes", &free_memory_bytes);
   py::enum_<CallPhase>(module, "Phase")
       .value("FORWARD", CallPhase::kForward)
       .value("BACKWARD", CallPhase::kBackward)

@@ -8,6 +8,7 @@
 #include <tuple>
 #include <vector>
 
+#include "millrace/base/free_memory.h"
 #include "millrace/base/host_memory.h"
 #include "millrace/comm/world_collectives.h"
 #include "millrace/train/coordination.h"
@@ -46,10 +47,8 @@ std::vector<int64_t> state_bytes_by_rank(const ResolvedRun& run) {
 }
 
 double free_host_share_bytes(World& world, double kept_bytes) {
-  std::vector<MemoryPool> pools = host_memory_pools(1);
-  pools.push_back(available_memory_pool());
   std::vector<std::tuple<std::string, double, double>> own;
-  for (const MemoryPool& pool : pools) {
+  for (const MemoryPool& pool : free_memory_pools()) {
     // The kept copy is reused. The result is negative where `bytes` already excludes it.
     own.emplace_back(pool.id, pool.bytes, pool.used_bytes - kept_bytes);
   }
