@@ -6,8 +6,11 @@
 
 #include <algorithm>
 #include <array>
+#include <cerrno>
+#include <csignal>
 #include <cstdio>
 #include <cstdlib>
+#include <cstring>
 #include <optional>
 
 #include "millrace/base/document.h"
@@ -55,11 +58,21 @@ constexpr auto kLauncherPrefixes =
     std::to_array<std::string_view>({"TORCHELASTIC_", "SLURM_NTASKS", "SLURM_STEP", "OMPI_", "PMI_",
                                      "PMIX_", "MPI_LOCAL", "MV2_COMM_WORLD_"});
 
-// Returns the supervisor's exit status if it has failed. It bounds its own waits.
-std::optional<int> start_supervisor(const LaunchOptions& options, const std::string& socket,
-                                    const std::string& program, bool json) {
+int await_exit_status(pid_t pid) {
+  int status = 0;
+  ::waitpid(pid, &status, 0);
+  if (WIFSIGNALED(status)) {
+    throw Error(ErrorCode::kInternal, fmt::format("the workers' supervisor was killed by {}",
+                                                  describe_kill(WTERMSIG(status))));
+  }
+  return WEXITSTATUS(status);
+}
+
+// Returns 0 once the workers stand by, or the supervisor's exit status. It bounds its own waits.
+int start_supervisor(const LaunchOptions& options, pid_t script, const std::string& socket,
+                     const std::string& program, bool json) {
   Value request = Value::map();
-  request.set("script", Value::of(::getpid()));
+  request.set("script", Value::of(script));
   request.set("socket", Value::of(socket));
   request.set("json", Value::of(json));
   request.set("file", Value::of(options.hosts));
@@ -76,21 +89,43 @@ std::optional<int> start_supervisor(const LaunchOptions& options, const std::str
     line += c;
   }
   if (line == "ready\n") {
-    return std::nullopt;
+    return 0;
   }
   std::fputs(line.c_str(), stdout);  // the error, under --json
-  int status = 0;
-  ::waitpid(pid, &status, 0);
-  if (WIFSIGNALED(status)) {
-    throw Error(ErrorCode::kInternal, fmt::format("the workers' supervisor was killed by {}",
-                                                  describe_kill(WTERMSIG(status))));
+  return await_exit_status(pid);
+}
+
+// Starts the supervisor from a child that then exits. Returns nothing in the process that is to
+// become the script, and otherwise the status with which to exit.
+std::optional<int> start_detached_supervisor(const LaunchOptions& options,
+                                             const std::string& socket, const std::string& program,
+                                             bool json) {
+  const pid_t script = ::getpid();
+  const auto inherited = std::signal(SIGCHLD, SIG_DFL);  // if ignored, children leave no status
+  const pid_t child = ::fork();
+  if (child < 0) {
+    throw Error(ErrorCode::kInternal,
+                fmt::format("cannot start the workers' supervisor: {}", std::strerror(errno)));
   }
-  return WEXITSTATUS(status);
+  if (child == 0) {
+    return start_supervisor(options, script, socket, program, json);
+  }
+  const int status = await_exit_status(child);
+  std::signal(SIGCHLD, inherited);
+  return status == 0 ? std::nullopt : std::optional(status);
+}
+
+// Whether users also set `name` themselves, where there is no launcher.
+bool is_user_setting(std::string_view name) {
+  return name.starts_with("MASTER_") || name.starts_with("OMPI_");
 }
 
 void unset_launcher_variables() {
+  const bool has_launcher =
+      !find_launcher(std::getenv).started_by.empty() || std::getenv("RANK") != nullptr;
   for (const std::string& variable : environment_with({})) {
-    if (const std::string name(variable_name(variable)); is_launcher_variable(name)) {
+    const std::string name(variable_name(variable));
+    if (is_launcher_variable(name) && (has_launcher || !is_user_setting(name))) {
       ::unsetenv(name.c_str());
     }
   }
@@ -119,7 +154,8 @@ int run_script(const LaunchOptions& options, const std::vector<std::string>& arg
                            find_launcher(std::getenv).num_processes > 1;
   const std::string socket = "millrace-" + random_launch_id();
   if (has_workers) {
-    if (const std::optional<int> status = start_supervisor(options, socket, torch_program, json)) {
+    if (const std::optional<int> status =
+            start_detached_supervisor(options, socket, torch_program, json)) {
       return *status;
     }
   }

@@ -1,8 +1,9 @@
 // `millrace run`: becomes the user's script, or one of its workers.
 //
 // The script replaces this process, so that its signals, input and exit status are those of plain
-// Python. A child process, the supervisor (cli/torch/supervisor.h), provides the workers, and ends
-// them when the script ends. python/millrace/_hosts.py is the script's side.
+// Python. The supervisor (cli/torch/supervisor.cc) provides the workers, and ends them when the
+// script ends. It is no child of the script, which may wait for all of its children.
+// python/millrace/_hosts.py is the script's side.
 #pragma once
 
 #include <string>
@@ -27,7 +28,8 @@ bool is_launcher_variable(std::string_view name);
 bool is_launched_as_worker(const LaunchOptions& options);
 
 // Waits until the workers stand by, and executes Python with `arguments`. Returns the supervisor's
-// exit status if that has reported an error. `torch_program` is the path of millrace-torch.
+// exit status if that has reported an error. `torch_program` is the path of millrace-torch. It
+// forks, and also returns or throws in the child, which must then exit.
 int run_script(const LaunchOptions& options, const std::vector<std::string>& arguments,
                const std::string& torch_program, bool json);
 

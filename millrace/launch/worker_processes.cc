@@ -19,6 +19,7 @@ namespace millrace {
 namespace {
 
 constexpr int kCommandNotFound = 127;
+constexpr double kLongestJoinS = 24 * 3600;
 
 // Runs the host's Millrace: the installation at the same path as ours, else the one in PATH. The
 // Python package goes through its interpreter, which finds PyTorch and checks its version.
@@ -50,6 +51,7 @@ std::string in_parentheses(const std::string& line) {
 
 WorkerProcesses::WorkerProcesses(WorkerPlan plan, const WorldPlace& script)
     : plan_(std::move(plan)),
+      port_(script.store_port),
       began_s_(monotonic_s()),
       board_(JobBoard::create(script.num_processes)) {
   try {
@@ -81,6 +83,12 @@ void WorkerProcesses::start(int process, const WorldPlace& script) {
   request.argv.emplace_back(kWorkerCommand);
   request.argv.insert(request.argv.end(), planned.devices.begin(), planned.devices.end());
   request.variables = planned.is_remote ? forwarded_variables(plan_.variables) : plan_.variables;
+  // A worker must outwait this process, which knows who is missing.
+  std::erase_if(request.variables, [](const std::string& variable) {
+    return variable_name(variable) == kJoinTimeoutVariable;
+  });
+  request.variables.push_back(
+      fmt::format("{}={:.0f}", kJoinTimeoutVariable, std::min(2 * plan_.start_s, kLongestJoinS)));
   for (std::string& variable : place_variables(place)) {
     request.variables.push_back(std::move(variable));
   }
@@ -138,6 +146,14 @@ std::optional<Error> WorkerProcesses::fault_of(const Started& worker) const {
                     "default) is open, and that `{}` succeeds",
                     host, what,
                     shell_command({plan_.remote_shell, "-o", "BatchMode=yes", host, "true"})));
+  }
+  if (worker.child.running() && board_.phase(end.process) == JobPhase::kStarting &&
+      monotonic_s() - began_s_ > plan_.start_s) {
+    return Error(ErrorCode::kTimeout,
+                 fmt::format("{} has not connected to port {} within {:g} s{}; check that "
+                             "`millrace --version` runs there, or raise {} if it is slow to start",
+                             who, port_, plan_.start_s, in_parentheses(worker.last_line),
+                             kJoinTimeoutVariable));
   }
   if (worker.child.running() || (shows_output_ && !ended_badly(end))) {
     return std::nullopt;

@@ -59,6 +59,7 @@ class WorkerProcesses {
   void kill_running();
 
   const WorkerPlan plan_;
+  const int port_;  // at which they meet
   const double began_s_;
   JobBoard board_;
   std::deque<Started> workers_;  // never moved, because their line forwarders refer to them

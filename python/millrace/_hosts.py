@@ -1,6 +1,6 @@
 """Gets the script its workers, for ``parallelize(hosts=...)`` and under ``millrace run``.
 
-A child process, the supervisor, starts and checks the workers, and ends them when the script ends, however it
+Another process, the supervisor, starts and checks the workers, and ends them when the script ends, however it
 ends. millrace/cli/torch/supervisor.cc describes its messages.
 """
 
@@ -11,6 +11,7 @@ import json
 import os
 import secrets
 import socket
+import struct
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
@@ -50,12 +51,13 @@ class StartedHosts:
         self._connection.settimeout(_ANSWER_S)
         try:
             self._connection.connect("\0" + socket_name)
+            _check_owner(self._connection)
             message, (listener,), _, _ = socket.recv_fds(self._connection, _MAX_MESSAGE_BYTES, 1)
-        except (OSError, ValueError) as error:
+        except BaseException as error:
             self._connection.close()
-            raise Error(
-                "the workers' supervisor has ended; start the script again", code="peer-lost"
-            ) from error
+            if isinstance(error, OSError | ValueError):
+                raise _ended_error() from error
+            raise
         os.set_inheritable(listener, False)
         self._listener = listener
         answer = json.loads(message)
@@ -65,6 +67,10 @@ class StartedHosts:
             len(self.names), answer["address"], answer["port"], answer["secret"], listener
         )
         atexit.register(self.stop)
+
+    @property
+    def is_stopped(self) -> bool:
+        return self._connection.fileno() < 0
 
     def explain(self, error: Error) -> Error:
         """Returns the failure of a worker that made the join raise ``error``, or else ``error``."""
@@ -76,7 +82,7 @@ class StartedHosts:
 
     def stop(self) -> None:
         """Ends the workers, and waits a few seconds at most. Does nothing in a forked process."""
-        if os.getpid() != self._owner or self._connection.fileno() < 0:
+        if os.getpid() != self._owner or self.is_stopped:
             return
         atexit.unregister(self.stop)
         os.close(self._listener)
@@ -114,18 +120,40 @@ def start(hosts: Sequence[str] | str | os.PathLike[str]) -> StartedHosts:
         raise
 
 
+def is_launched() -> bool:
+    """Whether ``millrace run`` has started workers for this process. False in the script's children."""
+    return os.environ.get(_SUPERVISOR_VARIABLE, "").startswith(f"{os.getpid()}:")
+
+
 def launched() -> StartedHosts | None:
     """Returns the workers of ``millrace run``, the same object at every call, or None if there are none.
 
-    The first call takes them out of standby. The script's child processes always get None.
+    The first call takes them out of standby. Raises once they have been stopped.
     """
-    script, _, socket_name = os.environ.get(_SUPERVISOR_VARIABLE, "").partition(":")
-    return _launched_hosts(socket_name) if script == str(os.getpid()) else None
+    if not is_launched():
+        return None
+    hosts = _launched_hosts(os.environ[_SUPERVISOR_VARIABLE].partition(":")[2])
+    if hosts.is_stopped:
+        raise _ended_error()
+    return hosts
 
 
 @functools.cache
 def _launched_hosts(socket_name: str) -> StartedHosts:
     return StartedHosts(socket_name)
+
+
+def _ended_error() -> Error:
+    return Error("the script's workers have ended; start the script again", code="peer-lost")
+
+
+def _check_owner(connection: socket.socket) -> None:
+    """An abstract socket has no permissions, so any user can take its name once the supervisor has ended."""
+    ucred = struct.Struct("iII")
+    _, user, _ = ucred.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, ucred.size))
+    if user != os.geteuid():
+        text = f"the socket of the workers' supervisor belongs to another user ({user}), so it is not used"
+        raise Error(text, code="peer-lost")
 
 
 def _host_request(hosts: Sequence[str] | str | os.PathLike[str]) -> dict[str, object]:

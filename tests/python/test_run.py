@@ -1,7 +1,9 @@
 """`millrace run`, `doctor --hosts` and the start of workers, on this machine."""
 
+import contextlib
 import json
 import os
+import re
 import select
 import signal
 import socket
@@ -10,7 +12,7 @@ import sys
 from pathlib import Path
 
 import pytest
-import torch  # noqa: F401 (loads libtorch for the extension module)
+import torch
 
 import millrace
 from millrace import _hosts
@@ -41,6 +43,15 @@ def children(pid):
     return [int(child) for task in tasks for child in (task / "children").read_text().split()]
 
 
+def supervisor_of(script):
+    for file in Path("/proc").glob("[0-9]*/cmdline"):
+        with contextlib.suppress(OSError):
+            words = file.read_bytes().split(b"\0")
+            if words[1:2] == [b"internal-supervisor"] and json.loads(words[2])["script"] == script:
+                return int(file.parent.name)
+    raise AssertionError(f"process {script} has no supervisor")
+
+
 def has_ended(descriptor):
     return bool(select.select([descriptor], [], [], 60)[0])
 
@@ -61,7 +72,8 @@ def fake_ssh(monkeypatch):
         'exec setsid -w sh -c "$4"\n'
     )
     Path("old").write_text("#!/bin/sh\necho 'millrace: unknown subcommand' >&2\nexit 2\n")
-    for name in ("ssh", "old"):
+    Path("hangs").write_text("#!/bin/sh\nexec sleep 600\n")
+    for name in ("ssh", "old", "hangs"):
         Path(name).chmod(0o755)
     monkeypatch.setenv("MILLRACE_SSH", str(Path("ssh").absolute()))
     monkeypatch.setenv("SSH_CONNECTION", "127.0.0.1 1 127.0.0.1 22")
@@ -82,12 +94,20 @@ def test_the_script_runs_as_under_python():
     assert "missing.py: expected a Python script" in err
 
 
+def test_settings_stay_unless_there_is_a_launcher():
+    settings = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "29500", "OMPI_MCA_btl": "self"}
+    Path("tune.py").write_text(f"import os; print(len({set(settings)} & set(os.environ)))")
+    assert finish(start("run", "tune.py", **settings)) == (0, "3\n", "")
+    assert finish(start("run", "tune.py", RANK="0", WORLD_SIZE="1", **settings)) == (0, "0\n", "")
+
+
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGKILL], ids=["ctrl-c", "killed"])
 def test_workers_end_with_the_script_but_not_with_each_other(ending):
     Path("tune.py").write_text(WAITING)
     script = start("run", "--processes", "3", "tune.py")
     assert script.stdout.readline() == "running\n"
-    (supervisor,) = children(script.pid)
+    assert not children(script.pid)  # which a loop of os.wait() would wait for
+    supervisor = supervisor_of(script.pid)
     first, second = children(supervisor)
     survivors = [os.pidfd_open(pid) for pid in (supervisor, second)]
     os.kill(first, signal.SIGKILL)
@@ -143,6 +163,49 @@ def test_start_raises_one_line(fake_ssh):
 def test_only_the_script_itself_gets_the_workers(monkeypatch):
     monkeypatch.setenv("MILLRACE_SUPERVISOR", f"{os.getppid()}:name")
     assert _hosts.launched() is None
+
+
+def test_rejected_arguments_leave_the_workers_in_standby(monkeypatch):
+    monkeypatch.setenv("MILLRACE_SUPERVISOR", f"{os.getpid()}:name")
+    monkeypatch.setattr(_hosts, "_launched_hosts", lambda name: pytest.fail("the workers were taken"))
+    with pytest.raises(millrace.Error, match="unknown key"):
+        millrace.parallelize(torch.nn.Linear(1, 1), parallel={"typo": 1})
+
+
+def test_launched_workers_are_not_offered_after_a_failed_join(monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    hosts = _hosts.start(["localhost"] * 2)
+    monkeypatch.setenv("MILLRACE_SUPERVISOR", f"{os.getpid()}:name")
+    monkeypatch.setattr(_hosts, "_launched_hosts", lambda name: hosts)
+    monkeypatch.setattr(millrace._native, "Job", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        millrace.parallelize(torch.nn.Linear(1, 1))
+    with pytest.raises(millrace.Error, match=r"^the script's workers have ended; start the script again$"):
+        millrace.parallelize(torch.nn.Linear(1, 1))
+
+
+def test_a_supervisor_of_another_user_is_refused(monkeypatch):
+    name, user = f"millrace-test-{os.getpid()}", os.geteuid()
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        listener.bind("\0" + name)
+        listener.listen()
+        monkeypatch.setattr(os, "geteuid", lambda: user + 1)
+        with pytest.raises(millrace.Error, match=rf"belongs to another user \({user}\)"):
+            _hosts.StartedHosts(name)
+
+
+def test_doctor_reports_a_program_that_hangs(fake_ssh):
+    Path("hosts.txt").write_text(f"localhost\nssh://stuck program={Path('hangs').absolute()}\n")
+    status, out, _ = finish(start("doctor", "--hosts", "hosts.txt", "--json", MILLRACE_JOIN_TIMEOUT_S="1"))
+    answer = json.loads(out)
+    assert status == 1
+    assert [host["host"] for host in answer["hosts"]] == ["localhost"]
+    (fault,) = answer["faults"]
+    assert fault["host"] == "ssh://stuck"
+    # On a busy machine, the login may be too slow already.
+    assert re.search(r"\(process 1\) has not connected to port \d+|cannot log in", fault["message"])
 
 
 def test_doctor_reports_every_host(fake_ssh):

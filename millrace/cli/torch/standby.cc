@@ -13,7 +13,7 @@
 #include "millrace/base/cores.h"
 #include "millrace/base/cuda.h"
 #include "millrace/base/error_text.h"
-#include "millrace/base/host_memory.h"
+#include "millrace/base/free_memory.h"
 #include "millrace/base/port_range.h"
 #include "millrace/base/value_list.h"
 #include "millrace/comm/engines.h"
@@ -23,8 +23,8 @@
 namespace millrace::cli {
 namespace {
 
-// Without a heartbeat for this long, the other side counts as lost. The script's own world has its
-// own, shorter timeout.
+// Without a heartbeat for this long, the other side counts as lost. This is how workers notice that
+// the script's host is gone: the supervisor keeps answering while the script is paused.
 constexpr double kStandbySilenceS = 120;
 constexpr double kConnectionCheckS = 8;
 
@@ -91,9 +91,7 @@ HostReport own_report(const TcpSocket& listener) {
   report.address = listener.local_address();
   report.port = listener.local_port();
   report.cores = num_usable_cores();
-  std::vector<MemoryPool> pools = host_memory_pools(1);
-  pools.push_back(available_memory_pool());
-  report.free_memory_bytes = memory_shares({pools}).front();
+  report.free_memory_bytes = free_memory_bytes();
   for (const Gpu& gpu : cuda_driver().gpus) {
     report.gpus.push_back(gpu.name);
   }
@@ -128,6 +126,11 @@ std::string try_connections(const std::vector<HostReport>& reports, int process)
     }
   }
   return to_json(result, -1);
+}
+
+Error silent_host_error(const WorldPlace& place) {
+  return {ErrorCode::kPeerLost,
+          fmt::format("the script's host, {}, has stopped answering", place.store_host)};
 }
 
 }  // namespace
@@ -165,7 +168,7 @@ StandbyServer::StandbyServer(const WorldPlace& place, std::vector<std::string> n
   control_->listen([this](const ControlEvent& event) {
     if (event.kind == ControlEvent::Kind::kLeft || event.kind == ControlEvent::Kind::kSilent) {
       const std::lock_guard lock(mutex_);
-      lost_.insert(event.process);
+      lost_.emplace(event.process, event.kind);
     }
   });
   const TcpSocket listener = TcpSocket::listen(control_->address(), 0);
@@ -186,6 +189,11 @@ StandbyServer::~StandbyServer() { control_->flush(1); }
 bool StandbyServer::is_lost(int process) const {
   const std::lock_guard lock(mutex_);
   return lost_.contains(process);
+}
+
+bool StandbyServer::has_fallen_silent(int process) const {
+  const std::lock_guard lock(mutex_);
+  return lost_.contains(process) && lost_.at(process) == ControlEvent::Kind::kSilent;
 }
 
 std::string StandbyServer::await_key(const std::string& kind, int process) {
@@ -279,8 +287,7 @@ std::optional<WorldPlace> StandbyClient::await_script() {
   } catch (const Error&) {
     const std::optional<ControlEvent> loss = control_->pending_loss();
     if (loss && loss->kind == ControlEvent::Kind::kSilent) {
-      throw Error(ErrorCode::kPeerLost,
-                  fmt::format("the script's host, {}, has stopped answering", place_.store_host));
+      throw silent_host_error(place_);
     }
     return std::nullopt;
   }
@@ -294,10 +301,13 @@ std::optional<WorldPlace> StandbyClient::await_script() {
   return place;
 }
 
-void StandbyClient::watch_supervisor(const std::function<void()>& on_end) {
-  control_->listen([on_end](const ControlEvent& event) {
+void StandbyClient::watch_supervisor(
+    const std::function<void(const std::optional<Error>&)>& on_end) {
+  control_->listen([on_end, silence = silent_host_error(place_)](const ControlEvent& event) {
     if (event.kind == ControlEvent::Kind::kLeft) {
-      on_end();
+      on_end(std::nullopt);
+    } else if (event.kind == ControlEvent::Kind::kSilent) {
+      on_end(silence);
     }
   });
 }

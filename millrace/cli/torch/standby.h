@@ -1,14 +1,14 @@
 // Standby: how a script's workers wait for it. They meet the supervisor at once, so that a wrong
 // version or a firewall shows before the script has run, and then wait for as long as it answers
 // their heartbeats. Its connections stay open beside the script's own world, and a worker ends
-// when they close. Main thread only.
+// when they close or fall silent. Main thread only.
 #pragma once
 
 #include <functional>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <optional>
-#include <set>
 #include <string>
 #include <vector>
 
@@ -50,6 +50,9 @@ class StandbyServer {
   // Wrong versions, and connections that failed. If there is one, the workers end.
   const std::vector<HostFault>& faults() const { return faults_; }
 
+  // Whether that worker was dropped because its heartbeats stopped.
+  bool has_fallen_silent(int process) const;
+
   // Tells the workers to join the script at `port`, and renumbers them if some were lost. Returns
   // the former number of each process of that world. Call it once.
   std::vector<int> release(int port);
@@ -65,7 +68,7 @@ class StandbyServer {
   std::vector<HostReport> reports_;
   std::vector<HostFault> faults_;
   mutable std::mutex mutex_;
-  std::set<int> lost_;  // guarded by mutex_
+  std::map<int, ControlEvent::Kind> lost_;  // by process; guarded by mutex_
   std::shared_ptr<ControlPlane> control_;
 };
 
@@ -78,8 +81,9 @@ class StandbyClient {
   // Waits until the script asks for its workers, and returns this one's place in its world. Returns
   // nothing if the script ends first.
   std::optional<WorldPlace> await_script();
-  // `on_end` is called on another thread when the supervisor has ended. It must not block.
-  void watch_supervisor(const std::function<void()>& on_end);
+  // `on_end` is called on another thread when the supervisor has ended, or with an error when its
+  // host has stopped answering. It must not block.
+  void watch_supervisor(const std::function<void(const std::optional<Error>&)>& on_end);
 
  private:
   WorldPlace place_;

@@ -1,4 +1,4 @@
-// The supervisor: a child of the script that provides its workers, and ends them when the script
+// The supervisor: a process that provides a script's workers, and ends them when the script
 // ends. `millrace run` and python/millrace/_hosts.py start it with a request in JSON.
 //
 // It prints "ready" once the workers stand by. When the script connects to its Unix socket, it
@@ -8,6 +8,7 @@
 #include <fmt/format.h>
 #include <sys/prctl.h>
 #include <sys/socket.h>
+#include <sys/syscall.h>
 #include <sys/un.h>
 #include <unistd.h>
 
@@ -18,6 +19,7 @@
 #include <cstddef>
 #include <cstdlib>
 #include <cstring>
+#include <set>
 
 #include "millrace/base/descriptor.h"
 #include "millrace/base/value_list.h"
@@ -80,10 +82,20 @@ bool has_poll_event(int fd, int16_t events) {
   return ::poll(&descriptor, 1, 0) > 0;
 }
 
+// Becomes readable when the process ends. Not open before Linux 5.3, or if a sandbox forbids it.
+Descriptor open_pidfd([[maybe_unused]] pid_t pid) {
+#ifdef SYS_pidfd_open
+  return Descriptor(static_cast<int>(::syscall(SYS_pidfd_open, pid, 0)));
+#else
+  return {};
+#endif
+}
+
 class Supervisor {
  public:
   explicit Supervisor(Reader& request)
       : script_(static_cast<pid_t>(request.integer("script"))),
+        script_end_(open_pidfd(script_)),
         socket_(listen_for_script(request.text("socket"))) {
     start_workers(request);
     if (!pool_->faults().empty()) {
@@ -100,6 +112,7 @@ class Supervisor {
     while (is_script_running() && !has_poll_event(connection_.get(), POLLIN)) {
       wait();
       report_faults();
+      report_silent_workers();
       if (socket_.open()) {
         connection_ = accept_script(socket_, script_);
       }
@@ -117,7 +130,9 @@ class Supervisor {
   }
 
  private:
-  bool is_script_running() const { return ::getppid() == script_; }
+  bool is_script_running() const {
+    return script_end_.open() ? !has_poll_event(script_end_.get(), POLLIN) : !has_ended(script_);
+  }
 
   void start_workers(Reader& request) {
     const auto check_script = [this] {
@@ -147,6 +162,7 @@ class Supervisor {
     WorkerProcesses* processes = pool_->processes();
     std::vector<pollfd> descriptors =
         processes == nullptr ? std::vector<pollfd>() : processes->descriptors();
+    descriptors.push_back({script_end_.get(), POLLIN, 0});
     descriptors.push_back({socket_.get(), POLLIN, 0});
     descriptors.push_back({connection_.get(), POLLIN, 0});
     await_descriptors(descriptors, kLookS);
@@ -158,11 +174,10 @@ class Supervisor {
     }
     StandbyServer& standby = *pool_->standby();
     members_ = standby.release(listener_.local_port());
+    report_silent_workers();
     for (int process = 0; process < pool_->place().num_processes; ++process) {
-      if (pool_->processes() == nullptr && std::ranges::count(members_, process) == 0) {
-        print_launcher_line(
-            fmt::format("the worker on {} (process {}) was lost; the script continues without it",
-                        standby.names().at(process), process));
+      if (pool_->processes() == nullptr && !is_member(process)) {
+        report_dropped(process, worker_name(process) + " was lost");
       }
     }
     Value place = Value::map();
@@ -176,14 +191,36 @@ class Supervisor {
     send_to_script(connection_, place, listener_.fd());
   }
 
+  bool is_member(int process) const { return std::ranges::count(members_, process) > 0; }
+
+  std::string worker_name(int process) {
+    return fmt::format("the worker on {} (process {})", pool_->standby()->names().at(process),
+                       process);
+  }
+
+  // Says once why a worker was lost in standby.
+  void report_dropped(int process, const std::string& cause) {
+    if (dropped_.insert(process).second) {
+      print_launcher_line(cause + "; the script continues without it");
+    }
+  }
+
+  void report_silent_workers() {
+    for (int process = 1; process < pool_->place().num_processes; ++process) {
+      if (!is_member(process) && pool_->standby()->has_fallen_silent(process)) {
+        report_dropped(process, worker_name(process) + " has stopped answering");
+      }
+    }
+  }
+
   void report_faults() {
     WorkerProcesses* processes = pool_->processes();
     if (processes == nullptr) {
       return;
     }
     for (const auto& [process, error, is_consequence] : processes->take_faults()) {
-      if (std::ranges::count(members_, process) == 0) {
-        print_launcher_line(error.message() + "; the script continues without it");
+      if (!is_member(process)) {
+        report_dropped(process, error.message());
       } else if (!has_poll_event(listener_.fd(), 0)) {  // the rendezvous shuts it down at its end
         send_to_script(connection_, to_value(error));
         ::shutdown(listener_.fd(), SHUT_RDWR);  // ends the script's wait
@@ -194,6 +231,7 @@ class Supervisor {
   }
 
   const pid_t script_;
+  const Descriptor script_end_;
   Descriptor socket_;      // until the script connects
   Descriptor connection_;  // from then on
   std::optional<WorkerPool> pool_;
@@ -201,12 +239,12 @@ class Supervisor {
   std::string address_;               // of the script's rendezvous
   TcpSocket listener_;
   std::vector<int> members_;  // the processes that were released
+  std::set<int> dropped_;     // those whose loss in standby was reported
 };
 
-// The script's end must interrupt a wait, but not kill this process, which ends the workers first.
+// Neither its parent's end nor a stop signal may kill this process, which ends the workers first.
 void outlive_script() {
-  std::signal(SIGUSR2, [](int) {});
-  ::prctl(PR_SET_PDEATHSIG, SIGUSR2);
+  ::prctl(PR_SET_PDEATHSIG, 0);
   for (const int signal : kStopSignals) {
     std::signal(signal, SIG_IGN);
   }

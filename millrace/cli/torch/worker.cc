@@ -41,7 +41,11 @@ std::string reachable_address(const WorldPlace& place) {
 }
 
 // A worker that is computing, or waiting for another, may not notice that the script has ended.
-void exit_soon() {
+void end_with_supervisor(const std::optional<Error>& failure) {
+  if (failure) {
+    print_launcher_line(failure->message());
+    ::_exit(exit_status_of(*failure));
+  }
   constexpr unsigned kGraceS = 3;
   std::signal(SIGALRM, [](int) { ::_exit(0); });
   ::alarm(kGraceS);
@@ -51,6 +55,9 @@ void stand_by_and_serve(WorldPlace place, const std::vector<std::string>& device
   const bool has_own_launcher = place.started_by == "millrace";
   if (has_own_launcher && !is_loopback(place.store_host)) {
     place.store_host = reachable_address(place);
+  }
+  if (has_own_launcher) {
+    Membership(place).at(JobPhase::kJoining);  // so that a start timeout names only the others
   }
   StandbyClient standby(place);
   // Launchers and schedulers signal every process. The script decides what follows, and needs its
@@ -68,7 +75,7 @@ void stand_by_and_serve(WorldPlace place, const std::vector<std::string>& device
     }
     return;
   }
-  standby.watch_supervisor(exit_soon);
+  standby.watch_supervisor(end_with_supervisor);
   serve_script(*start, devices);
 }
 

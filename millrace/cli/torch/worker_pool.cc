@@ -5,10 +5,31 @@
 #include <utility>
 
 #include "millrace/base/secure_random.h"
-#include "millrace/base/text.h"
 #include "millrace/launch/threads.h"
 
 namespace millrace::cli {
+namespace {
+
+// Returns a fault for each process that has not connected. If all have, it cannot tell which of
+// them then stalled, and names all.
+std::vector<HostFault> start_timeout_faults(WorkerProcesses& processes,
+                                            const std::vector<std::string>& names, int port) {
+  std::vector<HostFault> faults = processes.take_faults();
+  std::erase_if(faults, [](const HostFault& fault) { return fault.is_consequence; });
+  if (!faults.empty()) {
+    return faults;
+  }
+  for (int process = 1; process < std::ssize(names); ++process) {
+    faults.push_back(
+        {process, Error(ErrorCode::kTimeout,
+                        fmt::format("the worker on {} (process {}) reached port {}, but not all "
+                                    "workers joined in time; if one is slow, raise {}",
+                                    names[process], process, port, kJoinTimeoutVariable))});
+  }
+  return faults;
+}
+
+}  // namespace
 
 WorkerPool::WorkerPool(const WorkerPlan& plan, const std::function<void()>& on_wait) {
   const TcpSocket listener =
@@ -52,10 +73,7 @@ void WorkerPool::meet(const std::vector<std::string>& names, const std::function
     faults_ = standby_->faults();
   } catch (const Error& error) {
     if (faults_.empty() && processes_ && error.code() == ErrorCode::kTimeout) {
-      throw with_message(error,
-                         fmt::format("{} The hosts of the processes are {}; if one is slow to "
-                                     "start, raise {}",
-                                     error.message(), join(names, ", "), kJoinTimeoutVariable));
+      faults_ = start_timeout_faults(*processes_, names, place_.store_port);
     }
     if (faults_.empty()) {
       throw;

@@ -34,8 +34,9 @@ from .._config import Config, Table, split_fallback, split_key
 from .._convert.module.state import check_module, uncompiled
 from .._devices import gpus_of
 from .._errors import invalid
+from .._hosts import is_launched
 from .._native import ExecutionPath
-from .._remote.start import device_names, fleet_for, is_launched
+from .._remote.start import device_names, fleet_for
 from . import world
 from .attachment import Attachment, attachment_of
 from .compilation import Bypass

@@ -85,9 +85,5 @@ def fleet_for(
     return if_useful(fleet)
 
 
-def is_launched() -> bool:
-    return _hosts.launched() is not None
-
-
 def is_permanent(fleet: Fleet) -> bool:
     return fleet in _launched
