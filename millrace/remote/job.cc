@@ -19,12 +19,6 @@
 namespace millrace::remote {
 namespace {
 
-// Workers join before they could learn the script's timeout, so theirs is the default. They outlast
-// that only if the script tells them of its progress, which a fixed limit does not do.
-Timeout timeout_beside_workers(Timeout given) {
-  return {given.seconds, given.follows_progress || given.seconds > kDefaultTimeoutS};
-}
-
 // Tensors of the manifest's shapes, without memory.
 StateDict blank_tensors(const Document& manifest, const std::vector<std::string>& on_device,
                         at::Device device) {
@@ -40,7 +34,7 @@ StateDict blank_tensors(const Document& manifest, const std::vector<std::string>
 }  // namespace
 
 Job::Job(const WorldPlace& place, const std::vector<std::string>& devices, Timeout timeout)
-    : timeout_(timeout_beside_workers(timeout)), membership_(place) {
+    : timeout_(timeout), membership_(place) {
   const DeviceChoice choice = read_devices(devices, kRanksPerProcess);
   keep_freed_memory();
   membership_.join(place.num_processes * kRanksPerProcess, timeout_, "");

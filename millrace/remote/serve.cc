@@ -7,8 +7,13 @@
 namespace millrace {
 namespace {
 
+// The script decides when a wait has lasted too long, and its failure ends the workers' waits. They
+// cannot decide that themselves, because a silent script may only be paused. They still follow
+// progress, in order to report theirs to the script.
+constexpr Timeout kWorkerTimeout(365.0 * 24 * 3600, /*follows=*/true);
+
 void obey_until_dismissed(remote::Job& job, remote::Executor& executor) {
-  constexpr double kIdleS = 3600;  // heartbeats end the wait for a script that is lost
+  constexpr double kIdleS = 3600;
   while (!executor.is_dismissed()) {
     if (const std::optional<std::string> message = job.receive(0, kIdleS)) {
       if (const std::optional<std::string> reply = executor.obey(*message)) {
@@ -21,7 +26,7 @@ void obey_until_dismissed(remote::Job& job, remote::Executor& executor) {
 }  // namespace
 
 void serve_script(const WorldPlace& place, const std::vector<std::string>& devices) {
-  remote::Job job(place, devices, {kDefaultTimeoutS, true});
+  remote::Job job(place, devices, kWorkerTimeout);
   set_intra_op_threads(job.threads());
   const std::string cache = default_cache_dir();
   remote::Executor executor(job, cache.empty() ? "" : cache + "/weights");

@@ -15,7 +15,8 @@ namespace millrace {
 
 // Joins the script's job, and obeys the script until that has ended. It outlives the loss of other
 // workers. Without `devices` it uses its share of the host's GPUs, or else its CPU. Throws an Error
-// if it cannot join, or if the script's host stops answering.
+// if it cannot join. It outwaits a silent script, so the caller must end this process if the
+// script's host is gone.
 void serve_script(const WorldPlace& place, const std::vector<std::string>& devices);
 
 }  // namespace millrace

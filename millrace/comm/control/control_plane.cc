@@ -187,8 +187,12 @@ void ControlPlane::choose_survivors(std::unique_lock<std::mutex>& lock) {
   const auto is_settled = [](const auto& each) {
     return each.second.left || !each.second.fate.empty();
   };
-  changed_.wait_for(lock, capped_wait(patience_s),
-                    [&] { return std::ranges::all_of(peers_, is_settled); });
+  // Counts its waits and not the clock, so that a pause of this process excludes nobody.
+  constexpr std::chrono::seconds kSlice(1);
+  const auto all_settled = [&] { return std::ranges::all_of(peers_, is_settled); };
+  for (auto left = capped_wait(patience_s); left.count() > 0 && !all_settled(); left -= kSlice) {
+    changed_.wait_for(lock, kSlice, all_settled);
+  }
   std::vector<int> members = {0};
   for (const auto& [member, peer] : peers_) {
     if (peer.fate.empty() && !peer.left) {

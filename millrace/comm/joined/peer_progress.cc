@@ -6,13 +6,15 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/core/timeout.h"
 #include "millrace/transport/deadline.h"
 
 namespace millrace {
 
+// The interval is capped, because the process that asks may have a shorter timeout than this one.
 PeerProgress::PeerProgress(Options options, const ActivityMonitor& own)
     : options_(std::move(options)),
-      interval_s_(options_.timeout_s / Deadline::kPollsPerTimeout / 2),
+      interval_s_(std::min(options_.timeout_s, kDefaultTimeoutS) / Deadline::kPollsPerTimeout / 2),
       own_(own) {}
 
 double PeerProgress::poll() {

@@ -5,9 +5,9 @@ import builtins
 import contextlib
 import itertools
 import json
+import math
 import os
 import threading
-import time
 import weakref
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -120,8 +120,8 @@ class Fleet:
 
     def reply(self, link: WorkerLink) -> Reply:
         """Waits for the reply to the last batch. Raises a command's error, or ``Regrouped``."""
-        deadline = time.monotonic() + self._timeout_s
-        while time.monotonic() < deadline:
+        # Counts its waits and not the clock, so that a pause of the script is no timeout.
+        for _ in range(math.ceil(self._timeout_s / _SIGNAL_S)):
             try:
                 message = None if link.is_lost else self.job.receive(link.process, _SIGNAL_S)
             except Error as error:
