@@ -224,9 +224,15 @@ def test_neither_the_cache_nor_logits_nor_weights_cross_a_link(reads_logits):
         optimizer.step()
         optimizer.zero_grad()
         totals.append(socket_bytes())
+    with torch.no_grad():
+        for _ in range(2):
+            before = socket_bytes()
+            assert model.eval()(**text(samples, length, 0)).logits.isfinite().all()
+    evaluated = socket_bytes() - before
     millrace.release(model)
     boundaries = 4 * (4 * samples * length * WIDTH)  # activations and gradients, out and back
     assert boundaries < totals[-1] - totals[-2] < 1.2 * boundaries
+    assert evaluated < 1.2 * boundaries / 2
 
 
 def test_under_millrace_run():

@@ -22,6 +22,8 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import millrace
+from millrace._parallel.deferred import DeferredTensor
+from millrace._remote.storage import RemoteStorage
 
 pytestmark = pytest.mark.usefixtures("fleet")
 in_python = pytest.mark.filterwarnings("ignore:millrace.*runs in Python")
@@ -74,6 +76,34 @@ def test_the_scripts_own_loss_and_logits_that_are_read_after_the_update(monkeypa
             optimizer.step()
 
     assert_same_on_hosts(script)
+
+
+class Caching(LanguageModel):
+    def forward(self, tokens):
+        states = [self.embedding(tokens)]
+        for block in self.blocks:
+            states.append(block(states[-1]))
+        return self.head(states[-1]), states[1:3]
+
+
+@pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
+def test_an_evaluations_cache_is_computed_only_if_it_is_kept(fleet, monkeypatch, mode):  # noqa: F811
+    monkeypatch.setattr("millrace._parallel.deferred.LEAST_FLOPS", 0)
+    kinds, clones, clone = [], [], RemoteStorage.clone
+    monkeypatch.setattr(RemoteStorage, "clone", lambda self: clones.append(self) or clone(self))
+
+    def script(wrap):
+        model = wrap(Caching(blocks=3))
+        with mode():
+            outputs = [model(tokens()) for _ in range(2)]
+        kinds[:] = map(type, (outputs[0][0], *outputs[0][1]))
+        with torch.no_grad():
+            torch._foreach_mul_(list(model.parameters()), 0.5)
+        for logits, cache in outputs:
+            yield from (logits, *cache)
+
+    assert_same_on_hosts(script)
+    assert kinds == [torch.Tensor, DeferredTensor, DeferredTensor] and not clones
 
 
 def test_adapters_added_after_the_line_stay_with_the_script(fleet, monkeypatch):  # noqa: F811

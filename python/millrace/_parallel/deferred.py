@@ -24,6 +24,7 @@ from .._convert.module import autocast
 from .._errors import Error
 from .._mapped import in_foreign_memory
 from .._remote.handle import Handle
+from .._remote.storage import RemoteStorage
 from .._remote.tensor import Preserved, fetched
 from .workers import Workers
 
@@ -39,7 +40,7 @@ class Deferral:
     It judges by the largest call so far, so that changing sizes do not alternate between programs.
     """
 
-    def __init__(self, computation: Computation, workers: Workers, is_placed: bool) -> None:
+    def __init__(self, computation: Computation, workers: Workers, is_placed: bool, evaluates: bool) -> None:
         self._computation, trace = computation, computation.trace
         self._workers, self._is_placed = workers, is_placed
         stored = set(trace.updates.values())
@@ -48,6 +49,10 @@ class Deferral:
             for value in trace.outputs
             if sizes.has_batch(value.shape) and value.dtype.is_floating_point and value not in stored
         ]
+        self._evaluates = evaluates
+        if evaluates and self._unread:  # a call without gradients is made for its first result, the logits
+            wanted = max(self._unread, key=_is_per_token)
+            self._unread = [value for value in self._unread if value is not wanted]
         self._skips_rows = True
         self._trained_bytes = sum(bytes_at(trace.sources[name], {}) for name in computation.trained)
         self._flops, self._symbols = -1, dict[str, int]()
@@ -70,8 +75,7 @@ class Deferral:
         return chosen if copied + _native.Snapshot.unwatchable_bytes(tensors) <= self._copy_budget else ()
 
     def _pays_off(self, value: Value) -> bool:
-        is_per_token = value.shape[:-1] not in ((), ("B",))
-        saves_rows = self._skips_rows and is_per_token and self._flops >= LEAST_FLOPS
+        saves_rows = self._skips_rows and _is_per_token(value) and self._flops >= LEAST_FLOPS
         return saves_rows or bytes_at(value, self._symbols) > LARGE_BYTES
 
     def defer(
@@ -81,7 +85,7 @@ class Deferral:
         tensors: dict[str, Tensor],
         forward: Forward,
     ) -> dict[Value, Tensor]:
-        repetition = _Repetition(tensors, forward, self._workers)
+        repetition = _Repetition(tensors, forward, self._workers, self._evaluates)
         self._pending.add(repetition)
 
         def deferred(index: int, value: Value) -> Tensor:
@@ -109,17 +113,27 @@ class Deferral:
                     repetition.outputs()
 
 
+def _is_per_token(value: Value) -> bool:
+    return value.shape[:-1] not in ((), ("B",))
+
+
 def _split(tensors: dict[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, Handle]]:
     handles = {name: each for name, each in tensors.items() if isinstance(each, Handle)}
     return {name: each for name, each in tensors.items() if name not in handles}, handles
 
 
 class _Repetition:
-    """Repeats a call's forward pass with the weights of that time. Only deferred outputs keep it alive."""
+    """Repeats a call's forward pass with the weights of that time. Only deferred outputs keep it alive.
 
-    def __init__(self, tensors: dict[str, Tensor], forward: Forward, workers: Workers) -> None:
+    With ``precedes_writes`` it runs before a worker's weight changes, instead of copying it. No memory is
+    planned for the calls without gradients whose results a script keeps.
+    """
+
+    def __init__(
+        self, tensors: dict[str, Tensor], forward: Forward, workers: Workers, precedes_writes: bool
+    ) -> None:
         tensors, handles = _split(tensors)
-        self._preserved = Preserved(handles)
+        self._preserved, self._has_tried = Preserved(handles, self if precedes_writes else None), False
         self._tensors = tensors = tensors | {
             name: tensors[name].clone() for name in in_foreign_memory(tensors)
         }
@@ -131,8 +145,16 @@ class _Repetition:
     def is_pending(self) -> bool:
         return self._snapshot is not None
 
+    def before_write(self, storage: RemoteStorage) -> None:
+        if not self._has_tried:
+            with contextlib.suppress(Error):  # reading an output raises it again
+                self.outputs()
+        if self.is_pending:
+            self._preserved.before_write(storage)
+
     def outputs(self) -> list[Tensor]:
         with self._lock, _plain_operators():
+            self._has_tried = True
             if self._snapshot is not None:
                 try:
                     tensors = self._tensors | self._snapshot.copies() | self._preserved.tensors

@@ -135,7 +135,7 @@ class Variant:
         self.expects_backward = True
         self.loss_scale = LossScale() if half.has_float16(trace) else None
         self.is_guessing = len(self.differentiable) > 1  # until the first backward pass
-        self.deferral = Deferral(computation, runtime.workers, runtime.layout.is_placed)
+        self.deferral = Deferral(computation, runtime.workers, runtime.layout.is_placed, not self.seeded)
         self.blocks: list[Variant] = []  # its parts, if this is a chain
         self._repeats = Repeats(trace, [trace.sources[name] for name in computation.trained])
         self._repeated_for, self._python_calls, self._pause = "", 0, _FIRST_PYTHON_CALLS
@@ -196,7 +196,7 @@ class Variant:
     def deferred(self, symbols: Mapping[str, int], tensors: dict[str, Tensor]) -> tuple[Value, ...]:
         """Returns the outputs to compute only if they are read."""
         # A key-value cache would otherwise cross every link.
-        crosses_links = self.runtime.layout.is_placed and bool(self.seeded) and not self.is_block
+        crosses_links = self.runtime.layout.is_placed and not self.is_block
         if crosses_links or self.is_loss(self.seeded):
             return self.deferral.choose(symbols, tensors, self.seeded)
         return ()

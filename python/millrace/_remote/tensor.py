@@ -11,7 +11,7 @@ from .. import _torch
 from . import operators
 from .handle import Handle, View
 from .operands import current_values
-from .storage import RemoteStorage
+from .storage import RemoteStorage, WriteWatcher
 
 OWN_ATTRIBUTES = ("held", _torch.IS_PARAMETER)
 
@@ -132,14 +132,17 @@ def fetched(tensor: Tensor) -> Tensor:
 
 
 class Preserved:
-    """Keeps the values that some handles have now. A storage is copied only just before it is written."""
+    """Keeps the values that some handles have now. A storage is copied only just before it is written.
 
-    def __init__(self, handles: Mapping[str, Handle]) -> None:
+    A ``watcher`` is told of writes instead, and passes on those before which it still needs a copy.
+    """
+
+    def __init__(self, handles: Mapping[str, Handle], watcher: WriteWatcher | None = None) -> None:
         self.tensors = dict(handles)
         self._names: dict[RemoteStorage, list[str]] = {}
         for name, handle in handles.items():
             self._names.setdefault(handle.held, []).append(name)
-            handle.held.watch(self)
+            handle.held.watch(watcher or self)
 
     def before_write(self, storage: RemoteStorage) -> None:
         clone = storage.clone()
