@@ -74,6 +74,9 @@ def unusual_views_and_scalars(a, b):
 CASES = {
     "across sites": lambda a, b: (a @ b.T + torch.ones(3), torch.cat([a, b]), torch.where(a > 0, b, 1.5)),
     "several results": lambda a, b: (*a.max(1), *a.sort(0), *torch.linalg.qr(a), *a.chunk(2, 1)),
+    "views from values": torch.inference_mode()(
+        lambda a, b: (a.tensor_split(b.argmax() * 0 + 2)[1].zero_(), a)
+    ),
     "sizes from values": lambda a, b: (a.nonzero(), a[b > 0], a.round().unique()),
     "values": lambda a, b: (
         a[1, 2].item(),

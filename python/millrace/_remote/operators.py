@@ -39,6 +39,8 @@ def dispatch(op: _torch.OpOverload, args: Sequence[Any], kwargs: Mapping[str, ob
         return result
     info = info_of(op)
     values = info.bind(args, kwargs)
+    if op is aten.tensor_split.tensor_indices_or_sections:  # the only views that depend on values
+        return values[0].tensor_split(values[1].tolist(), values[2])
     return _run_listwise(info, values) if info.is_listwise else _Operation(info, values).run()
 
 
