@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import gc
+import json
 import os
 import pickle
 import subprocess
@@ -126,6 +127,29 @@ def later_move_to_a_device():
             assert_averages(model, loss_of)
     assert not model[0].weight.grad.is_cpu
     assert_averages(model.cpu(), loss_of)
+
+
+@scenario(WITH_GROUP)
+def pipelines_on_devices():
+    """Process 1 would place the layers differently, because its second device seems slow."""
+
+    def loss_of(model, rank):
+        return model(batch(rank)).square().sum()
+
+    model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(8))).double()
+    speeds = {"level": [{"size": 2, "bandwidth_bytes_per_s": 1e10, "latency_s": 0}]}
+    speeds |= {"device": {"relative_speed": [1, 0.1 if RANK else 1], "memory_bytes": 1e9}}
+    staged = ThroughHost(dist.group.WORLD)
+    with tempfile.NamedTemporaryFile("w", suffix=".json") as file, pytest.MonkeyPatch.context() as patch:
+        json.dump({"artifact": "cluster", "version": 1} | speeds, file)
+        file.flush()
+        patch.setattr(world.Group, "for_tensors", lambda *_: staged)
+        parallelize(model, devices="all", parallel={"cluster": file.name}, train=STRICT)
+        assert_equal_in_both([torch.tensor([each.device.index for each in model.parameters()])])
+        for _ in range(3):
+            assert_averages(model, loss_of)
+    assert millrace.explain(model).stages == 3
+    millrace.release(model)
 
 
 @scenario(WITH_GROUP)

@@ -20,6 +20,7 @@ from .._devices import device_of
 from .._errors import Error
 from .distributed import is_in_backward
 from .invocation import Args, Invocation, Kwargs, match
+from .layout import Layout
 from .report import TOO_SLOW_TO_CONVERT, without_numbers
 from .variant import Runtime, Variant
 
@@ -128,7 +129,7 @@ class Conversions:
     def must_divide(self, module: Module) -> bool:
         """Whether Python around divided blocks is better than a conversion that cannot divide the batch."""
         layout = self._runtime.layout
-        return layout.divides and not layout.forbids_fallback and has_blocks(module)
+        return layout.divides and not layout.forbids_fallback and has_blocks(module, layout)
 
     def keep_sizes_fixed(self) -> bool:
         """Drops the latest conversion if open sizes may have made it fail, and returns whether it did."""
@@ -159,14 +160,16 @@ class Conversions:
     def _check_worthwhile(self, module: Module, form: _Form, cause: str) -> None:
         if self.cache.calls < self._over_budget.get(form.mode[:2], 0):
             raise InPython(TOO_SLOW_TO_CONVERT)
-        if len({each.device for each in module.parameters()}) > 1:
-            raise InPython("its parameters are on several devices")
-        if self._runtime.layout.processes > 1 and device_of(module).type != "cpu":
+        layout = self._runtime.layout
+        if not layout.gpus and len({each.device for each in module.parameters()}) > 1:
+            raise InPython("its parameters are on several devices; pass devices= to place them anew")
+        if layout.processes > 1 and device_of(module).type != "cpu":
             raise InPython("processes=N shares weights in host memory; for a process per GPU, use torchrun")
         try:
             reject_module(module)
         except Error as error:
-            raise InPython(error.message, opens=all(p.is_cpu for p in module.parameters())) from None
+            opens = layout.is_placed or all(p.is_cpu for p in module.parameters())
+            raise InPython(error.message, opens) from None
         if self._runtime.report.forbids_fallback or is_in_backward():
             return
         if not self.cache.is_paused(cause):
@@ -191,9 +194,9 @@ def has_matrices(module: Module) -> bool:
     return any(torch.nn.parameter.is_lazy(each) or each.dim() > 1 for each in module.parameters())
 
 
-def has_blocks(module: Module) -> bool:
+def has_blocks(module: Module, layout: Layout) -> bool:
     """Whether submodules are worth running on the workers. On one GPU, a pipeline would gain nothing."""
-    return any(map(has_matrices, module.children())) and device_of(module).type == "cpu"
+    return any(map(has_matrices, module.children())) and (layout.is_placed or device_of(module).type == "cpu")
 
 
 def _form_of(module: Module, args: Args, kwargs: Kwargs, around: Surroundings | None) -> _Form:

@@ -137,7 +137,8 @@ class Dispatcher:
             if error.code == "unsupported" and self.conversions.keep_sizes_fixed():
                 return self._attempt(module, natively)
             reason, opens, rejection = error.message, error.code == "unsupported", None
-        return None, InPython(reason, opens and has_blocks(module), rejection)  # holds no traceback
+        opens = opens and has_blocks(module, self.runtime.layout)
+        return None, InPython(reason, opens, rejection)  # holds no traceback
 
     def _remember(self, fallback: InPython) -> None:
         if fallback.rejection is not None:
