@@ -5,6 +5,7 @@
 
 #include <algorithm>
 #include <set>
+#include <algorithm>
 #include <string>
 #include <tuple>
 #include <utility>
@@ -109,9 +110,17 @@ int threads_of_process(World& world) {
 
 Value measure_hardware(World& world, const std::vector<at::Device>& devices, int threads) {
   const std::vector<double> memory = measure_available_memory(world, devices);
+  // Processes that share cores would get unequal parts of them, so they take turns.
+  constexpr int kMostTurns = 8;
   DeviceRows own;
-  for (const at::Device device : devices) {
-    own.emplace_back(device.str(), own_host_name(), threads, device_flops_per_s(device, threads));
+  for (int turn = 0; turn < std::min(world.num_processes(), kMostTurns); ++turn) {
+    barrier(world, kPatienceS);
+    if (world.process() % kMostTurns != turn) {
+      continue;
+    }
+    for (const at::Device device : devices) {
+      own.emplace_back(device.str(), own_host_name(), threads, device_flops_per_s(device, threads));
+    }
   }
   const std::vector<DeviceRows> rows = gather(world, own, kPatienceS);
   Value described = Value::list();

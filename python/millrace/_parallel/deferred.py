@@ -21,7 +21,7 @@ from .._convert.check.repeats import activation_bytes
 from .._convert.ir import sizes
 from .._convert.ir.graph import Value
 from .._convert.module import autocast
-from .._errors import Error
+from .._errors import Error, warn
 from .._mapped import in_foreign_memory
 from .._remote.handle import Handle
 from .._remote.storage import RemoteStorage
@@ -107,6 +107,12 @@ class Deferral:
         """
         held = [repetition for repetition in self._pending if repetition.is_pending]
         if len(held) * self._trained_bytes > max(self._copy_budget, self._workers.spare_bytes):
+            if self._is_placed and self._unread:
+                warn(
+                    "millrace: the script holds the model's outputs during the update, and the hosts have no "
+                    "room to keep the old weights for them, so all outputs now cross the links; keep only "
+                    "the loss, or pass use_cache=False"
+                )
             self._unread = []
             for repetition in held:
                 with contextlib.suppress(Error):  # reading one of them raises it again
