@@ -5,7 +5,6 @@
 
 #include <algorithm>
 #include <set>
-#include <algorithm>
 #include <string>
 #include <tuple>
 #include <utility>
