@@ -17,7 +17,7 @@ from .._formats import PlanFile
 from .._remote.fleet import Fleet, Regrouped, Site
 from .._remote.handle import Handle, Ref, View, site_of
 from .._remote.link import Command, WorkerLink, encode_batch
-from .._remote.operands import Operand, current_values, operands_at
+from .._remote.operands import StoredView, current_values, operands_at
 from .._remote.storage import fetch
 from .._remote.tensor import RemoteTensor
 
@@ -135,7 +135,7 @@ class PlacedCall:
         self.sizes, self._number = self._native.sizes, next(fleet.numbers)
         _forget_with(self, program.links, self._number)
         for link in program.links:
-            operands: dict[str, Operand] = {}
+            operands: dict[str, StoredView] = {}
             for site in dict.fromkeys(program.reads[link].values()):
                 names = [name for name, own in program.reads[link].items() if own is site]
                 operands |= zip(

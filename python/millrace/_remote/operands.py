@@ -18,7 +18,7 @@ _LEAST_KEPT_BYTES = 1 << 10  # a smaller tensor is sent each time
 _RECENT_COPIES, _RECENT_BYTES = 256, 32 << 20  # of tensors other than weights, such as a mask
 
 
-class Operand(NamedTuple):
+class StoredView(NamedTuple):
     held: RemoteStorage
     view: View
 
@@ -33,15 +33,15 @@ _copies = weakref.WeakKeyDictionary[torch.UntypedStorage, dict[Site, tuple[str, 
 _recent = deque[tuple["weakref.ref[torch.UntypedStorage]", Site, int]]()
 
 
-def operands_at(fleet: Fleet, site: Site, tensors: Sequence[Tensor], keeps: bool = True) -> list[Operand]:
+def operands_at(fleet: Fleet, site: Site, tensors: Sequence[Tensor], keeps: bool = True) -> list[StoredView]:
     """Returns where the site has these values. With ``keeps``, a copy stays until its tensor changes."""
     is_there = [isinstance(each, Handle) and each.held.location() is site for each in tensors]
     if all(is_there):
-        operands = [Operand(each.held, View.of(each)) for each in tensors]  # type: ignore[attr-defined]
+        operands = [StoredView(each.held, View.of(each)) for each in tensors]  # type: ignore[attr-defined]
     else:
         values = iter(current_values([t for t, there in zip(tensors, is_there, strict=True) if not there]))
         operands = [
-            Operand(each.held, View.of(each)) if there else _copy_at(fleet, site, next(values), keeps)  # type: ignore[attr-defined]
+            StoredView(each.held, View.of(each)) if there else _copy_at(fleet, site, next(values), keeps)  # type: ignore[attr-defined]
             for each, there in zip(tensors, is_there, strict=True)
         ]
     if not all(each.held.number for each in operands):
@@ -65,7 +65,7 @@ def _is_small_part(tensor: Tensor) -> bool:
     return 4 * tensor.numel() * tensor.element_size() + (64 << 10) < tensor.held.size
 
 
-def _copy_at(fleet: Fleet, site: Site, tensor: Tensor, keeps: bool) -> Operand:
+def _copy_at(fleet: Fleet, site: Site, tensor: Tensor, keeps: bool) -> StoredView:
     size = tensor.numel() * tensor.element_size()
     if tensor.is_conj() or tensor.is_neg() or 2 * size < tensor.untyped_storage().nbytes():
         tensor, keeps = tensor.detach().resolve_conj().resolve_neg().clone(), False
@@ -80,7 +80,7 @@ def _copy_at(fleet: Fleet, site: Site, tensor: Tensor, keeps: bool) -> Operand:
             _copies.setdefault(memory, {})[site] = checksum, held
             if memory not in copied_weights:
                 _limit_copies(memory, site, held.size)
-    return Operand(held, View.of(tensor))
+    return StoredView(held, View.of(tensor))
 
 
 def _limit_copies(memory: torch.UntypedStorage, site: Site, size: int) -> None:

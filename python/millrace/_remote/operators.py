@@ -16,7 +16,7 @@ from . import files
 from .fleet import Fleet, Regrouped, Site
 from .handle import DTYPE_NAMES, Handle, View, bytes_of, site_of
 from .link import WorkerLink
-from .operands import Operand, current_values, operands_at
+from .operands import StoredView, current_values, operands_at
 from .results import OperatorInfo, Predicted, Prediction, info_of, on_meta, predict, tensors_in
 from .sites import choose_site, latest_origin, size_of
 from .storage import Origin, RemoteStorage, fetch, upload
@@ -359,7 +359,7 @@ def adopt_values(handle: Handle, values: Tensor) -> None:
             follower.follow(held)
 
 
-def _write_back(tensor: Tensor, operand: Operand, like: Handle) -> None:
+def _write_back(tensor: Tensor, operand: StoredView, like: Handle) -> None:
     operand.held.copy = None
     fetch([operand.held])
     tensor.copy_(like.create(operand.held, operand.view).current())
