@@ -398,9 +398,11 @@ def accelerate_device_map():
     parts |= {"model.embed_tokens": GPUS[0], "model.rotary_emb": GPUS[0], "lm_head": GPUS[0]}
     model = accelerate.dispatch_model(copy.deepcopy(plain), parts := parts | {"model.norm": GPUS[1]})
     placed = [each.device for each in model.parameters()]
-    for devices in (None, GPUS[::-1]):
+    millrace.parallelize(model, verbose=False)
+    assert model.hf_device_map == parts and hasattr(model, "_hf_hook")
+    for devices in ("map", GPUS[::-1]):
         millrace.parallelize(model, devices=devices, verbose=False, **STRICT)
-        assert ([each.device for each in model.parameters()] == placed) == (devices is None)
+        assert ([each.device for each in model.parameters()] == placed) == (devices == "map")
         batch = tokens()
         for side in (model, plain):
             side(input_ids=batch, labels=batch).loss.backward()

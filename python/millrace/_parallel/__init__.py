@@ -56,7 +56,7 @@ def parallelize(
     train: Table | None = None,
     processes: int = 1,
     hosts: Sequence[str] | str | os.PathLike[str] | None = None,
-    devices: Sequence[str | int | torch.device] | Literal["all"] | None = None,
+    devices: Sequence[str | int | torch.device] | Literal["all", "map"] | None = None,
     verbose: bool = True,
 ) -> Model:
     """Changes the module in place so that its calls run as a pipeline or on replicas, and returns it.
@@ -65,7 +65,7 @@ def parallelize(
     The first call converts, profiles and plans. A call that does not convert runs in Python, with a warning.
     Under torchrun each process passes its own batch and gets averaged gradients, as with DDP.
     ``torch.manual_seed`` seeds Millrace's draws.
-    A module on a GPU runs there, and a ``device_map`` becomes a pipeline.
+    A module on a GPU runs there.
 
     Args:
         model: The module. Its class, parameters and state dict stay as they are.
@@ -78,8 +78,9 @@ def parallelize(
         processes: Local processes, this one included. They share the weights' memory.
         hosts: Hosts among which to divide the weights: a list of names for ssh, or a host file. The script
             runs here alone. Under ``millrace run`` the command's hosts are used instead.
-        devices: This process's GPUs among which to divide the weights, or ``"all"``. Results return to the
-            device of the inputs. No GPU has run this yet; see ``millrace doctor --self-test``.
+        devices: This process's GPUs among which to divide the weights, ``"all"``, or ``"map"`` to keep those
+            of its ``device_map``. Results return to the device of the inputs.
+            No GPU has run this yet; see ``millrace doctor --self-test``.
         verbose: Whether to print the plan.
     """
     check_module(model)
@@ -94,8 +95,11 @@ def parallelize(
             else "a launcher's processes; start the script with `millrace run`, and leave out hosts"
         )
         raise invalid(f"hosts cannot be combined with {other}")
-    names = device_names(devices)
-    if names not in ([], ["cpu"]) and processes > 1:
+    keeps_map = devices == "map"
+    names = [] if keeps_map else device_names(devices)
+    if keeps_map and (hosts is not None or is_launched() or not gpus_of(model)):
+        raise invalid('devices="map" needs a model whose weights are on GPUs, and takes no other hosts')
+    if (keeps_map or names not in ([], ["cpu"])) and processes > 1:
         raise invalid("devices cannot be combined with processes; for several pipelines, use torchrun")
     processes = 1 if is_launched() else processes
     config = Config(parallel, None, train, processes)
@@ -106,12 +110,12 @@ def parallelize(
         raise invalid("a model on the meta device needs millrace.Trainer, with weights=")
     release(model)
     held = list(map(str, gpus_of(model))) if processes == 1 else []
-    # The code of a model that was divided by hand decides where its results are.
-    held = held if hasattr(model, "hf_device_map") else held[:1]
+    # Unless it asks for a pipeline, a script that has divided its model decides where the results are.
+    held = held if keeps_map or hosts is not None or is_launched() else held[:1]
     fleet = fleet_for(hosts, names, held, layout.runner_config, layout.timeout_s)
     if fleet is not None:
         remove_device_map(uncompiled(model))
-        layout.place(trained_weights, fleet.gpus, keeps_devices=not names and not fleet.links)
+        layout.place(trained_weights, fleet.gpus, keeps_devices=keeps_map)
     attachment = Attachment(uncompiled(model), layout, verbose, fleet)
     if model is not uncompiled(model):
         attachment.compiler = vars(model)["dynamo_ctx"]

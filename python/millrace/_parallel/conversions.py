@@ -162,7 +162,9 @@ class Conversions:
             raise InPython(TOO_SLOW_TO_CONVERT)
         layout = self._runtime.layout
         if not layout.gpus and len({each.device for each in module.parameters()}) > 1:
-            raise InPython("its parameters are on several devices; pass devices= to place them anew")
+            raise InPython(
+                'its parameters are on several devices; for a pipeline, pass devices="map" or "all"'
+            )
         if layout.processes > 1 and device_of(module).type != "cpu":
             raise InPython("processes=N shares weights in host memory; for a process per GPU, use torchrun")
         try:

@@ -251,7 +251,7 @@ class PlacedWorkers(Workers):
             placement.planner.memory_bytes,
             itertools.groupby(placement.layer_names, lambda pair: pair[0]),
         )
-        spans = [(site, span([_layer_title(name) for _, name in run])) for site, run in runs]
+        spans = [(site, _span_of([name for _, name in run])) for site, run in runs]
         for site, needed in plan.needed_bytes.items():
             layers = " and ".join(text for own, text in spans if own is site) or "no layers"
             text = f"{site.name}: {layers}; {byte_count(needed)} of {byte_count(memory[site])}"
@@ -323,6 +323,6 @@ class PlacedWorkers(Workers):
         self.placement.close()
 
 
-def _layer_title(name: str) -> str:
-    """A layer that starts in the model's own code, as a loss does, is called "model"."""
-    return "(its own code)" if name == "model" else name
+def _span_of(layers: list[str]) -> str:
+    """A layer that starts outside any submodule, as a loss does, is called "model" and is left out."""
+    return span([name for name in layers if name != "model"] or ["operators between submodules"])

@@ -9,13 +9,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
-import torch.utils.checkpoint
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from .. import _torch
 from .._convert.ir.graph import leaves
-from .._convert.module import state, threads
+from .._convert.module import state
 from .handle import Handle
 from .results import tensors_in
 from .sites import COMPARABLE, is_parameter_or_view, size_of
@@ -58,6 +57,8 @@ class _Alignment(TorchFunctionMode):
         devices, name = {each.device for each in tensors}, getattr(func, "__name__", "").partition(".")[0]
         if len(devices) == 1 or name in _TAKE_ANY_DEVICES or torch.device("meta") in devices:
             return func(*args, **kwargs)
+        if name.startswith(("_foreach_", "_fused_")):  # the items of their lists may be on different devices
+            return func(*args, **kwargs)
         device = self._leader(name, tensors, tensors_in([kwargs.get("out")])).device
         keeps_sizes = name.lstrip("_") in _TAKE_HOST_SIZES
 
@@ -97,13 +98,7 @@ def aligned(gpus: Sequence[torch.device]) -> Iterator[None]:
     if not gpus or is_active():
         yield
         return
-    of_arguments = torch.utils.checkpoint.get_device_states
-
-    def of_all_gpus(*args: object) -> object:
-        """A checkpoint would save only the generators of its arguments' GPUs, and repeat no other draws."""
-        return of_arguments(*args, *(torch.empty(0, device=gpu) for gpu in gpus))
-
-    with _Alignment(gpus), threads.replaced(torch.utils.checkpoint, "get_device_states", of_all_gpus):
+    with _Alignment(gpus):
         yield
 
 

@@ -4,6 +4,7 @@ import weakref
 from collections.abc import Callable, Iterator
 
 import torch
+import torch.utils.checkpoint
 from torch import Tensor
 from torch.nn import Module
 from torch.optim.optimizer import register_optimizer_step_pre_hook
@@ -16,6 +17,7 @@ from .tensor import fetched
 
 _fleets = weakref.WeakSet[Fleet]()
 _module_apply = getattr(Module, _torch.APPLY)
+_get_device_states = torch.utils.checkpoint.get_device_states
 
 # The models that `to` and `cuda` must not move to one GPU, each with a function that places it again.
 models_on_gpus = weakref.WeakKeyDictionary[Module, Callable[[], None]]()
@@ -25,6 +27,7 @@ def install_for(fleet: Fleet) -> None:
     if "data" not in vars(Tensor):
         Tensor.data = property(_torch.get_data, _assign_data)  # type: ignore[assignment]
         setattr(Module, _torch.APPLY, _apply_in_place)
+        torch.utils.checkpoint.get_device_states = _states_of_all_gpus
         _removers.append(register_optimizer_step_pre_hook(_before_step).remove)
     _fleets.add(fleet)
     weakref.finalize(fleet, _remove_if_unused)
@@ -37,7 +40,13 @@ def _remove_if_unused() -> None:
     if not list(_fleets) and "data" in vars(Tensor):
         del Tensor.data
         setattr(Module, _torch.APPLY, _module_apply)
+        torch.utils.checkpoint.get_device_states = _get_device_states
         _removers.pop()()  # type: ignore[operator]
+
+
+def _states_of_all_gpus(*args: object) -> tuple[list[int], list[Tensor]]:
+    """A checkpoint would save only the generators of its arguments' GPUs, and repeat no other draws."""
+    return _get_device_states(*args, *(torch.empty(0, device=gpu) for fleet in _fleets for gpu in fleet.gpus))
 
 
 def _assign_data(tensor: Tensor, values: Tensor) -> None:

@@ -38,6 +38,7 @@ _LARGE_SHARE = 0.25  # of the script's memory
 ChooseSites = Callable[[LayerCosts, list[Site]], list[Site]]
 
 _placements = weakref.WeakSet["Placement"]()
+_measured_beside = weakref.WeakKeyDictionary[Fleet, set[int]]()  # the ids of the parameters of that time
 
 
 class Placement:
@@ -69,12 +70,21 @@ class Placement:
         self._versions: dict[int, int] = {}  # of the weights that the last call with gradients could train
         self._live = fleet.live_sites
         hooks.install_for(fleet)
-        if planner.is_memory_measured:  # what the model occupies in the script will be freed
-            for each in (each for each in weights_of(model) if type(each) is torch.nn.Parameter):
-                if (site := site_of(each, fleet)).device == each.device and not is_in_file(each):
-                    planner.memory_bytes[site] += size_of(each)
+        self._free_own_memory(model)
         self._place_by_structure(model)
         _placements.add(self)
+
+    def _free_own_memory(self, model: Module) -> None:
+        """Counts as free what the weights occupied when the fleet was measured, since plans include them."""
+        fleet = self.fleet
+        if fleet not in _measured_beside:
+            weights = (each for each in moves.plain_tensors() if type(each) is torch.nn.Parameter)
+            _measured_beside[fleet] = set(map(id, weights))
+        for each in weights_of(model):
+            if id(each) in _measured_beside[fleet] and type(each) is torch.nn.Parameter:
+                _measured_beside[fleet].remove(id(each))
+                if (site := site_of(each, fleet)).device == each.device and not is_in_file(each):
+                    site.memory_bytes += size_of(each)
 
     def _others(self) -> list["Placement"]:
         return [each for each in _placements if each is not self and each.fleet is self.fleet]

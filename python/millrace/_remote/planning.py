@@ -40,15 +40,20 @@ class SitePlanner:
         home = fleet.home.flops_per_s
         ratios = (site.flops_per_s / home for site in fleet.sites)
         speeds = [1.0 if abs(ratio - 1) < _EQUAL_SPEED else ratio for ratio in ratios]
-        memory = [_USABLE_MEMORY * site.memory_bytes for site in fleet.sites]
+        memory: list[float] | None = None
         self._given_link: dict[str, float] | None = None
         if parallel.get("cluster", "auto") != "auto":
             speeds, memory, self._given_link = _read_cluster(parallel["cluster"], len(fleet.sites))
         if "memory_bytes" in parallel:
             memory = [float(parallel["memory_bytes"])] * len(fleet.sites)
         self._speeds = dict(zip(fleet.sites, speeds, strict=True))
-        self.memory_bytes = dict(zip(fleet.sites, memory, strict=True))
-        self.is_memory_measured = "memory_bytes" not in parallel and self._given_link is None
+        self._given_memory = memory
+
+    @property
+    def memory_bytes(self) -> dict[Site, float]:
+        sites = self._fleet.sites
+        memory = self._given_memory or [_USABLE_MEMORY * site.memory_bytes for site in sites]
+        return dict(zip(sites, memory, strict=True))
 
     def link(self, one: Site, other: Site) -> dict[str, float]:
         return self._given_link or self._fleet.link_between(one, other) or _WITHIN_PROCESS

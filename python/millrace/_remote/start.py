@@ -30,7 +30,7 @@ def device_names(devices: Devices | None) -> list[str]:
             text = 'devices="all" finds no GPU; `millrace doctor` says why, or leave out devices for the CPU'
             raise Error(text, code="unsupported")
         return [f"{kind}:{index}" for index in range(count)]
-    wrong = invalid(f'devices must be "all" or a list such as ["cuda:0", "cuda:1"], not {devices!r}')
+    wrong = invalid(f'devices must be "all", "map" or a list such as ["cuda:0", "cuda:1"], not {devices!r}')
     if isinstance(devices, str) or not isinstance(devices, Sequence) or not devices:
         raise wrong
     try:
