@@ -218,8 +218,7 @@ def existing_placement():
     for part in (model.blocks[1], model.norm):
         part.to(GPUS[1])
     placed = [each.device for each in model.parameters()]
-    model.hf_device_map = {name: str(each.device) for name, each in model.named_parameters()}
-    millrace.parallelize(model, verbose=False, **STRICT)
+    millrace.parallelize(model, devices="map", verbose=False, **STRICT)
     train_both(model, plain, device=GPUS[0])
     millrace.release(model)
     assert [each.device for each in model.parameters()] == placed
