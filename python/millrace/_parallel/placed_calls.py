@@ -10,8 +10,7 @@ from torch import Tensor
 
 from .. import _native
 from .._convert.calls.graphs import CallGraphs
-from .._convert.ir.graph import leaves
-from .._convert.ir.model_format import GraphEntry, Manifest, graphs_of, value_name
+from .._convert.ir.model_format import Manifest, graphs_of, inputs_read, tensors_read
 from .._errors import Error, is_process_loss
 from .._formats import PlanFile
 from .._remote.fleet import Fleet, Regrouped, Site
@@ -28,19 +27,6 @@ class JoinedResult(NamedTuple):
     outputs: dict[int, list[Tensor]]
     weight_gradients: dict[str, Tensor]
     input_gradients: dict[tuple[int, int], Tensor]
-
-
-def _read(graph: GraphEntry, prefix: str) -> set[str]:
-    names = {*map(value_name, leaves([node["args"] for node in graph["nodes"]])), *graph["outputs"]}
-    return {name.removeprefix(prefix) for name in names if name and name.startswith(prefix)}
-
-
-def tensors_read(graph: GraphEntry) -> set[str]:
-    return _read(graph, "tensor.")
-
-
-def inputs_read(graph: GraphEntry) -> set[int]:
-    return set(map(int, _read(graph, "input.")))
 
 
 def tensors_of_layers(manifest: Manifest) -> list[set[str]]:

@@ -99,6 +99,15 @@ def graphs_of(layer: LayerEntry) -> list[GraphEntry]:
 
 def tensors_read(graph: GraphEntry) -> set[str]:
     """Returns the names of the model's tensors that a graph reads or returns."""
+    return _values_read(graph, "tensor.")
+
+
+def inputs_read(graph: GraphEntry) -> set[int]:
+    """Returns the positions of the model's inputs that a graph reads or returns."""
+    return set(map(int, _values_read(graph, "input.")))
+
+
+def _values_read(graph: GraphEntry, prefix: str) -> set[str]:
     values = set(filter(None, graph["outputs"]))
     pending: list[JsonArgument] = [node["args"] for node in graph["nodes"]]
     while pending:
@@ -106,7 +115,7 @@ def tensors_read(graph: GraphEntry) -> set[str]:
             pending += argument
         else:
             values.add(value_name(argument))
-    return {name.removeprefix("tensor.") for name in values if name.startswith("tensor.")}
+    return {name.removeprefix(prefix) for name in values if name.startswith(prefix)}
 
 
 def value_name(argument: JsonArgument) -> str:
