@@ -233,7 +233,8 @@ INSTANTIATE_TEST_SUITE_P(
         Refused{{"train", "run.toml", "--engine", "glooo"}, "`glooo`; did you mean `gloo`?"}));
 
 TEST(OptionsTest, OnlyWhatComputesOnTensorsNeedsTorch) {
-  const std::set<std::string> without_torch = {"list", "plan", "schedule", "simulate", "report"};
+  const std::set<std::string> without_torch = {"list",     "plan",     "run",
+                                               "schedule", "simulate", "report"};
   // The other commands take one positional argument.
   const std::map<std::string, std::vector<std::string>> required = {
       {"list", {}}, {"doctor", {}}, {"predict", {"x", "file"}}, {"plan", {"x", "--cluster", "c"}}};
