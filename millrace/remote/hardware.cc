@@ -28,9 +28,47 @@ using DeviceRows = std::vector<std::tuple<std::string, std::string, int, double>
 
 double device_flops_per_s(at::Device device, int threads) {
   constexpr double kFixedFlopsPerS = 4e10;
-  constexpr double kMeasuredS = 0.6;
+  constexpr double kMeasuredS = 0.4;
   return uses_fixed_costs() ? kFixedFlopsPerS
                             : measure_sustained_flops_per_s(device, threads, kMeasuredS);
+}
+
+bool have_equal_speeds(const std::vector<DeviceRows>& rows) {
+  constexpr double kLeastRatio = 0.9;
+  std::vector<double> speeds;
+  for (const DeviceRows& devices : rows) {
+    for (const auto& [name, host, threads, flops_per_s] : devices) {
+      speeds.push_back(flops_per_s);
+    }
+  }
+  return std::ranges::min(speeds) > kLeastRatio * std::ranges::max(speeds);
+}
+
+// Processes that share cores would get unequal parts of them, so they take turns. A short
+// disturbance must not decide the placement: while the speeds differ, they are measured again for
+// some seconds, and each device keeps its best.
+std::vector<DeviceRows> measure_speeds(World& world, const std::vector<at::Device>& devices,
+                                       int threads) {
+  constexpr int kMostTurnsPerRound = 8;
+  constexpr int kMostTurns = 16;
+  const int turns = std::min(world.num_processes(), kMostTurnsPerRound);
+  DeviceRows own;
+  for (const at::Device device : devices) {
+    own.emplace_back(device.str(), own_host_name(), threads, 0.0);
+  }
+  for (int round = 1;; ++round) {
+    for (int turn = 0; turn < turns; ++turn) {
+      barrier(world, kPatienceS);
+      for (std::size_t i = 0; world.process() % turns == turn && i < devices.size(); ++i) {
+        double& best = std::get<double>(own[i]);
+        best = std::max(best, device_flops_per_s(devices[i], threads));
+      }
+    }
+    std::vector<DeviceRows> rows = all_gather(world, own, kPatienceS);
+    if (have_equal_speeds(rows) || (round + 1) * std::max(turns, 2) > kMostTurns) {
+      return rows;
+    }
+  }
 }
 
 Value ring_links(World& world) {
@@ -109,21 +147,9 @@ int threads_of_process(World& world) {
 
 Value measure_hardware(World& world, const std::vector<at::Device>& devices, int threads) {
   const std::vector<double> memory = measure_available_memory(world, devices);
-  // Processes that share cores would get unequal parts of them, so they take turns.
-  constexpr int kMostTurns = 8;
-  DeviceRows own;
-  for (int turn = 0; turn < std::min(world.num_processes(), kMostTurns); ++turn) {
-    barrier(world, kPatienceS);
-    if (world.process() % kMostTurns != turn) {
-      continue;
-    }
-    for (const at::Device device : devices) {
-      own.emplace_back(device.str(), own_host_name(), threads, device_flops_per_s(device, threads));
-    }
-  }
-  const std::vector<DeviceRows> rows = gather(world, own, kPatienceS);
+  const std::vector<DeviceRows> rows = measure_speeds(world, devices, threads);
   Value described = Value::list();
-  for (int process = 0; process < std::ssize(rows); ++process) {
+  for (int process = 0; world.leads() && process < std::ssize(rows); ++process) {
     int index = 0;
     for (const auto& [name, host, its_threads, flops_per_s] : rows[process]) {
       Value device;
