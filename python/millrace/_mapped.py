@@ -5,12 +5,14 @@ Mappings of safetensors files are read-only: writing into one ends the process.
 
 import contextlib
 import ctypes
+import errno
 import functools
 import itertools
 import mmap
+import os
 import shutil
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,7 +20,10 @@ import torch
 from torch import Tensor
 
 from . import _native
+from ._cache_folder import cache_folder
+from ._errors import Error
 
+LEAST_BYTES = 64 << 10  # a smaller tensor is not worth a mapping
 _LEAST_FILE_BYTES = 8 << 20
 _SPARE_COPIES = 16  # the disk must keep room for checkpoints
 
@@ -43,8 +48,52 @@ def read(tensor: Tensor, dtype: torch.dtype) -> Tensor:
     return copy
 
 
+@contextlib.contextmanager
+def _temporary_file(size: int, least_free: int = 0) -> Iterator[Path]:
+    """Yields the path of a file with room for ``size`` bytes. Mappings of it outlive the block.
+
+    It is in the cache folder, because /tmp often is memory itself.
+    """
+    folder = cache_folder()
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        if shutil.disk_usage(folder).free < least_free:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        with tempfile.NamedTemporaryFile(dir=folder) as file:
+            os.posix_fallocate(file.fileno(), 0, size)  # or a full disk would end the process later
+            yield Path(file.name)
+    except OSError as error:
+        raise Error(
+            f"cannot keep {size / 1e6:,.0f} MB of tensors in {folder} ({error.strerror}); "
+            "set MILLRACE_CACHE to a folder with more room",
+            code="no-space",
+        ) from error
+
+
+def empty_in_file(size: int) -> Tensor:
+    """Returns ``size`` bytes, whose pages the system can reclaim also after they have been written."""
+    if size < LEAST_BYTES:
+        return torch.empty(size, dtype=torch.uint8, device="cpu")
+    with _temporary_file(size) as path:
+        return torch.from_file(str(path), shared=True, size=size, dtype=torch.uint8, device="cpu")
+
+
+def is_in_file(tensor: Tensor) -> bool:
+    return not tensor.untyped_storage().resizable() and not in_foreign_memory({"": tensor})
+
+
+def in_file(values: Tensor, may_share: bool) -> Tensor:
+    """Returns a copy of these bytes in a file, or else in memory. With ``may_share`` it may be no copy."""
+    if may_share and values.is_cpu and (values.numel() < LEAST_BYTES or is_in_file(values)):
+        return values
+    try:
+        return empty_in_file(values.numel()).copy_(values)
+    except Error:
+        return values.to("cpu", copy=not may_share)
+
+
 def copies_in_file(
-    tensors: Sequence[Tensor], folder: Path, load: Callable[[Tensor], Tensor] = lambda tensor: tensor
+    tensors: Sequence[Tensor], load: Callable[[Tensor], Tensor] = lambda tensor: tensor
 ) -> list[Tensor] | None:
     """Copies tensors without gaps into a private mapping of a temporary file. ``load`` gives one's values.
 
@@ -55,11 +104,8 @@ def copies_in_file(
     *offsets, total = itertools.accumulate((count * mmap.PAGESIZE for count in pages), initial=0)
     if total < _LEAST_FILE_BYTES:
         return None
-    with contextlib.suppress(OSError, RuntimeError), torch.inference_mode(False):
-        folder.mkdir(parents=True, exist_ok=True)
-        if shutil.disk_usage(folder).free < _SPARE_COPIES * total:
-            return None
-        with tempfile.TemporaryFile(dir=folder) as file:
+    with contextlib.suppress(Error, RuntimeError), torch.inference_mode(False):
+        with _temporary_file(total, _SPARE_COPIES * total) as path, path.open("r+b") as file:
             for each, offset in zip(map(load, tensors), offsets, strict=True):
                 file.seek(offset)
                 file.write((ctypes.c_char * each.nbytes).from_address(each.data_ptr()))

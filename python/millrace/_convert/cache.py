@@ -4,7 +4,6 @@ import contextlib
 import hashlib
 import itertools
 import json
-import os
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
@@ -13,6 +12,7 @@ from typing import Any
 import torch
 
 from .. import _native
+from .._cache_folder import cache_folder
 from .capture.tracer import Traceable
 from .ir.graph import to_json
 from .ir.trace import Trace
@@ -40,13 +40,8 @@ def key(task: Traceable, trace: Trace, context: object) -> str:
     )
 
 
-def folder() -> Path:
-    shared = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    return Path(os.environ.get("MILLRACE_CACHE") or shared / "millrace")
-
-
 def _file(name: str) -> Path:
-    return folder() / "conversions" / f"{name}.json"
+    return cache_folder() / "conversions" / f"{name}.json"
 
 
 def load(name: str) -> Any:

@@ -300,9 +300,7 @@ def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversi
 
 def _host_copies(weights: dict[str, Tensor]) -> dict[str, Tensor]:
     """Loads the stand-ins of a GPU's weights: into a temporary file, or else into memory."""
-    copies = None
-    with contextlib.suppress(RuntimeError):  # there may be no home folder
-        copies = copies_in_file(list(weights.values()), cache.folder(), stand_ins.load)
+    copies = copies_in_file(list(weights.values()), stand_ins.load)
     return dict(zip(weights, copies or map(stand_ins.load, weights.values()), strict=True))
 
 

@@ -6,9 +6,8 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
-from .. import _native, _torch
+from .. import _mapped, _native, _torch
 from .._convert.module.elsewhere import HeldElsewhere
-from . import files
 from .fleet import Fleet, Site
 from .storage import RemoteStorage
 
@@ -89,7 +88,7 @@ class Handle(HeldElsewhere):
 
     def example(self) -> Tensor:
         held = self.held
-        if held.copy is None and held.example is not None and held.size >= files.LEAST_BYTES:
+        if held.copy is None and held.example is not None and held.size >= _mapped.LEAST_BYTES:
             return View.of(self).on(held.example)
         return self.current()
 

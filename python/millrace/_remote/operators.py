@@ -9,10 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from .. import _torch
+from .. import _mapped, _torch
 from .._convert.ir.graph import aten, encode_argument, invoke, map_leaves
-from .._mapped import in_foreign_memory
-from . import files
 from .fleet import Fleet, Regrouped, Site
 from .handle import DTYPE_NAMES, Handle, View, bytes_of, site_of
 from .link import WorkerLink
@@ -279,7 +277,7 @@ class _Operation:
             for target, source in zip(targets, sources, strict=True):
                 if not isinstance(source, Handle) or isinstance(target, Handle) or not source.held.is_weight:
                     continue
-                is_own = _torch.has_storage(target) and not in_foreign_memory({"": target})
+                is_own = _torch.has_storage(target) and not _mapped.in_foreign_memory({"": target})
                 if is_own and size_of(target) == source.held.size:
                     count, _ = accumulators.get(target.untyped_storage(), (0, None))
                     accumulators[target.untyped_storage()] = count + 1, weakref.ref(source.held)
@@ -294,7 +292,7 @@ class _Operation:
         target, held = self._first, self._first.held
         with torch.inference_mode(False):
             values = (
-                files.empty_in_file(held.size)
+                _mapped.empty_in_file(held.size)
                 if held.is_weight
                 else source.new_empty(held.size, dtype=torch.uint8)
             )
@@ -316,7 +314,7 @@ class _Operation:
             return source.create(source.held.clone(), View.of(source))
         result: Tensor = invoke(self._info.op, [source.current(), *self._values[1:]])
         held = RemoteStorage(self._fleet, source.held.site, size_of(result))
-        held.copy = held.example = files.in_file(bytes_of(result), may_share=True)
+        held.copy = held.example = _mapped.in_file(bytes_of(result), may_share=True)
         held.follow(source.held)
         return source.create(held, View.of(result))
 

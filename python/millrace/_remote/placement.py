@@ -18,9 +18,9 @@ from torch.nn import Module
 from .. import _torch
 from .._devices import device_of
 from .._errors import warn
+from .._mapped import is_in_file
 from .._wording import byte_count
 from . import hooks, moves
-from .files import is_in_file
 from .fleet import Fleet, Site
 from .handle import Handle, site_of
 from .moves import Move

@@ -10,8 +10,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from .. import _native
-from . import files
+from .. import _mapped, _native
 from .fleet import Fleet, Regrouped, Site
 from .link import WorkerLink
 
@@ -163,7 +162,7 @@ class RemoteStorage:
         self.site = site
         if site.link is None:
             if self.is_copy_shared or values.device != site.device:
-                self.copy = files.in_file(values, may_share=False).to(site.device)
+                self.copy = _mapped.in_file(values, may_share=False).to(site.device)
             self.example, self.is_copy_shared = None, False
 
 
@@ -237,7 +236,7 @@ def _release_copy(storage: RemoteStorage) -> None:
     if storage.example is None and not storage.is_weight:
         storage.copy = None
     else:
-        storage.copy = storage.example = files.in_file(storage.values(), may_share=True)
+        storage.copy = storage.example = _mapped.in_file(storage.values(), may_share=True)
 
 
 def fetch(storages: Iterable[RemoteStorage]) -> None:
@@ -253,7 +252,7 @@ def fetch(storages: Iterable[RemoteStorage]) -> None:
 
 def _fetch(storages: list[RemoteStorage]) -> None:
     for storage in (each for each in storages if not each.size):
-        storage.copy = files.empty_in_file(0)
+        storage.copy = _mapped.empty_in_file(0)
     rounds = {link: _read_rounds(group) for link, group in _by_worker(s for s in storages if s.size).items()}
     targets: dict[RemoteStorage, Tensor] = {}
     while asked := {link: parts for link, each in rounds.items() if (parts := next(each, None))}:
@@ -274,7 +273,7 @@ def _fetch(storages: list[RemoteStorage]) -> None:
 def _empty_copy(storage: RemoteStorage) -> Tensor:
     with torch.inference_mode(False):
         if storage.is_weight or storage.leader is not None or storage.size > _FETCHED_BYTES:
-            return files.empty_in_file(storage.size)
+            return _mapped.empty_in_file(storage.size)
         return torch.empty(storage.size, dtype=torch.uint8, device="cpu")
 
 

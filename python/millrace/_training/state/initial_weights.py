@@ -3,7 +3,6 @@
 They move into a private mapping of a temporary file.
 """
 
-import contextlib
 import ctypes
 import mmap
 from collections.abc import Iterable
@@ -12,10 +11,8 @@ import torch
 from torch import Tensor
 
 from ... import _native, _torch
-from ..._convert import cache
-from ..._mapped import copies_in_file
+from ..._mapped import LEAST_BYTES, copies_in_file
 
-_LEAST_TENSOR_BYTES = 64 << 10
 _MADV_PAGEOUT = 21  # Linux 5.4; unlike MADV_DONTNEED, it keeps what has been written
 _madvise = ctypes.CDLL(None).madvise
 _madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
@@ -36,8 +33,8 @@ def move_to_file(parameters: Iterable[Tensor]) -> None:
         for each in parameters
         if type(each) is torch.nn.Parameter and is_dense(each) and owns_large_storage(each)
     ]
-    with contextlib.suppress(RuntimeError), torch.inference_mode(False):  # there may be no home folder
-        if copies := copies_in_file(moved, cache.folder()):
+    with torch.inference_mode(False):
+        if copies := copies_in_file(moved):
             for each, copy in zip(moved, copies, strict=True):
                 each.data = copy
             _native.return_freed_memory()
@@ -46,13 +43,13 @@ def move_to_file(parameters: Iterable[Tensor]) -> None:
 def page_out(tensor: Tensor) -> None:
     """Lets the system drop a mapped tensor's pages, also one from ``from_pretrained``. Values stay."""
     storage = tensor.untyped_storage()
-    if tensor.is_cpu and tensor.nbytes >= _LEAST_TENSOR_BYTES and not storage.resizable():
+    if tensor.is_cpu and tensor.nbytes >= LEAST_BYTES and not storage.resizable():
         skipped = tensor.data_ptr() % mmap.PAGESIZE
         _madvise(tensor.data_ptr() - skipped, tensor.nbytes + skipped, _MADV_PAGEOUT)
 
 
 def owns_large_storage(tensor: Tensor) -> bool:
-    if tensor.nbytes < _LEAST_TENSOR_BYTES or has_other_views(tensor):
+    if tensor.nbytes < LEAST_BYTES or has_other_views(tensor):
         return False
     storage = tensor.untyped_storage()
     return storage.resizable() and not storage.is_shared() and storage.nbytes() == tensor.nbytes
