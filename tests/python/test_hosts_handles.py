@@ -1,6 +1,7 @@
 """A tensor that a worker holds behaves like any other."""
 
 import copy
+import ctypes
 import pickle
 
 import pytest
@@ -71,6 +72,14 @@ def unusual_views_and_scalars(a, b):
     return a + 2**63, b * 1, sizes, quotients
 
 
+def written_through_memory(a, b):
+    a.add_(1), b.add_(1)
+    ctypes.memset(a[1].data_ptr(), 0, 8)
+    b.untyped_storage().fill_(0)
+    kept = copy.deepcopy(b)
+    return a * 2, kept + 1, b.add_(1)
+
+
 CASES = {
     "across sites": lambda a, b: (a @ b.T + torch.ones(3), torch.cat([a, b]), torch.where(a > 0, b, 1.5)),
     "several results": lambda a, b: (*a.max(1), *a.sort(0), *torch.linalg.qr(a), *a.chunk(2, 1)),
@@ -107,6 +116,7 @@ CASES = {
             unscaled,
             differentiated,
             unusual_views_and_scalars,
+            written_through_memory,
         )
     },
 }

@@ -44,6 +44,9 @@ def operands_at(fleet: Fleet, site: Site, tensors: Sequence[Tensor], keeps: bool
             StoredView(each.held, View.of(each)) if there else _copy_at(fleet, site, next(values), keeps)  # type: ignore[attr-defined]
             for each, there in zip(tensors, is_there, strict=True)
         ]
+    for operand in operands:
+        if operand.held.lent_checksum:
+            operand.held.take_back()
     if not all(each.held.number for each in operands):
         upload(each.held for each in operands)
     return operands

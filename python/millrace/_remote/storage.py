@@ -50,6 +50,7 @@ class RemoteStorage:
     is_weight = is_frozen = False
     is_copy_shared = False  # with a clone
     was_cloned = is_read_only = False
+    lent_checksum = ""  # of the copy when the script got its address
     _followers: "weakref.WeakSet[RemoteStorage] | None" = None
     _watchers: "weakref.WeakSet[WriteWatcher] | None" = None
 
@@ -126,8 +127,28 @@ class RemoteStorage:
         if self.example is not None:
             self.example = values
 
+    def lend(self) -> Tensor:
+        """Returns the current bytes for code that bypasses the dispatcher, and may write them."""
+        values = self.values()
+        if not self.lent_checksum and (self.number or self.is_copy_shared):
+            self.lent_checksum = _native.checksum(values.cpu())
+        return values
+
+    def take_back(self) -> None:
+        """Adopts what has been written since ``lend``. Call it before a worker reads the storage."""
+        before, self.lent_checksum = self.lent_checksum, ""
+        if not before or self.copy is None or _native.checksum(self.copy.cpu()) == before:
+            return
+        if self.is_copy_shared:
+            raise RuntimeError(
+                "a worker's tensor was written through data_ptr() or untyped_storage() while a copy of it "
+                "shared that memory, so the copy has changed too; use an operator such as copy_()"
+            )
+        self.replace(self.copy)
+
     def clone(self) -> "RemoteStorage":
         """Returns a storage at the same site, which shares the script's copy if there is one."""
+        self.take_back()
         clone, link = RemoteStorage(self.fleet, self.location(), self.size), self.site.link
         clone.follow(self)
         clone.example = self.example

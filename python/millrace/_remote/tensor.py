@@ -48,16 +48,17 @@ class RemoteTensor(Handle):
         with self.held.fleet.lock, torch.inference_mode(False):
             return self.current()
 
-    # The pointer stays valid until the tensor is written.
+    # The memory is the tensor's until the next operator or call that reads it on its worker.
     def data_ptr(self) -> int:
-        return self._fetched().data_ptr()
+        with self.held.fleet.lock, torch.inference_mode(False):
+            return View.of(self).on(self.held.lend()).data_ptr()
 
     def const_data_ptr(self) -> int:
         return self._fetched().const_data_ptr()
 
     def untyped_storage(self) -> torch.UntypedStorage:
         with self.held.fleet.lock:
-            return self.held.values().untyped_storage()
+            return self.held.lend().untyped_storage()
 
     def numpy(self, *, force: bool = False) -> Any:
         """Returns a read-only array, because a write would not reach the worker."""
