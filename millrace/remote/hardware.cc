@@ -4,6 +4,7 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
+#include <cmath>
 #include <set>
 #include <string>
 #include <tuple>
@@ -23,8 +24,8 @@
 namespace millrace::remote {
 namespace {
 
-// Name, host, threads and FLOPs per second.
-using DeviceRows = std::vector<std::tuple<std::string, std::string, int, double>>;
+// Name, host and threads.
+using DeviceRows = std::vector<std::tuple<std::string, std::string, int>>;
 
 double device_flops_per_s(at::Device device, int threads) {
   constexpr double kFixedFlopsPerS = 4e10;
@@ -33,42 +34,28 @@ double device_flops_per_s(at::Device device, int threads) {
                             : measure_sustained_flops_per_s(device, threads, kMeasuredS);
 }
 
-bool have_equal_speeds(const std::vector<DeviceRows>& rows) {
-  constexpr double kLeastRatio = 0.9;
-  std::vector<double> speeds;
-  for (const DeviceRows& devices : rows) {
-    for (const auto& [name, host, threads, flops_per_s] : devices) {
-      speeds.push_back(flops_per_s);
-    }
-  }
-  return std::ranges::min(speeds) > kLeastRatio * std::ranges::max(speeds);
-}
-
-// Processes that share cores would get unequal parts of them, so they take turns. A short
-// disturbance must not decide the placement: while the speeds differ, they are measured again for
-// some seconds, and each device keeps its best.
-std::vector<DeviceRows> measure_speeds(World& world, const std::vector<at::Device>& devices,
-                                       int threads) {
+// Returns the speeds of all processes' devices. Processes that share cores would get unequal parts
+// of them, so they take turns.
+std::vector<double> measure_speeds(World& world, const std::vector<at::Device>& devices,
+                                   int threads) {
   constexpr int kMostTurnsPerRound = 8;
   constexpr int kMostTurns = 16;
   const int turns = std::min(world.num_processes(), kMostTurnsPerRound);
-  DeviceRows own;
-  for (const at::Device device : devices) {
-    own.emplace_back(device.str(), own_host_name(), threads, 0.0);
-  }
-  for (int round = 1;; ++round) {
+  const auto measure = [&] {
+    std::vector<double> own;
     for (int turn = 0; turn < turns; ++turn) {
       barrier(world, kPatienceS);
       for (std::size_t i = 0; world.process() % turns == turn && i < devices.size(); ++i) {
-        double& best = std::get<double>(own[i]);
-        best = std::max(best, device_flops_per_s(devices[i], threads));
+        own.push_back(device_flops_per_s(devices[i], threads));
       }
     }
-    std::vector<DeviceRows> rows = all_gather(world, own, kPatienceS);
-    if (have_equal_speeds(rows) || (round + 1) * std::max(turns, 2) > kMostTurns) {
-      return rows;
+    std::vector<double> all;
+    for (const std::vector<double>& speeds : all_gather(world, own, kPatienceS)) {
+      all.insert(all.end(), speeds.begin(), speeds.end());
     }
-  }
+    return all;
+  };
+  return settled_speeds(measure, kMostTurns / std::max(turns, 2));
 }
 
 Value ring_links(World& world) {
@@ -145,13 +132,32 @@ int threads_of_process(World& world) {
   return internal::share_of_cores(all_gather(world, usable_cores_id(), kPatienceS));
 }
 
+std::vector<double> settled_speeds(const std::function<std::vector<double>()>& measure,
+                                   int most_rounds) {
+  constexpr double kNoise = 0.1;
+  std::vector<double> best = measure();
+  const auto equals_first = [&best](double speed) {
+    return std::abs(speed / best.front() - 1) < kNoise;
+  };
+  for (int round = 1; round < most_rounds && !std::ranges::all_of(best, equals_first); ++round) {
+    std::ranges::transform(best, measure(), best.begin(), std::ranges::max);
+  }
+  std::ranges::replace_if(best, equals_first, double{best.front()});
+  return best;
+}
+
 Value measure_hardware(World& world, const std::vector<at::Device>& devices, int threads) {
   const std::vector<double> memory = measure_available_memory(world, devices);
-  const std::vector<DeviceRows> rows = measure_speeds(world, devices, threads);
+  const std::vector<double> speeds = measure_speeds(world, devices, threads);
+  DeviceRows own;
+  for (const at::Device device : devices) {
+    own.emplace_back(device.str(), own_host_name(), threads);
+  }
+  const std::vector<DeviceRows> rows = all_gather(world, own, kPatienceS);
   Value described = Value::list();
   for (int process = 0; world.leads() && process < std::ssize(rows); ++process) {
     int index = 0;
-    for (const auto& [name, host, its_threads, flops_per_s] : rows[process]) {
+    for (const auto& [name, host, its_threads] : rows[process]) {
       Value device;
       device.set("process", Value::of(process));
       device.set("index", Value::of(index++));
@@ -159,7 +165,7 @@ Value measure_hardware(World& world, const std::vector<at::Device>& devices, int
       device.set("host", Value::of(host));
       device.set("threads", Value::of(its_threads));
       device.set("memory_bytes", Value::of(memory.at(described.array.size())));
-      device.set("flops_per_s", Value::of(flops_per_s));
+      device.set("flops_per_s", Value::of(speeds.at(described.array.size())));
       described.push(device);
     }
   }

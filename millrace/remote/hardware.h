@@ -4,6 +4,7 @@
 
 #include <c10/core/Device.h>
 
+#include <functional>
 #include <string>
 #include <vector>
 
@@ -28,6 +29,12 @@ std::vector<at::Device> devices_of_process(World& world, const DeviceChoice& cho
 
 // This process's cores, divided among the processes that may run on them.
 int threads_of_process(World& world);
+
+// Repeats a measurement of all devices while their speeds differ, and keeps each device's best, so
+// that a short disturbance does not decide a placement. A speed that differs from the first one
+// only by noise becomes equal to it, so that placements are the same from run to run.
+std::vector<double> settled_speeds(const std::function<std::vector<double>()>& measure,
+                                   int most_rounds);
 
 // Returns, in process 0:
 //   "devices": for each device of each process, in order, its "process", "index", "name", "host",

@@ -14,7 +14,6 @@ from .fleet import Fleet, Site
 from .structure import LayerCosts
 
 _USABLE_MEMORY = 0.9  # of what was free
-_EQUAL_SPEED = 0.1  # a smaller difference is noise, and would make placements differ from run to run
 _RATHER_FULL = 1 / 3  # of a site's memory
 _LEAST_RELIEF, _MOST_RELIEFS = 0.03, 6  # of the fullest site's bytes, and how often
 _PRICE_OF_RELIEF = 1.05  # of the fastest plan's time
@@ -37,9 +36,7 @@ class SitePlanner:
 
     def __init__(self, fleet: Fleet, parallel: Mapping[str, Any], config: str) -> None:
         self._fleet, self._config = fleet, config
-        home = fleet.home.flops_per_s
-        ratios = (site.flops_per_s / home for site in fleet.sites)
-        speeds = [1.0 if abs(ratio - 1) < _EQUAL_SPEED else ratio for ratio in ratios]
+        speeds = [site.flops_per_s / fleet.home.flops_per_s for site in fleet.sites]
         memory: list[float] | None = None
         self._given_link: dict[str, float] | None = None
         if parallel.get("cluster", "auto") != "auto":

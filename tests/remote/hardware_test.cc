@@ -1,0 +1,33 @@
+#include "millrace/remote/hardware.h"
+
+#include <gmock/gmock.h>
+
+#include <vector>
+
+namespace millrace::remote {
+namespace {
+
+using ::testing::ElementsAre;
+
+// Fails unless exactly these rounds are measured.
+std::vector<double> settle(const std::vector<std::vector<double>>& rounds, int most_rounds) {
+  std::size_t count = 0;
+  std::vector<double> speeds = settled_speeds([&] { return rounds.at(count++); }, most_rounds);
+  EXPECT_EQ(count, rounds.size());
+  return speeds;
+}
+
+TEST(SettledSpeeds, NoiseIsNoDifference) {
+  EXPECT_THAT(settle({{100, 95, 107}}, 4), ElementsAre(100, 100, 100));
+}
+
+TEST(SettledSpeeds, AShortDisturbanceIsMeasuredAway) {
+  EXPECT_THAT(settle({{100, 60}, {70, 98}}, 4), ElementsAre(100, 100));
+}
+
+TEST(SettledSpeeds, ASlowDeviceKeepsItsBest) {
+  EXPECT_THAT(settle({{100, 45, 99}, {90, 50, 99}, {100, 48, 99}}, 3), ElementsAre(100, 50, 100));
+}
+
+}  // namespace
+}  // namespace millrace::remote
