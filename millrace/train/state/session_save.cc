@@ -158,7 +158,7 @@ void SessionSave::find_shared_folder(World& world) {
 void SessionSave::use_single_writer(const std::string& reason) {
   parts_->remove_own();
   parts_.reset();
-  note_ = "process 0 writes checkpoints alone, because " + reason;
+  note_ = "process 0 writes checkpoints alone while training waits, because " + reason;
 }
 
 void SessionSave::take_own_part(World& world, const std::vector<StatePiece>& pieces,
@@ -199,7 +199,8 @@ void SessionSave::take_whole_state(World& world, std::vector<StatePiece> pieces,
 
 void SessionSave::choose_background(World& world, const std::vector<TensorEntry>& own,
                                     const SaveRequest& request) {
-  if (!request.may_copy) {
+  // If process 0 writes for the others, its copy would be the whole state.
+  if (!request.may_copy || (world.spans_processes() && !parts_)) {
     memory_->release();
     return;
   }

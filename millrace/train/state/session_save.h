@@ -1,9 +1,9 @@
 // SessionSave: one checkpoint on its way from a StepBackend to the disk.
 //
-// If all processes can write to process 0's folder, each writes its share of the state there.
-// Otherwise process 0 receives the tensors, a few at a time, and writes them. Either way a writer
+// If all processes can write to process 0's folder, each writes its share of the state there. It
 // streams from the session's memory, or takes a copy that its own thread writes while training goes
-// on. Process 0 commits the manifest last. The thread uses neither the session nor the world.
+// on. Otherwise process 0 receives the tensors, a few at a time, and writes them while the others
+// wait. Process 0 commits the manifest last. The thread uses neither the session nor the world.
 #pragma once
 
 #include <atomic>
