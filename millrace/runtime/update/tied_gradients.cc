@@ -1,9 +1,11 @@
 #include "millrace/runtime/update/tied_gradients.h"
 
 #include <ATen/ops/cat.h>
+#include <ATen/ops/zeros.h>
 
 #include <algorithm>
 #include <map>
+#include <numeric>
 #include <string>
 #include <utility>
 
@@ -15,6 +17,41 @@ namespace {
 
 // A larger parameter is summed in windows of this size, which bounds the copies in flight.
 constexpr int64_t kTieWindowElements = 2 << 20;
+
+// An embedding's gradient is zero outside the rows of the batch's tokens. Windows and ZeRO's shards
+// do not end with rows, so such a gradient is sent in blocks of this many elements.
+int64_t sparse_block_elements(int64_t elements) { return std::gcd(elements, int64_t{64}); }
+
+// Returns the indices and then the values of the blocks that are not zero, as bytes. Undefined
+// unless that halves the message. On a GPU, counting the blocks would wait for the device.
+at::Tensor pack_sparse_gradient(const at::Tensor& gradient) {
+  if (!gradient.is_cpu()) {
+    return {};
+  }
+  const at::Tensor blocks = gradient.view({-1, sparse_block_elements(gradient.numel())});
+  const at::Tensor used = blocks.any(1);
+  used[0].fill_(true);  // so that the message is never empty
+  const at::Tensor indices = used.nonzero().view({-1});
+  if (2 * (indices.nbytes() + indices.numel() * blocks[0].nbytes()) > gradient.nbytes()) {
+    return {};
+  }
+  return at::cat(
+      {indices.view(at::kByte), blocks.index_select(0, indices).view({-1}).view(at::kByte)});
+}
+
+// The `elements` of a gradient, from a message that may be packed.
+at::Tensor unpack_gradient(const at::Tensor& message, int64_t elements, at::ScalarType dtype) {
+  if (message.scalar_type() != at::kByte) {
+    return message;
+  }
+  constexpr int64_t kIndexBytes = sizeof(int64_t);
+  const int64_t block = sparse_block_elements(elements);
+  const at::Tensor blocks = at::zeros({elements / block, block}, dtype);
+  const int64_t count = message.numel() / (kIndexBytes + block * blocks.element_size());
+  blocks.index_copy_(0, message.slice(0, 0, count * kIndexBytes).view(at::kLong),
+                     message.slice(0, count * kIndexBytes).view(dtype).view({count, block}));
+  return blocks.view({-1});
+}
 
 }  // namespace
 
@@ -97,12 +134,27 @@ void TiedGradients::send(std::size_t tie, const Holder& own, HeldStage& held, Tr
   if (all.size() == 0) {
     return;
   }
-  const at::Tensor copy = elements(held, own, all).clone();  // receivers read it while we add
+  const at::Tensor gradient = elements(held, own, all);
+  const bool may_be_sparse = own.stage != ties_[tie].back().stage;  // the last is an output layer
+  at::Tensor copy;  // receivers read it while we add
+  const auto message = [&](ShardRange range) {
+    const int64_t begin = range.begin - all.begin;
+    if (may_be_sparse) {
+      if (at::Tensor packed = pack_sparse_gradient(gradient.narrow(0, begin, range.size()));
+          packed.defined()) {
+        return packed;
+      }
+    }
+    if (!copy.defined()) {
+      copy = gradient.clone();
+    }
+    return copy.narrow(0, begin, range.size());
+  };
   for (const Holder& other : ties_[tie]) {
     for (std::size_t r = 0; other.stage != own.stage && r < other.ranks.size(); ++r) {
       if (const ShardRange range = piece(own, member, other, r); range.size() > 0) {
-        const at::Tensor part = copy.narrow(0, range.begin - all.begin, range.size());
-        total.bytes += communicator_.send(other.ranks[r], tag(tie, own, other), part).bytes;
+        total.bytes +=
+            communicator_.send(other.ranks[r], tag(tie, own, other), message(range)).bytes;
       }
     }
   }
@@ -125,11 +177,12 @@ void TiedGradients::add_received(std::size_t tie, const Holder& own, HeldStage& 
     }
     Tensors pieces;
     for (std::size_t r = 0; r < other.ranks.size(); ++r) {
-      if (piece(other, r, own, member).size() > 0) {
+      if (const int64_t size = piece(other, r, own, member).size(); size > 0) {
         Transfer transfer;
-        pieces.push_back(on_device(
-            communicator_.receive(other.ranks[r], tag(tie, other, own), nullptr, &transfer),
-            gradient.device()));
+        const at::Tensor message =
+            communicator_.receive(other.ranks[r], tag(tie, other, own), nullptr, &transfer);
+        pieces.push_back(
+            on_device(unpack_gradient(message, size, gradient.scalar_type()), gradient.device()));
         total.wait_s += transfer.wait_s;
       }
     }

@@ -24,6 +24,7 @@
 #include "millrace/planner/flexflow/flexflow.h"
 #include "millrace/planner/memory/fit.h"
 #include "millrace/planner/placed.h"
+#include "millrace/schedule/placed_schedules.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
 #include "millrace/sim/split.h"
@@ -31,6 +32,7 @@
 #include "millrace/train/internal/session_checks.h"
 #include "millrace/train/prepare/bucket_choice.h"
 #include "millrace/train/prepare/memory_limits.h"
+#include "millrace/train/prepare/tied_ends.h"
 
 namespace millrace::internal {
 namespace {
@@ -187,7 +189,10 @@ void Planning::keep(const Plan& plan) {
 void Planning::adopt_choices() {
   const Plan& plan = job_.plan;
   ParallelConfig& config = job_.config.parallel;
-  config.schedule = plan.schedule;
+  // This variant of 1f1b belongs to one placement, which the next plan may not have.
+  if (plan.schedule != kPlacedOneFOneB || config.schedule != "1f1b") {
+    config.schedule = plan.schedule;
+  }
   config.rule = plan.rule;
   config.microbatches = plan.microbatches;
   config.recompute = plan.recompute;
@@ -402,6 +407,7 @@ void Planning::plan() {
   adopt_choices();
   check_constraints(features_of(job_.plan));
   tolerating_frozen([this] { fit_to_memory(); });
+  keep_tied_ends_together();
   job_.plan.threads = job_.threads;
   check_rule(job_, note_);
   job_.config.train.lr_replicas = job_.plan.max_replicas();
@@ -427,11 +433,53 @@ void Planning::plan() {
     job_.notes.push_back(split_note());
   }
   note_operations(job_);
-  if (const std::string tie = layout_of(job_.model(), world_, &job_.plan).tie_across_stages;
-      !tie.empty()) {
+  note_ties();
+  note_memory();
+}
+
+// Whether the run is a plain 1f1b over several processes, whose stages the user left to planning.
+bool Planning::may_move_tied_ends() const {
+  const ParallelConfig& config = parallel();
+  const Plan& plan = job_.plan;
+  return !keeps_plan_ && world_ != nullptr && world_->spans_processes() &&
+         (config.plan == "auto" || config.plan == ParallelConfig().plan) &&
+         plan.schedule == "1f1b" && plan.rule == "bsp" && plan.shard == Shard::kNothing &&
+         plan.split_parts == 1 && config.replan == "never" && config.deal != "on-demand" &&
+         !config.balances_samples() && job_.load == nullptr;
+}
+
+void Planning::keep_tied_ends_together() {
+  if (!may_move_tied_ends()) {
+    return;
+  }
+  PlanRequest request = whole_request();
+  request.refuses = [this](const Plan& plan) { return why_not(plan); };
+  if (is_open("recompute")) {
+    request.recompute.reset();
+  }
+  if (std::optional<Plan> plan = plan_with_tied_ends_together(job_.plan, request, *world_)) {
+    job_.plan = *std::move(plan);
+    adopt_choices();
+  }
+}
+
+void Planning::note_ties() {
+  constexpr double kNotableShare = 0.1;  // of a step
+  const Plan& plan = job_.plan;
+  const std::string tie = layout_of(job_.model(), world_, &plan).tie_across_stages;
+  if (tie.empty()) {
+    return;
+  }
+  const double transfer_s = world_ == nullptr ? 0 : tied_transfer_s(plan, whole_request(), *world_);
+  if (transfer_s > kNotableShare * job_.predicted.step_s) {
+    job_.add_important_note(fmt::format(
+        "{}; its gradient takes {} per step between the processes, unless you freeze it", tie,
+        format_seconds(transfer_s)));
+  } else if (plan.schedule == kPlacedOneFOneB && transfer_s == 0) {
+    job_.add_important_note(tie + "; one process keeps both, so that its gradient crosses no link");
+  } else {
     job_.notes.push_back(tie + "; their stages add up its gradient in every step");
   }
-  note_memory();
 }
 
 // Layers and ranks of each stage, planned for the ranks of one part, which then stand for all.

@@ -54,6 +54,9 @@ class Planning {
   PlanRequest whole_request() const;
   void make_stages(const PlanRequest& whole);
   void fit_to_memory();
+  bool may_move_tied_ends() const;
+  void keep_tied_ends_together();
+  void note_ties();
   void adopt_choices();
   void fix_run(PlanRequest& request) const;
   void choose_run(PlanRequest& request);
