@@ -47,7 +47,9 @@ class Attachment:
         self.thread = _ModelThread()
         self.compiler: Callable[[compilation.Compiled], compilation.Compiled] | None = None  # the script's
         self.replica = distributed.connect(model, layout)
-        self.report = Report(type(model).__name__, layout.forbids_fallback, verbose and world.rank() == 0)
+        is_verbose = verbose and world.rank() == 0
+        self.report = Report(type(model).__name__, layout.forbids_fallback, is_verbose, world.size())
+        self.report.say_copies()
         self._workers = (
             Workers(layout, model) if fleet is None else PlacedWorkers(layout, model, fleet, self.report)
         )

@@ -90,11 +90,13 @@ class _Work:
 
 
 class Report:
-    def __init__(self, name: str, forbids_fallback: bool, verbose: bool) -> None:
+    """``copies`` is the number of a launcher's processes that each train the whole model."""
+
+    def __init__(self, name: str, forbids_fallback: bool, verbose: bool, copies: int = 1) -> None:
         self.forbids_fallback = forbids_fallback
         self.warns = True  # about calls that run in Python
         self.is_called = False
-        self._name, self.verbose = name, verbose
+        self._name, self.verbose, self._copies = name, verbose, copies
         self._work = {True: _Work(), False: _Work()}  # with and without gradients
         self._fallbacks: dict[str, list[str]] = defaultdict(list)
         self._said: set[str] = set()
@@ -109,6 +111,10 @@ class Report:
         if self.verbose and line not in self._said:
             self._said.add(line)
             print(line, flush=True)
+
+    def say_copies(self) -> None:
+        if self._copies > 1:
+            self._say_once("", _describe_copies(self._copies))
 
     def say_table(self, rows: Sequence[tuple[str, str]]) -> None:
         if self.verbose:
@@ -230,6 +236,7 @@ class Report:
         work = self._described
         share, layout = work.native_share(), (0, 0, 0)
         rows = [("model", self._name)]
+        rows += [("processes", _describe_copies(self._copies))] if self._copies > 1 else []
         if (plan := work.main_plan()) is not None:
             stages, layout = plan.fields["stages"], _layout(plan)
             rows.append(("plan", _summary(plan)))
@@ -294,6 +301,13 @@ def _layer_name(name: str, paths: Sequence[str]) -> str:
     if len(paths) == 1:
         return paths[0] if name == "model" else f"{paths[0]}.{name}"
     return re.sub(r"^\d+", lambda found: "".join(paths[int(found[0]) :][:1]) or found[0], name)
+
+
+def _describe_copies(copies: int) -> str:
+    return (
+        f"each of {copies} processes holds the whole model, with all its stages, and they average gradients; "
+        "to divide the model among them, start the script with `millrace run`"
+    )
 
 
 def _summary(plan: CallPlan) -> str:

@@ -1,6 +1,9 @@
 """Finds the other processes of a data-parallel script, and connects to them."""
 
+import contextlib
 import datetime
+import hmac
+import os
 import secrets
 import time
 from collections.abc import Iterable, Sequence
@@ -18,6 +21,7 @@ from .._errors import Error, invalid, warn
 dist: Any = torch.distributed
 
 _TIMEOUT = datetime.timedelta(minutes=30)  # PyTorch's: one process may evaluate or save in between
+_REFUSAL_TIMEOUT = datetime.timedelta(seconds=10)
 _POLL_S = 0.01
 _BROADCAST_BYTES = 25 << 20
 
@@ -67,6 +71,7 @@ class Group:
         else:
             store, _, _ = next(dist.rendezvous("env://", timeout=_TIMEOUT))
         self._store = dist.PrefixStore(agree_on_prefix(store, self.rank, self.size), store)
+        self._check_secret(os.environ.get("MILLRACE_SECRET", ""))
         self.core_ids = self._gather("cores", _native.usable_cores_id())
         self.gloo = self._connect("gloo")
         self._for_gpus: ProcessGroup | None = None
@@ -116,6 +121,29 @@ class Group:
         if tensors:
             values = [tensor.data for tensor in tensors]
             _torch.broadcast_coalesced(self.for_tensors(tensors), values, _BROADCAST_BYTES, source)
+
+    def _check_secret(self, secret: str) -> None:
+        """Raises in every process unless all prove the same secret, or none has one."""
+        nonces = self._gather("nonce", secrets.token_hex(16) if secret else "")
+        if not any(nonces):
+            return
+
+        def proof(process: int) -> str:
+            statement = f"millrace replica {process} {' '.join(nonces)}"
+            return hmac.new(os.fsencode(secret), statement.encode(), "sha256").hexdigest()
+
+        proofs = self._gather("proof", proof(self.rank))
+        others = [i for i, each in enumerate(proofs) if not hmac.compare_digest(each, proof(i))]
+        if others:
+            # Process 0 may serve the store, which the others still need for their own verdicts.
+            self._store.set(f"refused/{self.rank}", "")
+            with contextlib.suppress(dist.DistError):
+                if self.rank == 0:
+                    self._store.wait([f"refused/{other}" for other in range(self.size)], _REFUSAL_TIMEOUT)
+            raise invalid(
+                f"process {others[0]} has another secret than process {self.rank}; give all processes the "
+                "same MILLRACE_SECRET"
+            )
 
     def _gather(self, name: str, value: str) -> list[str]:
         keys = [f"{name}/{other}" for other in range(self.size)]
