@@ -39,6 +39,8 @@ RunConfig load_config(const std::string& file, const std::vector<std::string>& o
 // The training and test sets that [data] names.
 DataSplits load_dataset(const RunConfig& config);
 
+class LaunchedWorld;
+
 struct TrainerOptions {
   // Where fit() writes. Default: the folder that is resumed, else runs/NAME, runs/NAME-2, ...
   std::string run_dir{};
@@ -60,6 +62,8 @@ struct TrainerOptions {
   std::string profile{};
   // False: any failure closes the trainer, and stages need not agree before each update.
   bool recover_from_errors = true;
+  // For the Python package, whose processes meet before they have a model. It replaces `place`.
+  std::shared_ptr<LaunchedWorld> launched_world{};
 };
 
 struct TrainerPosition {

@@ -19,6 +19,7 @@
 #include "millrace/train/loop/run_evaluator.h"
 #include "millrace/train/prepare/model_memory.h"
 #include "millrace/train/state/identity.h"
+#include "millrace/train/state/weight_files.h"
 
 namespace millrace::bench {
 namespace {
@@ -56,6 +57,7 @@ LearningCurve CurveTrainer::curve(RunConfig config, std::optional<int64_t> give_
   }
   if (world != nullptr && workload->model.converted != nullptr) {
     broadcast_initial_weights(*world, workload->model);
+    check_same_mapped_weights(*world, workload->model);
   }
   const RunIdentity identity = run_identity(config, *workload);
   if (world != nullptr) {

@@ -160,11 +160,7 @@ void broadcast_initial_weights(World& world, const Model& model) {
   Tensors tensors;
   std::string shapes;
   for (const auto& [name, tensor] : model.converted->tensors) {
-    if (is_mapped(tensor.value)) {  // each process reads its own files, so compare a sample
-      const std::size_t bytes = std::min<std::size_t>(tensor.value.nbytes(), 4096);
-      shapes += std::to_string(crc32_of(tensor.value.const_data_ptr(), bytes));
-      release_pages(tensor.value);
-    } else {
+    if (!is_mapped(tensor.value)) {  // the others are read-only; see check_same_mapped_weights()
       tensors.push_back(tensor.value);
     }
     shapes += fmt::format("{} {} {} {} {}\n", name, static_cast<int>(tensor.kind),

@@ -73,6 +73,20 @@ void Membership::join(int num_ranks, Timeout timeout, const std::string& config,
   if (place_.num_processes <= 1) {
     return;
   }
+  if (world_ == nullptr) {
+    connect(num_ranks, timeout, link_delay_s);
+  }
+  MILLRACE_CHECK(world_->num_ranks() == num_ranks, "the processes have met with other workers");
+  const std::string leading = broadcast(*world_, config, kPatienceS);
+  if (leading != config) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("process {} was given another configuration than process 0: {}; start "
+                            "all with the same file and options",
+                            place_.process, first_difference(config, leading)));
+  }
+}
+
+void Membership::connect(int num_ranks, Timeout timeout, double link_delay_s) {
   at(JobPhase::kJoining);
   show_ranks(ranks_of_process(num_ranks, place_.num_processes, place_.process));
   timeout_ = timeout;
@@ -93,13 +107,6 @@ void Membership::join(int num_ranks, Timeout timeout, const std::string& config,
   }
   control_ = meet_processes(place, options, timeout.seconds);
   enter_world(num_ranks);
-  const std::string leading = broadcast(*world_, config, kPatienceS);
-  if (leading != config) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("process {} was given another configuration than process 0: {}; start "
-                            "all with the same file and options",
-                            place_.process, first_difference(config, leading)));
-  }
 }
 
 void Membership::enter_world(int num_ranks) {

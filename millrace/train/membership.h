@@ -38,7 +38,7 @@ class Membership {
   // Joins the world, when it has several processes. Throws what meet_processes() and join_world()
   // throw, and kInvalidArgument when the processes were not given equal configurations (`config`,
   // as text). `link_delay_s` as join_world() takes it. All pass the same `timeout`, usually
-  // ParallelConfig::timeout().
+  // ParallelConfig::timeout(). A second call only compares the configurations.
   void join(int num_ranks, Timeout timeout, const std::string& config, double link_delay_s = 0);
 
   // After a step or an exchange failed with kPeerLost or kTimeout, in every process that is left,
@@ -76,6 +76,7 @@ class Membership {
  private:
   void print_row();  // for a launcher on another host
   void show_ranks(const std::vector<int>& ranks);
+  void connect(int num_ranks, Timeout timeout, double link_delay_s);
   void enter_world(int num_ranks);  // that of control_'s current generation
   void abandon_world(const Error& error);
 

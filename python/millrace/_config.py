@@ -40,13 +40,16 @@ class Config:
             raise invalid(
                 f'this comes from the optimizer; set it there, not in train["{key}"]', f"train.{key}"
             )
+        tables = self.without_model()
+        _native.check_config(json.dumps(tables))
+        if tables["parallel"]["workers"] < processes:
+            raise invalid(f"{processes} processes need at least as many workers", "parallel.workers")
+
+    def without_model(self) -> dict[str, Table]:
+        """Returns a valid configuration of what is known before the model and the first batch."""
         sizes = {key: value for key, value in self.parallel.items() if key != "microbatch_size"}
         parallel = {"workers": self.least_workers()} | sizes
-        _native.check_config(
-            json.dumps({"parallel": parallel, "rule": self.rule, "train": {"batch": 1 << 30} | self.train})
-        )
-        if parallel["workers"] < processes:
-            raise invalid(f"{processes} processes need at least as many workers", "parallel.workers")
+        return {"parallel": parallel, "rule": self.rule, "train": {"batch": 1 << 30} | self.train}
 
     def choose_seed(self, saved: int | None, launched: bool) -> str | None:
         """Sets the seed: a checkpoint's, else that of ``torch.manual_seed``, else 1 with a note."""

@@ -30,13 +30,16 @@ from ._training.evaluation import Evaluation
 from ._training.export import current_state, export
 from ._training.fit import Fit, FitOptions
 from ._training.metrics import Metrics
-from ._training.recovery.recovery import Recovery, resume_for_restarts
+from ._training.recovery.recovery import Recovery, resume_choices
 from ._training.recovery.replay import ReplayingEngine
 from ._training.run import Run
 from ._training.single_steps import SingleSteps
+from ._training.state.resume import ResumePoint
 from ._training.state.schedulers import Schedulers
 from ._training.state.updates import Updates
 from ._verify import Verification
+
+_STARTING_CALLS = ("plan", "step", "fit", "evaluate", "verify")  # each may bring the first batch
 
 
 class Trainer:
@@ -145,11 +148,22 @@ class Trainer:
             raise invalid(f"{reason} needs the weights in the model, but it is on the meta device")
         listener = Listener(list(callbacks), int(verbose or 0) if process == 0 else 0)
         run_dir = os.fspath(run_dir or "")
-        resume = resume_for_restarts(config.parallel, run_dir, os.fspath(resume or ""), processes, launched)
-        engine = ReplayingEngine(max(launched, processes), launched > 1, listener, run_dir, resume, backend)
+        choices = resume_choices(config.parallel, run_dir, os.fspath(resume or ""), processes, launched)
+        engine = ReplayingEngine(max(launched, processes), launched > 1, listener, run_dir, backend)
         closing.hand_over(model, run_dir)
+        point = ResumePoint(engine, config, listener, choices)
         self._run = Run(
-            model, loss, source, updates, config, engine, listener, live, process == 0, forbids_fallback
+            model,
+            loss,
+            source,
+            updates,
+            config,
+            engine,
+            listener,
+            point,
+            live,
+            process == 0,
+            forbids_fallback,
         )
         self._run.shards = self._reading.shards
         self._recovery = Recovery(self._run, engine)
@@ -190,14 +204,18 @@ class Trainer:
 
     @property
     def global_step(self) -> int:
-        """The steps made so far, including those before ``resume``."""
+        """The steps made so far, including those before ``resume``.
+
+        With ``resume`` under a launcher, reading this or ``epoch`` before the first batch waits for the other
+        processes, because any of their hosts may have the checkpoint.
+        """
         self._single_steps.knows_position = True
-        return self._run.position.step
+        return self._run.agreed_position().step
 
     @property
     def epoch(self) -> int:
         """The epochs that ``fit`` has finished, including those before ``resume``."""
-        return self._run.position.epoch
+        return self._run.agreed_position().epoch
 
     @property
     def best(self) -> Event | None:
@@ -269,9 +287,7 @@ class Trainer:
             train, test = self._batches(train_data, batch_size, collate_fn, training=True), None
             run.shards = train.shards
             if not run.started:
-                example = train.peek()
-                with train.explaining_errors():
-                    run.start(example)
+                run.start(train.peek(), train.explaining_errors)
             if test_data is not None:
                 test = self._batches(test_data, *test_batching(train_data, test_data, batch_size, collate_fn))
             fit = self._fit = Fit(run, self._recovery, train, test, options)
@@ -345,8 +361,8 @@ class Trainer:
         if self._run.closed and not self._run.weights.in_files:
             return copy_of_module(self._run.model, self._run.weights)
         with self._calling("state_dict") as run:
-            if not run.started and not run.live:
-                run.load_checkpoint_weights()
+            if not run.started:
+                run.load_resumed_weights()
             return current_state(run) if run.started else copy_of_module(run.model, run.weights)
 
     def export_weights(self, folder: str | os.PathLike[str], *, max_shard_bytes: int = 5 * 10**9) -> None:
@@ -398,6 +414,8 @@ class Trainer:
                 if method != "close":  # closing agrees itself, because dropping a trainer also closes it
                     agree_on(run, method)
                 self._has_failed_call = True
+                if method in _STARTING_CALLS:
+                    run.meet()
                 yield run
                 self._has_failed_call = False
         finally:

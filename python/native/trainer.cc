@@ -8,7 +8,9 @@
 #include <optional>
 #include <tuple>
 #include <utility>
+#include <variant>
 
+#include "millrace/api/launched_world.h"
 #include "millrace/checkpoint/checkpoint.h"
 #include "millrace/collective/codec.h"
 #include "millrace/config/load.h"
@@ -191,19 +193,24 @@ BoundTrainer with_listener(Trainer trainer, py::handle listener) {
   return bound;
 }
 
+// How this process finds the others: as one of LocalProcesses, or through a launcher.
+using TrainerPlace = std::variant<LocalPlace, std::shared_ptr<LaunchedWorld>>;
+
 BoundTrainer make_trainer(const std::string& config, const std::string& manifest,
                           const StateDict& tensors, const Tensors& example,
                           const StateDict& optimizer_state, const std::string& run_dir,
                           const std::string& resume, const std::string& backend,
-                          const std::optional<LocalPlace>& place, py::handle listener) {
+                          const std::optional<TrainerPlace>& place, py::handle listener) {
   constexpr double kProfileS = 0.3;
   TrainerOptions options{.run_dir = run_dir,
                          .resume = resume,
                          .backend = backend,
                          .profile_s = kProfileS,
                          .optimizer_state = optimizer_state};
-  if (place) {
-    options.place = world_place(*place);
+  if (place && std::holds_alternative<LocalPlace>(*place)) {
+    options.place = world_place(std::get<LocalPlace>(*place));
+  } else if (place) {
+    options.launched_world = std::get<std::shared_ptr<LaunchedWorld>>(*place);
   }
   return with_listener(Trainer(config_from_json(config), model_from_json(manifest, tensors),
                                batch_of(example), options),
@@ -275,6 +282,35 @@ std::string fit_streams(BoundTrainer& self, py::handle train, py::handle test, i
                  -1);
 }
 
+void bind_launched_world(py::module_& module) {
+  const py::call_guard<py::gil_scoped_release> without_gil;
+  py::class_<LaunchedWorld, std::shared_ptr<LaunchedWorld>>(module, "LaunchedWorld")
+      .def(py::init([](const std::string& config, const std::string& backend) {
+        return std::make_shared<LaunchedWorld>(config_from_json(config), backend);
+      }))
+      .def("backend", [](const LaunchedWorld& self) { return self.place().engine; })
+      .def("is_on_one_host", &LaunchedWorld::is_on_one_host)
+      .def("join", &LaunchedWorld::join, without_gil)
+      .def(
+          "find_checkpoint",
+          [](LaunchedWorld& self, const std::string& run_dir, const std::string& resume) {
+            const std::optional<SharedCheckpoint> found = self.find_checkpoint(run_dir, resume);
+            return found ? std::optional(std::tuple(found->manifest, found->own_path,
+                                                    found->is_everywhere, found->note))
+                         : std::nullopt;
+          },
+          without_gil)
+      .def("broadcast", &LaunchedWorld::broadcast, without_gil)
+      .def("check_weights", &LaunchedWorld::check_weights, without_gil)
+      .def("close", &LaunchedWorld::close, without_gil)
+      .def(
+          "abort",
+          [](LaunchedWorld& self, const std::string& message) {
+            self.abort(Error(ErrorCode::kPeerLost, message));
+          },
+          without_gil);
+}
+
 }  // namespace
 
 void bind_trainer(py::module_& module) {
@@ -292,6 +328,7 @@ void bind_trainer(py::module_& module) {
     return std::pair(place.process, place.num_processes);
   });
   module.def("find_checkpoint", &find_checkpoint);
+  bind_launched_world(module);
   constexpr int kListener = 11;  // counted from `self` as 1
   py::class_<BoundTrainer>(module, "Trainer")
       .def(py::init(&make_trainer), py::keep_alive<1, kListener>())

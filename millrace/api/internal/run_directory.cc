@@ -22,7 +22,6 @@ namespace {
 
 namespace fs = std::filesystem;
 
-constexpr const char* kRunStartFile = "run.json";
 constexpr const char* kDefaultParent = "runs";
 // A killed process may still be closing its files. One behind a dropped ssh connection takes
 // longer.

@@ -22,7 +22,9 @@ class FolderLock {
   int descriptor_ = -1;
 };
 
-// run.json: how the run in a folder was last started.
+inline constexpr const char* kRunStartFile = "run.json";
+
+// How the run in a folder was last started.
 struct RunStart {
   std::string working_dir;  // against which the configuration's paths are resolved
   std::string launch_id;    // LaunchAttempt's

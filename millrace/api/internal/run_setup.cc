@@ -8,13 +8,16 @@
 #include "millrace/api/internal/table_advice.h"
 #include "millrace/base/host_memory.h"
 #include "millrace/checkpoint/resume.h"
+#include "millrace/checkpoint/safetensors_index.h"
 #include "millrace/comm/world_collectives.h"
+#include "millrace/config/process_workers.h"
 #include "millrace/report/run_folder.h"
 #include "millrace/train/between_processes.h"
 #include "millrace/train/prepare/hooks.h"
 #include "millrace/train/prepare/model_memory.h"
 #include "millrace/train/state/earlier_defaults.h"
 #include "millrace/train/state/identity.h"
+#include "millrace/train/state/weight_files.h"
 #include "millrace/train/step_rule.h"
 
 namespace millrace::internal {
@@ -110,7 +113,36 @@ std::optional<ResumePoint> begin_set_up(RunSetup& setup, std::vector<std::string
   return find_resume_point(world, where, !repeats);
 }
 
+// Collective. Compares the weights that each process reads from its own files. Process 0 supplies
+// the others, and the optimizer's state.
+void agree_on_initial_state(World& world, const RunSetup& setup, Workload& workload) {
+  if (workload.model.converted != nullptr) {
+    broadcast_initial_weights(world, workload.model);
+  }
+  if (setup.shares_files) {
+    return;
+  }
+  if (workload.model.converted != nullptr) {
+    check_same_mapped_weights(world, workload.model);
+  }
+  if (const std::string& file = setup.config.train.init_weights; !file.empty()) {
+    check_same_weights(world, map_weights(file));
+  }
+  Tensors state;
+  for (const auto& [name, tensor] : workload.initial) {
+    state.push_back(tensor);
+  }
+  if (!equal_everywhere(world, state)) {
+    workload.initial = broadcast_tensors(world, workload.initial);
+  }
+}
+
 }  // namespace
+
+RunConfig with_workers_of(const WorldPlace& place, RunConfig config) {
+  config = with_process_workers(std::move(config), place.num_processes);
+  return place.attempt.workers > 0 ? with_fewer_workers(config, place.attempt.workers) : config;
+}
 
 std::string settings_digest(const RunIdentity& identity) {
   std::string text;
@@ -141,8 +173,8 @@ PreparedRun set_up_run(RunSetup setup) {
   apply_step_rule(setup.config.train, workload.model);
   workload.initial = std::move(setup.optimizer_state);
   check_replication(setup);
-  if (world != nullptr && workload.model.converted != nullptr) {
-    broadcast_initial_weights(*world, workload.model);
+  if (world != nullptr) {
+    agree_on_initial_state(*world, setup, workload);
   }
   RunIdentity identity = run_identity(setup.config, workload);
   if (point) {

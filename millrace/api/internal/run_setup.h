@@ -19,7 +19,8 @@ struct RunSetup {
   StateDict optimizer_state;
   PrepareOptions options;
   const RunDirectory* directory = nullptr;  // in process 0
-  std::string resume;                       // as the user gave it
+  std::string resume;                       // where another process has its copy of the checkpoint
+  bool shares_files = false;                // all processes are known to read the very same files
 };
 
 struct PreparedRun {
@@ -33,6 +34,9 @@ struct PreparedRun {
 PreparedRun set_up_run(RunSetup setup);
 // The same for an ExternalModel. Nothing is measured, and the plan is one stage on one rank.
 PreparedRun set_up_unplanned_run(RunSetup setup);
+
+// The configuration with the number of workers that these processes have.
+RunConfig with_workers_of(const WorldPlace& place, RunConfig config);
 
 // For RunStart::settings.
 std::string settings_digest(const RunIdentity& identity);

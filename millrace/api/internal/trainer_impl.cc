@@ -5,7 +5,9 @@
 #include <cstdlib>
 #include <utility>
 
+#include "millrace/api/internal/checkpoint_agreement.h"
 #include "millrace/api/internal/run_records.h"
+#include "millrace/api/launched_world.h"
 #include "millrace/base/heap.h"
 #include "millrace/comm/world_collectives.h"
 #include "millrace/config/load.h"
@@ -26,19 +28,25 @@ JobPhase job_phase(RunPhase phase) {
   return phase == RunPhase::kEvaluating ? JobPhase::kEvaluating : JobPhase::kSaving;
 }
 
-RunConfig with_workers_of(const WorldPlace& place, RunConfig config) {
-  config = with_process_workers(std::move(config), place.num_processes);
-  return place.attempt.workers > 0 ? with_fewer_workers(config, place.attempt.workers) : config;
+WorldPlace place_of(const TrainerOptions& options, const RunConfig& config) {
+  if (options.launched_world != nullptr) {
+    return options.launched_world->place();
+  }
+  return options.place ? *options.place : find_run_world(options.backend, config);
 }
+
+// Whether process 0 has started the others on its own host, with its own paths.
+bool shares_files(const WorldPlace& place) { return place.started_by == "python"; }
 
 }  // namespace
 
 Trainer::Impl::Impl(RunConfig config, std::shared_ptr<Workload> workload, TrainerOptions options)
     : workload_(std::move(workload)),
       options_(std::move(options)),
-      place_(options_.place ? *options_.place : find_run_world(options_.backend, config)),
-      config_(with_workers_of(place_, std::move(config))),
-      membership_(place_),
+      place_(place_of(options_, config)),
+      config_(internal::with_workers_of(place_, std::move(config))),
+      shared_membership_(options_.launched_world != nullptr ? options_.launched_world->membership()
+                                                            : std::make_shared<Membership>(place_)),
       events_({.on_first_steps =
                    [this](const Trace& measured, int64_t first, int64_t last) {
                      internal::compare_first_steps(run(), measured, first, last, callback_);
@@ -366,9 +374,22 @@ void Trainer::Impl::join() {
     membership_.join(config_.parallel.workers, config_.parallel.timeout(),
                      to_toml(to_value(compared)), config_.parallel.link_delay_s);
     membership_.at(JobPhase::kPreparing);
+    agree_on_resume();
     if (membership_.leads()) {
       directory_.emplace(options_, config_.name, place_.attempt);
     }
+  }
+}
+
+void Trainer::Impl::agree_on_resume() {
+  if (membership_.world() == nullptr || shares_files(place_)) {
+    return;
+  }
+  const internal::AgreedCheckpoint agreed =
+      internal::agree_on_checkpoint(*membership_.world(), options_.run_dir, options_.resume);
+  resume_path_ = agreed.own_path;
+  if (!agreed.note.empty()) {
+    callback_.on_note(agreed.note);
   }
 }
 
@@ -392,7 +413,8 @@ internal::PreparedRun Trainer::Impl::set_up(const StateDict& optimizer_state, bo
                    .world = membership_.joined(),
                    .profile_file = options_.profile},
        .directory = directory_ && !continues ? &*directory_ : nullptr,
-       .resume = continues ? "" : options_.resume});
+       .resume = continues ? "" : resume_path_,
+       .shares_files = shares_files(place_)});
 }
 
 void Trainer::Impl::prepare_run() {

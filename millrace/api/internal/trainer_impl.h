@@ -109,6 +109,7 @@ class Trainer::Impl {
   void leave();
   void check_threads() const;
   void join();
+  void agree_on_resume();
   void agree_on_batch();
   void prepare_run();
   RecoveryHooks recovery_hooks();
@@ -125,8 +126,10 @@ class Trainer::Impl {
   const TrainerOptions options_;
   const WorldPlace place_;
   RunConfig config_;
+  std::string resume_path_ = options_.resume;  // empty if this process lacks the checkpoint
   const int caller_threads_ = at::get_num_threads();
-  Membership membership_;
+  const std::shared_ptr<Membership> shared_membership_;  // with a LaunchedWorld, if there is one
+  Membership& membership_ = *shared_membership_;
   std::recursive_mutex mutex_;
   int depth_ = 0;  // of calls; above 1, a callback has made one
   RunControl control_;

@@ -24,6 +24,7 @@ std::vector<std::string> Checkpointer::resume(const ResumePoint& point) {
       {manifest.step, manifest.epoch, manifest.step_in_epoch, active_.position().steps_per_epoch});
   saved_at_ = active_.position();
   saved_in_ = point.path;
+  lineage_ = lineage_after(manifest);
   caller_state_.restore(point);
   if (control_.overrides.lr) {
     notes.push_back(
@@ -56,6 +57,7 @@ CheckpointManifest Checkpointer::manifest_with(const CheckpointManifest& recorde
   manifest.optimizer = config.optimizer;
   manifest.identity = active_.identity();
   manifest.identity.values["run.plan"] = describe(active_.run().plan);
+  manifest.identity.values[kLineageKey] = lineage_;
   manifest.identity.values.insert(recorded.identity.values.begin(), recorded.identity.values.end());
   if (config.scales_loss()) {
     manifest.loss_scale = active_.session().loss_scale();

@@ -10,6 +10,7 @@
 #include "millrace/train/loop/active_run.h"
 #include "millrace/train/loop/call_relay.h"
 #include "millrace/train/loop/caller_state.h"
+#include "millrace/train/state/lineage.h"
 #include "millrace/train/state/session_save.h"
 
 namespace millrace {
@@ -68,7 +69,8 @@ class Checkpointer {
   const Callback& callback_;
   CallerState& caller_state_;
   CallRelay& relay_;
-  std::string saved_in_;  // the checkpoint that holds the state at `saved_at_`
+  std::string lineage_ = new_lineage();  // only process 0's is stored
+  std::string saved_in_;                 // the checkpoint that holds the state at `saved_at_`
   std::optional<RunPosition> saved_at_;
   double saved_s_ = 0;  // when the timer was restarted
   std::shared_ptr<HostCopies> copies_ = std::make_shared<HostCopies>();

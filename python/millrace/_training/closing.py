@@ -33,8 +33,10 @@ def close(run: Run, dropped: bool = False) -> None:
         elif run.was_activated and steps and not run.weights.in_files:
             kept = "the weights that it last received" if run.live else "its initial weights"
             warn(f"the run failed, so the model keeps {kept}")
-        elif not (run.live or dropped) and (run.engine.running or not run.started):
-            run.load_checkpoint_weights()  # the run had nothing left to do
+        elif not dropped and (run.engine.running or not run.started):  # the run had nothing left to do
+            if not run.live:
+                run.load_checkpoint_weights()
+            run.share_checkpoint_weights()
     finally:
         run.closed = True
         open_runs.discard(run)

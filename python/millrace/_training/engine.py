@@ -25,10 +25,13 @@ class Engine:
     """Makes native calls in all processes. With ``launched``, each runs the script and makes its own."""
 
     def __init__(
-        self, processes: int, launched: bool, listener: Listener, run_dir: str, resume: str, backend: str
+        self, processes: int, launched: bool, listener: Listener, run_dir: str, backend: str
     ) -> None:
-        self.processes, self.launched, self.run_dir, self.resume = processes, launched, run_dir, resume
-        self._listener, self._backend = listener, backend
+        self.processes, self.launched, self.run_dir, self.backend = processes, launched, run_dir, backend
+        self._listener = listener
+        # Both are set by ResumePoint, the second once a launcher's processes have met.
+        self.resume = ""
+        self.world: _native.LaunchedWorld | None = None
         self._others = LocalProcesses(processes, TrainerFollower) if processes > 1 and not launched else None
         self._float32_mode: list[int] = []  # as last sent to the followers
         self._native: _native.Trainer | None = None
@@ -72,8 +75,10 @@ class Engine:
     def _create(self, state: dict[str, Tensor], run_dir: str, resume: str, cause: str = "") -> None:
         assert self._model is not None
         settings, training, example = self._model
-        manifest, rest = json.dumps(training.manifest), (example, state, run_dir, resume, self._backend)
-        place = None if self._others is None else self._others.invite(self._backend, self.restarts, cause)
+        manifest, rest = json.dumps(training.manifest), (example, state, run_dir, resume, self.backend)
+        place = (
+            self.world if self._others is None else self._others.invite(self.backend, self.restarts, cause)
+        )
         self._native = _native.Trainer(settings, manifest, self._tensors, *rest, place, self._listener)
         if self._others is not None:
             tensors = training.weights.portable(self._tensors)
@@ -197,13 +202,18 @@ class Engine:
     def abort(self, message: str) -> None:
         if self._native is not None:
             self._native.abort(message)
+        elif self.world is not None:
+            self.world.abort(message)
+        self.world = None
 
     def close(self) -> None:
         try:
             if self.running:
                 self.call(_native.Trainer.close)
+            elif self._native is None and self.world is not None:
+                self.world.close()
         finally:
-            self._native, self._model, self._graphs = None, None, {}
+            self._native, self.world, self._model, self._graphs = None, None, None, {}
             others, self._others = self._others, None
             if others is not None:
                 others.stop()

@@ -33,15 +33,15 @@ class Evaluation:
         self.stream = open_stream(run, batches, "evaluate", self._on_pause, alone=bool(metrics.names))
 
     def convert(self) -> None:
-        with self._batches.explaining_errors():
-            self._run.start(self._example)
-            with self._run.workers():
-                compare_first_batches(self._run, self._batches)
-                if self._metrics.names and self._run.leads and not self._batches.starts_alike:
-                    warn_of_unread_data(self._run, self._batches, "evaluate")
-                if self._batches.is_local:  # the processes agree on the graphs while they read
-                    self._run.converted.graphs.drop_changed("evaluate")
-                else:
+        self._run.start(self._example, self._batches.explaining_errors)
+        with self._run.workers():
+            compare_first_batches(self._run, self._batches)
+            if self._metrics.names and self._run.leads and not self._batches.starts_alike:
+                warn_of_unread_data(self._run, self._batches, "evaluate")
+            if self._batches.is_local:  # the processes agree on the graphs while they read
+                self._run.converted.graphs.drop_changed("evaluate")
+            else:
+                with self._batches.explaining_errors():
                     self._run.backend.prepare_evaluation(self._example)
 
     def add_metrics(self, event: Event) -> None:

@@ -4,12 +4,15 @@ import contextlib
 import os
 import textwrap
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 
 from torch import Tensor
 
 from .. import _native
+from .._convert import Conversion
 from .._convert.module.batch import copy_batch
+from .._convert.module.state import named_tensors
 from .._errors import Error, invalid, warn
 from .._events import Event
 from .._parallel.report import Explanation
@@ -18,7 +21,7 @@ from .backends.backend import Backend, RunContext
 from .backends.converted import ConvertedBackend, convert_whole
 from .backends.explanation import explain_plan, with_fallbacks
 from .backends.model_changes import describe_modes, set_flags
-from .state.checkpoint import Checkpoint
+from .state.checkpoint import Checkpoint, Progress
 
 _STALE = "the model gets its trained weights when the trainer closes; live=True keeps it current"
 _runs: "weakref.WeakValueDictionary[int, Run]" = weakref.WeakValueDictionary()  # by the id of the model
@@ -69,8 +72,38 @@ class Run(RunContext):
         return None if self.steps else self.checkpoint
 
     def load_checkpoint_weights(self) -> None:
-        if self.checkpoint is not None and not self.weights.in_files:
+        if self.checkpoint is not None and self.checkpoint.folder and not self.weights.in_files:
             self.checkpoint.load_weights(self.model)
+
+    def share_checkpoint_weights(self) -> None:
+        """Gives the weights that process 0 has loaded to the processes without the checkpoint. Collective."""
+        if not self.weights.in_files:
+            self.resume.share_weights(self.model)
+
+    def meet(self) -> None:
+        """Joins a launcher's other processes and agrees on the checkpoint, unless that has been done."""
+        if self.resume.is_agreed:
+            return
+        own = self.checkpoint
+        self.resume.agree()
+        self._position = self.resume.progress
+        if self.live and (own and own.folder) != (self.checkpoint and self.checkpoint.folder):
+            self.load_checkpoint_weights()
+
+    def agreed_position(self) -> Progress:
+        """Returns the position for the script, which must be the same in all processes of a launcher."""
+        is_open = not self.closed and os.getpid() == self.pid  # not in a forked loader worker
+        if is_open and not self.resume.is_agreed and self.resume.await_others():
+            self.meet()
+        return self.position
+
+    def load_resumed_weights(self) -> None:
+        """Gives the model the checkpoint's weights before the first batch. One process may do that alone."""
+        self.agreed_position()
+        if self.checkpoint is not None and self.checkpoint.folder is None and not self.weights.in_files:
+            raise invalid("the checkpoint is on another host; call plan(batch) in every process first")
+        if not self.live:
+            self.load_checkpoint_weights()
 
     def seed(self) -> int:
         if "seed" not in self.config.train:
@@ -79,8 +112,10 @@ class Run(RunContext):
                 self.listener.console.note(note)
         return int(self.config.train["seed"])
 
-    def start(self, batch: object) -> None:
-        """Converts and plans the model, if this is the first batch."""
+    def start(
+        self, batch: object, reading: Callable[[], AbstractContextManager[None]] = contextlib.nullcontext
+    ) -> None:
+        """Converts and plans the model, if this is the first batch. The model reads it inside ``reading``."""
         if self.started:
             return
         self.seed()
@@ -91,14 +126,19 @@ class Run(RunContext):
             self.state.flags = self.checkpoint.flags
             set_flags(self.model, self.state.flags)
         self.link.prepare()
-        if self.checkpoint is not None and self.checkpoint.fallback:
-            self.fallback.accept("train", Error(self.checkpoint.fallback, code="unsupported"))
-            self.eager.initialize(batch)
-        elif graphs := convert_whole(self, batch):
-            self._backend = converted = ConvertedBackend(self, graphs)
-            converted.attach()
+        graphs = None
+        with reading():
+            if self.checkpoint is not None and self.checkpoint.fallback:
+                self.fallback.accept("train", Error(self.checkpoint.fallback, code="unsupported"))
+                self.eager.initialize(batch)
+            else:
+                graphs = convert_whole(self, batch)
+        if graphs is None:
+            self._attach(self.checkpoint.batch if self.checkpoint else self.eager.samples(batch))
             return
-        self._attach(self.checkpoint.batch if self.checkpoint else self.eager.samples(batch))
+        self._compare_weight_files(graphs.training)
+        self._backend = converted = ConvertedBackend(self, graphs)
+        converted.attach()
 
     def explanation(self) -> Explanation:
         parts = self.backend.explain() if self.started else explain_plan(type(self.model).__name__, None, 0)
@@ -175,6 +215,13 @@ class Run(RunContext):
                     f"{change} changed in a callback, which runs only in process 0; change it in every "
                     "process, between calls of the trainer"
                 )
+
+    def _compare_weight_files(self, training: Conversion) -> None:
+        """Raises unless a launcher's processes have read the same values for their meta tensors."""
+        if self.engine.world is not None and self.weights.in_files:
+            on_meta = {name for name, tensor in named_tensors(self.model).items() if tensor.is_meta}
+            stored = {each["name"] for each in training.manifest["tensors"] if each["state_names"]}
+            self.engine.world.check_weights({name: training.tensors[name] for name in on_meta & stored})
 
     def _attach(self, samples: int) -> AttachedBackend:
         self._backend = attached = AttachedBackend(self)

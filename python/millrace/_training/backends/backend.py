@@ -25,9 +25,10 @@ from ..._verify import Verification
 from ..data.columns import Columns
 from ..data.data import LossSums
 from ..engine import Engine
-from ..state.checkpoint import Progress, find_checkpoint
+from ..state.checkpoint import Checkpoint, Progress
 from ..state.model_link import ModelLink
 from ..state.pinned_weights import PinnedWeights
+from ..state.resume import ResumePoint
 from ..state.run_state import RunState
 from ..state.sources import Sources
 from ..state.updates import SavedOptimizer, Updates
@@ -86,6 +87,7 @@ class RunContext:
     config: Config
     engine: Engine
     listener: Listener
+    resume: ResumePoint
     live: bool
     leads: bool
     forbids_fallback: bool
@@ -102,12 +104,15 @@ class RunContext:
         self.settings: RunConfig = {}  # the complete configuration
         self.batches: dict[int, object] = {}  # not yet trained on, by step
         self.shards = 1  # of each training batch; the user has passed this process one of them
-        self.checkpoint = find_checkpoint(self.engine.run_dir, self.engine.resume)  # to resume
         self.was_activated = False  # the native trainer has loaded its state
-        self._position = self.checkpoint.progress if self.checkpoint else Progress()
-        self._first_step = self._position.step
+        self._position = self.resume.progress
         self.known_plan: Plan | None = None  # None until `plan` fetches it
         self._warned: set[str] = set()
+
+    @property
+    def checkpoint(self) -> Checkpoint | None:
+        """The checkpoint that the run resumes."""
+        return self.resume.checkpoint
 
     @property
     def is_active(self) -> bool:
@@ -122,7 +127,7 @@ class RunContext:
     @property
     def steps(self) -> int:
         """The steps since the start or the resume."""
-        return self.position.step - self._first_step
+        return self.position.step - self.resume.progress.step
 
     @property
     def plan(self) -> Plan:

@@ -26,11 +26,14 @@ _SAVING_CALLS = ("fit", "save_checkpoint", "keep_recovery_point")
 _READING_CALLS = ("evaluate", "predict", "set_graphs", "read_state", "state_dict", "export_weights")
 
 
-def resume_for_restarts(parallel: Table, run_dir: str, resume: str, processes: int, launched: int) -> str:
-    """Checks that something can make the restarts. A script that a launcher starts again resumes."""
+def resume_choices(parallel: Table, run_dir: str, resume: str, processes: int, launched: int) -> list[str]:
+    """Returns what to resume from, in order of preference, and checks that something can make the restarts.
+
+    A script that a launcher starts again continues its own run.
+    """
     wanted, torchrun = parallel.get("max_restarts"), _native.torchrun_restarts()
     if not wanted or (launched == 1 and processes > 1):
-        return resume
+        return [resume]
     if launched == 1 and torchrun is None:
         raise invalid(
             "Millrace cannot start your script again; use processes=N, or torchrun --max-restarts",
@@ -42,7 +45,7 @@ def resume_for_restarts(parallel: Table, run_dir: str, resume: str, processes: i
         warn(f"torchrun makes the restarts, and allows {torchrun}; start it with --max-restarts {wanted}")
     if torchrun is None and "min_workers" not in parallel:
         warn("only the launcher can replace a lost process; with min_workers, the others continue without it")
-    return resume if resume and find_checkpoint(run_dir, "auto") is None else "auto"
+    return ["auto", resume or "auto"]
 
 
 class Recovery:

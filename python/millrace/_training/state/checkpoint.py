@@ -21,9 +21,13 @@ class Progress(NamedTuple):
 
 
 class Checkpoint:
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        manifest = json.loads((folder / "manifest.json").read_text(encoding="utf-8"))
+    """``folder`` is None in a process whose host lacks the files. It then has only the manifest."""
+
+    def __init__(self, folder: Path | None, manifest_text: str = "") -> None:
+        self.folder = folder
+        if folder is not None and not manifest_text:
+            manifest_text = (folder / "manifest.json").read_text(encoding="utf-8")
+        manifest = json.loads(manifest_text)
         self.progress = Progress(*(int(manifest[key]) for key in Progress._fields))
         self.seed = int(manifest["seed"])
         self.batch, self.optimizer = int(manifest["batch"]), str(manifest["optimizer"])
@@ -38,6 +42,11 @@ class Checkpoint:
         """Returns the weights, and perhaps the state of Millrace's optimizer."""
         return dict(self._tensors(with_optimizer))
 
+    def weight_names(self) -> list[str]:
+        """Returns the names of the weights and buffers that ``load_weights`` sets."""
+        trained = [name for name in self._names if not self._is_optimizer_state(name)]
+        return list(dict.fromkeys([*trained, *self._state.get("frozen", {})]))
+
     def load_weights(self, model: torch.nn.Module) -> None:
         """Copies the weights into the model. If they are damaged or do not fit, it only warns."""
         own: dict[str, Any] = dict(model.named_parameters()) | dict(model.named_buffers())
@@ -48,22 +57,31 @@ class Checkpoint:
         except (Error, LookupError, TypeError, ValueError):
             fits = False
         if not fits:
-            warn(f"the model has not received the weights of {self._folder}, which are damaged or do not fit")
+            warn(f"the model has not received the weights of {self.folder}, which are damaged or do not fit")
             return
         for name, value in self._tensors():  # read again, so that only one at a time takes memory
-            if is_lazy(own[name]):
-                own[name].materialize(value.shape)
-            own[name].detach().copy_(value)
+            copy_weight(own[name], value)
+
+    def _is_optimizer_state(self, name: str) -> bool:
+        return name.rpartition("/")[0] in self._names
 
     def _tensors(self, with_optimizer: bool = False) -> Iterator[tuple[str, Tensor]]:
         """Yields the workers' tensors, and then the frozen ones that the run has changed."""
-        reader, file = _native.CheckpointReader(str(self._folder)), self._folder / "user.safetensors"
+        assert self.folder is not None
+        reader, file = _native.CheckpointReader(str(self.folder)), self.folder / "user.safetensors"
         tensors = _native.map_weights(str(file)) if file.exists() else {}
         frozen = dict(unpack(self._state.get("frozen", {}), None, tensors))
         for name in self._names:
-            if name not in frozen and (with_optimizer or name.rpartition("/")[0] not in self._names):
+            if name not in frozen and (with_optimizer or not self._is_optimizer_state(name)):
                 yield name, reader.read(name)
         yield from frozen.items()
+
+
+def copy_weight(weight: Any, value: Tensor) -> None:
+    """Overwrites a model's tensor, which may be lazy."""
+    if is_lazy(weight):
+        weight.materialize(value.shape)
+    weight.detach().copy_(value)
 
 
 def find_checkpoint(run_dir: str, resume: str) -> Checkpoint | None:

@@ -1,0 +1,7 @@
+"""Trainer under a launcher, on hosts that share no folder."""
+
+import separate_hosts as cases
+
+
+def test_two_hosts_resume_compare_their_weights_and_keep_tied_gradients_off_the_link():
+    cases.launch(2, cases.hosts_change_places, cases.damaged_weight_files, cases.tied_ends)

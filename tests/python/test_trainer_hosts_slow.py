@@ -1,0 +1,25 @@
+"""Three hosts that share no folder."""
+
+import separate_hosts as cases
+
+
+def test_resuming():
+    cases.launch(
+        3,
+        cases.hosts_change_places,
+        cases.fit_moves_with_its_best_checkpoint,
+        cases.checkpoints_that_cannot_be_resumed,
+        cases.scripts_with_their_own_barriers,
+    )
+
+
+def test_weights_memory_and_secrets():
+    cases.launch(
+        3,
+        cases.damaged_weight_files,
+        cases.initial_state,
+        cases.tied_ends,
+        cases.tied_ends_resume_and_shard,
+        cases.periodic_checkpoints_gather_nothing,
+        cases.parallelize_needs_the_secret,
+    )
