@@ -27,17 +27,12 @@ namespace {
 // Name, host and threads.
 using DeviceRows = std::vector<std::tuple<std::string, std::string, int>>;
 
-double device_flops_per_s(at::Device device, int threads) {
-  constexpr double kFixedFlopsPerS = 4e10;
-  constexpr double kMeasuredS = 0.4;
-  return uses_fixed_costs() ? kFixedFlopsPerS
-                            : measure_sustained_flops_per_s(device, threads, kMeasuredS);
-}
-
 // Returns the speeds of all processes' devices. Processes that share cores would get unequal parts
 // of them, so they take turns.
 std::vector<double> measure_speeds(World& world, const std::vector<at::Device>& devices,
-                                   int threads) {
+                                   int threads, bool is_fixed) {
+  constexpr double kFixedFlopsPerS = 4e10;
+  constexpr double kMeasuredS = 0.4;
   constexpr int kMostTurnsPerRound = 8;
   constexpr int kMostTurns = 16;
   const int turns = std::min(world.num_processes(), kMostTurnsPerRound);
@@ -46,7 +41,8 @@ std::vector<double> measure_speeds(World& world, const std::vector<at::Device>& 
     for (int turn = 0; turn < turns; ++turn) {
       barrier(world, kPatienceS);
       for (std::size_t i = 0; world.process() % turns == turn && i < devices.size(); ++i) {
-        own.push_back(device_flops_per_s(devices[i], threads));
+        own.push_back(is_fixed ? kFixedFlopsPerS
+                               : measure_sustained_flops_per_s(devices[i], threads, kMeasuredS));
       }
     }
     std::vector<double> all;
@@ -58,7 +54,7 @@ std::vector<double> measure_speeds(World& world, const std::vector<at::Device>& 
   return settled_speeds(measure, kMostTurns / std::max(turns, 2));
 }
 
-Value ring_links(World& world) {
+Value ring_links(World& world, bool is_fixed) {
   const int processes = world.num_processes();
   Value links = Value::list();
   for (int from = 0; processes > 1 && from < processes; ++from) {
@@ -66,9 +62,8 @@ Value ring_links(World& world) {
       links.push(Value(links.array.front()));
       break;
     }
-    const NetworkLevel level = uses_fixed_costs()
-                                   ? fixed_cluster(processes, processes, 0).levels.back()
-                                   : measure_link(world, from, (from + 1) % processes);
+    const NetworkLevel level = is_fixed ? fixed_cluster(processes, processes, 0).levels.back()
+                                        : measure_link(world, from, (from + 1) % processes);
     Value link;
     link.set("bandwidth_bytes_per_s", Value::of(level.bandwidth_bytes_per_s));
     link.set("latency_s", Value::of(level.latency_s));
@@ -148,7 +143,9 @@ std::vector<double> settled_speeds(const std::function<std::vector<double>()>& m
 
 Value measure_hardware(World& world, const std::vector<at::Device>& devices, int threads) {
   const std::vector<double> memory = measure_available_memory(world, devices);
-  const std::vector<double> speeds = measure_speeds(world, devices, threads);
+  // The script decides, because a worker that ssh has started lacks its environment.
+  const bool is_fixed = broadcast(world, uses_fixed_costs(), kPatienceS);
+  const std::vector<double> speeds = measure_speeds(world, devices, threads, is_fixed);
   DeviceRows own;
   for (const at::Device device : devices) {
     own.emplace_back(device.str(), own_host_name(), threads);
@@ -171,7 +168,7 @@ Value measure_hardware(World& world, const std::vector<at::Device>& devices, int
   }
   Value hardware;
   hardware.set("devices", described);
-  hardware.set("links", ring_links(world));
+  hardware.set("links", ring_links(world, is_fixed));
   return hardware;
 }
 
