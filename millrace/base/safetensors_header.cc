@@ -108,8 +108,15 @@ void check_coverage(std::vector<SafetensorsEntry> entries, uint64_t payload_byte
     covered = entry.end;
   }
   if (static_cast<uint64_t>(covered) != payload_bytes) {
-    throw malformed(file,
-                    fmt::format("expected {} bytes of tensors, found {}", covered, payload_bytes));
+    std::string what =
+        fmt::format("expected {} bytes of tensors, found {}", covered, payload_bytes);
+    const auto cut = std::ranges::find_if(entries, [&](const SafetensorsEntry& entry) {
+      return std::cmp_greater(entry.end, payload_bytes);
+    });
+    if (cut != entries.end()) {
+      what += fmt::format(", which end in tensor {}", in_quotes(cut->name));
+    }
+    throw malformed(file, what);
   }
 }
 
