@@ -50,7 +50,7 @@ nav:
       - migrating.md
   - Guide:
       - Interfaces: [parallelize.md, ddp.md, python.md, library.md]
-      - Models: [conversion.md, loading-models.md, frozen-weights.md, batch-norm.md, dead-rows.md, precision.md]
+      - Models: [conversion.md, loading-models.md, large-models.md, frozen-weights.md, batch-norm.md, dead-rows.md, precision.md]
       - Data: [data.md, tables.md, graph-data.md]
       - Runs: [output.md, checkpoints.md, predict.md, verify.md]
       - Parallelism: [schedules.md, rules.md, sharding.md, splitting.md, branches.md, planners.md]

@@ -4,7 +4,6 @@ import argparse
 from pathlib import Path
 
 import torch
-from huggingface_hub import snapshot_download
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 import millrace
@@ -25,9 +24,6 @@ if len(tokens) < args.length:
     parser.error(f"{args.text} has {len(tokens)} tokens, fewer than one sample; lower --length")
 samples = [{"input_ids": row, "labels": row} for row in tokens.unfold(0, args.length, args.length)]
 
-folder = args.model
-if not Path(folder).is_dir():
-    folder = snapshot_download(args.model, allow_patterns=["model*.safetensors*"])
 config = AutoConfig.from_pretrained(args.model)
 with torch.device("meta"):  # shapes without values
     model = AutoModelForCausalLM.from_config(config).float()  # type: ignore[no-untyped-call]
@@ -35,7 +31,7 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=5e-5)
 parallel, train = {"stages": args.processes}, {"clip_norm": 1.0, "max_steps": args.steps}
 
 with millrace.Trainer(
-    model, optimizer, weights=folder, processes=args.processes, parallel=parallel, train=train
+    model, optimizer, weights=args.model, processes=args.processes, parallel=parallel, train=train
 ) as trainer:
     trainer.fit(samples, batch_size=args.batch)
     trainer.export_weights(args.output)  # closing writes nothing back to a model on the meta device

@@ -107,7 +107,7 @@ struct SavedRun {
     } else {
       load(samples);
       if (has_frozen_weights(workload.model) && !config.train.init_weights.empty()) {
-        apply_init_weights(workload, config.train.init_weights);  // checkpoints hold no constants
+        apply_init_weights(workload, config);  // checkpoints hold no constants
       }
     }
     config.train.dtype = dtype_name(workload.model.dtype());

@@ -139,7 +139,7 @@ std::span<const PathConstraint> path_constraints() {
       {"tuning that changes no result",
        "parallel.pin_threads parallel.collective parallel.bucket_bytes parallel.replan", kIgnored,
        kNo},
-      {"initial weights, methods, others", "train.init_weights train.*.* parallel.*", kNo, kNo},
+      {"methods, others", "train.*.* parallel.*", kNo, kNo},
       {"epochs, clipping, checkpoints, others", "train.*", kInLoop, kNo},
   };
   return kRows;

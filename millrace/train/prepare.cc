@@ -70,7 +70,7 @@ ResolvedRun loaded_run(const RunConfig& config, World* world, std::shared_ptr<Wo
         job.config, agree_on_model_memory(job.config, host_memory_bytes(), world)));
   }
   if (!config.train.init_weights.empty()) {
-    job.add_important_note(apply_init_weights(*workload, config.train.init_weights));
+    job.add_important_note(apply_init_weights(*workload, config));
   }
   job.config.train.dtype = dtype_name(workload->model.dtype());
   settle_config(job.config, *workload);

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from ._convert import convert
     from ._explain import explain
     from ._parallel import Explanation, parallelize, release
+    from ._pretrained import load_pretrained
     from ._trainer import Trainer
     from ._verify import Verification
 
@@ -27,6 +28,7 @@ __all__ = [
     "cmake_prefix_path",
     "convert",
     "explain",
+    "load_pretrained",
     "parallelize",
     "release",
     "train",
@@ -40,7 +42,7 @@ cmake_prefix_path: str = str(_installation.PREFIX)
 # These import torch, which the `millrace` command must not wait for.
 _MODULE_OF = {"Trainer": "._trainer", "Verification": "._verify", "convert": "._convert"}
 _MODULE_OF |= dict.fromkeys(["Explanation", "parallelize", "release"], "._parallel")
-_MODULE_OF["explain"] = "._explain"
+_MODULE_OF |= {"explain": "._explain", "load_pretrained": "._pretrained"}
 
 if not TYPE_CHECKING:
 

@@ -61,9 +61,8 @@ class Config:
         return None
 
     def continue_from(self, settings: RunConfig) -> None:
-        """Keeps the workers and the weights of a run whose model is converted again."""
+        """Keeps the workers of a run whose model is converted again."""
         self._workers = settings["parallel"]["workers"]
-        self.train.pop("init_weights", None)
 
     def least_workers(self) -> int:
         """Returns the number of workers that the layout and the processes need."""

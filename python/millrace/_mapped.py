@@ -3,6 +3,7 @@
 Mappings of safetensors files are read-only: writing into one ends the process.
 """
 
+import bisect
 import contextlib
 import ctypes
 import errno
@@ -48,20 +49,26 @@ def read(tensor: Tensor, dtype: torch.dtype) -> Tensor:
     return copy
 
 
+def path_of_descriptor(descriptor: int) -> Path:
+    """Returns a path by which the user's processes can open the file while this one has it open."""
+    return Path(f"/proc/{os.getpid()}/fd/{descriptor}")
+
+
 @contextlib.contextmanager
-def _temporary_file(size: int, least_free: int = 0) -> Iterator[Path]:
+def temporary_file(size: int, least_free: int = 0) -> Iterator[Path]:
     """Yields the path of a file with room for ``size`` bytes. Mappings of it outlive the block.
 
-    It is in the cache folder, because /tmp often is memory itself.
+    It is in the cache folder, because /tmp often is memory itself. It has no name there, so a process that is
+    killed leaves nothing behind.
     """
     folder = cache_folder()
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if shutil.disk_usage(folder).free < least_free:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        with tempfile.NamedTemporaryFile(dir=folder) as file:
+        with tempfile.TemporaryFile(dir=folder) as file:
             os.posix_fallocate(file.fileno(), 0, size)  # or a full disk would end the process later
-            yield Path(file.name)
+            yield path_of_descriptor(file.fileno())
     except OSError as error:
         raise Error(
             f"cannot keep {size / 1e6:,.0f} MB of tensors in {folder} ({error.strerror}); "
@@ -74,8 +81,21 @@ def empty_in_file(size: int) -> Tensor:
     """Returns ``size`` bytes, whose pages the system can reclaim also after they have been written."""
     if size < LEAST_BYTES:
         return torch.empty(size, dtype=torch.uint8, device="cpu")
-    with _temporary_file(size) as path:
+    with temporary_file(size) as path:
         return torch.from_file(str(path), shared=True, size=size, dtype=torch.uint8, device="cpu")
+
+
+def filled_in_file(shape: torch.Size, dtype: torch.dtype, fill: Callable[[Tensor], None]) -> Tensor:
+    """Returns the tensor that ``fill`` writes, in a private mapping of which nothing is resident yet."""
+    count = shape.numel()
+    if count * dtype.itemsize < LEAST_BYTES:
+        fill(small := torch.empty(shape, dtype=dtype, device="cpu"))
+        return small
+    with temporary_file(count * dtype.itemsize) as path:
+        fill(torch.from_file(str(path), shared=True, size=count, dtype=dtype, device="cpu").view(shape))
+        return (
+            torch.from_file(str(path), shared=False, size=count, dtype=dtype, device="cpu").view(shape).data
+        )
 
 
 def is_in_file(tensor: Tensor) -> bool:
@@ -105,7 +125,7 @@ def copies_in_file(
     if total < _LEAST_FILE_BYTES:
         return None
     with contextlib.suppress(Error, RuntimeError), torch.inference_mode(False):
-        with _temporary_file(total, _SPARE_COPIES * total) as path, path.open("r+b") as file:
+        with temporary_file(total, _SPARE_COPIES * total) as path, path.open("r+b") as file:
             for each, offset in zip(map(load, tensors), offsets, strict=True):
                 file.seek(offset)
                 file.write((ctypes.c_char * each.nbytes).from_address(each.data_ptr()))
@@ -129,6 +149,23 @@ def in_foreign_memory(tensors: Mapping[str, Tensor]) -> list[str]:
 
 @functools.lru_cache(maxsize=16)
 def _outside_files(addresses: tuple[int, ...]) -> list[bool]:
-    lines = (line.split() for line in Path("/proc/self/maps").read_text(errors="replace").splitlines())
-    files = [[int(end, 16) for end in fields[0].split("-")] for fields in lines if fields[4] != "0"]
-    return [not any(begin <= address < end for begin, end in files) for address in addresses]
+    return [place is None for place in places_in_files(addresses)]
+
+
+def places_in_files(addresses: Sequence[int]) -> list[tuple[str, int] | None]:
+    """Returns the file and the offset that each address maps, or None if no file backs it."""
+    lines = (
+        line.split(maxsplit=5) for line in os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines()
+    )
+    mappings = [
+        (int(begin, 16), int(end, 16), int(fields[2], 16), fields[-1])
+        for fields in lines
+        if fields[4] != "0"
+        for begin, end in [fields[0].split("-")]
+    ]
+
+    def place(address: int) -> tuple[str, int] | None:
+        begin, end, offset, file = mappings[bisect.bisect(mappings, address, key=lambda each: each[0]) - 1]
+        return (file, offset + address - begin) if begin <= address < end else None
+
+    return list(map(place, addresses))

@@ -16,7 +16,7 @@ from . import _native
 from ._config import Config, Table, split_fallback
 from ._convert.module.batch import Loss
 from ._convert.module.state import check_module
-from ._convert.weights.weights import open_weights
+from ._convert.weights.weights import InitialWeights, open_weights
 from ._errors import Error, invalid
 from ._events import Event, Listener
 from ._optimizer import OptimizerReader, Optimizers
@@ -27,7 +27,7 @@ from ._training.agreement import agree_on, fail_between_calls
 from ._training.backends.attached_weights import copy_of_module
 from ._training.data.data import Batches, Collate, Reading, test_batching, undistributed
 from ._training.evaluation import Evaluation
-from ._training.export import current_state, export
+from ._training.export import current_state, explain_missing_weights, export
 from ._training.fit import Fit, FitOptions
 from ._training.metrics import Metrics
 from ._training.recovery.recovery import Recovery, resume_choices
@@ -67,8 +67,9 @@ class Trainer:
             there. Otherwise the trainer has its own copy of the weights, which ``close`` writes back.
         loss: ``loss(output, target)``, a mean over the global batch. ``None``: the model returns the loss,
             alone, as ``.loss`` or ``["loss"]``, or first in a tuple.
-        weights: For a model on the meta device: a safetensors file, an index of shards, or a folder with
-            either. Each process reads only its own part, and only tensors on the CPU get values back.
+        weights: For a model on the meta device: a safetensors file, an index of shards, a folder with
+            either, or a Transformers model's name on the Hugging Face Hub. Each process reads only its own
+            part, and only tensors on the CPU get values back.
         quantize: ``"int8"`` or ``"nf4"``: the workers keep the frozen matrices from ``weights`` in 8 or 4
             bits. State dicts and exports have the original values.
         lr_scheduler: A scheduler or a list of them. Checkpoints hold their state.
@@ -141,9 +142,7 @@ class Trainer:
         train, forbids_fallback = split_fallback(train)
         train, processes, backend = place_trainer(model, parallel, rule, train, processes, backend, launched)
         config = Config(parallel, rule, train, max(launched, processes))
-        source = open_weights(model, weights, quantize)
-        if source.in_files and "init_weights" in config.train:
-            raise invalid('weights= supplies the initial weights; leave out train["init_weights"]')
+        source = open_weights(model, weights, quantize, config.train.pop("init_weights", None))
         if source.in_files and (reason := "live=True" if live else reader.why_not_native()):
             raise invalid(f"{reason} needs the weights in the model, but it is on the meta device")
         listener = Listener(list(callbacks), int(verbose or 0) if process == 0 else 0)
@@ -151,6 +150,11 @@ class Trainer:
         choices = resume_choices(config.parallel, run_dir, os.fspath(resume or ""), processes, launched)
         engine = ReplayingEngine(max(launched, processes), launched > 1, listener, run_dir, backend)
         closing.hand_over(model, run_dir)
+        if isinstance(source, InitialWeights):
+            source.load()
+            listener.console.note(source.report)
+        elif source.in_files:
+            explain_missing_weights(model)
         point = ResumePoint(engine, config, listener, choices)
         self._run = Run(
             model,
@@ -368,7 +372,8 @@ class Trainer:
     def export_weights(self, folder: str | os.PathLike[str], *, max_shard_bytes: int = 5 * 10**9) -> None:
         """Writes the current weights as safetensors shards with an index, a few tensors at a time.
 
-        A model from Transformers also gets its configurations, and one from peft its adapters, so their
+        A model from Transformers gets its configurations, and the keys that ``save_pretrained`` would write.
+        One from peft gets its adapters, and its Transformers base only if loading them would not restore it.
         ``from_pretrained`` loads the folder. Under a launcher every process calls this, and process 0 writes.
 
         It refuses a folder that holds the run's initial weights, or any that no export wrote, and the trainer

@@ -228,14 +228,17 @@ def test_commands_read_the_run_folder(tmp_path, capsys):
     assert [answer["class"] for answer in answers] == model(DATA.tensors[0]).argmax(1).tolist()
 
 
-def test_init_weights_allows_and_reports_a_new_head(capsys):
+def test_init_weights_allows_a_new_head_and_warns():
     source = mlp()
     source[4] = torch.nn.Linear(8, 5).double()
     torch.nn.init.constant_(source[0].weight, 0.25)
     save_file(source.state_dict(), "source.safetensors")
     model = mlp()
-    with trainer_of(model, parallel=TWO_STAGES, train={"init_weights": "source.safetensors"}) as trainer:
-        assert "newly initialized: 4.bias (another shape), 4.weight" in str(trainer.plan(points(4)))
+    with (
+        pytest.warns(UserWarning, match=r"4 of 6 .* newly initialized: 4.weight \(another shape\), 4.bias"),
+        trainer_of(model, parallel=TWO_STAGES, train={"init_weights": "source.safetensors"}) as trainer,
+    ):
+        trainer.plan(points(4))
         state = trainer.state_dict()
     assert torch.equal(state["0.weight"], source[0].weight) and torch.equal(
         state["4.weight"], mlp()[4].weight

@@ -1,12 +1,18 @@
 #include "millrace/train/prepare/init_weights.h"
 
 #include <ATen/ops/empty.h>
+#include <ATen/ops/zeros.h>
+#include <c10/util/Exception.h>
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <filesystem>
 #include <set>
+#include <system_error>
+#include <utility>
 #include <vector>
 
+#include "millrace/base/document.h"
 #include "millrace/base/text.h"
 #include "millrace/checkpoint/safetensors_index.h"
 #include "millrace/model/convert/converted.h"
@@ -50,6 +56,77 @@ std::vector<WantedTensor> wanted_tensors(const Model& model) {
   return wanted;
 }
 
+// A stored tensor, and the view of a model's tensor that it fills.
+struct PublishedPart {
+  std::string key;
+  std::vector<int64_t> shape;
+  std::vector<int64_t> strides;
+  int64_t offset = 0;
+};
+
+// Returns an undefined tensor unless `saved` has all of the entry's parts, in their shapes.
+// Otherwise it adds their keys to `used`.
+at::Tensor join_published_parts(Reader& entry, const WantedTensor& tensor, const StateDict& saved,
+                                std::set<std::string>& used) {
+  std::vector<PublishedPart> parts;
+  for (Reader& each : entry.objects("parts")) {
+    parts.push_back({each.text("key"), each.integers("shape"), each.integers("strides"),
+                     each.count("offset", 0)});
+    const auto found = saved.find(parts.back().key);
+    if (found == saved.end() || !found->second.sizes().equals(parts.back().shape)) {
+      return {};
+    }
+  }
+  if (parts.empty()) {
+    throw entry.error("parts", "expected at least one part");
+  }
+  for (const PublishedPart& part : parts) {
+    used.insert(part.key);
+  }
+  const at::Tensor& first = saved.at(parts.front().key);
+  if (parts.size() == 1 && first.sizes().equals(tensor.shape) &&
+      first.strides().equals(parts.front().strides)) {
+    return first;  // only renamed, so it stays mapped
+  }
+  at::Tensor joined = at::zeros(tensor.shape, first.scalar_type());
+  try {
+    for (const PublishedPart& part : parts) {
+      copy_initial(joined.as_strided(part.shape, part.strides, part.offset), saved.at(part.key));
+    }
+  } catch (const c10::Error&) {
+    throw entry.error("parts", "expected views of " + in_quotes(tensor.name));
+  }
+  return joined;
+}
+
+// Gives tensors that are stored under the keys of the model folder's published.json their names in
+// the state dict. Python has derived that file from Transformers' conversion rules.
+StateDict with_state_names(StateDict saved, const std::vector<WantedTensor>& wanted,
+                           const std::string& model_folder) {
+  const std::filesystem::path file = std::filesystem::path(model_folder) / "published.json";
+  const bool is_state_dict = std::ranges::all_of(
+      wanted, [&](const WantedTensor& tensor) { return saved.contains(tensor.keys.front()); });
+  std::error_code ignored;
+  if (is_state_dict || model_folder.empty() || !std::filesystem::exists(file, ignored)) {
+    return saved;
+  }
+  const Document document = read_document(file);
+  StateDict renamed;
+  std::set<std::string> used;
+  for (Reader& entry : Reader(document).objects("tensors")) {
+    const auto tensor = std::ranges::find(wanted, entry.text("name"), &WantedTensor::name);
+    if (tensor == wanted.end()) {
+      throw entry.error("name", "the model has no such tensor");
+    }
+    if (at::Tensor joined = join_published_parts(entry, *tensor, saved, used); joined.defined()) {
+      renamed[tensor->keys.front()] = std::move(joined);
+    }
+  }
+  std::erase_if(saved, [&](const auto& named) { return used.contains(named.first); });
+  renamed.merge(saved);
+  return renamed;
+}
+
 // Matrices stay in the file until a rank reads its part.
 at::Tensor initial_value(const at::Tensor& mapped, at::ScalarType dtype) {
   if (mapped.dim() > 1 && is_mapped(mapped)) {
@@ -80,9 +157,10 @@ std::string first_names(std::vector<std::string> names) {
 
 }  // namespace
 
-std::string apply_init_weights(Workload& workload, const std::string& file) {
-  const StateDict saved = map_weights(file);
+std::string apply_init_weights(Workload& workload, const RunConfig& config) {
+  const std::string& file = config.train.init_weights;
   const std::vector<WantedTensor> wanted = wanted_tensors(workload.model);
+  const StateDict saved = with_state_names(map_weights(file), wanted, config.model.path);
   std::vector<std::string> kept;
   std::set<std::string> known;
   for (const WantedTensor& tensor : wanted) {

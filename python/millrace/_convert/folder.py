@@ -4,6 +4,7 @@ import json
 import os
 import tempfile
 import warnings
+from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 
@@ -15,11 +16,12 @@ from .conversion import Conversion, convert_evaluation, convert_prediction, conv
 from .ir import half
 from .ir.model_format import TensorEntry
 from .module.batch import Loss, without_targets
-from .weights import weight_file
+from .weights import weight_file, weight_names
+from .weights.stored import InSafetensors, open_safetensors
 from .weights.weights import open_weights
 
 _MANIFESTS = ("model.json", "evaluate.json", "predict.json")
-_WEIGHTS = "weights.safetensors"
+_WEIGHTS, _PUBLISHED = "weights.safetensors", "published.json"
 
 
 def convert(
@@ -42,8 +44,9 @@ def convert(
             Later batches may have other sizes and sequence lengths.
         path: The folder to write. An earlier model folder there is replaced.
         loss: ``loss(output, target)``. With ``None``, the model returns its loss.
-        weights: For a model on the meta device: a safetensors file, an index of shards, or a folder with
-            either. They are copied into the model folder in chunks.
+        weights: For a model on the meta device: a safetensors file, an index of shards, a folder with
+            either, or a Transformers model's name on the Hugging Face Hub. They are copied into the model
+            folder in chunks.
         quantize: ``"int8"`` or ``"nf4"``: runs keep the frozen matrices from ``weights`` in 8 or 4 bits.
             The folder holds the original values.
 
@@ -55,7 +58,7 @@ def convert(
     inputs = without_targets(example_batch, loss)
     evaluation = _optional("evaluation", lambda: convert_evaluation(model, example_batch, loss, training))
     prediction = _optional("prediction", lambda: convert_prediction(model, inputs, training))
-    write_folder(path, training, evaluation, prediction)
+    write_folder(path, training, evaluation, prediction, model)
 
 
 def _optional(purpose: str, make: Callable[[], Conversion]) -> Conversion | None:
@@ -71,7 +74,9 @@ def _reject_occupied(folder: Path) -> None:
         return
     if folder.is_dir():
         names = {file.name for file in folder.iterdir()}
-        if not names or (names <= {*_MANIFESTS, _WEIGHTS} and _is_manifest(folder / _MANIFESTS[0])):
+        if not names or (
+            names <= {*_MANIFESTS, _WEIGHTS, _PUBLISHED} and _is_manifest(folder / _MANIFESTS[0])
+        ):
             return
     raise invalid(f"{folder} exists and is not a model folder; choose another path")
 
@@ -91,13 +96,41 @@ def _with_file_dtype(conversion: Conversion, entry: TensorEntry) -> tuple[torch.
     return tensor, tensor.dtype if is_compact or is_quantized else dtype
 
 
+def _published_parts(model: torch.nn.Module, training: Conversion, file: Path) -> list[dict[str, object]]:
+    """Lists the tensors that ``save_pretrained`` renames or splits, with the view that each key gets."""
+    if weight_names.published_base(model) is None:
+        return []
+    stored, parts = open_safetensors(str(file)), defaultdict(list)
+    state = {
+        key: stored[each["name"]] for each in training.manifest["tensors"] for key in each["state_names"]
+    }
+    for key, each in weight_names.publish(model, state, training.weights.rules).items():
+        if isinstance(each, InSafetensors) and each is not state.get(key):
+            parts[each.keys[0]].append((key, each.values))
+    return [
+        {
+            "name": name,
+            "parts": [
+                {"key": key, "shape": view.shape, "strides": view.stride(), "offset": view.storage_offset()}
+                for key, view in views
+            ],
+        }
+        for name, views in parts.items()
+        if sum(view.numel() for _, view in views) >= stored[name].shape.numel()
+    ]
+
+
 def write_folder(
     path: str | os.PathLike[str],
     training: Conversion,
     evaluation: Conversion | None = None,
     prediction: Conversion | None = None,
+    model: torch.nn.Module | None = None,
 ) -> None:
-    """Writes beside ``path`` and renames, so that a failure leaves no partial folder."""
+    """Writes beside ``path`` and renames, so that a failure leaves no partial folder.
+
+    With a ``model`` from Transformers, the folder also lists the keys under which that library stores it.
+    """
     folder = Path(path).resolve()
     _reject_occupied(folder)
     conversions = {
@@ -118,6 +151,8 @@ def write_folder(
             for name, conversion in conversions.items():
                 (draft / name).write_text(json.dumps(conversion.manifest) + "\n")
             weight_file.write(draft / _WEIGHTS, tensors)
+            if model is not None and (entries := _published_parts(model, training, draft / _WEIGHTS)):
+                (draft / _PUBLISHED).write_text(json.dumps({"tensors": entries}) + "\n")
             if folder.exists():
                 folder.rename(Path(aside) / "old")
             draft.rename(folder)

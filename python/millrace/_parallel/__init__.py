@@ -32,6 +32,7 @@ import torch
 
 from .._config import Config, Table, split_fallback, split_key
 from .._convert.module.state import check_module, uncompiled
+from .._convert.weights import unread
 from .._devices import gpus_of
 from .._errors import invalid
 from .._hosts import is_launched
@@ -109,6 +110,7 @@ def parallelize(
     if any(parameter.is_meta for parameter in model.parameters()):
         raise invalid("a model on the meta device needs millrace.Trainer, with weights=")
     release(model)
+    unread.convert_all(model)
     held = list(map(str, gpus_of(model))) if processes == 1 else []
     # Unless it asks for a pipeline, a script that has divided its model decides where the results are.
     held = held if keeps_map or hosts is not None or is_launched() else held[:1]

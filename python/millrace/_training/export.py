@@ -1,15 +1,22 @@
 """Hands out a run's weights: as a state dict, or as a folder that Transformers and peft load."""
 
 import copy
+import functools
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import Tensor
 
-from .._convert.module.state import uncompiled
+from .._convert.module.state import named_tensors, uncompiled
+from .._convert.weights import formats, weight_names
+from .._convert.weights.stored import ConvertedFile, InSafetensors, open_safetensors
 from .._convert.weights.weight_names import is_pretrained, uses_peft
-from .._errors import Error
+from .._errors import Error, invalid
+from .backends.attached_weights import export_tensors
 from .run import Run
+
+_GENERATION_FILE = "generation_config.json"
 
 
 def current_state(run: Run) -> dict[str, Tensor]:
@@ -22,34 +29,92 @@ def current_state(run: Run) -> dict[str, Tensor]:
 def export(run: Run, folder: Path, max_shard_bytes: int) -> None:
     """Writes the weights and the libraries' files. A folder with other weights gets only adapters."""
     model: Any = uncompiled(run.model)
-    has_adapters = uses_peft(model)
+    has_adapters, base = uses_peft(model), weight_names.published_base(model)
     with run.workers():
         state = run.backend.state_dict(copies_frozen=False) if has_adapters else None
-        refusal = None
+        writes_weights = not (has_adapters and base is not None and _adapters_suffice(run, base))
         try:
-            run.backend.export(f"{folder}/", max_shard_bytes)
+            if writes_weights:
+                run.backend.export(f"{folder}/", max_shard_bytes)
         except Error as error:
             if not (has_adapters and error.code == "invalid-argument" and run.engine.running):
                 raise
-            refusal = error
+            writes_weights = False
+            run.listener.console.note(f"{folder} holds other weights, so only the adapters were exported")
         if run.leads and has_adapters:
             run.sources.check_adapter_output(folder)
             model.save_pretrained(str(folder), state_dict=state)
-        if run.leads and refusal is None:
-            _write_configurations(model, folder)
-        elif run.leads:
-            run.listener.console.note(f"{folder} holds other weights, so only the adapters were exported")
+        if run.leads and writes_weights and base is not None:
+            _rewrite_as_published(run, folder, max_shard_bytes)
+            _write_configuration(base, folder)
+        if run.leads and (writes_weights or not (folder / "config.json").exists()):
+            _write_generation_settings(model, run.weights.path, folder)
         run.taken_steps = run.position.step
 
 
-def _write_configurations(model: Any, folder: Path) -> None:
-    if is_pretrained(model) and not uses_peft(model):
-        config = copy.deepcopy(model.config)
-        config.architectures = [type(model).__name__]
-        config.dtype = model.dtype
-        (folder / "config.json").unlink(missing_ok=True)  # it may be a link to the base model's
-        config.save_pretrained(folder)
-    if hasattr(getattr(model, "generation_config", None), "to_json_file"):
-        (folder / "generation_config.json").unlink(missing_ok=True)
-        # Its save_pretrained rejects settings that loading only warns about.
-        model.generation_config.to_json_file(folder / "generation_config.json")
+def _adapters_suffice(run: Run, base: torch.nn.Module) -> bool:
+    """Whether the base is as in the files that it came from. Merged adapters do not count as a change."""
+    if run.weights.replaces_base or not (getattr(base, "name_or_path", "") or run.weights.in_files):
+        return False
+    adapters, tensors = weight_names.adapter_names(run.model), named_tensors(run.model)
+    is_merged = any(vars(each).get("merged_adapters") for each in base.modules())
+    changed = run.backend.changed_tensors() & run.model.state_dict().keys() & tensors.keys()
+    return all(
+        weight_names.is_adapter_key(name, adapters) or (is_merged and not tensors[name].requires_grad)
+        for name in changed
+    )
+
+
+def _rewrite_as_published(run: Run, folder: Path, max_shard_bytes: int) -> None:
+    """Replaces shards that have the module's keys with those that ``save_pretrained`` would write."""
+    exported = open_safetensors(str(folder / "model.safetensors.index.json"))
+    published = weight_names.publish(uncompiled(run.model), exported, run.weights.rules)
+    if published == exported:
+        return
+    ready = {
+        key: each
+        for key, each in published.items()
+        if isinstance(each, InSafetensors) and each.values.is_contiguous()
+    }
+    converted = ConvertedFile({key: each for key, each in published.items() if key not in ready})
+    tensors = {key: each.values for key, each in (ready | converted.tensors).items()}
+    export_tensors(tensors, {key: [key] for key in tensors}, f"{folder}/", max_shard_bytes, run.sources.paths)
+
+
+def _write_configuration(base: Any, folder: Path) -> None:
+    config = copy.deepcopy(base.config)
+    config.architectures = [type(base).__name__]
+    config.dtype = base.dtype
+    (folder / "config.json").unlink(missing_ok=True)  # it may be a link to the base model's
+    config.save_pretrained(folder)
+
+
+def _write_generation_settings(model: Any, source: str | None, folder: Path) -> None:
+    """Writes the settings that are beside the weights in ``source``, with the script's changes."""
+    settings: Any = getattr(model, "generation_config", None)
+    if not hasattr(settings, "to_json_file"):
+        return
+    if source is not None and (stored := formats.read_beside(source, _GENERATION_FILE)):
+        defaults, own = type(settings).from_model_config(model.config).to_dict(), settings.to_dict()
+        settings = type(settings).from_dict(stored)
+        vars(settings).update({key: value for key, value in own.items() if value != defaults.get(key)})
+    (folder / _GENERATION_FILE).unlink(missing_ok=True)
+    # Its save_pretrained rejects settings that loading only warns about.
+    settings.to_json_file(folder / _GENERATION_FILE)
+
+
+def explain_missing_weights(model: torch.nn.Module) -> None:
+    """Makes the methods of Transformers that fail on the meta device say what to call instead."""
+    for module in filter(is_pretrained, model.modules()):
+        for method in ("generate",) if uses_peft(module) else ("generate", "save_pretrained"):
+            if hasattr(type(module), method):
+                vars(module).setdefault(method, functools.partial(_call_with_weights, module, method))
+
+
+def _call_with_weights(module: torch.nn.Module, method: str, /, *args: object, **kwargs: object) -> object:
+    if any(each.is_meta for each in module.parameters()):
+        raise invalid(
+            f"{method}() needs the weights, but this model is on the meta device; call "
+            "trainer.export_weights(folder), and load that folder with millrace.load_pretrained"
+        )
+    return getattr(type(module), method)(module, *args, **kwargs)

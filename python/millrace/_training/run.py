@@ -236,7 +236,7 @@ class Run(RunContext):
         """Gives the backend its initial state, or that of the checkpoint."""
         self.saved_steps = self.engine.call(_native.Trainer.steps_done)
         self.was_activated = True
-        self.link.advanced = self.saved_steps > 0 or "init_weights" in self.config.train
+        self.link.advanced = self.saved_steps > 0
         text, tensors = self.engine.native.take_user_state()
         try:
             differences, optimizers = self.state.load(text, tensors, self.position)

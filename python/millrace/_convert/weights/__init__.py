@@ -1,1 +1,5 @@
-"""Reads a model's tensors from the model or from safetensors files, and writes such files."""
+"""Finds a model's tensors in weight files, and writes such files.
+
+``formats`` opens files as ``stored`` tensors. ``weight_names`` matches those to a model, with Transformers'
+``converters``. ``weights`` gives the result to a conversion, and ``unread`` to the model itself.
+"""

@@ -1,56 +1,30 @@
-"""Finds the tensors of a model on the meta device in its weight files."""
+"""The key matcher: says which stored tensors make each tensor of a model, and the reverse for saving."""
 
 import re
-import sys
-import warnings
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from types import SimpleNamespace
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from ... import _torch
 from ..._errors import Error
 from ..ir.graph import torch_name
+from ..module.state import uncompiled, uncompiled_name
+from . import converters
+from .stored import StoredTensor
 
-_PEFT_WRAPPERS = re.compile(
-    r"^base_model\.model\.|(?<=\.)(base_layer|original_module|modules_to_save\.\w+)\."
-)
-_NEW_VALUES = (
-    'give a new module real values before you create the optimizer, with module.to_empty(device="cpu") and '
-    "module.reset_parameters()"
-)
+_PEFT_PREFIX = "base_model.model."
+_PEFT_WRAPPERS = re.compile(r"(?<=\.)(base_layer|original_module|modules_to_save\.[^.]+)\.")
 
 
-def match(model: torch.nn.Module, stored: Mapping[str, Tensor], path: str) -> dict[str, str]:
-    """Maps each name in the state dict whose tensor comes from the files to its key there."""
-    owner = next((module for module in model.modules() if is_pretrained(module)), None)
-    prefix = getattr(owner, "base_model_prefix", "")
-    keys = _renamed(owner, stored)
-    aliases = defaultdict(list)
-    state = model.state_dict(keep_vars=True)
-    for name, tensor in state.items():
-        if isinstance(tensor, Tensor):
-            aliases[id(tensor)].append(name)
-    matched, missing, unused = {}, [], dict.fromkeys(stored)
-    for names in aliases.values():
-        options = ([keys[key] for key in _spellings(name, prefix) if key in keys] for name in names)
-        found = list(dict.fromkeys(option[0] for option in options if option))
-        if not found and state[names[0]].is_meta:
-            missing.append(names[0])
-        elif found and (state[names[0]].is_meta or _is_placeholder_buffer(model, names[0])):
-            _check_fits(names[0], state[names[0]], {key: stored[key] for key in found}, path)
-            matched[names[0]] = found[0]
-        for key in found:
-            unused.pop(key, None)
-    patterns = getattr(owner, "_keys_to_ignore_on_load_unexpected", None) or ()
-    extra = [key for key in unused if not any(re.search(pattern, key) for pattern in patterns)]
-    if missing:
-        others = f" (they have {_listed(extra)}, which the model lacks)" if extra else ""
-        raise _bad_file(f"the files have no values for {_listed(missing)}{others}; {_NEW_VALUES}", path)
-    if extra:
-        warnings.warn(f"{path}: the model has no place for {_listed(extra)}", stacklevel=4)
-    return matched
+class Match(NamedTuple):
+    """``sources`` has the keys of the state dict for which the files have values, of whatever shape."""
+
+    sources: dict[str, StoredTensor]
+    unused: list[str]  # stored tensors for which the model has no place, unless Transformers expects them
+    rules: converters.Rules  # those of Transformers that applied
 
 
 def is_pretrained(module: torch.nn.Module) -> bool:
@@ -63,65 +37,146 @@ def uses_peft(module: torch.nn.Module) -> bool:
     return bool(getattr(module, "peft_config", None)) and hasattr(module, "save_pretrained")
 
 
-def _renamed(owner: torch.nn.Module | None, keys: Iterable[str]) -> dict[str, str]:
-    """Renames the keys as Transformers does on loading, and leaves out those whose values it rewrites."""
-    library = sys.modules.get("transformers.conversion_mapping")
-    if library is None or not isinstance(owner, sys.modules["transformers"].PreTrainedModel):
-        return {key: key for key in keys}
-    rules = library.get_model_conversion_mapping(owner)
-    renamings = [rule for rule in rules if isinstance(rule, library.WeightRenaming)]
-    rewritings = [rule for rule in rules if not isinstance(rule, library.WeightRenaming)]
-    result = {}
-    for key in keys:
-        name = key
-        for rule in renamings:
-            name, _ = rule.rename_source_key(name)
-        if all(rule.rename_source_key(name)[1] is None for rule in rewritings):
-            result[name] = key
-            result.setdefault(key, key)
-    return result
+def adapter_names(model: torch.nn.Module) -> set[str]:
+    return {name for each in model.modules() if uses_peft(each) for name in getattr(each, "peft_config", ())}
 
 
-def _spellings(name: str, prefix: str) -> Iterator[str]:
-    yield name
-    name = _PEFT_WRAPPERS.sub("", name)
-    yield name
-    if prefix:
-        yield name.removeprefix(f"{prefix}.")
-        yield f"{prefix}.{name}"
+def is_adapter_key(key: str, adapters: set[str]) -> bool:
+    """Whether a key of the state dict belongs to an adapter. peft keeps those under the adapter's name."""
+    return not adapters.isdisjoint(key.split("."))
 
 
-def _is_placeholder_buffer(model: torch.nn.Module, name: str) -> bool:
-    """Returns whether the files replace this CPU buffer, as after Accelerate's ``init_empty_weights``."""
-    path, _, leaf = name.rpartition(".")
-    module = model.get_submodule(path)
-    parameters = list(module.parameters())
-    return leaf in _torch.buffers(module) and (not parameters or any(each.is_meta for each in parameters))
+def published_base(model: torch.nn.Module) -> torch.nn.Module | None:
+    """Returns the Transformers model that this is, apart from the wrappers of peft and ``torch.compile``."""
+    model = uncompiled(model)
+    if uses_peft(model) and (unwrap := getattr(type(model), "get_base_model", None)):
+        model = uncompiled(unwrap(model))
+    return model if is_pretrained(model) else None
 
 
-def _check_fits(name: str, tensor: Tensor, found: Mapping[str, Tensor], path: str) -> None:
-    first = next(iter(found.values()))
-    for key, value in found.items():
-        if value.shape != tensor.shape:
-            sizes = f"'{name}' has the shape {list(tensor.shape)}, but '{key}' has {list(value.shape)}"
-            raise _bad_file(f"{sizes} in the files; check the model's configuration, or {_NEW_VALUES}", path)
-        if value.is_floating_point() != tensor.is_floating_point():
-            kinds = f"'{name}' is {torch_name(tensor.dtype)}, but '{key}' is {torch_name(value.dtype)}"
-            raise _bad_file(f"{kinds} in the files; use weights that are not quantized", path)
-        if value is not first and not torch.equal(_start(value), _start(first)):
-            raise _bad_file(
-                f"the model ties {_listed(list(found))}, which differ in the files; untie them", path
-            )
+def tied_keys(model: torch.nn.Module) -> list[tuple[Tensor, list[str]]]:
+    """Returns each tensor of the state dict with all its keys."""
+    state, keys = _tensors_of(model), defaultdict(list)
+    for key, tensor in state.items():
+        keys[id(tensor)].append(key)
+    return [(state[each[0]], each) for each in keys.values()]
 
 
-def _start(tensor: Tensor) -> Tensor:
-    return tensor.reshape(-1)[:1024].double()
+def _tensors_of(model: torch.nn.Module) -> dict[str, Tensor]:
+    return {key: each for key, each in model.state_dict(keep_vars=True).items() if isinstance(each, Tensor)}
 
 
-def _listed(names: list[str], shown: int = 6) -> str:
+def _unwrapped(key: str) -> str:
+    return _PEFT_WRAPPERS.sub("", uncompiled_name(key).removeprefix(_PEFT_PREFIX))
+
+
+class _Base:
+    """The outermost Transformers model inside a module. ``names`` has its own name for each of its keys."""
+
+    def __init__(self, model: torch.nn.Module, state: Mapping[str, Tensor]) -> None:
+        found = ((path, module) for path, module in model.named_modules() if is_pretrained(module))
+        first: tuple[str, torch.nn.Module] = next(found, ("", model))
+        path, self.module = first
+        self.prefix = f"{path}." if path else ""
+        inside = [key for key in state if key.startswith(self.prefix)]
+        self.names = {key: _unwrapped(key.removeprefix(self.prefix)) for key in inside}
+        self.tensors = {name: state[key] for key, name in self.names.items()}
+
+    def load(self, stored: Mapping[str, StoredTensor], rules: converters.Rules | None) -> converters.Loaded:
+        """The files may be those of this model, or those of the module around it."""
+        if not converters.has_rules(self.module):
+            return converters.Loaded({}, {}, [])
+        outer = _unwrapped(self.prefix)
+        own = {key.removeprefix(outer): each for key, each in stored.items() if key.startswith(outer)}
+        return converters.to_module(self.module, self.tensors, own or stored, rules)
+
+    def worth_reporting(self, unused: Sequence[str]) -> list[str]:
+        """Leaves out the keys that Transformers ignores, such as the buffers of its earlier releases."""
+        keys = SimpleNamespace(missing_keys=set(), unexpected_keys=set(unused))
+        if converters.has_rules(self.module):
+            getattr(self.module, "_adjust_missing_and_unexpected_keys", id)(keys)
+        return [key for key in unused if key in keys.unexpected_keys]
+
+
+def match(
+    model: torch.nn.Module,
+    stored: Mapping[str, StoredTensor],
+    rules: converters.Rules | None = None,
+    may_be_state_dict: bool = False,
+) -> Match:
+    """Finds the model's tensors among the stored ones, as Transformers and peft would. It reads none.
+
+    ``rules`` replace the architecture's. With ``may_be_state_dict``, files that have every key of the model
+    are taken as they are, because some rules change a tensor and keep its key.
+    """
+    state, adapters = _tensors_of(model), adapter_names(model)
+    base = _Base(model, state)
+    is_state_dict = may_be_state_dict and all(uncompiled_name(key) in stored for key in state)
+    loaded = converters.Loaded({}, {}, []) if is_state_dict else base.load(stored, rules)
+    taken = {key for each in loaded.sources.values() for key in each.keys}
+    rest = {key: each for key, each in stored.items() if taken.isdisjoint(each.keys)}
+    prefix = getattr(base.module, "base_model_prefix", "")
+
+    def candidates(key: str) -> Iterator[StoredTensor | None]:
+        yield rest.get(key)
+        yield rest.get(uncompiled_name(key))
+        if is_adapter_key(key, adapters):
+            yield rest.get(_saved_by_peft(key, adapters))
+        yield loaded.sources.get(base.names.get(key, ""))
+        name = _unwrapped(key)
+        yield from map(rest.get, (name, name.removeprefix(f"{prefix}."), f"{prefix}.{name}"))
+
+    sources = {key: each for key in state if (each := next(filter(None, candidates(key)), None))}
+    used = {key for each in sources.values() for key in each.keys}
+    unused = [loaded.unexpected.get(key, key) for key, each in stored.items() if used.isdisjoint(each.keys)]
+    return Match(sources, base.worth_reporting(unused), loaded.rules)
+
+
+def _saved_by_peft(key: str, adapters: set[str]) -> str:
+    parts = (part for part in _unwrapped(key).split(".") if part not in adapters)
+    return _PEFT_PREFIX + ".".join(parts)
+
+
+def publish(
+    model: torch.nn.Module, stored: Mapping[str, StoredTensor], rules: converters.Rules | None = None
+) -> dict[str, StoredTensor]:
+    """Turns a stored state dict into what ``save_pretrained`` of the model's ``published_base`` writes."""
+    state, adapters = _tensors_of(model), adapter_names(model)
+    base = _Base(model, state)
+    keys = {name: key for key, name in base.names.items() if not is_adapter_key(key, adapters)}
+    tensors = {name: state[key] for name, key in keys.items()}
+    own = {name: stored[uncompiled_name(key)] for name, key in keys.items()}
+    for copy, original in getattr(base.module, "all_tied_weights_keys", {}).items():
+        if original in own and tensors.get(copy) is tensors[original]:
+            del own[copy]
+    for name in getattr(base.module, "_keys_to_ignore_on_save", None) or ():
+        own.pop(name, None)
+    return (
+        converters.to_published(base.module, tensors, own, rules)
+        if converters.has_rules(base.module)
+        else own
+    )
+
+
+def check_shape(name: str, tensor: Tensor, source: StoredTensor, advice: str) -> None:
+    if source.shape != tensor.shape:
+        sizes = f"'{name}' has the shape {list(tensor.shape)}, but {source.label} has {list(source.shape)}"
+        message = f"{sizes} in the files; check the model's configuration, or {advice}"
+        raise Error(message, code="bad-file", file=source.file)
+
+
+def check_dtype(name: str, tensor: Tensor, source: StoredTensor) -> None:
+    """Raises if a parameter would get integers in place of floating-point values, or the reverse."""
+    if (
+        isinstance(tensor, torch.nn.Parameter)
+        and source.dtype.is_floating_point != tensor.is_floating_point()
+    ):
+        kinds = f"'{name}' is {torch_name(tensor.dtype)}, but {source.label} is {torch_name(source.dtype)}"
+        raise Error(
+            f"{kinds} in the files; use weights that are not quantized", code="bad-file", file=source.file
+        )
+
+
+def listed(names: Sequence[str], shown: int = 6, quote: str = "'") -> str:
     more = f" and {len(names) - shown} more" if len(names) > shown else ""
-    return ", ".join(f"'{name}'" for name in names[:shown]) + more
-
-
-def _bad_file(message: str, path: str) -> Error:
-    return Error(message, code="bad-file", file=path, key="weights")
+    return ", ".join(f"{quote}{name}{quote}" for name in names[:shown]) + more

@@ -1,29 +1,52 @@
 """Where a conversion finds the values of a model's tensors: in the model, or in safetensors files."""
 
 import contextlib
+import functools
 import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
-from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
+from torch.nn.parameter import is_lazy
 
-from ... import _native
-from ..._errors import invalid
+from ... import _native, _torch
+from ..._errors import Error, invalid, warn
 from ..._mapped import InFile, read
 from ..ir.model_format import Manifest
 from ..module import host, stand_ins, state
-from . import meta_buffers, quantization, weight_names
+from . import converters, formats, meta_buffers, quantization, unread, weight_names
+from .stored import ConvertedFile, InSafetensors, StoredTensor
+from .weight_names import listed
 
 _T = TypeVar("_T")
+_NEW_VALUES = (
+    'give a new module real values before you create the optimizer, with module.to_empty(device="cpu") and '
+    "module.reset_parameters()"
+)
 
 
 class Weights:
-    """The source of a conversion's weights. This base class finds them in the model."""
+    """The source of a conversion's weights. This base class finds them in the model.
+
+    ``path`` names the files that they came from, and ``rules`` are those of Transformers that converted them.
+    """
 
     in_files = False
+    path: str | None = None
+    rules: converters.Rules | None = None
+    replaces_base = False  # whether they overwrite more of the model than its adapters
+
+    def _match(self, model: torch.nn.Module, path: str | os.PathLike[str]) -> weight_names.Match:
+        self.path = formats.local_path(
+            path, may_download=any(map(weight_names.is_pretrained, model.modules()))
+        )
+        stored = formats.open_files(self.path, with_adapters=bool(weight_names.adapter_names(model)))
+        is_bare = formats.read_beside(self.path, "config.json") is None
+        found = weight_names.match(model, stored, may_be_state_dict=is_bare)
+        self.rules = found.rules
+        return found
 
     def attached(self, model: torch.nn.Module) -> AbstractContextManager[None]:
         """Puts the model's tensors on the CPU for a while. Its matrices may be ``stand_ins``."""
@@ -48,8 +71,54 @@ class Weights:
         return dict(tensors)
 
 
+class InitialWeights(Weights):
+    """Files that overwrite the values of a model's tensors. Those that do not fit keep their own."""
+
+    def __init__(self, model: torch.nn.Module, path: str) -> None:
+        found, adapters = self._match(model, path), weight_names.adapter_names(model)
+        self._pairs: list[tuple[Any, StoredTensor]] = []
+        kept, loaded = dict[str, str](), list[str]()
+        for tensor, keys in weight_names.tied_keys(model):
+            source = next((found.sources[key] for key in keys if key in found.sources), None)
+            if source is None or not (is_lazy(tensor) or source.shape == tensor.shape):
+                kept[keys[0]] = "not in the file" if source is None else "another shape"
+            else:
+                weight_names.check_dtype(keys[0], tensor, source)
+                self._pairs.append((tensor, source))
+                loaded.append(keys[0])
+        if not loaded:
+            others = listed(found.unused) or "no others"
+            needs = f"{type(model).__name__}, which needs {listed(list(kept))}"
+            message = f"no tensor fits {needs}; the file has {others}"
+            raise Error(message, code="bad-file", file=self.path, key="train.init_weights")
+        # Files with only the base, or only its adapters, are complete.
+        parts = {weight_names.is_adapter_key(key, adapters) for key in loaded}
+        self.replaces_base = False in parts
+        lacking = [
+            f"{key} ({why})"
+            for key, why in kept.items()
+            if weight_names.is_adapter_key(key, adapters) in parts
+        ]
+        self.report = f"{len(loaded)} of {len(loaded) + len(kept)} tensors start from {path}"
+        if lacking or found.unused:
+            new = f"; newly initialized: {listed(lacking, quote='')}" if lacking else ""
+            ignored = f"; ignored in the file: {listed(found.unused, quote='')}" if found.unused else ""
+            warn(f"init_weights: {self.report}{new}{ignored}")
+
+    def load(self) -> None:
+        """Writes the values into the model, one tensor at a time."""
+        while self._pairs:
+            tensor, source = self._pairs.pop()
+            if is_lazy(tensor):
+                tensor.materialize(source.shape)
+            source.copy_to(tensor.detach())
+
+
 class FileWeights(Weights):
-    """Weights in files, for a model on the meta device. Matrices stay mapped; other tensors are read."""
+    """Weights in files, for a model on the meta device. Matrices stay mapped; other tensors are read.
+
+    Matrices that Transformers would stack, split or permute are mapped from a temporary file.
+    """
 
     in_files = True
 
@@ -58,31 +127,36 @@ class FileWeights(Weights):
     ) -> None:
         self._quantize = quantize
         self._formats: dict[str, str] = {}  # the first conversion chooses them for all
-        self.path = str(Path(path).absolute())
         tensors = state.named_tensors(model)
         if not any(tensor.is_meta for tensor in tensors.values()):
             raise invalid(
                 "weights= is for a model on the meta device; build it under `with torch.device('meta')`, "
                 'or use train={"init_weights": ...}'
             )
-        self._stored = _native.map_weights(self.path)
+        needed = _needed_sources(model, self._match(model, path), self.path)
         self._values = meta_buffers.recompute(model)
-        self._keys: dict[str, str] = {}  # of the mapped tensors
+        self._matrices: dict[str, StoredTensor] = {}
         names = {id(tensor): name for name, tensor in tensors.items()}
-        entries = model.state_dict(keep_vars=True)
-        for entry, key in weight_names.match(model, self._stored, self.path).items():
-            tensor = entries[entry]
+        for tensor, source in needed:
             if isinstance(tensor, torch.nn.Parameter) and tensor.dim() > 1 and tensor.numel():
-                self._keys[names[id(tensor)]] = key
+                self._matrices[names[id(tensor)]] = source
             else:
-                self._values[names[id(tensor)]] = read(self._stored[key], tensor.dtype)
+                self._values[names[id(tensor)]] = source.read(tensor.dtype)
+
+    @functools.cached_property
+    def _mapped(self) -> dict[str, InSafetensors]:
+        whole = {
+            n: each for n, each in self._matrices.items() if isinstance(each, InSafetensors) and each.address
+        }
+        if len(whole) == len(self._matrices):
+            return whole
+        self._converted = ConvertedFile({n: each for n, each in self._matrices.items() if n not in whole})
+        return whole | self._converted.tensors
 
     @contextlib.contextmanager
     def attached(self, model: torch.nn.Module) -> Iterator[None]:
         tensors = state.named_tensors(model)
-        blank = {
-            n: stand_ins.for_mapped(self._stored[key], tensors[n].dtype) for n, key in self._keys.items()
-        }
+        blank = {n: stand_ins.for_mapped(each.values, tensors[n].dtype) for n, each in self._mapped.items()}
         try:
             with state.substituted(model, self._values | blank):
                 yield
@@ -90,7 +164,7 @@ class FileWeights(Weights):
             stand_ins.release_files()
 
     def sources(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        return {n: self._stored[self._keys[n]] if n in self._keys else t.data for n, t in tensors.items()}
+        return {n: self._mapped[n].values if n in self._mapped else t.data for n, t in tensors.items()}
 
     def checking(self, work: Callable[[], _T]) -> _T:
         """Keeps no freed pages, because the model may not fit into memory."""
@@ -100,25 +174,69 @@ class FileWeights(Weights):
     def with_formats(self, manifest: Manifest) -> Manifest:
         if self._quantize is None:
             return manifest
-        self._formats = self._formats or quantization.choose_formats(manifest, self._keys, self._quantize)
+        self._formats = self._formats or quantization.choose_formats(manifest, self._matrices, self._quantize)
         return quantization.with_formats(manifest, self._formats)
 
     def portable(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor | InFile]:
-        return {
-            name: InFile(self.path, self._keys[name]) if name in self._keys else tensor
-            for name, tensor in tensors.items()
-        }
+        addresses = {name: each.address for name, each in self._mapped.items()}
+        return {name: addresses.get(name) or tensor for name, tensor in tensors.items()}
 
     def read_all(self, model: torch.nn.Module) -> dict[str, Tensor]:
         """Reads a copy of every value that the model lacks, by name."""
         tensors = state.named_tensors(model)
-        mapped = {name: self._stored[key] for name, key in self._keys.items()}
-        return {name: read(value, tensors[name].dtype) for name, value in (self._values | mapped).items()}
+        matrices = {name: each.read(tensors[name].dtype) for name, each in self._matrices.items()}
+        return {name: read(value, tensors[name].dtype) for name, value in self._values.items()} | matrices
+
+
+def _needed_sources(
+    model: torch.nn.Module, found: weight_names.Match, path: str | None
+) -> list[tuple[Tensor, StoredTensor]]:
+    """Pairs the tensors that have no values of their own with their sources. Raises unless all fit."""
+    needed, missing = [], []
+    for tensor, keys in weight_names.tied_keys(model):
+        sources = list(dict.fromkeys(found.sources[key] for key in keys if key in found.sources))
+        if not sources and tensor.is_meta:
+            missing.append(keys[0])
+        elif sources and (tensor.is_meta or _is_placeholder_buffer(model, keys[0])):
+            for source in sources:
+                weight_names.check_shape(keys[0], tensor, source, _NEW_VALUES)
+                weight_names.check_dtype(keys[0], tensor, source)
+            if any(
+                not torch.equal(_first_elements(each), _first_elements(sources[0])) for each in sources[1:]
+            ):
+                tied = ", ".join(each.label for each in sources)
+                message = f"the model ties {tied}, which differ in the files; untie them"
+                raise Error(message, code="bad-file", file=path, key="weights")
+            needed.append((tensor, sources[0]))
+    if missing:
+        others = f" (they have {listed(found.unused)}, which the model lacks)" if found.unused else ""
+        message = f"the files have no values for {listed(missing)}{others}; {_NEW_VALUES}"
+        raise Error(message, code="bad-file", file=path, key="weights")
+    if found.unused:
+        warn(f"{path}: the model has no place for {listed(found.unused)}")
+    return needed
+
+
+def _is_placeholder_buffer(model: torch.nn.Module, name: str) -> bool:
+    """Returns whether the files replace this CPU buffer, as after Accelerate's ``init_empty_weights``."""
+    path, _, leaf = name.rpartition(".")
+    module = model.get_submodule(path)
+    parameters = list(module.parameters())
+    return leaf in _torch.buffers(module) and (not parameters or any(each.is_meta for each in parameters))
+
+
+def _first_elements(source: StoredTensor) -> Tensor:
+    values = source.values if isinstance(source, InSafetensors) else source.read(source.dtype)
+    return values.reshape(-1)[:1024].double()
 
 
 def open_weights(
-    model: torch.nn.Module, path: str | os.PathLike[str] | None, quantize: str | None = None
+    model: torch.nn.Module,
+    path: str | os.PathLike[str] | None,
+    quantize: str | None = None,
+    initial: str | None = None,
 ) -> Weights:
+    """Returns the source for the arguments ``weights`` and ``quantize``, and the key ``init_weights``."""
     if quantize is not None and quantize not in quantization.FORMATS:
         raise invalid(f'expected "int8", "nf4" or None, found {quantize!r}', "quantize")
     if quantize is not None and path is None:
@@ -127,8 +245,15 @@ def open_weights(
             "and pass its safetensors files as weights=",
             "quantize",
         )
-    if path is None or not isinstance(model, torch.nn.Module):
+    if not isinstance(model, torch.nn.Module):
         return Weights()
+    unread.convert_all(model)
+    if initial and path is not None:
+        raise invalid('weights= supplies the initial weights; leave out train["init_weights"]')
+    if initial and any(each.is_meta for each in model.parameters()):
+        raise invalid("a model on the meta device takes its files as weights=", "train.init_weights")
+    if path is None:
+        return InitialWeights(model, initial) if initial else Weights()
     if not isinstance(path, str | os.PathLike):
         raise invalid(f"weights must be the path of a file or folder, not a {type(path).__name__}")
     return FileWeights(model, path, quantize)

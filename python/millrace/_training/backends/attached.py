@@ -152,6 +152,9 @@ class AttachedBackend(Backend):
             return copy_of_module(self._model, self._run.weights)
         return state.uncompiled(self._model).state_dict()
 
+    def changed_tensors(self) -> set[str]:
+        return self.weights.changed()
+
     def export(self, path: str, max_shard_bytes: int) -> None:
         self.weights.export(path, max_shard_bytes, self._run.sources.paths)
 

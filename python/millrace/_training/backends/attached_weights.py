@@ -30,6 +30,68 @@ def copy_of_module(model: torch.nn.Module, weights: Weights) -> dict[str, Tensor
     return state
 
 
+def export_tensors(
+    tensors: dict[str, Tensor],
+    keys: Mapping[str, list[str]],
+    path: str,
+    max_shard_bytes: int,
+    sources: list[str],
+) -> None:
+    """Writes each tensor under its ``keys``, as the workers' export does. It replaces none of ``sources``."""
+    model = _native.Model(json.dumps(_manifest("weights", tensors, keys)), tensors)
+    model.export_weights(path, max_shard_bytes, sources)
+
+
+def _manifest(
+    model_name: str,
+    tensors: Mapping[str, Tensor],
+    keys: Mapping[str, list[str]],
+    in_checkpoints: Collection[str] = (),
+) -> dict[str, object]:
+    """Lists the tensors in the format of a model folder, which needs one layer. It accepts no batch."""
+    empty: GraphEntry = {"nodes": [], "outputs": []}
+    refusal = {
+        "holds": ["lt", "N", 0],
+        "text": "a model that converts whole; this folder holds only weights",
+    }
+    return {
+        "artifact": "model",
+        "version": 1,
+        "name": model_name,
+        "dtype": "float32",
+        "purpose": "train",
+        "inputs": [{"name": "input", "dtype": "float32", "shape": ["B"]}],
+        "example": {"B": 1},
+        "guards": [refusal],
+        "tensors": [
+            {
+                "name": name,
+                "kind": "buffer" if name in in_checkpoints else "constant",
+                "dtype": torch_name(tensor.dtype),
+                "shape": list(tensor.shape),
+                "state_names": keys.get(name, []),
+            }
+            for name, tensor in tensors.items()
+        ],
+        "whole_batch": "",
+        "statistics": empty,
+        "layers": [
+            {
+                "name": "python",
+                "parameters": [],
+                "buffers": list(in_checkpoints),
+                "outputs": [{"dtype": "float32", "shape": [], "gradient": False}],
+                "forward": {
+                    "nodes": [{"op": "aten::sum", "args": [{"value": "input.0"}], "outputs": ["loss"]}],
+                    "outputs": ["loss", *(f"tensor.{name}" for name in in_checkpoints)],
+                },
+                "input_gradient": empty,
+                "weight_gradient": empty,
+            }
+        ],
+    }
+
+
 class AttachedWeights:
     def __init__(self, model: torch.nn.Module, optimizer: OptimizerReader) -> None:
         self._model, self._optimizer = model, optimizer
@@ -89,15 +151,20 @@ class AttachedWeights:
             if name in values and values[name].shape == master.shape:
                 master.copy_(values[name])
 
-    def for_checkpoint(self) -> dict[str, Tensor]:
-        """Returns the tensors that this run has changed, which a restarted script would not have."""
+    def changed(self) -> set[str]:
+        """Returns the names of the tensors that this run trains or has written."""
         tensors, unchanged = self._tensors(), self._unchanged.tensors
         self._changing.update(self._unchanged.take(unchanged))
         kept = unchanged.keys() | self._model.state_dict().keys()  # a new non-persistent buffer is a cache
         self._changing.update(
             name for name in kept & tensors.keys() if unchanged.get(name) is not tensors[name]
         )
-        self._saved = Writes({name: tensor for name, tensor in tensors.items() if name in self._changing})
+        return self._changing
+
+    def for_checkpoint(self) -> dict[str, Tensor]:
+        """Returns the tensors that this run has changed, which a restarted script would not have."""
+        tensors, changed = self._tensors(), self.changed()
+        self._saved = Writes({name: tensor for name, tensor in tensors.items() if name in changed})
         self._masters.follow_edits()
         return {name: self._masters.values.get(name, each) for name, each in self._saved.tensors.items()}
 
@@ -106,15 +173,13 @@ class AttachedWeights:
         return self._saved is not None and bool(self._saved.take(self._saved.tensors))
 
     def export(self, path: str, max_shard_bytes: int, sources: list[str]) -> None:
-        tensors = self._tensors()
-        _native.Model(json.dumps(self._manifest(tensors)), tensors).export_weights(
-            path, max_shard_bytes, sources
-        )
+        export_tensors(self._tensors(), self._keys(), path, max_shard_bytes, sources)
 
     def write(self, run_dir: Path) -> None:
         """After a checkpoint: writes a model folder with which ``millrace export`` reads it."""
         tensors = self._tensors() | self._masters.values
-        manifest = self._manifest(tensors, sorted(self._changing & tensors.keys()))
+        name = type(uncompiled(self._model)).__name__
+        manifest = _manifest(name, tensors, self._keys(), sorted(self._changing & tensors.keys()))
         if manifest != self._folder:
             folder: Any = SimpleNamespace(
                 manifest=manifest, tensors={n: t.data.cpu() for n, t in tensors.items()}
@@ -122,52 +187,8 @@ class AttachedWeights:
             write_folder(run_dir / "model", folder)
             self._folder = manifest
 
-    def _manifest(
-        self, tensors: Mapping[str, Tensor], in_checkpoints: Collection[str] = ()
-    ) -> dict[str, object]:
-        """Lists the tensors in the format of a model folder, which needs one layer. It accepts no batch."""
-        keys = state_names(self._model, named_tensors(self._model))
-        empty: GraphEntry = {"nodes": [], "outputs": []}
-        refusal = {
-            "holds": ["lt", "N", 0],
-            "text": "a model that converts whole; this folder holds only weights",
-        }
-        return {
-            "artifact": "model",
-            "version": 1,
-            "name": type(uncompiled(self._model)).__name__,
-            "dtype": "float32",
-            "purpose": "train",
-            "inputs": [{"name": "input", "dtype": "float32", "shape": ["B"]}],
-            "example": {"B": 1},
-            "guards": [refusal],
-            "tensors": [
-                {
-                    "name": name,
-                    "kind": "buffer" if name in in_checkpoints else "constant",
-                    "dtype": torch_name(tensor.dtype),
-                    "shape": list(tensor.shape),
-                    "state_names": keys.get(name, []),
-                }
-                for name, tensor in tensors.items()
-            ],
-            "whole_batch": "",
-            "statistics": empty,
-            "layers": [
-                {
-                    "name": "python",
-                    "parameters": [],
-                    "buffers": list(in_checkpoints),
-                    "outputs": [{"dtype": "float32", "shape": [], "gradient": False}],
-                    "forward": {
-                        "nodes": [{"op": "aten::sum", "args": [{"value": "input.0"}], "outputs": ["loss"]}],
-                        "outputs": ["loss", *(f"tensor.{name}" for name in in_checkpoints)],
-                    },
-                    "input_gradient": empty,
-                    "weight_gradient": empty,
-                }
-            ],
-        }
+    def _keys(self) -> dict[str, list[str]]:
+        return state_names(self._model, named_tensors(self._model))
 
     def _adopt(self) -> None:
         self._optimizer.adopt({name for group in self._optimizer.find_parameters() for name in group})

@@ -171,6 +171,9 @@ class ConvertedBackend(Backend):
                     state[key] = training.tensors[entry["name"]]
         return state
 
+    def changed_tensors(self) -> set[str]:
+        return {*changing_tensors(self.graphs.training.manifest), *self._run.link.modified_frozen()}
+
     def export(self, path: str, max_shard_bytes: int) -> None:
         self._run.engine.call(_native.Trainer.export_weights, path, max_shard_bytes, self._run.sources.paths)
 

@@ -1,0 +1,153 @@
+"""Tensors in weight files, which are described at once and read one at a time."""
+
+import abc
+import functools
+import mmap
+import os
+import weakref
+import zipfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from ... import _mapped, _native
+from ..._errors import Error, warn
+from . import weight_file
+
+_MAP_NORESERVE = 0x4000  # without it, Linux refuses a writable mapping that is larger than its memory
+
+
+class StoredTensor(abc.ABC):
+    """Values that the tensors ``keys`` of weight files make. ``file`` holds the first of them."""
+
+    def __init__(self, file: str, keys: Sequence[str], shape: Sequence[int], dtype: torch.dtype) -> None:
+        self.file, self.keys, self.shape, self.dtype = file, tuple(keys), torch.Size(shape), dtype
+
+    @property
+    def label(self) -> str:
+        """Its name in messages."""
+        others = f" with {len(self.keys) - 1} more" if len(self.keys) > 1 else ""
+        return f"'{self.keys[0]}'{others}"
+
+    @abc.abstractmethod
+    def copy_to(self, destination: Tensor) -> None:
+        """Writes the values into a tensor of this shape, in that tensor's dtype."""
+
+    def read(self, dtype: torch.dtype) -> Tensor:
+        """Returns the values in new memory."""
+        values = torch.empty(self.shape, dtype=dtype, device="cpu")
+        self.copy_to(values)
+        return values
+
+    def as_weight(self, dtype: torch.dtype) -> Tensor | None:
+        """Returns a tensor that a model can hold, or None if that takes reading and converting the values."""
+        return None
+
+    def viewed_as(self, view: Tensor) -> "StoredTensor | None":
+        """Returns the part that ``view`` selects from a contiguous tensor, if it can be read alone."""
+        return None
+
+    def placeholder(self) -> Tensor:
+        return torch.empty(self.shape, dtype=self.dtype, device="meta")
+
+
+class _PrivateMapping:
+    """A writable mapping of a file, made on first use. Writes do not reach the file."""
+
+    def __init__(self, file: str) -> None:
+        self.file = file
+
+    @functools.cached_property
+    def memory(self) -> mmap.mmap:
+        with Path(self.file).open("rb") as stream:
+            return mmap.mmap(stream.fileno(), 0, flags=mmap.MAP_PRIVATE | _MAP_NORESERVE)
+
+
+class InSafetensors(StoredTensor):
+    """A tensor of a safetensors file, or a view of one. ``values`` is read-only, from ``map_weights``.
+
+    ``address`` lets another process map a whole tensor, and is None for a view.
+    """
+
+    def __init__(
+        self, key: str, values: Tensor, mapping: _PrivateMapping, offset: int, address: _mapped.InFile | None
+    ) -> None:
+        super().__init__(mapping.file, [key], values.shape, values.dtype)
+        self.values, self.address, self._mapping, self._offset = values, address, mapping, offset
+
+    def copy_to(self, destination: Tensor) -> None:
+        _native.copy_initial(destination, self.values)
+
+    def as_weight(self, dtype: torch.dtype) -> Tensor | None:
+        count = self.values.numel()
+        if (
+            dtype != self.dtype
+            or self._offset % dtype.itemsize
+            or not (count and self.values.is_contiguous())
+        ):
+            return None
+        flat = torch.frombuffer(self._mapping.memory, dtype=dtype, count=count, offset=self._offset)
+        return flat.view(self.shape).data
+
+    def viewed_as(self, view: Tensor) -> StoredTensor | None:
+        if self.address is None:
+            return None
+        skipped = int(view.storage_offset())
+        values = self.values.as_strided(view.shape, view.stride(), skipped)
+        offset = self._offset + skipped * self.dtype.itemsize
+        return InSafetensors(self.keys[0], values, self._mapping, offset, None)
+
+
+class _InPickle(StoredTensor):
+    def __init__(self, file: str, key: str, values: Tensor) -> None:
+        super().__init__(file, [key], values.shape, values.dtype)
+        self._values = values
+
+    def copy_to(self, destination: Tensor) -> None:
+        destination.copy_(self._values)
+
+    def as_weight(self, dtype: torch.dtype) -> Tensor | None:
+        return self._values if dtype == self.dtype else None
+
+
+def open_safetensors(path: str) -> dict[str, InSafetensors]:
+    """Opens a safetensors file, an index of shards, or a folder with either."""
+    tensors = _native.map_weights(path)
+    mapping_of = functools.cache(_PrivateMapping)
+    is_one_file = Path(path).is_file() and not path.endswith(".json")  # whose name may be that of a link
+    places = _mapped.places_in_files([each.const_data_ptr() for each in tensors.values()])
+    stored = {}
+    for (key, values), place in zip(tensors.items(), places, strict=True):
+        file, offset = place or (path, 0)  # an empty tensor is in no file
+        mapping = mapping_of(path if is_one_file else file)
+        stored[key] = InSafetensors(key, values, mapping, offset, _mapped.InFile(path, key))
+    return stored
+
+
+def open_pickle(file: str) -> dict[str, StoredTensor]:
+    """Opens a state dict from ``torch.save``. It runs no code from the file."""
+    try:
+        can_map = zipfile.is_zipfile(file)
+        state = dict(torch.load(file, map_location="cpu", weights_only=True, mmap=can_map))
+    except Exception as error:
+        raise Error(f"cannot read the weights: {error}", code="bad-file", file=file) from error
+    if not can_map:
+        warn(f"{file} is read into memory, because files from before PyTorch 1.6 cannot be mapped")
+    return {key: _InPickle(file, key, each) for key, each in state.items() if isinstance(each, Tensor)}
+
+
+class ConvertedFile:
+    """A temporary safetensors file with these tensors, which are read and written one at a time.
+
+    Other processes can map it while this object exists.
+    """
+
+    def __init__(self, tensors: Mapping[str, StoredTensor]) -> None:
+        entries = {name: (each.placeholder(), each.dtype) for name, each in tensors.items()}
+        with _mapped.temporary_file(1 + sum(each.nbytes for each, _ in entries.values())) as path:
+            weight_file.write(path, entries, lambda name: tensors[name].read(tensors[name].dtype))
+            descriptor = os.open(path, os.O_RDONLY)
+        weakref.finalize(self, os.close, descriptor)
+        self.tensors = open_safetensors(str(_mapped.path_of_descriptor(descriptor)))

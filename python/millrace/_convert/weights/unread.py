@@ -1,0 +1,162 @@
+"""Weights whose stored form differs from the model's, and which are converted when they are first used.
+
+Conversion writes one weight into a temporary file and maps it. The weight then becomes an ordinary tensor,
+and stays the same Python object.
+"""
+
+import contextlib
+import copy
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from ... import _mapped, _torch
+from .stored import StoredTensor
+
+# The methods that need no values. Properties need none either, except those that return a view.
+_METADATA = {
+    *("__len__", "_has_compatible_shallow_copy_type", "dim", "element_size", "get_device", "is_complex"),
+    *("is_conj", "is_contiguous", "is_floating_point", "is_inference", "is_neg", "ndimension", "nelement"),
+    *("numel", "requires_grad_", "size", "storage_offset", "stride"),
+}
+_CPU = torch.device("cpu")
+_VIEW_PROPERTIES = {"H", "T", "data", "imag", "mH", "mT", "real"}
+_CASTS = {"bfloat16", "cpu", "double", "float", "half", "to"}
+
+
+@contextlib.contextmanager
+def _unobserved() -> Iterator[None]:
+    with _torch.DisableTorchFunction(), _torch.disable_current_modes(), torch.inference_mode(False):
+        yield
+
+
+class _Values:
+    """The memory that a weight and its aliases share, once it is converted."""
+
+    def __init__(self, source: StoredTensor, dtype: torch.dtype) -> None:
+        self.source, self.dtype = source, dtype
+        self.converted: Tensor | None = None
+        self.lock = threading.RLock()
+
+    def get(self) -> Tensor:
+        with self.lock, _unobserved():
+            if self.converted is None:
+                self.converted = _mapped.filled_in_file(self.source.shape, self.dtype, self.source.copy_to)
+            return self.converted
+
+
+class UnreadTensor(Tensor):
+    """A CPU tensor without memory. Any function that needs its values turns it into an ordinary one."""
+
+    unread: _Values
+
+    @classmethod
+    def of(cls, source: StoredTensor, dtype: torch.dtype) -> "UnreadTensor":
+        return cls._sharing(_Values(source, dtype))
+
+    @classmethod
+    def _sharing(cls, values: _Values) -> "UnreadTensor":
+        with _unobserved():
+            tensor = _torch.make_wrapper_subclass(cls, values.source.shape, dtype=values.dtype, device=_CPU)
+        tensor.unread = values
+        return tensor
+
+    @classmethod
+    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name, kwargs = getattr(func, "__name__", ""), kwargs or {}
+        own = args[0] if args and isinstance(args[0], cls) else None
+        field = func.__self__.__name__ if name in ("__get__", "__set__") else None
+        if own is not None and name == "detach":
+            return cls._sharing(own.unread)
+        if own is not None and _changes_nothing(own, name, args[1:], kwargs):
+            return own
+        if own is not None and (name, field) == ("__set__", "data"):
+            if args[1] is not own:
+                _become(own, _values_of(args[1]))
+            return None
+        if name not in _METADATA and (field is None or field in _VIEW_PROPERTIES):
+            for each in _torch.tree_leaves((args, kwargs)):
+                _convert(each)
+        if any(isinstance(each, cls) for each in _torch.tree_leaves((args, kwargs))):
+            with _torch.DisableTorchFunction():
+                return func(*args, **kwargs)
+        return func(*args, **kwargs)
+
+    @classmethod
+    def __torch_dispatch__(  # type: ignore[override]
+        cls, func: Any, types: Sequence[type], args: Any = (), kwargs: Mapping[str, object] | None = None
+    ) -> object:
+        """Serves C++ callers, and a weight that could not be replaced because a graph refers to it."""
+        args, kwargs = _torch.tree_map_only(cls, _values_of, (args, kwargs or {}))
+        return func(*args, **kwargs)
+
+    def __deepcopy__(self, memo: dict[Any, Any]) -> Tensor:
+        if self.unread.converted is None:
+            result: Tensor = self.of(self.unread.source, self.dtype)
+        else:
+            result = self.unread.get().clone()
+        memo[id(self)] = result = _like(self, result)
+        vars(result).update(copy.deepcopy(_attributes(self), memo))
+        return result
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        plain = _like(self, self.unread.get().detach())
+        vars(plain).update(_attributes(self))
+        return plain.__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
+
+
+def _changes_nothing(tensor: Tensor, method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Whether a call such as ``to("cpu")`` returns the tensor itself."""
+    if method not in _CASTS or "memory_format" in kwargs or any(isinstance(each, Tensor) for each in args):
+        return False
+    probe = torch.empty(0, dtype=tensor.dtype, device="cpu")
+    return getattr(probe, method)(*args, **kwargs) is probe
+
+
+def _values_of(tensor: Tensor) -> Tensor:
+    return tensor.unread.get() if isinstance(tensor, UnreadTensor) else tensor
+
+
+def _like(tensor: Tensor, values: Tensor) -> Tensor:
+    if isinstance(tensor, torch.nn.Parameter):
+        return torch.nn.Parameter(values, tensor.requires_grad)
+    return values.requires_grad_(tensor.requires_grad)
+
+
+def _attributes(tensor: Tensor) -> dict[str, object]:
+    return {name: each for name, each in vars(tensor).items() if name not in ("unread", _torch.IS_PARAMETER)}
+
+
+def _convert(tensor: object) -> None:
+    if isinstance(tensor, UnreadTensor) and (values := vars(tensor).get("unread")):
+        with values.lock, _unobserved():
+            is_in_graph = tensor.requires_grad and _torch.use_count(tensor) > 1  # as in a custom Function
+            if isinstance(tensor, UnreadTensor) and not is_in_graph:  # another thread may have been first
+                _become(tensor, values.get())
+
+
+def _become(tensor: UnreadTensor, values: Tensor) -> None:
+    """Makes the tensor an ordinary alias of ``values``. What C++ still holds of it stays an unread one."""
+    with _unobserved():
+        new, attributes, gradient = _like(tensor, values.detach()), _attributes(tensor), tensor.grad
+        _torch.swap_tensor_impl(tensor, new)
+        tensor.__class__, new.__class__ = type(new), UnreadTensor  # type: ignore[assignment]
+        tensor.__dict__, new.__dict__ = attributes, vars(tensor)
+        if gradient is not None:
+            tensor.grad = gradient
+
+
+def convert_all(model: torch.nn.Module) -> None:
+    """Makes the model's unread weights ordinary ones, for code that reads their memory directly."""
+    for parameter in model.parameters():
+        _convert(parameter)
+
+
+def read_once(tensor: Tensor) -> Tensor:
+    """Returns a weight's values. Those of an unread one are in new memory, and are written to no file."""
+    if isinstance(tensor, UnreadTensor) and tensor.unread.converted is None:
+        return tensor.unread.source.read(tensor.unread.dtype)
+    return _values_of(tensor).detach()
