@@ -46,10 +46,11 @@ void LaunchedWorld::join() {
 }
 
 std::optional<SharedCheckpoint> LaunchedWorld::find_checkpoint(const std::string& run_dir,
-                                                         const std::string& resume) {
+                                                               const std::string& resume) {
   return or_abort([&]() -> std::optional<SharedCheckpoint> {
     World& world = *membership_->world();
-    const auto [own_path, note] = internal::agree_on_checkpoint(world, run_dir, resume);
+    const auto [own_path, note] =
+        internal::agree_on_checkpoint(world, run_dir, resume, place_.attempt.restarts > 0);
     const std::string manifest = millrace::broadcast(
         world, world.leads() && !own_path.empty() ? read_file(own_path + "/" + kManifestFile) : "",
         kPatienceS);

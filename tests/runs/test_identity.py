@@ -99,6 +99,15 @@ def test_hosts_with_rows_in_another_order_train_the_same_and_other_labels_are_re
         assert "labels.csv" in output
 
 
+def test_a_run_resumes_when_another_host_becomes_process_0():
+    for epochs, folders in enumerate(["ab", "ba", "ab"], 1):
+        words = [*TWO_STAGES, f"train.epochs={epochs}", "--run-dir", "run", "--resume", "auto"]
+        first, _ = (finish(process) for process in start_hosts(folders, *words))
+        assert ("had the newest checkpoint" in first) == (epochs > 1), first
+    train(*TWO_STAGES, "train.epochs=3", "--run-dir", "alone")
+    assert weights("a/run") == weights("alone")
+
+
 def test_hosts_with_other_plan_files_are_rejected():
     for folder, stages in (("a", 1), ("b", 2)):
         train("parallel.workers=2", f"parallel.stages={stages}", "--run-dir", folder)

@@ -100,28 +100,33 @@ void check_damaged_are_older(const std::vector<FoundCheckpoint>& all,
   }
 }
 
-void check_one_run(const std::vector<FoundCheckpoint>& all, const FoundCheckpoint& newest) {
+void check_others_are_older(const std::vector<FoundCheckpoint>& all, const FoundCheckpoint& newest,
+                            bool repeats) {
   for (const FoundCheckpoint& each : all) {
+    if (!each.is_readable() || each.manifest == newest.manifest) {
+      continue;
+    }
     // A path that names one checkpoint must mean the same on every host.
     const bool is_named = each.path == each.where || newest.path == newest.where;
-    if (!each.is_readable() || each.manifest == newest.manifest ||
-        (!is_named && is_state_of_run(each, newest))) {
+    const bool is_older = is_state_of_run(each, newest);
+    if (is_older && repeats && !is_named) {
       continue;
     }
     const auto& [first, second] =
         each.process < newest.process ? std::tie(each, newest) : std::tie(newest, each);
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("{} finds another checkpoint than {}: {} instead of {}, and neither "
-                            "continues the other. Remove the one that you do not want to resume",
-                            second.holder(), first.holder(), second.described(),
-                            first.described()));
+                fmt::format("{} finds another checkpoint than {}: {} instead of {}{}",
+                            second.holder(), first.holder(), second.described(), first.described(),
+                            is_older ? ". Remove the older one, or use --resume auto"
+                                     : ", and neither continues the other. Remove the one that you "
+                                       "do not want to resume"));
   }
 }
 
 }  // namespace
 
 AgreedCheckpoint agree_on_checkpoint(World& world, const std::string& run_dir,
-                                     const std::string& resume) {
+                                     const std::string& resume, bool is_restart) {
   const std::string where = resume == "auto" && !run_dir.empty() ? run_dir : resume;
   const std::vector<FoundCheckpoint> all =
       gather_found(world, look_for_checkpoint(world.process(), where));
@@ -141,7 +146,8 @@ AgreedCheckpoint agree_on_checkpoint(World& world, const std::string& run_dir,
                             "give every process the same resume, such as \"auto\"",
                             newest->holder(), newest->described()));
   }
-  check_one_run(all, *newest);
+  check_others_are_older(all, *newest,
+                         broadcast(world, resume == "auto" || is_restart, kPatienceS));
   AgreedCheckpoint agreed{.own_path = own.manifest == newest->manifest ? own.path : ""};
   if (newest != &first) {
     const std::string copy = copy_checkpoint_to_process_0(world, newest->process, where, own.path);

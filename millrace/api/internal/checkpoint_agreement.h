@@ -17,9 +17,10 @@ struct AgreedCheckpoint {
 };
 
 // Collective. `run_dir` and `resume` are this process's TrainerOptions. All throw
-// Error(kInvalidArgument) if two checkpoints belong to different runs, or if only other processes
-// than 0 resume, and kBadFile if a checkpoint that may be the newest cannot be read.
+// Error(kInvalidArgument) if two checkpoints differ, unless they are of one run and the command
+// repeats: with resume = "auto", or in a restart. They also do if only other processes than 0
+// resume, and throw kBadFile if a checkpoint that may be the newest cannot be read.
 AgreedCheckpoint agree_on_checkpoint(World& world, const std::string& run_dir,
-                                     const std::string& resume);
+                                     const std::string& resume, bool is_restart);
 
 }  // namespace millrace::internal

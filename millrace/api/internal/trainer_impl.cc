@@ -385,8 +385,8 @@ void Trainer::Impl::agree_on_resume() {
   if (membership_.world() == nullptr || shares_files(place_)) {
     return;
   }
-  const internal::AgreedCheckpoint agreed =
-      internal::agree_on_checkpoint(*membership_.world(), options_.run_dir, options_.resume);
+  const internal::AgreedCheckpoint agreed = internal::agree_on_checkpoint(
+      *membership_.world(), options_.run_dir, options_.resume, place_.attempt.restarts > 0);
   resume_path_ = agreed.own_path;
   if (!agreed.note.empty()) {
     callback_.on_note(agreed.note);
