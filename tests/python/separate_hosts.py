@@ -17,7 +17,17 @@ import torch
 from safetensors.torch import save_file
 from torch import nn
 from torch.nn import functional as F
-from training import TiedModel, assert_same_weights, mlp, on_meta, points, sgd, token_loss, train_eagerly
+from training import (
+    TOKEN_BATCHES,
+    TiedModel,
+    assert_same_weights,
+    mlp,
+    on_meta,
+    points,
+    sgd,
+    token_loss,
+    train_eagerly,
+)
 
 import millrace
 from millrace._training.state import resume
@@ -108,9 +118,9 @@ def hosts_change_places():
     continue_loop(0, 2, train={"seed": 5})
     continue_loop(2, 3)  # the seed is the checkpoint's, also on hosts without it
     move_to("places", 1)  # the last process has the checkpoint
-    continue_loop(3, 5)
+    continue_loop(3, 5, resume="run")
     move_to("places")  # process 0 has an older one than process 1
-    continue_loop(5, 6, resume="run", live=True)
+    continue_loop(5, 6, live=True)
     continue_loop(6, 6)  # with nothing left to do, every process still gets the weights
     if RANK == 0:
         events = map(json.loads, Path("run/metrics.jsonl").read_text().splitlines())
@@ -184,6 +194,22 @@ def tied_ends_resume_and_shard():
         plan, _ = train_tied({"cluster": "slow.toml", "stages": SIZE}, first, **AUTO)
         assert plan.schedule == "1f1b-placed"
     train_tied({"stages": 2, "replicas": SIZE, "microbatches": 1, "shard": "zero-1"})
+
+
+def tied_ends_stay_together_after_a_loss():
+    move_to("tied-loss")
+    Path("slow.toml").write_text(SLOW_CLUSTER)
+    model, expected = TiedModel(16, 8192), TiedModel(16, 8192)
+    with trainer_of(
+        model, STAGES | {"cluster": "slow.toml", "chain_replication_steps": 2}, token_loss
+    ) as trainer:
+        for step, batch in enumerate(TOKEN_BATCHES):
+            if (step, RANK) == (3, 1):
+                os._exit(0)
+            trainer.step(batch)
+        assert [stage["ranks"] for stage in trainer.plan(batch).stages] == [[0], [1], [0]]
+    train_eagerly(expected, sgd(expected), token_loss, TOKEN_BATCHES)
+    assert_same_weights(model, expected)
 
 
 def fit_moves_with_its_best_checkpoint():

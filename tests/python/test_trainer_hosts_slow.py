@@ -20,6 +20,7 @@ def test_weights_memory_and_secrets():
         cases.initial_state,
         cases.tied_ends,
         cases.tied_ends_resume_and_shard,
+        cases.tied_ends_stay_together_after_a_loss,
         cases.periodic_checkpoints_gather_nothing,
         cases.parallelize_needs_the_secret,
     )

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "millrace/planner/layer_placement.h"
@@ -15,9 +16,11 @@ constexpr int kMostPlacedWorkers = 16;  // place_layers() simulates moves betwee
 constexpr double kLeastGainOfTiedEnds = 0.02;
 
 int first_rank_with(const Plan& plan, const std::string& layer) {
-  return std::ranges::find_if(plan.stages, [&layer](const PlanStage& stage) {
-           return std::ranges::count(stage.layers, layer) > 0;
-         })->ranks.front();
+  return std::ranges::find_if(plan.stages,
+                              [&layer](const PlanStage& stage) {
+                                return std::ranges::count(stage.layers, layer) > 0;
+                              })
+      ->ranks.front();
 }
 
 double seconds_between_processes(const PlanRequest& request, const World& world, int from, int to,
@@ -29,10 +32,31 @@ double seconds_between_processes(const PlanRequest& request, const World& world,
 
 bool allows_one_pipeline(const PlanRequest& request) {
   return request.workers <= kMostPlacedWorkers &&
-         request.workers == request.cluster.num_devices() &&
          request.stages.value_or(request.workers) == request.workers &&
          std::ranges::all_of(request.replicas, [](int count) { return count == 1; }) &&
          (request.replicas.size() <= 1 || std::ssize(request.replicas) == request.workers);
+}
+
+// A cluster file may list more devices than the run has, and so does the cluster after a loss.
+Cluster first_devices(const Cluster& cluster, int count) {
+  if (count == cluster.num_devices()) {
+    return cluster;
+  }
+  Cluster first = cluster;
+  first.levels = {cluster.level_between(0, count - 1)};
+  first.levels.front().size = count;
+  first.links.clear();
+  first.relative_speed.clear();
+  std::vector<double> memory;
+  for (int a = 0; a < count; ++a) {
+    first.relative_speed.push_back(cluster.speed_of(a));
+    memory.push_back(cluster.memory_of(a));
+    for (int b = 0; b < a; ++b) {
+      first.links.push_back({b, a, cluster.bandwidth_between(b, a), cluster.latency_between(b, a)});
+    }
+  }
+  first.set_memory(std::move(memory));
+  return first;
 }
 
 Simulation simulate_request(const Plan& plan, const PlanRequest& request) {
@@ -71,9 +95,10 @@ std::optional<Plan> plan_with_tied_ends_together(const Plan& plan, const PlanReq
   if (between < request.workers - 1 || saved_s < kLeastGainOfTiedEnds * step_s) {
     return std::nullopt;
   }
+  const Cluster devices = first_devices(request.cluster, request.workers);
   const Plan placed =
       place_layers({.profile = request.profile,
-                    .cluster = request.cluster,
+                    .cluster = devices,
                     .batch = request.profile.samples_per_microbatch,
                     .schedule = kPlacedOneFOneB,
                     .microbatches = request.microbatches,
