@@ -83,19 +83,24 @@ TEST(CompactKernels, ProductsHaveTheBitsOfTheDecodedMatrix) {
                           part(index);
                         }
                       }};
-  for (uint64_t trial = 0; trial < 48; ++trial) {
+  for (uint64_t trial = 0; trial < 60; ++trial) {
     SCOPED_TRACE(trial);
     Draws draws(trial);
     const ProductSize size{draws.between(1, 50), draws.between(1, 200), draws.between(1, 700)};
-    const auto format = static_cast<CompactFormat>(trial % 4);
+    const auto format = static_cast<CompactFormat>(trial % 10);
+    const int64_t block = trial % 20 < 10 ? 64 : draws.between(1, 40);
     const bool transposed = draws.flag();
     const int64_t rows = transposed ? size.columns : size.depth;
     const int64_t count = transposed ? size.depth : size.columns;
-    std::vector<uint8_t> bytes(rows * compact_bytes(format, count));
+    const int64_t row_bytes = compact_bytes(format, count, block);
+    std::vector<uint8_t> bytes(rows * row_bytes);
     for (std::size_t i = 0; i < bytes.size(); ++i) {  // an odd byte may be an exponent
-      bytes[i] = static_cast<uint8_t>(i % 2 == 0 ? draws.between(0, 255) : draws.between(56, 63));
+      const bool is_any = i % 2 == 0 && !has_any_block(format);
+      bytes[i] = static_cast<uint8_t>(is_any ? draws.between(0, 255) : draws.between(56, 63));
     }
-    const CompactMatrix right{format, bytes.data(), compact_bytes(format, count), transposed};
+    const auto rounding = [&draws] { return static_cast<Rounding>(draws.between(0, 2)); };
+    const CompactMatrix right{
+        format, bytes.data(), row_bytes, transposed, 0, block, {rounding(), rounding()}};
     const std::vector<float> left = draws.floats(size.rows * size.depth);
     const std::vector<float> values = decoded_rows(InstructionSet::kPortable, right, rows, count);
     const MatrixView view{values.data(), count};

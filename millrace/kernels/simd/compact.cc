@@ -8,10 +8,6 @@
 namespace millrace::kernels::MILLRACE_TARGET {
 namespace {
 
-// The NormalFloat levels of Dettmers et al., "QLoRA", NeurIPS 2023, times 127 and rounded, so that
-// one byte shuffle looks them up.
-alignas(16) constexpr int8_t kNf4Levels[16] = {-127, -88, -67, -50, -36, -23, -12, 0,
-                                               10,   20,  31,  43,  56,  71,  92,  127};
 constexpr float kLargestLevel = 127;
 constexpr int64_t kHalfBlock = kQuantizedBlock / 2;
 
@@ -27,7 +23,7 @@ uint16_t load_uint16(const uint8_t* from) {
   return bits;
 }
 
-// Each in the upper half of its lane.
+// Loads 16 bits into the upper half of each lane.
 IntVector load_16_bit_lanes(const uint8_t* from) {
 #if defined(__AVX512F__)
   const __m256i bits = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(from));
@@ -53,7 +49,51 @@ Vector widen_float16(IntVector bits) {
   return Vector((magnitude < (31 << 23) ? finite : normal + kExponentOffset) | (bits & INT32_MIN));
 }
 
-// Of the elements of a block from `first` on.
+Vector load_float16_scale(const uint8_t* from) {
+  return widen_float16((IntVector{} + load_uint16(from)) << 16);
+}
+
+float load_float32_scale(const uint8_t* from) {
+  float scale = 0;
+  std::memcpy(&scale, from, sizeof(scale));
+  return scale;
+}
+
+Vector to_floats(IntVector numbers) { return __builtin_convertvector(numbers, Vector); }
+
+// Loads one unsigned byte per lane.
+IntVector load_byte_lanes(const uint8_t* from) {
+#if defined(__AVX512F__)
+  const __m128i bytes = _mm_loadu_si128(reinterpret_cast<const __m128i*>(from));
+  return IntVector(_mm512_maskz_cvtepu8_epi32(0xffff, bytes));
+#elif defined(__AVX2__)
+  return IntVector(_mm256_cvtepu8_epi32(_mm_loadl_epi64(reinterpret_cast<const __m128i*>(from))));
+#else
+  IntVector lanes{};
+  for (int64_t i = 0; i < kLanes; ++i) {
+    lanes[i] = from[i];
+  }
+  return lanes;
+#endif
+}
+
+// Loads half a byte per lane, the upper half first.
+IntVector load_nibble_lanes(const uint8_t* from) {
+  uint8_t doubled[16] = {};
+#if defined(__AVX2__)
+  int64_t packed = 0;
+  std::memcpy(&packed, from, kLanes / 2);
+  const __m128i bytes = _mm_cvtsi64_si128(packed);
+  _mm_storeu_si128(reinterpret_cast<__m128i*>(doubled), _mm_unpacklo_epi8(bytes, bytes));
+#else
+  for (int64_t i = 0; i < kLanes; ++i) {
+    doubled[i] = from[i / 2];
+  }
+#endif
+  return (load_byte_lanes(doubled) >> ((~lane_numbers() & 1) * 4)) & 15;
+}
+
+// Loads the levels of a block's elements from `first` on. The format is kInt8 or kNf4.
 template <CompactFormat kFormat>
 IntVector load_levels(const uint8_t* codes, int64_t first) {
   constexpr bool kIsNf4 = kFormat == CompactFormat::kNf4;
@@ -63,7 +103,7 @@ IntVector load_levels(const uint8_t* codes, int64_t first) {
   const auto* address = reinterpret_cast<const __m128i*>(codes);
   __m128i bytes = kLanes == 16 ? _mm_loadu_si128(address) : _mm_loadl_epi64(address);
   if (kIsNf4) {
-    bytes = _mm_shuffle_epi8(_mm_load_si128(reinterpret_cast<const __m128i*>(kNf4Levels)),
+    bytes = _mm_shuffle_epi8(_mm_loadu_si128(reinterpret_cast<const __m128i*>(kNf4Levels.data())),
                              _mm_srli_epi16(bytes, shift) & _mm_set1_epi8(15));
   }
 #if defined(__AVX512F__)
@@ -81,36 +121,156 @@ IntVector load_levels(const uint8_t* codes, int64_t first) {
 #endif
 }
 
-// `count` elements of a row from `first` on, which is a multiple of kLanes.
+Vector bnb_nf4_levels(IntVector codes) {
+  const float* levels = kBnbNf4Levels.data();
+#if defined(__AVX512F__)
+  return _mm512_maskz_permutexvar_ps(0xffff, __m512i(codes), load(levels));
+#elif defined(__AVX2__)
+  const Vector low = _mm256_permutevar8x32_ps(load(levels), __m256i(codes));
+  const Vector high = _mm256_permutevar8x32_ps(load(levels + kLanes), __m256i(codes));
+  return codes < 8 ? low : high;
+#else
+  Vector values{};
+  for (int64_t i = 0; i < kLanes; ++i) {
+    values[i] = levels[codes[i]];
+  }
+  return values;
+#endif
+}
+
+// Its bits are those of a float16 whose exponent has a bias that is smaller by 8.
+Vector widen_float8(IntVector codes) {
+  const IntVector magnitude = codes & 127;
+  const Vector value = widen_float16((codes & 128) << 24 | magnitude << 23) * 256.0F;
+  return magnitude == 127 ? broadcast(NAN) : value;
+}
+
+// The functions below decode a block's elements from `first` on, which is a multiple of kLanes.
+
+// A float16 scale, the fifth bit of each code, and the lower four bits as in kNf4.
+Vector decode_gguf_q5(const uint8_t* block, int64_t first) {
+  const int shift = first < kHalfBlock ? 0 : 4;
+  const IntVector low = (load_byte_lanes(block + 6 + first % kHalfBlock) >> shift) & 15;
+  const int fifth_bits = load_uint16(block + 2 + first / kHalfBlock * 2) >> (first % kHalfBlock);
+  const IntVector high = ((IntVector{} + fifth_bits) >> lane_numbers()) & 1;
+  return load_float16_scale(block) * to_floats((low | high << 4) - 16);
+}
+
+// Two float16 factors, a 6-bit scale and minimum for each group of 32 elements, and the codes. Two
+// groups share 32 bytes. The products are exact, so a fused multiply-add changes no result.
+Vector decode_gguf_q4_k(const uint8_t* block, int64_t first) {
+  const int64_t group = first / 32;
+  const uint8_t* packed = block + 4 + group % 4;
+  const int scale = group < 4 ? packed[0] & 63 : (packed[8] & 15) | (packed[0] >> 6) << 4;
+  const int minimum = group < 4 ? packed[4] & 63 : packed[8] >> 4 | (packed[4] >> 6) << 4;
+  const int shift = group % 2 == 0 ? 0 : 4;
+  const IntVector codes = (load_byte_lanes(block + 16 + group / 2 * 32 + first % 32) >> shift) & 15;
+  return load_float16_scale(block) * static_cast<float>(scale) * to_floats(codes) -
+         load_float16_scale(block + 2) * static_cast<float>(minimum);
+}
+
+// The codes' lower four bits and their upper two, each in two halves of 128 elements; an 8-bit
+// scale for every 16 elements; and a float16 factor.
+Vector decode_gguf_q6_k(const uint8_t* block, int64_t first) {
+  const int64_t half = first / 128;
+  const auto place = static_cast<int>(first % 128);
+  const IntVector low = (load_byte_lanes(block + half * 64 + place % 64) >> (place / 64 * 4)) & 15;
+  const IntVector high =
+      (load_byte_lanes(block + 128 + half * 32 + place % 32) >> (place / 32 * 2)) & 3;
+  const auto scale = static_cast<float>(static_cast<int8_t>(block[192 + first / 16]));
+  return load_float16_scale(block + 208) * scale * to_floats((low | high << 4) - 32);
+}
+
 template <CompactFormat kFormat>
-[[gnu::always_inline]] inline Vector decode_vector(const uint8_t* row, int64_t first,
-                                                   int64_t count) {
-  if constexpr (is_quantized(kFormat)) {
-    const uint8_t* block = row + first / kQuantizedBlock * compact_bytes(kFormat, 1);
-    const IntVector levels = load_levels<kFormat>(block + 2, first % kQuantizedBlock);
-    return __builtin_convertvector(levels, Vector) * widen_bfloat16(load_uint16(block));
+[[gnu::always_inline]] inline Vector decode_in_block(const uint8_t* block, int64_t first) {
+  using enum CompactFormat;
+  if constexpr (kFormat == kInt8 || kFormat == kNf4) {
+    return to_floats(load_levels<kFormat>(block + 2, first)) * widen_bfloat16(load_uint16(block));
+  } else if constexpr (kFormat == kBnbNf4) {
+    return bnb_nf4_levels(load_nibble_lanes(block + 4 + first / 2)) * load_float32_scale(block);
+  } else if constexpr (kFormat == kFp8) {
+    return widen_float8(load_byte_lanes(block + 4 + first)) * load_float32_scale(block);
+  } else if constexpr (kFormat == kGgufQ8) {
+    return to_floats(load_levels<kInt8>(block + 2, first)) * load_float16_scale(block);
+  } else if constexpr (kFormat == kGgufQ5) {
+    return decode_gguf_q5(block, first);
+  } else if constexpr (kFormat == kGgufQ4K) {
+    return decode_gguf_q4_k(block, first);
   } else {
-    const uint8_t* from = row + 2 * first;
-    uint8_t padded[2 * kLanes] = {};
-    if (count < kLanes) {
-      std::copy_n(from, 2 * count, padded);
-      from = padded;
-    }
-    const IntVector bits = load_16_bit_lanes(from);
-    return kFormat == CompactFormat::kFloat16 ? widen_float16(bits) : Vector(bits);
+    return decode_gguf_q6_k(block, first);
   }
 }
 
-// Down a few rows at a time, which share the position in their blocks.
+// Decodes `count` elements of a row whose blocks end within vectors, as those of odd shapes do.
+Vector decode_across_blocks(const CompactMatrix& matrix, const uint8_t* row, int64_t first,
+                            int64_t count) {
+  const CompactBlock size = compact_block(matrix.format, matrix.block_elements);
+  const bool is_fp8 = matrix.format == CompactFormat::kFp8;
+  IntVector codes{};
+  Vector scales{};
+  for (int64_t i = 0; i < count; ++i) {
+    const uint8_t* block = row + (first + i) / size.elements * size.bytes;
+    const int64_t place = (first + i) % size.elements;
+    codes[i] = is_fp8 ? block[4 + place] : (block[4 + place / 2] >> (place % 2 == 0 ? 4 : 0)) & 15;
+    scales[i] = load_float32_scale(block);
+  }
+  return (is_fp8 ? widen_float8(codes) : bnb_nf4_levels(codes)) * scales;
+}
+
+template <CompactFormat kFormat>
+[[gnu::always_inline]] inline Vector decode_16_bits(const uint8_t* from, int64_t count) {
+  uint8_t padded[2 * kLanes] = {};
+  if (count < kLanes) {
+    std::copy_n(from, 2 * count, padded);
+    from = padded;
+  }
+  const IntVector bits = load_16_bit_lanes(from);
+  return kFormat == CompactFormat::kFloat16 ? widen_float16(bits) : Vector(bits);
+}
+
+// Rounds to the nearest value of the narrower type, and ties to even.
+[[gnu::always_inline]] inline Vector round_to(Rounding rounding, Vector values) {
+  constexpr int32_t kInfinity = 255 << 23;
+  if (rounding == Rounding::kNone) {
+    return values;
+  }
+  const IntVector magnitude = IntVector(values) & INT32_MAX;
+  if (rounding == Rounding::kBfloat16) {
+    const IntVector bits = IntVector(magnitude > kInfinity ? broadcast(NAN) : values);
+    return Vector((bits + 0x7fff + ((bits >> 16) & 1)) & ~0xffff);
+  }
+  // The sum with this power of two has the spacing that float16 has at the value.
+  const Vector power = Vector(magnitude & kInfinity);
+  const Vector shift =
+      (power > 0x1p15F ? broadcast(0x1p15F) : maximum(power, broadcast(0x1p-14F))) * 0x1p13F;
+  const Vector rounded = (Vector(magnitude) + shift) - shift;
+  return Vector(IntVector(rounded > 65504.0F ? broadcast(INFINITY) : rounded) |
+                (IntVector(values) & INT32_MIN));
+}
+
+// Goes down a few rows at a time, which share the position in their blocks.
 template <CompactFormat kFormat>
 void decode_rows_of(const CompactMatrix matrix, int64_t rows, int64_t count, float* to,
                     int64_t to_stride) {
   constexpr int64_t kRowsAtOnce = 8;
+  const CompactBlock size = compact_block(kFormat, matrix.block_elements);
   for (int64_t first = 0; first < rows; first += kRowsAtOnce) {
     const auto decode = [&](int64_t j, int64_t lanes) __attribute__((always_inline)) {
+      const int64_t column = matrix.offset + j;
+      const int64_t block_start = column / size.elements * size.bytes;
+      const int64_t place = column % size.elements;
       for (int64_t i = first; i < std::min(rows, first + kRowsAtOnce); ++i) {
         const uint8_t* row = matrix.data + i * matrix.stride_bytes;
-        store(to + i * to_stride + j, decode_vector<kFormat>(row, matrix.offset + j, lanes), lanes);
+        Vector values{};
+        if constexpr (kFormat == CompactFormat::kBfloat16 || kFormat == CompactFormat::kFloat16) {
+          values = decode_16_bits<kFormat>(row + block_start, lanes);
+        } else if (has_any_block(kFormat) && size.elements % kLanes != 0) {
+          values = decode_across_blocks(matrix, row, column, lanes);
+        } else {
+          values = decode_in_block<kFormat>(row + block_start, place);
+        }
+        store(to + i * to_stride + j,
+              round_to(matrix.roundings[1], round_to(matrix.roundings[0], values)), lanes);
       }
     };
     int64_t j = 0;
@@ -123,7 +283,7 @@ void decode_rows_of(const CompactMatrix matrix, int64_t rows, int64_t count, flo
   }
 }
 
-// The element of the largest magnitude; not finite if any is not.
+// Returns the element of the largest magnitude, which is not finite if any element is not.
 float block_extreme(const float* values) {
   int32_t largest = 0;
   int32_t largest_positive = 0;
@@ -193,7 +353,10 @@ void decode_rows(const CompactMatrix& matrix, int64_t rows, int64_t count, float
                  int64_t to_stride) {
   using enum CompactFormat;
   static constexpr std::array kByFormat = {&decode_rows_of<kBfloat16>, &decode_rows_of<kFloat16>,
-                                           &decode_rows_of<kInt8>, &decode_rows_of<kNf4>};
+                                           &decode_rows_of<kInt8>,     &decode_rows_of<kNf4>,
+                                           &decode_rows_of<kBnbNf4>,   &decode_rows_of<kFp8>,
+                                           &decode_rows_of<kGgufQ8>,   &decode_rows_of<kGgufQ5>,
+                                           &decode_rows_of<kGgufQ4K>,  &decode_rows_of<kGgufQ6K>};
   kByFormat[static_cast<std::size_t>(matrix.format)](matrix, rows, count, to, to_stride);
 }
 

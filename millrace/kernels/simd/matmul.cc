@@ -72,10 +72,10 @@ Prefetcher prefetcher_of(const MatrixView& right, const ProductSize& size) {
 
 Prefetcher prefetcher_of(const CompactMatrix& right, const ProductSize& size) {
   const int64_t count = right.transposed ? size.depth : size.columns;
-  const int64_t skipped = right.offset % kQuantizedBlock;
-  return {right.data + compact_bytes(right.format, right.offset - skipped),
-          compact_bytes(right.format, skipped + count), right.stride_bytes,
-          right.transposed ? size.columns : size.depth};
+  const CompactBlock block = compact_block(right.format, right.block_elements);
+  return {right.data + right.offset / block.elements * block.bytes,
+          divide_up(right.offset % block.elements + count, block.elements) * block.bytes,
+          right.stride_bytes, right.transposed ? size.columns : size.depth};
 }
 
 // `Right` is MatrixView or CompactMatrix.
