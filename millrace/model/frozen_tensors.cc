@@ -7,20 +7,17 @@
 #include <string>
 #include <string_view>
 
-#include "millrace/model/compact_tensor.h"
 #include "millrace/model/convert/converted.h"
 #include "millrace/model/exec/graph_layer.h"
+#include "millrace/model/quantized_matrix.h"
 
 namespace millrace {
 namespace {
 
-// A quantized matrix has a second constant, of the quantized dtype.
-int64_t held_bytes(const LayerGraphs& graphs, const at::Tensor& stored) {
-  for (const auto& [value, constant] : graphs.constants) {
-    if (constant.stored.is_same(stored) && internal::is_quantized_dtype(constant.dtype)) {
-      return stored.size(0) *
-             kernels::compact_bytes(internal::compact_format_of(constant.dtype), stored.size(1));
-    }
+int64_t held_bytes(const GraphConstant& constant) {
+  const at::Tensor& stored = constant.stored;
+  if (const char* format = internal::format_asked_by(constant.dtype)) {
+    return stored.size(0) * internal::QuantizedFormat(format).row_bytes(stored.size(1));
   }
   return stored.numel() * stored.element_size();
 }
@@ -63,7 +60,7 @@ std::vector<FrozenTensor> frozen_tensors(const Layer& layer) {
       return each.stored.is_same(stored);
     };
     if (reads.contains(value) && std::ranges::none_of(frozen, is_stored)) {
-      frozen.push_back({stored, held_bytes(graphs, stored)});
+      frozen.push_back({stored, held_bytes(constant)});
     }
   }
   return frozen;

@@ -19,7 +19,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/file_mapping.h"
-#include "millrace/model/compact_tensor.h"
+#include "millrace/model/quantized_matrix.h"
 
 namespace millrace {
 namespace {
@@ -98,8 +98,8 @@ void copy_mapped_chunk(const at::Tensor& destination, const at::Tensor& source) 
 }
 
 at::Tensor operand_copy(const at::Tensor& mapped, at::ScalarType dtype) {
-  if (internal::is_quantized_dtype(dtype)) {
-    return internal::quantize_matrix(mapped, dtype);
+  if (const char* format = internal::format_asked_by(dtype)) {
+    return internal::quantize_matrix(mapped, format);
   }
   at::Tensor copy = at::empty(mapped.sizes(), dtype);
   copy_initial(copy, mapped);
@@ -179,7 +179,7 @@ at::Tensor as_operand(const at::Tensor& tensor, at::ScalarType dtype) {
   std::unique_lock lock(mapped_ranges().mutex);
   MappedRange* range = mapped_ranges().find(tensor);  // lives as long as the tensor
   if (range == nullptr) {
-    MILLRACE_CHECK(!internal::is_quantized_dtype(dtype));
+    MILLRACE_CHECK(internal::format_asked_by(dtype) == nullptr);
     return tensor.to(dtype);
   }
   MILLRACE_CHECK(tensor.is_contiguous());
@@ -189,7 +189,8 @@ at::Tensor as_operand(const at::Tensor& tensor, at::ScalarType dtype) {
     lock.lock();
     range->operands.emplace(key, copy);
   }
-  return range->operands.at(key).view(tensor.sizes());
+  const at::Tensor& copy = range->operands.at(key);
+  return copy.view(internal::format_asked_by(dtype) == nullptr ? tensor.sizes() : copy.sizes());
 }
 
 void release_pages(const at::Tensor& tensor) {

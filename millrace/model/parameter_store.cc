@@ -8,8 +8,8 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/heap.h"
-#include "millrace/model/compact_tensor.h"
 #include "millrace/model/mapped_tensor.h"
+#include "millrace/model/quantized_matrix.h"
 
 namespace millrace {
 
@@ -55,10 +55,10 @@ at::Tensor ParameterStore::constant(const at::Tensor& stored, at::ScalarType dty
   if (device_.is_cpu()) {
     return as_operand(stored, dtype);
   }
-  if (internal::is_quantized_dtype(dtype)) {
-    throw Error(
-        ErrorCode::kUnsupported,
-        "quantized weights run only on the CPU; leave out quantize, or set device = \"cpu\"")
+  if (internal::format_asked_by(dtype) != nullptr) {
+    throw Error(ErrorCode::kUnsupported,
+                "quantize with weights= runs only on the CPU; leave out one of them, or set device "
+                "= \"cpu\"")
         .at_key("train.device");
   }
   if (stored.device() == device_) {

@@ -11,6 +11,7 @@ from ._train import train
 
 if TYPE_CHECKING:
     from ._convert import convert
+    from ._convert.weights.quantization import dequantize
     from ._explain import explain
     from ._parallel import Explanation, parallelize, release
     from ._pretrained import load_pretrained
@@ -27,6 +28,7 @@ __all__ = [
     "__version__",
     "cmake_prefix_path",
     "convert",
+    "dequantize",
     "explain",
     "load_pretrained",
     "parallelize",
@@ -43,6 +45,7 @@ cmake_prefix_path: str = str(_installation.PREFIX)
 _MODULE_OF = {"Trainer": "._trainer", "Verification": "._verify", "convert": "._convert"}
 _MODULE_OF |= dict.fromkeys(["Explanation", "parallelize", "release"], "._parallel")
 _MODULE_OF |= {"explain": "._explain", "load_pretrained": "._pretrained"}
+_MODULE_OF["dequantize"] = "._convert.weights.quantization"
 
 if not TYPE_CHECKING:
 

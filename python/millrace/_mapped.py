@@ -1,6 +1,6 @@
 """Tensors in memory that a file backs.
 
-Mappings of safetensors files are read-only: writing into one ends the process.
+Mappings of safetensors files and of quantized codes are read-only: writing into one ends the process.
 """
 
 import bisect
@@ -9,11 +9,12 @@ import ctypes
 import errno
 import functools
 import itertools
+import math
 import mmap
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -27,6 +28,9 @@ from ._errors import Error
 LEAST_BYTES = 64 << 10  # a smaller tensor is not worth a mapping
 _LEAST_FILE_BYTES = 8 << 20
 _SPARE_COPIES = 16  # the disk must keep room for checkpoints
+_MADV_PAGEOUT = 21  # Linux 5.4; unlike MADV_DONTNEED, it keeps what has been written
+_madvise = ctypes.CDLL(None).madvise
+_madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
 
 
 class InFile(NamedTuple):
@@ -36,10 +40,33 @@ class InFile(NamedTuple):
     key: str
 
 
-def resolve(tensors: Mapping[str, Tensor | InFile]) -> dict[str, Tensor]:
+class ReadOnlyBytes(NamedTuple):
+    """Carries the bytes of a read-only mapping to another process, which must not write them either."""
+
+    values: Tensor
+
+
+Portable = Tensor | InFile | ReadOnlyBytes
+
+
+def resolve(tensors: Mapping[str, Portable]) -> dict[str, Tensor]:
     """Maps the files in this process."""
     stored = functools.cache(_native.map_weights)
-    return {name: stored(t.path)[t.key] if isinstance(t, InFile) else t for name, t in tensors.items()}
+
+    def mapped(each: Portable) -> Tensor:
+        if isinstance(each, ReadOnlyBytes):
+            return read_only_bytes([each.values], each.values.shape)
+        return stored(each.path)[each.key] if isinstance(each, InFile) else each
+
+    return {name: mapped(each) for name, each in tensors.items()}
+
+
+def read_only_bytes(chunks: Iterable[Tensor], shape: Sequence[int]) -> Tensor:
+    """Joins uint8 tensors in a read-only mapping of a temporary file, of which nothing is resident yet."""
+    with temporary_file(math.prod(shape)) as path:
+        with path.open("r+b") as file:
+            file.writelines(chunk.contiguous().numpy().data for chunk in chunks)
+        return _native.MappedFile(str(path)).bytes(0, list(shape))
 
 
 def read(tensor: Tensor, dtype: torch.dtype) -> Tensor:
@@ -96,6 +123,15 @@ def filled_in_file(shape: torch.Size, dtype: torch.dtype, fill: Callable[[Tensor
         return (
             torch.from_file(str(path), shared=False, size=count, dtype=dtype, device="cpu").view(shape).data
         )
+
+
+def page_out(tensor: Tensor) -> None:
+    """Lets the system drop a mapped tensor's pages, also one from ``from_pretrained``. Values stay."""
+    storage = tensor.untyped_storage()
+    if tensor.is_cpu and tensor.nbytes >= LEAST_BYTES and not storage.resizable():
+        _native.release_pages(tensor)
+        skipped = tensor.data_ptr() % mmap.PAGESIZE
+        _madvise(tensor.data_ptr() - skipped, tensor.nbytes + skipped, _MADV_PAGEOUT)
 
 
 def is_in_file(tensor: Tensor) -> bool:

@@ -9,7 +9,7 @@ rejects such names in other files. Most keep PyTorch's spelling without the unde
 
 import contextlib
 import types
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
@@ -188,6 +188,14 @@ def has_backward_hooks(module: Module) -> bool:
 def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
     own = (optimizer._optimizer_step_pre_hooks, optimizer._optimizer_step_post_hooks)
     return any((*own, _global_optimizer_pre_hooks, _global_optimizer_post_hooks))
+
+
+def written_arguments(op: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Iterator[Any]:
+    """Yields the tensors that an operator writes into. A higher-order operator has none."""
+    is_mutable = hasattr(op, "is_view") and schema(op).is_mutable
+    for index, argument in enumerate(schema(op).arguments if is_mutable else ()):
+        if argument.alias_info is not None and argument.alias_info.is_write:
+            yield from tree_leaves(args[index] if index < len(args) else kwargs.get(argument.name))
 
 
 def is_in_forward_ad() -> bool:

@@ -70,8 +70,8 @@ class Trainer:
         weights: For a model on the meta device: a safetensors file, an index of shards, a folder with
             either, or a Transformers model's name on the Hugging Face Hub. Each process reads only its own
             part, and only tensors on the CPU get values back.
-        quantize: ``"int8"`` or ``"nf4"``: the workers keep the frozen matrices from ``weights`` in 8 or 4
-            bits. State dicts and exports have the original values.
+        quantize: ``"int8"`` or ``"nf4"``: replaces the model's frozen matrices with read-only ones in 8 or
+            4 bits. With ``weights`` only the workers quantize, and exports have the original values.
         lr_scheduler: A scheduler or a list of them. Checkpoints hold their state.
         lr_interval: When a scheduler advances: ``"step"``, ``"epoch"`` or ``"manual"``, or a list with one
             per scheduler. One whose ``step`` takes a metric advances at each evaluation of ``fit``. One

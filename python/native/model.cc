@@ -11,9 +11,9 @@
 #include "millrace/checkpoint/checkpoint.h"
 #include "millrace/checkpoint/export.h"
 #include "millrace/checkpoint/safetensors_index.h"
-#include "millrace/model/compact_tensor.h"
 #include "millrace/model/convert/converted.h"
 #include "millrace/model/mapped_tensor.h"
+#include "millrace/model/quantized_matrix.h"
 #include "millrace/report/input_files.h"
 #include "python/native/bindings.h"
 #include "python/native/calls.h"
@@ -180,16 +180,6 @@ void export_initial_weights(const Model& model, const std::string& path, int64_t
   exporter.commit();
 }
 
-// The float32 values that workers compute with.
-at::Tensor round_to_format(const at::Tensor& matrix, const std::string& format) {
-  for (const auto& [name, dtype] : internal::kQuantizedDtypes) {
-    if (format == name) {
-      return internal::decode_tensor(internal::quantize_matrix(matrix, dtype), at::kFloat);
-    }
-  }
-  throw Error(ErrorCode::kInvalidArgument, "no quantized format is called " + format);
-}
-
 // By PyTorch's names.
 std::map<std::string, std::string> safetensors_dtypes() {
   std::map<std::string, std::string> codes;
@@ -211,7 +201,17 @@ void bind_model(py::module_& module) {
   module.def("as_operand", [](const at::Tensor& tensor, const at::Tensor& like) {
     return as_operand(tensor, like.scalar_type());
   });
-  module.def("round_to_format", &round_to_format, WithoutGil());
+  module.def("quantize_matrix", &internal::quantize_matrix, WithoutGil());
+  module.def("quantized_row_bytes", [](const std::string& format, int64_t columns) {
+    return internal::QuantizedFormat(format).row_bytes(columns);
+  });
+  py::class_<MappedFile>(module, "MappedFile")
+      .def(py::init<const std::string&>())
+      .def("bytes", [](const MappedFile& file, int64_t offset, const std::vector<int64_t>& shape) {
+        return file.tensor(offset, shape, at::kByte);
+      });
+  module.def("is_mapped", &is_mapped);
+  module.def("release_pages", &release_pages);
   module.def("release_mapped_memory", &release_mapped_memory);
   py::class_<CheckpointReader>(module, "CheckpointReader")
       .def(py::init<const std::string&>())

@@ -7,7 +7,7 @@ from torch import nn
 from training import on_meta, sgd, token_batch, token_loss, train_eagerly
 
 import millrace
-from millrace import _native
+from millrace._convert.weights.quantization import round_to_format
 
 FILE = "weights.safetensors"
 BATCHES = [token_batch(4, 5, 0), token_batch(3, 7, 1)]
@@ -37,7 +37,7 @@ def save_weights(quantize, stored=torch.bfloat16, dtype=torch.float32, vocabular
     save_file(state, FILE)
     if quantize:
         for name, each in (("embedding.weight", "int8"), ("up.weight", quantize), ("down.weight", quantize)):
-            state[name] = _native.round_to_format(state[name], each)
+            state[name] = round_to_format(state[name], each)
     model = Adapted(dtype, vocabulary)
     model.load_state_dict(state)
     return model

@@ -59,36 +59,93 @@ std::map<std::string, ConvertedTensor> read_tensor_list(Reader& manifest, const 
                          "a trained parameter must have the model's dtype or a narrower one");
     }
     tensors[name] = {kind, found->second, reader.texts("state_names"), dtype};
+    reader.raw("encoding");  // see read_encodings()
     reader.finish();
   }
   return tensors;
 }
 
-// Reads which constants are quantized. They must be mapped, because only such a tensor never
-// changes, and gives up its memory for the quantized copy.
-std::map<std::string, at::ScalarType> read_quantized(Reader& manifest,
-                                                     const ConvertedParts& parts) {
-  std::map<std::string, at::ScalarType> dtypes;
-  if (!manifest.has("quantized")) {
-    return dtypes;
+using QuantizedConstants = std::map<std::string, internal::QuantizedConstant>;
+
+internal::QuantizedConstant read_encoding(Reader reader, const ConvertedTensor& tensor) {
+  internal::QuantizedConstant result{
+      at::kByte, reader.text("format"), reader.count("columns", 1), {}, read_dtype(reader)};
+  const std::vector<std::string> roundings = reader.texts("roundings");
+  for (std::size_t i = 0; i < roundings.size(); ++i) {
+    const std::optional<at::ScalarType> dtype = find_dtype(roundings[i]);
+    if (i >= result.roundings.size() || !dtype || !internal::is_16_bit_float(*dtype)) {
+      throw reader.error("roundings", "expected at most two of bfloat16 and float16");
+    }
+    result.roundings[i] = dtype;
   }
+  int64_t bytes = 0;
+  try {
+    bytes = internal::QuantizedFormat(result.format).row_bytes(result.columns);
+  } catch (const Error& error) {
+    throw reader.error("format", error.message());
+  }
+  if (tensor.kind != TensorKind::kConstant || tensor.dtype != at::kByte || tensor.value.dim() < 2 ||
+      tensor.value.size(-1) != bytes || !at::isFloatingType(result.dtype)) {
+    throw reader.error("", fmt::format("expected a constant with uint8 rows of {} bytes, which "
+                                       "decodes to a floating-point dtype",
+                                       bytes));
+  }
+  reader.finish();
+  return result;
+}
+
+// Reads which constants are the codes of quantized weights.
+QuantizedConstants read_encodings(Reader& manifest, const ConvertedParts& parts) {
+  QuantizedConstants constants;
+  for (Reader& entry : manifest.objects("tensors")) {
+    if (entry.has("encoding")) {
+      const std::string name = entry.text("name");
+      constants.emplace(name, read_encoding(entry.object("encoding"), parts.tensors.at(name)));
+    }
+  }
+  return constants;
+}
+
+// Adds the constants that are quantized when they are first read. They must be mapped, because only
+// such a tensor never changes, and gives up its memory for the codes.
+QuantizedConstants read_quantized(Reader& manifest, const ConvertedParts& parts) {
+  QuantizedConstants constants = read_encodings(manifest, parts);
+  if (!manifest.has("quantized")) {
+    return constants;
+  }
+  const auto can_quantize = [](const ConvertedTensor& tensor) {
+    const at::Tensor& value = tensor.value;
+    return tensor.kind == TensorKind::kConstant && value.is_floating_point() && value.dim() == 2 &&
+           std::min(value.size(0), value.size(1)) >= kernels::kQuantizedBlock && is_mapped(value);
+  };
   Reader reader = manifest.object("quantized");
-  for (const auto& [format, dtype] : internal::kQuantizedDtypes) {
+  for (const auto& [format, read_as] : internal::kQuantizingDtypes) {
     for (const std::string& name : reader.texts(format)) {
       const auto found = parts.tensors.find(name);
-      if (found == parts.tensors.end() || found->second.kind != TensorKind::kConstant ||
-          !internal::can_quantize(found->second.value) || !is_mapped(found->second.value)) {
+      if (found == parts.tensors.end() || !can_quantize(found->second)) {
         throw reader.error(format, fmt::format("{0} is not a constant floating-point matrix of at "
                                                "least {1} x {1} in a weights file",
                                                in_quotes(name), kernels::kQuantizedBlock));
       }
-      if (!dtypes.emplace(name, dtype).second) {
+      const ConvertedTensor& tensor = found->second;
+      internal::QuantizedConstant constant{read_as, format, tensor.value.size(1), {}, tensor.dtype};
+      if (!constants.emplace(name, std::move(constant)).second) {
         throw reader.error(format, in_quotes(name) + " is listed twice");
       }
     }
   }
   reader.finish();
-  return dtypes;
+  return constants;
+}
+
+QuantizedConstants encodings_of(const ConvertedParts& parts) {
+  const auto may_be_codes = [](const auto& named) { return named.second.dtype == at::kByte; };
+  if (std::ranges::none_of(parts.tensors, may_be_codes)) {
+    return {};
+  }
+  const Document manifest = parse_json(parts.manifest, "the converted model");
+  Reader reader(manifest);
+  return read_encodings(reader, parts);
 }
 
 // The last layer has computed the loss. The target is [samples, samples of the whole batch].
@@ -327,7 +384,11 @@ StateDict public_state(const Model& model, const StateDict& trained) {
     }
     return state;
   }
+  const QuantizedConstants codes = encodings_of(*model.converted);
   for (const auto& [name, tensor] : model.converted->tensors) {
+    if (codes.contains(name)) {  // no reader of a state dict could decode them
+      continue;
+    }
     for (const std::string& key : tensor.state_names) {
       if (tensor.kind == TensorKind::kConstant) {
         state[key] = tensor.value;

@@ -61,7 +61,10 @@ struct ConvertedLayerReader {
     const std::size_t num_outputs = read_output_specs();
     read_flops();
     for (const auto& [name, tensor] : parts.tensors_of_kind(TensorKind::kConstant)) {
-      graphs.constants[scope.add("tensor." + name)] = {tensor, parts.tensors.at(name).dtype};
+      const GraphValue value = scope.add("tensor." + name);
+      if (!use.quantized.contains(name)) {
+        graphs.constants[value] = {tensor, parts.tensors.at(name).dtype};
+      }
     }
     read_forward(num_outputs);
     if (parts.purpose == ModelPurpose::kTrain) {
@@ -71,9 +74,7 @@ struct ConvertedLayerReader {
     find_host_inputs();
     graphs.num_values = scope.values.size();
     graphs.without_autocast = scope.without_autocast;
-    for (const auto& [name, dtype] : use.quantized) {
-      graphs.constants[graphs.new_value()] = {parts.tensors.at(name).value, dtype};
-    }
+    define_quantized_constants();
     graphs.sums = graphs.new_values(graphs.weights.size());
     layer.graphs = fixed_graphs(std::move(graphs));
     return make_graph_layer(std::move(layer));
@@ -91,13 +92,39 @@ struct ConvertedLayerReader {
     layer.num_inputs = graphs.inputs.size();
   }
 
+  ValueSet values_read() {
+    ValueSet reads(graphs.buffer_updates.begin(), graphs.buffer_updates.end());
+    for (const Graph* graph : graphs.graphs()) {
+      reads.merge(free_values(*graph));
+    }
+    return reads;
+  }
+
+  // Starts the forward graph by decoding each quantized constant that the layer reads. The pass
+  // use_quantized_weights moves that to where the values are needed.
+  void define_quantized_constants() {
+    const auto argument = [](std::optional<at::ScalarType> dtype) {
+      return GraphArgument(c10::IValue(dtype));
+    };
+    const ValueSet reads = use.quantized.empty() ? ValueSet() : values_read();
+    for (const auto& [name, own] : use.quantized) {
+      if (const GraphValue value = scope.find("tensor." + name); reads.contains(value)) {
+        const GraphValue codes = graphs.new_value();
+        graphs.constants[codes] = {parts.tensors.at(name).value, own.read_as};
+        graphs.forward.nodes.insert(
+            graphs.forward.nodes.begin(),
+            make_node("millrace::dequantize",
+                      {codes, own.format.c_str(), own.columns, argument(own.roundings[0]),
+                       argument(own.roundings[1]), argument(own.dtype)},
+                      {value}));
+      }
+    }
+  }
+
   // Marks the inputs that may stay on the host: the symbols, and those that the layer does not
   // read.
   void find_host_inputs() {
-    ValueSet reads(graphs.buffer_updates.begin(), graphs.buffer_updates.end());
-    for (const Graph* graph : {&graphs.forward, &graphs.input_gradient, &graphs.weight_gradient}) {
-      reads.merge(free_values(*graph));
-    }
+    const ValueSet reads = values_read();
     for (std::size_t i = 0; i < graphs.inputs.size(); ++i) {
       if (graphs.inputs[i] == graphs.symbols || !reads.contains(graphs.inputs[i])) {
         layer.host_inputs.insert(i);

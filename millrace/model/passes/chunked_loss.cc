@@ -6,6 +6,7 @@
 // the forward pass's weights; see LayerContext::backward_follows.
 #include <ATen/core/Reduction.h>
 #include <ATen/ops/cat.h>
+#include <ATen/ops/empty.h>
 #include <ATen/ops/scalar_tensor.h>
 
 #include <algorithm>
@@ -22,6 +23,7 @@
 #include "millrace/model/ir/use_def.h"
 #include "millrace/model/ops/cpu/matmul.h"
 #include "millrace/model/ops/cpu/tensors.h"
+#include "millrace/model/ops/quantized.h"
 #include "millrace/model/passes/cross_entropy.h"
 #include "millrace/model/passes/lowered_layer.h"
 
@@ -78,6 +80,10 @@ Tensors linear_cross_entropy(const KernelCall& call) {
   const bool classes_first = call.arguments[5].toBool();
   TORCH_CHECK(is_cpu_float(input, 2) && target.dim() == 1 && target.size(0) == input.size(0),
               "expected a float32 matrix and one target per row");
+  const std::optional<QuantizedMatrix> quantized =
+      call.arguments[6].isNone()
+          ? std::nullopt
+          : std::optional(read_quantized_arguments(weight, c10::ArrayRef(call.arguments).slice(6)));
   const int64_t rows = input.size(0);
   const int64_t chunks = (rows + kLossChunkRows - 1) / kLossChunkRows;
   Tensors results(kNumLossResults);
@@ -87,10 +93,13 @@ Tensors linear_cross_entropy(const KernelCall& call) {
     const int64_t first = chunk * rows / chunks;
     const int64_t count = (chunk + 1) * rows / chunks - first;
     const at::Tensor x = input.narrow(0, first, count);
-    const at::Tensor scores = matrix_product(call.context, x, weight, bias).contiguous();
+    const at::Tensor scores = quantized
+                                  ? quantized_product(call.context, x, *quantized, bias)
+                                  : matrix_product(call.context, x, weight, bias).contiguous();
     total.add(scores, target.narrow(0, first, count), call.integer(4));
     if (call.needs_output(kInputResult)) {
-      input_gradients.push_back(matrix_product(call.context, scores, weight.t()));
+      input_gradients.push_back(quantized ? quantized_product(call.context, scores, quantized->t())
+                                          : matrix_product(call.context, scores, weight.t()));
     }
     if (call.needs_output(kWeightResult)) {
       const at::Tensor left = (classes_first ? scores : x).t();
@@ -112,9 +121,11 @@ Tensors linear_cross_entropy(const KernelCall& call) {
   return results;
 }
 
+// With a `format`, the weight is the codes of a quantized matrix.
 const InternalOperator kLinearCrossEntropyOperator(
     "millrace::linear_cross_entropy(Tensor input, Tensor weight, Tensor? bias, Tensor target, "
-    "int ignore_index, bool classes_first) -> (Tensor, Tensor, Tensor, Tensor, Tensor)",
+    "int ignore_index, bool classes_first, str? format=None, int columns=0, int? rounding=None, "
+    "int? second_rounding=None, bool transposed=False) -> (Tensor, Tensor, Tensor, Tensor, Tensor)",
     &linear_cross_entropy);
 
 // A value, or its transpose.
@@ -184,7 +195,7 @@ class LossChunkingPass {
         constant_of(shape->back()),
         results_[kWeightResult].defined(),
         layer_.symbols,
-        layer_.constants};
+        constants_with_decoded()};
     LoweredLayer chunked{std::move(graphs_)};
     chunked.has_chunked_loss = true;
     return std::make_shared<LayerVariant>(
@@ -192,6 +203,21 @@ class LossChunkingPass {
   }
 
  private:
+  // Returns the constants, and the shapes of quantized ones in place of their codes.
+  std::map<GraphValue, GraphConstant> constants_with_decoded() const {
+    std::map<GraphValue, GraphConstant> constants = layer_.constants;
+    for (const GraphNode& node : layer_.forward.nodes) {
+      if (node.op == "millrace::dequantize" && constants.contains(node.arguments[0].value())) {
+        std::vector<int64_t> shape = constants.at(node.arguments[0].value()).stored.sizes().vec();
+        shape[wrap_dim(-1, shape.size())] = constant_of(node.arguments[2]);
+        constants[node.outputs.at(0)] = {
+            at::empty(shape, at::device(at::kMeta)),
+            static_cast<at::ScalarType>(constant_of(node.arguments[5]))};
+      }
+    }
+    return constants;
+  }
+
   GraphValue before_reshapes(const GraphArgument& argument) const {
     const GraphNode* node = index_.producer(argument);
     return node != nullptr && is_reshape(node->op) ? before_reshapes(node->arguments[0])

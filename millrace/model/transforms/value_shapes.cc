@@ -62,6 +62,11 @@ class NodeShapes {
     if (op == "millrace::attention_backward") {
       return {operand(0), operand(1), operand(2), per_query({operand(1).at(2)})};
     }
+    if (op == "millrace::dequantize") {
+      ValueShape shape = operand(0);
+      shape[wrap_dim(-1, shape.size())] = integer(node_.arguments.at(2));
+      return {shape};
+    }
     if (op == "millrace::rms_norm") {
       ValueShape per_row = operand(0);
       per_row[wrap_dim(-1, per_row.size())] = 1;

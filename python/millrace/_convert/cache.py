@@ -13,6 +13,7 @@ import torch
 
 from .. import _native
 from .._cache_folder import cache_folder
+from .._quantized import encoding_of
 from .capture.tracer import Traceable
 from .ir.graph import to_json
 from .ir.trace import Trace
@@ -34,7 +35,7 @@ def key(task: Traceable, trace: Trace, context: object) -> str:
             [one.function == other.function for one, other in itertools.pairwise(trace.nodes)],
             [list(trace.updates), sorted(trace.weights), list(trace.guards.items())],
             [(value.dtype, value.shape) for value in trace.inputs],
-            [(name, tensor.dtype, tensor.shape) for name, tensor in trace.tensors.items()],
+            [(name, each.dtype, each.shape, encoding_of(each)) for name, each in trace.tensors.items()],
             [sorted(_native.pass_switches()[0]), context],  # the disabled passes
         ]
     )

@@ -54,6 +54,8 @@ def convert(
         millrace.Error: The model cannot be converted, or ``path`` holds something else.
     """
     _reject_occupied(Path(path))
+    if quantize is not None and weights is None:
+        raise invalid("build the model on the meta device, and pass its files as weights=", "quantize")
     training = convert_training(model, example_batch, loss, weights=open_weights(model, weights, quantize))
     inputs = without_targets(example_batch, loss)
     evaluation = _optional("evaluation", lambda: convert_evaluation(model, example_batch, loss, training))

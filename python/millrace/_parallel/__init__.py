@@ -32,7 +32,7 @@ import torch
 
 from .._config import Config, Table, split_fallback, split_key
 from .._convert.module.state import check_module, uncompiled
-from .._convert.weights import unread
+from .._convert.weights import quantization, unread
 from .._devices import gpus_of
 from .._errors import invalid
 from .._hosts import is_launched
@@ -58,6 +58,7 @@ def parallelize(
     processes: int = 1,
     hosts: Sequence[str] | str | os.PathLike[str] | None = None,
     devices: Sequence[str | int | torch.device] | Literal["all", "map"] | None = None,
+    quantize: str | None = None,
     verbose: bool = True,
 ) -> Model:
     """Changes the module in place so that its calls run as a pipeline or on replicas, and returns it.
@@ -82,9 +83,12 @@ def parallelize(
         devices: This process's GPUs among which to divide the weights, ``"all"``, or ``"map"`` to keep those
             of its ``device_map``. Results return to the device of the inputs.
             No GPU has run this yet; see ``millrace doctor --self-test``.
+        quantize: ``"int8"`` or ``"nf4"``: replaces the frozen weights of linear layers, embeddings and
+            stacked experts with read-only ones in 8 or 4 bits. They stay so after ``release``.
         verbose: Whether to print the plan.
     """
     check_module(model)
+    quantization.check_format(quantize)
     if type(processes) is not int or processes < 1:
         raise invalid(f"processes must be a whole number from 1, not {processes!r}")
     train, forbids_fallback = split_fallback(train)
@@ -110,6 +114,8 @@ def parallelize(
     if any(parameter.is_meta for parameter in model.parameters()):
         raise invalid("a model on the meta device needs millrace.Trainer, with weights=")
     release(model)
+    if quantize is not None:
+        quantization.quantize_in_place(model, quantize)
     unread.convert_all(model)
     held = list(map(str, gpus_of(model))) if processes == 1 else []
     # Unless it asks for a pipeline, a script that has divided its model decides where the results are.

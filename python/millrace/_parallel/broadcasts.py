@@ -8,6 +8,7 @@ from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
 from .._errors import invalid
+from .._quantized import QuantizedTensor, codes_of
 from .world import Group
 
 _KEPT_BYTES = 1 << 20  # enough for statistics; larger buffers are tables, queues or quantized weights
@@ -93,9 +94,13 @@ class Broadcasts:
         )
 
     def _send_checked(self, tensors: list[Tensor], source: int) -> None:
-        self._group.check_equal(enumerate(tensors), "parameters or buffers")
-        self._group.broadcast(tensors, source)
+        self._group.check_equal(enumerate(map(codes_of, tensors)), "parameters or buffers")
+        self._group.broadcast([each for each in tensors if not isinstance(each, QuantizedTensor)], source)
         for tensor in tensors:
+            if isinstance(tensor, QuantizedTensor):  # its codes may be in a read-only mapping
+                self._group.broadcast([codes := tensor.codes.clone()], source)
+                if not codes.equal(tensor.codes):
+                    tensor.data = tensor.with_codes(codes)
             if isinstance(tensor, nn.Parameter):
                 self._known[tensor] = True
 

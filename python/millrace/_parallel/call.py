@@ -236,6 +236,7 @@ class ConvertedCall:
         return {
             name: str(tensor.held.writes if isinstance(tensor, Handle) else tensor.sum().item())
             for name, tensor in self._tensors.items()
+            if not self._trace.sources[name].encoding  # codes never change
         }
 
     def _check(self, seeds: Values, repeats: bool) -> None:

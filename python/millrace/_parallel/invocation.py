@@ -12,6 +12,7 @@ from .._convert.calls.conversion import CallConversion
 from .._convert.conversion_cache import OTHER_SIZE
 from .._convert.ir import sizes
 from .._errors import invalid
+from .._quantized import codes_of
 from .call import ConvertedCall, Values
 from .deferred import DeferredTensor
 from .variant import Variant
@@ -39,7 +40,8 @@ class Invocation:
         return arguments.graph_inputs(self.given, self.conversion.batch_dims)
 
     def tensors(self) -> dict[str, Tensor]:
-        return {name: self.conversion.tensor(name) for name in self.conversion.trace.sources}
+        """Returns what the workers read: the module's tensors, or the codes of quantized ones."""
+        return {name: codes_of(self.conversion.tensor(name)) for name in self.conversion.trace.sources}
 
     def draw_seed(self) -> int:
         return int(torch.randint(1 << 62, (), device="cpu")) if self.conversion.trace.draws else 0

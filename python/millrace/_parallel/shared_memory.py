@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from .._convert.calls.arguments import is_plain
+from .._quantized import codes_of
 
 _ALIGNMENT = 64
 
@@ -59,9 +60,8 @@ class SharedWeights:
 
     def __init__(self, model: torch.nn.Module) -> None:
         self.segment = Segment()
-        dense = [
-            p for p in model.parameters() if is_plain(p) and p.is_cpu and p.is_contiguous() and p.numel()
-        ]
+        held = map(codes_of, model.parameters())
+        dense = [p for p in held if is_plain(p) and p.is_cpu and p.is_contiguous() and p.numel()]
         owners = Counter(parameter.data_ptr() for parameter in dense)
         moved = [parameter for parameter in dense if owners[parameter.data_ptr()] == 1]
         self.segment.reserve(sum(_aligned(parameter.nbytes) for parameter in moved))
@@ -79,7 +79,7 @@ class SharedWeights:
     def parameters(self) -> list[Tensor]:
         """Those that are still in the segment."""
         model = self._model()
-        found = filter(is_plain, () if model is None else model.parameters())
+        found = filter(is_plain, () if model is None else map(codes_of, model.parameters()))
         return [parameter for parameter in found if _address(parameter) in self.offsets]
 
     def move_back(self) -> None:

@@ -19,6 +19,7 @@ from .. import _torch
 from .._devices import device_of
 from .._errors import warn
 from .._mapped import is_in_file
+from .._quantized import QuantizedTensor, codes_of
 from .._wording import byte_count
 from . import hooks, moves
 from .fleet import Fleet, Site
@@ -39,6 +40,12 @@ ChooseSites = Callable[[LayerCosts, list[Site]], list[Site]]
 
 _placements = weakref.WeakSet["Placement"]()
 _measured_beside = weakref.WeakKeyDictionary[Fleet, set[int]]()  # the ids of the parameters of that time
+
+
+def _follow_codes(model: Module) -> None:
+    for each in model.parameters():
+        if isinstance(each, QuantizedTensor):
+            each.follow_codes()
 
 
 class Placement:
@@ -220,6 +227,7 @@ class Placement:
                         "because a larger tensor or a NumPy array shares that memory"
                     )
                 self._pinned.add(_torch.storage_id(tensor))
+            _follow_codes(model)
             fleet.epoch += 1
         for tensor, site in sites.values():
             if isinstance(tensor, Handle):
@@ -272,7 +280,7 @@ class Placement:
 
     def site_of_weight(self, tensor: Tensor) -> Site | None:
         """Returns the site of the layers that read it, or None if it is not one of the model's weights."""
-        known = self._sites.get(id(tensor))
+        known = self._sites.get(id(codes_of(tensor)))
         return None if known is None else known.site
 
     def trained_bytes(self) -> Counter[Site]:
@@ -352,7 +360,9 @@ class Placement:
     def _with_origins(self, module: Module, outer: torch.device) -> Iterator[tuple[Tensor, torch.device]]:
         """Yields each tensor with the device that its module had at first, or else with its parent's."""
         device = self._origins.get(module, outer)
-        for each in filter(moves.can_move, (*module.parameters(False), *module.buffers(False))):
+        for each in filter(
+            moves.can_move, map(codes_of, (*module.parameters(False), *module.buffers(False)))
+        ):
             yield each, device
         for child in module.children():
             yield from self._with_origins(child, device)
@@ -368,6 +378,8 @@ class Placement:
             [each for each in weights_of(model) if isinstance(each, Handle)] if model is not None else []
         )
         moves.move(fleet, [Move(each, fleet.home) for each in weights if id(each) not in others])
+        if model is not None:
+            _follow_codes(model)
         for storage in () if self._others() else storages_of(fleet):
             if not storage.is_lost:
                 storage.move(fleet.home)

@@ -208,7 +208,7 @@ def upload(storages: Iterable[RemoteStorage], progress: Progress | None = None) 
     for link, group in _by_worker(each for each in storages if not each.number).items():
         fleet, total = group[0].fleet, sum(each.size for each in group)
         frozen = (each for each in group if each.is_frozen and each.size >= _LEAST_CACHED_BYTES)
-        checksums = {each: _native.checksum(each.values().cpu()) for each in frozen}
+        checksums = {each: _checksum(each) for each in frozen}
         _open_cached(link, checksums)
         sent, cached = 0, sum(each.size for each in group if each.number)
         for storage in (each for each in group if not each.number):
@@ -226,6 +226,12 @@ def upload(storages: Iterable[RemoteStorage], progress: Progress | None = None) 
         if progress is not None:
             fleet.ask(link)
             progress(group[0].site, sent, cached, total)
+
+
+def _checksum(storage: RemoteStorage) -> str:
+    checksum = _native.checksum(values := storage.values().cpu())
+    _native.release_pages(values)
+    return checksum
 
 
 def _open_cached(link: WorkerLink, checksums: dict[RemoteStorage, str]) -> None:
@@ -258,6 +264,7 @@ def _release_copy(storage: RemoteStorage) -> None:
         storage.copy = None
     else:
         storage.copy = storage.example = _mapped.in_file(storage.values(), may_share=True)
+        _native.release_pages(storage.copy)
 
 
 def fetch(storages: Iterable[RemoteStorage]) -> None:

@@ -8,6 +8,7 @@ from torch import Tensor
 from torch.nn import Module
 
 from .. import _torch
+from .._quantized import codes_of
 from .moves import can_move
 from .sites import size_of
 
@@ -32,9 +33,13 @@ class LayerCosts:
 
 
 def own_weights(module: Module) -> list[Tensor]:
-    """Returns the parameters and large buffers of the module itself that could live on a worker."""
+    """Returns the parameters and large buffers of the module itself that could live on a worker.
+
+    A quantized weight is placed as its codes.
+    """
     # Module's own iterators take many times as long, and every call of the model comes here for each module.
-    found = [each for each in _torch.parameters(module).values() if each is not None and can_move(each)]
+    found = [codes_of(each) for each in _torch.parameters(module).values() if each is not None]
+    found = list(filter(can_move, found))
     for each in _torch.buffers(module).values():
         if each is not None and can_move(each) and size_of(each) >= _LEAST_BUFFER_BYTES:
             found.append(each)
@@ -66,6 +71,15 @@ def _units(module: Module, path: str, limit: float) -> Iterator[tuple[str, list[
             yield from _units(child, inner, limit)
 
 
+def _own_elements(module: Module) -> int:
+    values = {
+        id(codes_of(each)): each.numel()
+        for each in module.parameters(recurse=False)
+        if can_move(codes_of(each))
+    }
+    return sum(values.get(id(each), each.numel()) for each in own_weights(module))
+
+
 def estimated_costs(model: Module, num_sites: int, flops_per_s: float) -> LayerCosts | None:
     """Assumes that a layer's work follows the size of its matrices. Returns None without weights."""
     total = sum(map(size_of, weights_of(model)))
@@ -78,7 +92,7 @@ def estimated_costs(model: Module, num_sites: int, flops_per_s: float) -> LayerC
         new = [each for each in weights[-1] if id(each) not in seen]
         seen.update(map(id, new))
         multiplying = (module for module in modules if not isinstance(module, torch.nn.Embedding))
-        elements = sum(each.numel() for module in multiplying for each in own_weights(module))
+        elements = sum(map(_own_elements, multiplying))
         seconds = 2 * _TOKENS * (elements + 1) / flops_per_s
         layers.append(
             {"name": name, "output_bytes": 0, "stash_bytes": 0}

@@ -12,7 +12,8 @@ from .._convert.module.state import named_tensors, uncompiled
 from .._convert.weights import formats, weight_names
 from .._convert.weights.stored import ConvertedFile, InSafetensors, open_safetensors
 from .._convert.weights.weight_names import is_pretrained, uses_peft
-from .._errors import Error, invalid
+from .._errors import Error, invalid, warn
+from .._quantized import QuantizedTensor
 from .backends.attached_weights import export_tensors
 from .run import Run
 
@@ -41,6 +42,12 @@ def export(run: Run, folder: Path, max_shard_bytes: int) -> None:
                 raise
             writes_weights = False
             run.listener.console.note(f"{folder} holds other weights, so only the adapters were exported")
+        quantized = sum(isinstance(each, QuantizedTensor) for each in model.parameters())
+        if run.leads and writes_weights and quantized:
+            warn(
+                f"the export leaves out the {quantized} quantized weights; for their values, close the "
+                "trainer and save the model itself"
+            )
         if run.leads and has_adapters:
             run.sources.check_adapter_output(folder)
             model.save_pretrained(str(folder), state_dict=state)

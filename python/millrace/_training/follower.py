@@ -2,11 +2,9 @@
 
 from typing import Any
 
-from torch import Tensor
-
 from .. import _native
 from .._events import Listener
-from .._mapped import InFile, resolve
+from .._mapped import Portable, resolve
 from .._processes import Follower
 
 
@@ -20,7 +18,7 @@ class NoStream:
 class TrainerFollower(Follower):
     """Repeats the native calls of process 0. Its errors reach that process through the backend."""
 
-    def start(self, config: str, manifest: str, tensors: dict[str, Tensor | InFile], *rest: Any) -> None:
+    def start(self, config: str, manifest: str, tensors: dict[str, Portable], *rest: Any) -> None:
         """The arguments are those of ``_native.Trainer``."""
         self._tensors = resolve(tensors)
         rest += (self.place, Listener())
@@ -29,7 +27,7 @@ class TrainerFollower(Follower):
     def set_float32_mode(self, mode: list[int]) -> None:
         _native.set_float32_mode(mode)
 
-    def set_graphs(self, manifest: str, added: dict[str, Tensor | InFile]) -> None:
+    def set_graphs(self, manifest: str, added: dict[str, Portable]) -> None:
         self._trainer.set_graphs(manifest, self._tensors | resolve(added))
 
     def repeat(self, method: str, *arguments: Any) -> None:

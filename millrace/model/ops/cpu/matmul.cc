@@ -98,33 +98,51 @@ bool can_multiply_compact(const at::Tensor& left, const at::Tensor& right) {
 void multiply_in_decoded_blocks(const LayerContext& context, const at::Tensor& left,
                                 const kernels::CompactMatrix& right, const at::Tensor& addend,
                                 const at::Tensor& out) {
-  constexpr int64_t kBlockColumns = 256;
-  for (int64_t first = 0; first < out.size(1); first += kBlockColumns) {
-    const int64_t count = std::min(kBlockColumns, out.size(1) - first);
+  constexpr int64_t kBlockElements = 1 << 21;
+  constexpr int64_t kColumnUnit = 4 * kernels::kCompactAlignment;
+  const int64_t step =
+      kColumnUnit * std::clamp<int64_t>(kBlockElements / kColumnUnit / left.size(1), 1, 4);
+  for (int64_t first = 0; first < out.size(1); first += step) {
+    const int64_t count = std::min(step, out.size(1) - first);
     const at::Tensor block =
-        matrix_product(context, left, decode_matrix(right.from(0, first), left.size(1), count));
-    out.narrow(1, first, count)
-        .copy_(addend.defined() ? block.add_(addend.narrow(-1, first, count)) : block);
+        decode_matrix(right.from(0, first), left.size(1), count).to(left.scalar_type());
+    const at::Tensor terms =
+        addend.defined() ? addend.narrow(-1, first, count).contiguous() : addend;
+    out.narrow(1, first, count).copy_(matrix_product(context, left, block, terms));
+  }
+}
+
+// Describes the product without its right factor.
+kernels::Matmul product_into(const at::Tensor& left, const at::Tensor& addend,
+                             const at::Tensor& out) {
+  const int64_t addend_stride = addend.defined() && addend.dim() == 2 ? addend.stride(0) : 0;
+  return {{left.size(0), out.size(1), left.size(1)},
+          matrix_of(left),
+          {},
+          {out.data_ptr<float>(), out.stride(0), floats_or_null(addend), addend_stride}};
+}
+
+void multiply_compact_into(const LayerContext& context, const at::Tensor& left,
+                           const kernels::CompactMatrix& right, const at::Tensor& addend,
+                           const at::Tensor& out) {
+  if (left.scalar_type() == at::kFloat && kernels::has_wide_vectors() &&
+      find_matrix_product_hook(context) == nullptr) {
+    kernels::parallel_compact_matmul(intra_op_threads(), product_into(left, addend, out), right);
+  } else {
+    multiply_in_decoded_blocks(context, left, right, addend, out);
   }
 }
 
 // `addend` is undefined, a bias, or a matrix with contiguous rows, which may be `out`.
 void multiply_into(const LayerContext& context, const at::Tensor& left, const at::Tensor& right,
                    const at::Tensor& addend, const at::Tensor& out) {
-  const int64_t addend_stride = addend.defined() && addend.dim() == 2 ? addend.stride(0) : 0;
-  const std::optional<kernels::CompactMatrix> compact = compact_matrix_of(right);
-  const kernels::Matmul product{
-      {left.size(0), right.size(1), left.size(1)},
-      matrix_of(left),
-      compact ? kernels::MatrixView() : matrix_of(right),
-      {out.data_ptr<float>(), out.stride(0), floats_or_null(addend), addend_stride}};
-  if (!compact) {
-    run_product(context, product);
-  } else if (kernels::has_wide_vectors() && find_matrix_product_hook(context) == nullptr) {
-    kernels::parallel_compact_matmul(intra_op_threads(), product, *compact);
-  } else {
-    multiply_in_decoded_blocks(context, left, *compact, addend, out);
+  if (const std::optional<kernels::CompactMatrix> compact = compact_matrix_of(right)) {
+    multiply_compact_into(context, left, *compact, addend, out);
+    return;
   }
+  kernels::Matmul product = product_into(left, addend, out);
+  product.right = matrix_of(right);
+  run_product(context, product);
 }
 
 at::Tensor new_product(const LayerContext& context, const at::Tensor& left, const at::Tensor& right,
@@ -259,8 +277,16 @@ at::Tensor matrix_product(const LayerContext& context, const at::Tensor& left,
   if (runs_own_kernels(context) && accepts_factors(context, left, right)) {
     return new_product(context, left, right, bias);
   }
-  const at::Tensor decoded = decode_tensor(right, left.scalar_type());
-  return bias.defined() ? at::addmm(bias, left, decoded) : at::mm(left, decoded);
+  const at::Tensor widened = right.to(left.scalar_type());
+  return bias.defined() ? at::addmm(bias, left, widened) : at::mm(left, widened);
+}
+
+at::Tensor compact_product(const LayerContext& context, const at::Tensor& left,
+                           const kernels::CompactMatrix& right, int64_t columns,
+                           const at::Tensor& addend) {
+  at::Tensor out = new_matrix(left.size(0), columns, left);
+  multiply_compact_into(context, left, right, addend, out);
+  return out;
 }
 
 void add_matrix_product(const LayerContext& context, const at::Tensor& sum, const at::Tensor& left,

@@ -4,14 +4,20 @@
 
 #include <ATen/core/Tensor.h>
 
+#include "millrace/kernels/compact.h"
 #include "millrace/model/layer.h"
 
 namespace millrace::internal {
 
 // left x right, plus a contiguous `bias` in every row if it is defined. With a float32 `left`,
-// `right` may be in 16 bits or quantized (compact_tensor.h).
+// `right` may be in 16 bits.
 at::Tensor matrix_product(const LayerContext& context, const at::Tensor& left,
                           const at::Tensor& right, const at::Tensor& bias = {});
+// Returns left x right + addend on the CPU, and decodes only a tile of `right` at a time. No size
+// is zero. The addend is undefined, or a contiguous bias or matrix in the dtype of `left`.
+at::Tensor compact_product(const LayerContext& context, const at::Tensor& left,
+                           const kernels::CompactMatrix& right, int64_t columns,
+                           const at::Tensor& addend);
 // sum += left x right. The rows of `sum` are contiguous.
 void add_matrix_product(const LayerContext& context, const at::Tensor& sum, const at::Tensor& left,
                         const at::Tensor& right);

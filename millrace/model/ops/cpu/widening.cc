@@ -25,19 +25,6 @@ bool onednn_allows([[maybe_unused]] const char* query) {
   return true;
 }
 
-bool is_emulated_dtype(at::ScalarType dtype) {
-  if (!is_16_bit_float(dtype)) {
-    return false;
-  }
-  static const bool has_bfloat16 =
-      cpu_computes_in(Precision::kBf16) && onednn_allows("mkldnn::_is_mkldnn_bf16_supported");
-  static const bool has_float16 =
-      cpu_computes_in(Precision::kFp16) && onednn_allows("mkldnn::_is_mkldnn_fp16_supported");
-  // libtorch's fast 16-bit kernels are oneDNN's, which torch.backends.mkldnn can turn off.
-  return !at::globalContext().userEnabledMkldnn() ||
-         !(dtype == at::kHalf ? has_float16 : has_bfloat16);
-}
-
 // Counts the leading results that have the operands' dtype; 0 for an operator that is not widened.
 std::size_t num_rounded_results(const GraphOperator& op) {
   static const std::map<std::string, std::size_t> counts = {
@@ -77,7 +64,7 @@ bool is_emulated_call(const GraphOperator& op, const KernelCall& call) {
 
 // libtorch has no product of these dtypes. They come from use_compact_weights().
 bool is_compact_factor(at::ScalarType right, at::ScalarType left) {
-  return is_quantized_dtype(right) || (is_16_bit_float(right) && left == at::kFloat);
+  return is_16_bit_float(right) && left == at::kFloat;
 }
 
 void cast_arguments(torch::jit::Stack& stack, std::size_t count, at::ScalarType dtype) {
@@ -90,6 +77,19 @@ void cast_arguments(torch::jit::Stack& stack, std::size_t count, at::ScalarType 
 }
 
 }  // namespace
+
+bool is_emulated_dtype(at::ScalarType dtype) {
+  if (!is_16_bit_float(dtype)) {
+    return false;
+  }
+  static const bool has_bfloat16 =
+      cpu_computes_in(Precision::kBf16) && onednn_allows("mkldnn::_is_mkldnn_bf16_supported");
+  static const bool has_float16 =
+      cpu_computes_in(Precision::kFp16) && onednn_allows("mkldnn::_is_mkldnn_fp16_supported");
+  // libtorch's fast 16-bit kernels are oneDNN's, which torch.backends.mkldnn can turn off.
+  return !at::globalContext().userEnabledMkldnn() ||
+         !(dtype == at::kHalf ? has_float16 : has_bfloat16);
+}
 
 bool run_widened(const GraphOperator& op, const KernelCall& call) {
   torch::jit::Stack& stack = call.arguments;
@@ -106,7 +106,7 @@ bool run_widened(const GraphOperator& op, const KernelCall& call) {
                  right == nullptr ? stack.size() : static_cast<std::size_t>(right - stack.data()),
                  at::kFloat);
   if (right != nullptr && !op.cpu_accepts(call)) {
-    *right = decode_tensor(right->toTensor(), at::kFloat);
+    *right = right->toTensor().to(at::kFloat);
   }
   if (op.cpu_kernel != nullptr && op.cpu_accepts(call)) {
     const Tensors results = op.run_cpu_kernel(call);

@@ -88,7 +88,8 @@ class _Reference:
         given = reference.given_values(self._trace, self.inputs, self.tensors, 0)
         given |= {value: given[value].detach().requires_grad_() for value in self.leaves}
         precision = half.InFloat32() if self._in_float32 else _float32_sums(self._trace)
-        with torch.enable_grad(), stand_ins.loading(self.tensors.values()), precision, eager.jittered(jitter):
+        weights = [*self.tensors.values(), *(each for value, each in given.items() if value.encoding)]
+        with torch.enable_grad(), stand_ins.loading(weights), precision, eager.jittered(jitter):
             found = reference.evaluate(self._trace, self._outputs, given, self.symbols, self.parts)
             found = list(map(half.widened, found)) if self._in_float32 else found
             return self.with_gradients(dict(zip(self._outputs, found, strict=True)), given)

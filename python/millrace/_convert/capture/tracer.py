@@ -18,6 +18,7 @@ from torch.fx.experimental.symbolic_shapes import GuardOnDataDependentSymNode
 
 from ... import _torch
 from ..._errors import Error
+from ..._quantized import QuantizedTensor, encoding_of
 from ..analysis import exactness
 from ..ir import half, sizes
 from ..ir.graph import ModuleCall, Node, Size, Value, leaves, needed, replay
@@ -229,7 +230,9 @@ class Tracer:
                 raise self.recorder.reject(reason, 'create that tensor with device="cpu"')
             name, tensor = self._constant(tensor)
             self.tensors[name] = tensor
-        value.name = f"tensor.{name}"
+        value.name, value.encoding = f"tensor.{name}", encoding_of(tensor)
+        if isinstance(tensor, QuantizedTensor) and value.encoding is None:
+            raise self.recorder.reject("it keeps a view of a quantized weight", "take that view in forward")
         return self.sources.setdefault(name, value)
 
     def written_constants(self) -> list[Tensor]:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from ... import _native
-from ..ir.model_format import GraphEntry, Manifest, graphs_of, tensors_read
+from ..ir.model_format import GraphEntry, Manifest, encoded_tensors, graphs_of, tensors_read
 from ..module import stand_ins
 from ..weights.weights import Weights
 from .outcome import Outcome
@@ -42,17 +42,20 @@ class LayerRunner:
     ) -> None:
         self.native, self._manifest, self._in_files, self._device = native, manifest, in_files, str(device)
         self._stand_ins = {name: each for name, each in tensors.items() if stand_ins.is_stand_in(each)}
+        self._codes = {name: tensors[name] for name in encoded_tensors(manifest)}
         self._passes: list[list[_Pass]] = []  # by layer and microbatch
 
     @contextlib.contextmanager
     def _loaded(self, graphs: Iterable[GraphEntry], parameters: Iterable[str] = ()) -> Iterator[None]:
-        names = set(parameters).union(*map(tensors_read, graphs)) if self._stand_ins else set()
+        names = set(parameters).union(*map(tensors_read, graphs)) if self._stand_ins or self._codes else set()
         own = {name: self._stand_ins[name] for name in names & self._stand_ins.keys()}
         self.native.rebind({name: stand_ins.load(each) for name, each in own.items()})
         try:
             yield
         finally:
             self.native.rebind(own)
+            for name in names & self._codes.keys():
+                _native.release_pages(self._codes[name])
             if self._in_files:
                 stand_ins.release_files()
 

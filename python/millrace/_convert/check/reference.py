@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from ..._quantized import QuantizedTensor
 from ..ir import sizes
 from ..ir.graph import Operator, Value, invoke, needed, readers, replay
 from ..ir.trace import Trace
@@ -21,7 +22,11 @@ from ..passes.shares import mixes_samples
 def given_values(
     trace: Trace, inputs: Sequence[Tensor], tensors: Mapping[str, Tensor], seed: int
 ) -> dict[Value, Tensor]:
+    """Returns what the trace reads. Of a quantized weight, ``tensors`` may hold just the codes."""
     values = {value: tensors[name] for name, value in trace.sources.items()}
+    for value, tensor in values.items():
+        if value.encoding and tensor.dtype == torch.uint8:
+            values[value] = QuantizedTensor.from_codes(tensor, value.encoding)
     values[trace.key] = torch.tensor([seed, 0, 0, len(inputs[0])], device="cpu")
     return values | dict(zip(trace.inputs, inputs, strict=True))
 

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from ... import _torch
+from ..._quantized import Encoding
 from . import sizes
 from .model_format import GraphEntry, NodeEntry
 from .sizes import Expr, Shape
@@ -51,6 +52,7 @@ class Value:
     shape: Shape
     node: "Node | None" = field(default=None, repr=False)
     name: str = ""
+    encoding: Encoding | None = None  # of a quantized weight, which a call passes as its codes
 
     @property
     def is_differentiable(self) -> bool:

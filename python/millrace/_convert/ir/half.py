@@ -46,7 +46,8 @@ def manifest_dtype(manifest: Manifest) -> torch.dtype | None:
     """Returns the ``coarsest`` dtype of its tensors and of the casts in its forward graphs."""
     nodes = (node for layer in manifest["layers"] for node in layer["forward"]["nodes"])
     casts = [node["args"][1] for node in nodes if node["op"] == "aten::_to_copy"]
-    return coarsest(getattr(torch, entry["dtype"]) for entry in (*manifest["tensors"], *casts) if entry)
+    tensors = [entry.get("encoding", entry) for entry in manifest["tensors"]]
+    return coarsest(getattr(torch, entry["dtype"]) for entry in (*tensors, *casts) if entry)
 
 
 def has_float16(trace: Trace) -> bool:

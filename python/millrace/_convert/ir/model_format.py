@@ -35,9 +35,17 @@ class OutputEntry(TypeEntry):
     gradient: bool
 
 
+class EncodingEntry(TypedDict):
+    format: str
+    columns: int
+    roundings: list[str]
+    dtype: str
+
+
 class TensorEntry(InputEntry):
     kind: str
     state_names: list[str]
+    encoding: NotRequired[EncodingEntry]
 
 
 class GuardEntry(TypedDict):
@@ -91,6 +99,11 @@ def parameter_layers(manifest: Manifest) -> dict[str, str]:
 
 def changing_tensors(manifest: Manifest) -> list[str]:
     return [entry["name"] for entry in manifest["tensors"] if entry["kind"] != "constant"]
+
+
+def encoded_tensors(manifest: Manifest) -> set[str]:
+    """Returns the names of the tensors that are the codes of quantized weights."""
+    return {entry["name"] for entry in manifest["tensors"] if "encoding" in entry}
 
 
 def graphs_of(layer: LayerEntry) -> list[GraphEntry]:

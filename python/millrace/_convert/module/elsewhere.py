@@ -6,6 +6,7 @@ import torch
 from torch import Tensor
 
 from ... import _torch
+from ..._quantized import QuantizedTensor
 
 _T = TypeVar("_T")
 
@@ -17,6 +18,8 @@ class HeldElsewhere(Tensor):
 
 
 def example_of(tensor: Tensor) -> Tensor:
+    if isinstance(tensor, QuantizedTensor) and isinstance(tensor.codes, HeldElsewhere):
+        return tensor.with_codes(example_of(tensor.codes))
     if not isinstance(tensor, HeldElsewhere):
         return tensor
     with _torch.DisableTorchFunction(), _torch.disable_current_modes(), torch.inference_mode(False):

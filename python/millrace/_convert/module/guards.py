@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from ... import _torch
+from ..._quantized import encoding_of
 from .elsewhere import plain_type
 
 MISSING = object()
@@ -167,7 +168,14 @@ def _has_keys(keys: list[str]) -> _Test:
 def _type_of(tensor: Tensor) -> tuple[object, ...]:
     if torch.nn.parameter.is_lazy(tensor):
         return ()
-    return tensor.shape, tensor.dtype, tensor.requires_grad, tensor.device, plain_type(tensor)
+    return (
+        tensor.shape,
+        tensor.dtype,
+        tensor.requires_grad,
+        tensor.device,
+        plain_type(tensor),
+        encoding_of(tensor),
+    )
 
 
 def _like(tensor: Tensor, registry: Mapping[str, object], name: str) -> _Test:

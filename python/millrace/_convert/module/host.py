@@ -10,12 +10,14 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from ... import _torch
+from ..._quantized import codes_of
 from . import device_autocast, stand_ins, state
 from .elsewhere import HeldElsewhere, example_of
 
 
 def is_on_device(part: object) -> bool:
     """Whether the CPU of this process cannot read it."""
+    part = codes_of(part) if isinstance(part, Tensor) else part
     return isinstance(part, HeldElsewhere) or (
         isinstance(part, Tensor)
         and type(part) in (Tensor, torch.nn.Parameter)

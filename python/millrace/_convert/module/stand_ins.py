@@ -23,6 +23,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from ... import _native, _torch
+from ..._quantized import QuantizedTensor
 from ..rejection import clear_frames
 
 _LEAST_ELEMENTS = 1 << 14  # a smaller tensor is simply copied
@@ -104,7 +105,8 @@ def _fills_its_span(tensor: Tensor) -> bool:
 
 
 def _is_large(tensor: Tensor) -> bool:
-    return tensor.is_floating_point() and tensor.numel() >= _LEAST_ELEMENTS and _fills_its_span(tensor)
+    is_dense = tensor.is_floating_point() and not isinstance(tensor, QuantizedTensor)
+    return is_dense and tensor.numel() >= _LEAST_ELEMENTS and _fills_its_span(tensor)
 
 
 def _flat(tensor: Tensor) -> Tensor:
@@ -177,9 +179,14 @@ def loading(weights: Iterable[Tensor]) -> contextlib.AbstractContextManager[obje
     """Lets operators read stand-ins, and makes stand-ins of the casts of ``weights``, as under autocast.
 
     ``weights`` must include a stand-in if any is read. Enter this before a dispatch mode that changes the
-    dtypes of operators. The user's code needs ``lending`` instead.
+    dtypes of operators. The user's code needs ``lending`` instead. The mapped codes of a quantized weight
+    stay resident for one operator only.
     """
-    large = [each for each in weights if each.is_cpu and (_is_large(each) or is_stand_in(each))]
+    large = [
+        each
+        for each in weights
+        if each.is_cpu and (_is_large(each) or is_stand_in(each) or isinstance(each, QuantizedTensor))
+    ]
     return _Loader(large) if large else contextlib.nullcontext()
 
 
@@ -236,14 +243,22 @@ class _Loader(_torch.DispatchMode):
         self.casts = weakref.WeakSet[torch.UntypedStorage]()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = kwargs or {}
+        try:
+            return self._call(func, args, kwargs or {})
+        finally:
+            for each in args:
+                if isinstance(each, QuantizedTensor) and not getattr(func, "is_view", False):
+                    with _unobserved():
+                        each.release_pages()
+
+    def _call(self, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         if (source := self._cast_of_weight(func, args, kwargs)) is not None:
             result = _create(source, args[0])
             with _unobserved():
                 self.casts.add(result.untyped_storage())
             return result
         if self.casts and (
-            written := self.storages.intersection(map(_storage, _written(func, args, kwargs)))
+            written := self.storages.intersection(map(_storage, _torch.written_arguments(func, args, kwargs)))
         ):
             for each in list(self.casts):  # they keep the values from before the write
                 if each in _sources and _storage(_sources[each].flat) in written:
@@ -288,7 +303,7 @@ def _call_loaded(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         with _unobserved():
             blocks = torch.split(source.stored_view(right), max(_BLOCK_ELEMENTS // right.shape[0], 64), 1)
         return torch.cat([func(left, source.convert(block)) for block in blocks], 1)
-    for tensor in _written(func, args, kwargs):
+    for tensor in _torch.written_arguments(func, args, kwargs):
         _fill(_storage(tensor))
     args, kwargs = _torch.tree_map_only(is_stand_in, load, (args, kwargs))
     return func(*args, **kwargs)
@@ -298,13 +313,6 @@ def _typed_source(tensor: Tensor) -> _Source | None:
     """Returns None also for an empty view, and for one that reinterprets the bits."""
     source = _source_of(tensor)
     return source if source and tensor.numel() and tensor.dtype == source.dtypes[-1] else None
-
-
-def _written(func: Any, args: Any, kwargs: dict[str, Any]) -> Iterator[Tensor]:
-    is_mutable = hasattr(func, "is_view") and _torch.schema(func).is_mutable
-    for index, argument in enumerate(_torch.schema(func).arguments if is_mutable else ()):
-        if argument.alias_info is not None and argument.alias_info.is_write:
-            yield from _torch.tree_leaves(args[index] if index < len(args) else kwargs.get(argument.name))
 
 
 def _fill(storage: torch.UntypedStorage | None) -> None:

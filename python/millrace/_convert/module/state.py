@@ -19,6 +19,7 @@ from torch.nn.modules import transformer
 
 from ... import _torch
 from ..._errors import invalid
+from ..._quantized import encoding_of
 from ..rejection import unsupported
 from . import autocast, stand_ins, threads
 from .elsewhere import example_of, plain_type
@@ -292,7 +293,8 @@ def reject_unsupported_state(model: torch.nn.Module, training: bool) -> None:
             )
         if tensor.is_meta:
             raise unsupported(path, f"'{leaf}' is on meta", "pass its safetensors files as weights=")
-        if plain_type(tensor) not in (torch.Tensor, torch.nn.Parameter) or tensor.layout != torch.strided:
+        is_plain = plain_type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
+        if not is_plain and encoding_of(tensor) is None:
             raise unsupported(
                 path, f"'{leaf}' is not a plain dense tensor", "load the model without quantization"
             )

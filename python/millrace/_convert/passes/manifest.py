@@ -6,12 +6,23 @@ from dataclasses import replace
 
 import torch
 
+from ..._quantized import encoding_of
 from ..analysis.exactness import with_exact_convolutions
 from ..capture.task import Task
 from ..ir import half, sizes
 from ..ir.custom_gradient import nonlinear_gradient
 from ..ir.graph import Value, carries_gradient, dependents, flops, needed, to_json, torch_name
-from ..ir.model_format import GraphEntry, GuardEntry, Header, LayerEntry, Manifest, TypeEntry
+from ..ir.model_format import (
+    GraphEntry,
+    GuardEntry,
+    Header,
+    LayerEntry,
+    Manifest,
+    TensorEntry,
+    TypeEntry,
+    encoded_tensors,
+    tensors_read,
+)
 from ..ir.sizes import Expr
 from ..ir.trace import Trace
 from ..module import stand_ins, state
@@ -142,6 +153,26 @@ def header(name: str, dtype: str, purpose: str, inputs: Sequence[str], trace: Tr
     }
 
 
+def _tensor_entry(name: str, kind: str, tensor: Value | torch.Tensor, keys: list[str]) -> TensorEntry:
+    """Lists a quantized weight as its codes."""
+    entry: TensorEntry = {
+        "name": name,
+        "kind": kind,
+        "dtype": torch_name(tensor.dtype),
+        "shape": list(tensor.shape),
+        "state_names": keys,
+    }
+    if encoding := tensor.encoding if isinstance(tensor, Value) else encoding_of(tensor):
+        entry["encoding"] = {
+            "format": encoding.format,
+            "columns": encoding.columns,
+            "roundings": list(map(torch_name, encoding.roundings)),
+            "dtype": entry["dtype"],
+        }
+        entry["dtype"], entry["shape"][-1] = "uint8", encoding.row_bytes
+    return entry
+
+
 def complete(
     start: Header,
     program: MicrobatchProgram,
@@ -152,16 +183,20 @@ def complete(
     kinds = {name: "parameter" for layer in layers for name in layer["parameters"]}
     kinds |= {name: "buffer" for layer in layers for name in layer["buffers"]}
     statistics = needed(program.nodes, program.statistics)
-    return {
+    result: Manifest = {
         **start,
         "tensors": [
-            {"name": n, "kind": kinds.get(n, "constant"), **_type(tensor), "state_names": keys.get(n, [])}
-            for n, tensor in tensors.items()
+            _tensor_entry(name, kinds.get(name, "constant"), tensor, keys.get(name, []))
+            for name, tensor in tensors.items()
         ],
         "whole_batch": program.why_undivided,
         "statistics": with_exact_convolutions(to_json(statistics, program.statistics, {}), statistics),
         "layers": layers,
     }
+    for name in encoded_tensors(result) & tensors_read(result["statistics"]):
+        reason = f"a statistic of the whole batch reads the quantized weight '{name}'"
+        raise unsupported("", reason, "leave that weight unquantized")
+    return result
 
 
 def assemble(task: Task, trace: Trace, program: MicrobatchProgram, layers: list[LayerEntry]) -> Manifest:

@@ -13,7 +13,8 @@ from torch.nn.parameter import is_lazy
 
 from ... import _native, _torch
 from ..._errors import Error, invalid, warn
-from ..._mapped import InFile, read
+from ..._mapped import Portable, ReadOnlyBytes, read
+from ..._quantized import codes_of
 from ..ir.model_format import Manifest
 from ..module import host, stand_ins, state
 from . import converters, formats, meta_buffers, quantization, unread, weight_names
@@ -55,7 +56,7 @@ class Weights:
     def sources(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Returns what a native model keeps for the attached model's tensors."""
         # Unlike detach(), `data` hides Millrace's own writes from the tensor's version counter.
-        return {name: tensor.data for name, tensor in tensors.items()}
+        return {name: codes_of(tensor).data for name, tensor in tensors.items()}
 
     def checking(self, work: Callable[[], _T]) -> _T:
         """Runs a check, in which each layer reuses the pages of the one before."""
@@ -66,9 +67,12 @@ class Weights:
         """Adds to a checked manifest which of its constants are quantized."""
         return manifest
 
-    def portable(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor | InFile]:
+    def portable(self, tensors: Mapping[str, Tensor]) -> dict[str, Portable]:
         """Prepares a conversion's tensors for another process, which calls ``resolve``."""
-        return dict(tensors)
+        return {
+            name: ReadOnlyBytes(each) if each.dtype == torch.uint8 and _native.is_mapped(each) else each
+            for name, each in tensors.items()
+        }
 
 
 class InitialWeights(Weights):
@@ -164,7 +168,9 @@ class FileWeights(Weights):
             stand_ins.release_files()
 
     def sources(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        return {n: self._mapped[n].values if n in self._mapped else t.data for n, t in tensors.items()}
+        return {
+            n: self._mapped[n].values if n in self._mapped else codes_of(t).data for n, t in tensors.items()
+        }
 
     def checking(self, work: Callable[[], _T]) -> _T:
         """Keeps no freed pages, because the model may not fit into memory."""
@@ -177,9 +183,9 @@ class FileWeights(Weights):
         self._formats = self._formats or quantization.choose_formats(manifest, self._matrices, self._quantize)
         return quantization.with_formats(manifest, self._formats)
 
-    def portable(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor | InFile]:
+    def portable(self, tensors: Mapping[str, Tensor]) -> dict[str, Portable]:
         addresses = {name: each.address for name, each in self._mapped.items()}
-        return {name: addresses.get(name) or tensor for name, tensor in tensors.items()}
+        return {name: addresses.get(name) or each for name, each in super().portable(tensors).items()}
 
     def read_all(self, model: torch.nn.Module) -> dict[str, Tensor]:
         """Reads a copy of every value that the model lacks, by name."""
@@ -236,17 +242,18 @@ def open_weights(
     quantize: str | None = None,
     initial: str | None = None,
 ) -> Weights:
-    """Returns the source for the arguments ``weights`` and ``quantize``, and the key ``init_weights``."""
-    if quantize is not None and quantize not in quantization.FORMATS:
-        raise invalid(f'expected "int8", "nf4" or None, found {quantize!r}', "quantize")
-    if quantize is not None and path is None:
-        raise invalid(
-            "this saves no memory while the model holds its weights; build the model on the meta device, "
-            "and pass its safetensors files as weights=",
-            "quantize",
-        )
+    """Returns the source for the arguments ``weights`` and ``quantize``, and the key ``init_weights``.
+
+    ``quantize`` without ``weights`` changes the model.
+    """
+    quantization.check_format(quantize)
     if not isinstance(model, torch.nn.Module):
         return Weights()
+    if quantize is not None and path is None:
+        if initial or any(each.is_meta for each in model.parameters()):
+            message = "load the model's weights first, or build it on the meta device and pass weights="
+            raise invalid(message, "quantize")
+        quantization.quantize_in_place(model, quantize)
     unread.convert_all(model)
     if initial and path is not None:
         raise invalid('weights= supplies the initial weights; leave out train["init_weights"]')

@@ -19,6 +19,7 @@ from ..._convert.passes.manifest import state_names
 from ..._convert.weights.weights import FileWeights, Weights
 from ..._errors import invalid
 from ..._optimizer import OptimizerReader
+from ..._quantized import QuantizedTensor
 from ..state.masters import Masters, convert_state
 from ..state.writes import Writes
 
@@ -26,7 +27,8 @@ from ..state.writes import Writes
 def copy_of_module(model: torch.nn.Module, weights: Weights) -> dict[str, Tensor]:
     with substituted(model, weights.read_all(model) if isinstance(weights, FileWeights) else {}):
         state = model.state_dict()
-    state.update({key: value.clone() for key, value in state.items() if isinstance(value, Tensor)})
+    writable = (key for key, each in state.items() if not isinstance(each, QuantizedTensor))
+    state.update({key: state[key].clone() for key in writable if isinstance(state[key], Tensor)})
     return state
 
 
@@ -200,5 +202,7 @@ class AttachedWeights:
         return {
             name: tensor
             for name, tensor in named_tensors(self._model).items()
-            if not torch.nn.parameter.is_lazy(tensor) and tensor.layout == torch.strided
+            if not torch.nn.parameter.is_lazy(tensor)
+            and tensor.layout == torch.strided
+            and not isinstance(tensor, QuantizedTensor)
         }

@@ -17,6 +17,7 @@ from ..._formats import RunConfig
 from ..._optimizer import Settings
 from ..._parallel.report import Explanation
 from ..._plan import Plan
+from ..._quantized import QuantizedTensor
 from ..._verify import Verification
 from ..data.data import LossSums
 from ..state.updates import SavedOptimizer
@@ -188,7 +189,8 @@ class ConvertedBackend(Backend):
         """Temporarily gives the module the workers' weights."""
         model = self._run.model
         own = dict(model.named_parameters()) | dict(model.named_buffers())
-        values = self._run.engine.call(_native.Trainer.read_state, list(own))
+        names = [name for name, each in own.items() if not isinstance(each, QuantizedTensor)]
+        values = self._run.engine.call(_native.Trainer.read_state, names)
         return substituted(model, {name: value.to(own[name]) for name, value in values.items()})
 
     def _describe(self, graphs: Graphs) -> tuple[RunConfig, Conversion, list[Tensor], dict[str, Tensor]]:

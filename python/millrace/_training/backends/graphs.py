@@ -19,10 +19,10 @@ from ..._convert.module.batch import copy_batch, without_targets
 from ..._convert.rejection import unsupported
 from ..._convert.weights.weights import Weights
 from ..._errors import Error, warn
+from ..._mapped import page_out
 from ..._plan import Plan
 from ..data.columns import Columns
 from ..engine import Engine
-from ..state.initial_weights import page_out
 from .eager_model import EagerModel
 from .fallback import Fallback
 from .model_changes import ModelChanges, changed_value

@@ -3,8 +3,6 @@
 They move into a private mapping of a temporary file.
 """
 
-import ctypes
-import mmap
 from collections.abc import Iterable
 
 import torch
@@ -12,14 +10,12 @@ from torch import Tensor
 
 from ... import _native, _torch
 from ..._mapped import LEAST_BYTES, copies_in_file
-
-_MADV_PAGEOUT = 21  # Linux 5.4; unlike MADV_DONTNEED, it keeps what has been written
-_madvise = ctypes.CDLL(None).madvise
-_madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
+from ..._quantized import QuantizedTensor
 
 
 def is_dense(tensor: Tensor) -> bool:
-    return tensor.is_cpu and tensor.layout == torch.strided and not torch.nn.parameter.is_lazy(tensor)
+    has_values = not torch.nn.parameter.is_lazy(tensor) and not isinstance(tensor, QuantizedTensor)
+    return tensor.is_cpu and tensor.layout == torch.strided and has_values
 
 
 def has_other_views(tensor: Tensor) -> bool:
@@ -38,14 +34,6 @@ def move_to_file(parameters: Iterable[Tensor]) -> None:
             for each, copy in zip(moved, copies, strict=True):
                 each.data = copy
             _native.return_freed_memory()
-
-
-def page_out(tensor: Tensor) -> None:
-    """Lets the system drop a mapped tensor's pages, also one from ``from_pretrained``. Values stay."""
-    storage = tensor.untyped_storage()
-    if tensor.is_cpu and tensor.nbytes >= LEAST_BYTES and not storage.resizable():
-        skipped = tensor.data_ptr() % mmap.PAGESIZE
-        _madvise(tensor.data_ptr() - skipped, tensor.nbytes + skipped, _MADV_PAGEOUT)
 
 
 def owns_large_storage(tensor: Tensor) -> bool:

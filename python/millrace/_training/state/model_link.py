@@ -10,6 +10,7 @@ from ... import _native
 from ..._convert import Conversion
 from ..._convert.module.state import named_tensors, uncompiled
 from ..._convert.weights.weight_names import uses_peft
+from ..._quantized import QuantizedTensor
 from ..engine import Engine
 from .former_memory import FormerMemory
 from .initial_weights import has_other_views, is_dense, move_to_file
@@ -67,7 +68,11 @@ class ModelLink:
 
     def attach(self, training: Conversion) -> None:
         """Links the model to a conversion whose workers start from the model's present values."""
-        tensors = {name: tensor for name, tensor in named_tensors(self._model).items() if not tensor.is_meta}
+        tensors = {
+            name: tensor
+            for name, tensor in named_tensors(self._model).items()
+            if not tensor.is_meta and not isinstance(tensor, QuantizedTensor)
+        }
         kinds = {
             each["name"]: each["kind"] for each in training.manifest["tensors"] if each["name"] in tensors
         }

@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from ... import _native, _torch
-from .initial_weights import page_out
+from ..._mapped import page_out
 
 _BLOCK = 8 << 20
 

@@ -112,7 +112,8 @@ def _is_bias(table: torch.Tensor | None) -> bool:
     """Returns whether it is a small table of small numbers, as that of relative positions is."""
     if table is None or table.is_meta or not table.is_contiguous() or table.numel() > _LARGEST_BIAS:
         return False
-    return bool((stand_ins.load(table).detach().cpu().abs() < _LARGEST_BIAS).all())
+    is_codes = not table.is_floating_point()
+    return not is_codes and bool((stand_ins.load(table).detach().cpu().abs() < _LARGEST_BIAS).all())
 
 
 class _MayMask(Exception):

@@ -1,0 +1,120 @@
+"""Makes codes, a few rows at a time, and keeps them in files. No page of a source stays resident."""
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from .. import _mapped, _native
+from .._errors import invalid
+from .matrix import Encoding
+
+_CHUNK_ELEMENTS = 1 << 22
+_VECTOR = 16  # the kernels are slow for blocks that are no multiple of this
+
+
+class Rows(NamedTuple):
+    """The codes of a matrix. ``chunks`` are uint8 [some rows, bytes per row], and are made when read."""
+
+    format: str
+    chunks: Iterable[Tensor]
+
+
+def codes_in_file(rows: Rows, shape: Sequence[int]) -> Tensor:
+    """Returns the codes of a weight of this shape in a read-only mapping, of which nothing is resident yet.
+
+    The chunks may come from several matrices, which are then joined or stacked.
+    """
+    stored = [*shape[:-1], Encoding(rows.format, shape[-1]).row_bytes]
+    size = math.prod(stored)
+
+    def checked() -> Iterator[Tensor]:
+        total = 0
+        for chunk in rows.chunks:
+            total += chunk.numel()
+            yield chunk.contiguous().view(-1)
+        if total != size:
+            raise invalid(f"{rows.format} {list(shape)} takes {size:,} bytes of codes, not {total:,}")
+
+    if size < _mapped.LEAST_BYTES:
+        return torch.cat(list(checked())).view(stored)
+    return _mapped.read_only_bytes(checked(), stored)
+
+
+def _row_ranges(rows: int, columns: int, *sources: Tensor) -> Iterator[tuple[int, int]]:
+    """Yields the bounds of each chunk, and drops the pages that it has read of the sources."""
+    step = max(1, _CHUNK_ELEMENTS // columns)
+    for first in range(0, rows, step):
+        yield first, min(rows, first + step)
+        for each in sources:
+            _mapped.page_out(each)
+        _native.return_freed_memory()  # or the chunks' temporaries would fragment the heap
+
+
+def _blocks(scales: Tensor, codes: Tensor) -> Tensor:
+    """Puts each float32 scale of [rows, blocks] before its codes of [rows, blocks, bytes]."""
+    scales = scales.float().reshape(-1).view(torch.uint8).view(*codes.shape[:2], 4)
+    return torch.cat([scales, codes], 2).flatten(1)
+
+
+def quantized_rows(values: Tensor, format: str) -> Rows:
+    """Quantizes a matrix or a stack of matrices to ``"int8"`` or ``"nf4"``."""
+
+    def chunks() -> Iterator[Tensor]:
+        for matrix in values.reshape(-1, *values.shape[-2:]):
+            for first, end in _row_ranges(len(matrix), matrix.shape[1], matrix):
+                yield _native.quantize_matrix(matrix[first:end], format)
+
+    return Rows(format, chunks())
+
+
+def bnb_nf4_rows(packed: Tensor, absmax: Tensor, shape: Sequence[int], block_size: int) -> Rows:
+    """Repacks bitsandbytes' NF4, whose blocks run over the flattened matrix. ``absmax`` is not quantized.
+
+    If rows end within blocks, the result has smaller blocks, which repeat their scale.
+    """
+    count, columns = math.prod(shape), shape[-1]
+    packed, absmax = packed.reshape(-1).view(torch.uint8), absmax.reshape(-1)
+    if block_size < 1 or (len(packed), len(absmax)) != (-(-count // 2), -(-count // block_size)):
+        found = f"{len(packed):,} bytes and {len(absmax):,} scales"
+        raise invalid(f"{found} are no NF4 matrix of {list(shape)} in blocks of {block_size}")
+    if not absmax.is_floating_point():
+        raise invalid(f"expected floating-point scales, found {absmax.dtype}")
+    block = math.gcd(columns, block_size)
+    block = 1 if block % 2 else block
+
+    def chunks() -> Iterator[Tensor]:
+        for first, end in _row_ranges(count // columns, columns, packed, absmax):
+            starts = torch.arange(first * columns, end * columns, block, device="cpu")
+            if block == 1:
+                codes = packed[starts // 2] << (starts % 2 * 4).byte()
+            else:
+                codes = packed[first * columns // 2 : end * columns // 2]
+            yield _blocks(absmax[starts // block_size], codes.view(end - first, columns // block, -1))
+
+    return Rows(f"bnb_nf4/{block}", chunks())
+
+
+def fp8_rows(values: Tensor, scales: Tensor, tile: Sequence[int]) -> Rows:
+    """Repacks a float8_e4m3fn matrix that has one factor for each tile. The last tiles may be partial."""
+    if values.dtype != torch.float8_e4m3fn or values.dim() != 2 or len(tile) != 2 or min(tile) < 1:
+        found = f"{values.dtype} {list(values.shape)} in tiles of {list(tile)}"
+        raise invalid(f"expected a float8_e4m3fn matrix in tiles of rows and columns, found {found}")
+    (rows, columns), (height, width) = values.shape, tile
+    grid = [-(-rows // height), -(-columns // width)]
+    fits = list(scales.shape) == grid or (scales.dim() < 2 and scales.numel() == math.prod(grid))
+    if not fits or not scales.is_floating_point():
+        found = f"{scales.dtype} {list(scales.shape)}"
+        raise invalid(f"{[rows, columns]} in tiles of {list(tile)} needs {grid} scales, found {found}")
+    block = width if grid[1] > 1 else -(-columns // _VECTOR) * _VECTOR
+
+    def chunks() -> Iterator[Tensor]:
+        factors = scales.float().reshape(grid)
+        for first, end in _row_ranges(rows, columns, values):
+            codes = torch.nn.functional.pad(values[first:end].view(torch.uint8), (0, -columns % block))
+            own = factors[torch.arange(first, end, device="cpu") // height]
+            yield _blocks(own, codes.view(end - first, -1, block))
+
+    return Rows(f"fp8_e4m3/{block}", chunks())

@@ -1,0 +1,280 @@
+"""``QuantizedTensor``: a read-only tensor whose values are decoded from codes when an operator needs them."""
+
+import contextlib
+import copy
+import math
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+from torch.nn import Parameter
+
+from .. import _mapped, _native, _torch
+from .._errors import Error, invalid, warn
+from .matrix import DTYPES, Encoding, Matrix
+from .operators import RULES, aten
+
+_OWN_ATTRIBUTES = ("matrix", "is_whole", "decoded_copy", _torch.IS_PARAMETER)
+_CHUNK_ELEMENTS = 1 << 22
+
+
+def _of_values(name: str) -> Callable[..., Any]:
+    """Returns a method that runs on decoded values. Tensor's own would read memory directly."""
+    return lambda self, *args, **kwargs: getattr(self.clone(), name)(*args, **kwargs)
+
+
+class QuantizedTensor(Tensor):
+    """A quantized weight, or a view or cast of one. Any other operator on it returns ordinary tensors.
+
+    Unless it ``is_whole``, it is a view that cuts across blocks, and its strides refer to the decoded matrix.
+    """
+
+    matrix: Matrix
+    is_whole: bool
+    decoded_copy: Tensor
+    __torch_function__: Any = _torch.disabled_torch_function
+
+    @classmethod
+    def of(cls, matrix: Matrix, view: Tensor | None = None) -> "QuantizedTensor":
+        with _torch.DisableTorchFunction(), _torch.disable_current_modes():
+            like = matrix.on_meta() if view is None else view
+            tensor = _torch.make_wrapper_subclass(
+                cls,
+                like.shape,
+                like.stride(),
+                like.storage_offset(),
+                dtype=like.dtype,
+                device=matrix.codes.device,
+            )
+        tensor.matrix, tensor.is_whole = matrix, view is None
+        return tensor
+
+    @classmethod
+    def from_codes(cls, codes: Tensor, encoding: Encoding) -> "QuantizedTensor":
+        return cls.of(Matrix(codes, encoding))
+
+    @property
+    def codes(self) -> Tensor:
+        return self.matrix.codes
+
+    def with_codes(self, codes: Tensor) -> "QuantizedTensor":
+        """Returns the same view of equal codes that are elsewhere."""
+        return self.of(self.matrix.with_codes(codes), None if self.is_whole else self._on_meta())
+
+    def follow_codes(self) -> None:
+        """Reports the device to which its codes have been moved in place."""
+        if self.device != self.codes.device:
+            self._assign(self.with_codes(self.codes))
+
+    def release_pages(self) -> None:
+        """Takes its codes out of resident memory, if they are in a ``MappedFile`` of this process."""
+        if type(self.codes) in (Tensor, Parameter) and self.codes.is_cpu:
+            _native.release_pages(self.codes)
+
+    def make_ordinary(self) -> None:
+        """Turns this object into an ordinary tensor. On the CPU, a file backs its memory."""
+        with torch.inference_mode(False):
+            replace_in_place(self, self._decode_into_file().to(self.device))
+
+    def _in_own_layout(self, whole: Tensor) -> Tensor:
+        return whole.as_strided(self.shape, self.stride(), whole.storage_offset() + self.storage_offset())
+
+    def _on_meta(self) -> Tensor:
+        return self._in_own_layout(self.matrix.on_meta())
+
+    def _decode(self) -> Tensor:
+        return self.matrix.decode() if self.is_whole else self._in_own_layout(self.matrix.decode())
+
+    def _decode_into_file(self) -> Tensor:
+        """Returns the values on the CPU, in memory that the system can reclaim."""
+        matrix = replace(self.matrix, transposed=False).in_this_process()
+        step = max(1, _CHUNK_ELEMENTS // matrix.encoding.columns)
+
+        def fill(values: Tensor) -> None:
+            rows, codes = values.flatten(0, -2), matrix.codes.flatten(0, -2)
+            for first in range(0, len(rows), step):
+                rows[first : first + step] = matrix.with_codes(codes[first : first + step]).decode()
+            self.of(matrix).release_pages()
+
+        return self._in_own_layout(_mapped.filled_in_file(matrix.on_meta().shape, self.dtype, fill)).data
+
+    @classmethod
+    def __torch_dispatch__(  # type: ignore[override]
+        cls, func: Any, types: Sequence[type], args: Any = (), kwargs: Mapping[str, Any] | None = None
+    ) -> object:
+        kwargs = kwargs or {}
+        if _torch.has_kernel(func.name(), "CompositeImplicitAutograd"):  # as in inference mode
+            return func.decompose(*args, **kwargs)
+        if any(isinstance(each, cls) for each in _torch.written_arguments(func, args, kwargs)):
+            return _write(func, *args)
+        own = [each for each in _torch.tree_leaves((args, kwargs)) if isinstance(each, cls)]
+        # A view is an inference tensor exactly if its base is one.
+        is_other_kind = func.is_view and own[0].is_inference() != torch.is_inference_mode_enabled()
+        with torch.inference_mode(own[0].is_inference()) if is_other_kind else contextlib.nullcontext():
+            if func in RULES and all(each.is_whole for each in own):
+                matrices, options = _torch.tree_map_only(cls, lambda each: each.matrix, (args, kwargs))
+                if (result := RULES[func](*matrices, **options)) is not None:
+                    return cls.of(result) if isinstance(result, Matrix) else result
+            if func.is_view and func is not aten.view.dtype:
+                return own[0]._view(func, args[1:], kwargs)
+        name = _torch.opname(func)
+        read = _without_values if name.endswith("_like") or name.startswith("new_") else cls._decode
+        args, kwargs = _torch.tree_map_only(cls, read, (args, kwargs))
+        return func(*args, **kwargs)
+
+    def _view(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> object:
+        """Returns views that are read-only too, because a write into a decoded copy would be lost."""
+        views = func(self._on_meta(), *args, **kwargs)
+        if func is aten.select.int and self.is_whole and self.dim() == 2 and views.stride(0) == 1:
+            first = views.storage_offset() // self.matrix.encoding.columns
+            if (args[0] % 2 == 1) == self.matrix.transposed:  # one stored row
+                row = self.matrix.with_codes(self.codes[first : first + 1])
+                return self.of(row, torch.empty_like(views))
+        return _torch.tree_map_only(Tensor, lambda view: self.of(self.matrix, view), views)
+
+    def _assign(self, values: Tensor) -> None:
+        with torch.inference_mode(False):
+            replace_in_place(self, values)
+
+    def _set_requires_grad(self, requires_grad: bool) -> None:
+        if not requires_grad:
+            return
+        if isinstance(self, Parameter):
+            warn("millrace: a quantized weight is to be trained, so it becomes an ordinary one")
+        self.make_ordinary()
+        self.requires_grad = True
+
+    def requires_grad_(self, requires_grad: bool = True) -> Tensor:
+        self._set_requires_grad(requires_grad)
+        return self
+
+    if not TYPE_CHECKING:
+        data = property(_torch.get_data, _assign)
+        requires_grad = property(lambda self: False, _set_requires_grad)
+
+    def untyped_storage(self) -> torch.UntypedStorage:
+        """Returns that of the codes, by which libraries find tied weights."""
+        return self.codes.untyped_storage()
+
+    def data_ptr(self) -> int:
+        """Returns the address of a decoded copy, which lives as long as this object. Savers read it."""
+        whole = self.matrix.decoded_copy() if self.matrix.decoded_copy else None
+        if whole is None:
+            whole = self.of(self.matrix)._decode_into_file().to(self.device)
+            self.matrix.decoded_copy = weakref.ref(whole)
+        self.decoded_copy = whole
+        return whole.data_ptr() + int(self.storage_offset()) * self.element_size()
+
+    const_data_ptr = data_ptr
+    numpy, tolist, __dlpack__ = _of_values("numpy"), _of_values("tolist"), _of_values("__dlpack__")
+
+    def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
+        place = "" if self.is_cpu else f", device='{self.device}'"
+        text = f"tensor(<{self.matrix.encoding.format}>, size={tuple(self.shape)}, dtype={self.dtype}{place})"
+        return f"Parameter containing:\n{text}" if isinstance(self, Parameter) else text
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """Pickles an ordinary tensor on the CPU, which loads without Millrace."""
+        values = self._decode_into_file()
+        plain = Parameter(values, requires_grad=False) if isinstance(self, Parameter) else values
+        vars(plain).update(_attributes(self))
+        return plain.__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
+
+    def __copy__(self) -> Tensor:
+        alias = self.detach()
+        vars(alias).update(vars(self))
+        return alias
+
+    def __deepcopy__(self, memo: dict[Any, Any]) -> Tensor:
+        result = memo[id(self)] = self.with_codes(copy.deepcopy(self.codes, memo))
+        if isinstance(self, Parameter):
+            setattr(result, _torch.IS_PARAMETER, True)
+        vars(result).update(copy.deepcopy(_attributes(self), memo))
+        return result
+
+
+def _attributes(tensor: Tensor) -> dict[str, object]:
+    """Returns those that the script has set."""
+    return {name: value for name, value in vars(tensor).items() if name not in _OWN_ATTRIBUTES}
+
+
+def _without_values(tensor: Tensor) -> Tensor:
+    return torch.empty((), dtype=tensor.dtype, device=tensor.device).expand(tensor.shape)
+
+
+def _write(func: Any, target: Any, source: Any = None, *rest: object) -> Tensor:
+    """Accepts only a copy of the values that the target has, as when its own state dict is loaded."""
+    if func is aten.copy_.default and target.shape == source.shape:
+        is_alias = isinstance(source, QuantizedTensor) and source.matrix is target.matrix
+        if is_alias and source.stride() == target.stride() and source.is_whole:
+            return target  # type: ignore[no-any-return]
+        if torch.equal(target, source.to(target)):
+            return target  # type: ignore[no-any-return]
+    raise Error(
+        f"{_torch.opname(func)} cannot write into a quantized weight, or a view or cast of one; to merge "
+        "adapters or change weights, call millrace.dequantize(model) first, or write into weight.clone()",
+        code="unsupported",
+    )
+
+
+def replace_in_place(tensor: Tensor, values: Tensor) -> None:
+    """Makes a frozen tensor an alias of ``values``, of their class. It stays a parameter if it is one."""
+    is_parameter, attributes = isinstance(tensor, Parameter), _attributes(tensor)
+    if not isinstance(values, QuantizedTensor):
+        new = values.detach()
+        new = Parameter(new, requires_grad=False) if is_parameter else new
+    elif is_parameter and encoding_of(values) is not None:
+        new = _as_weight(values.matrix)
+    else:
+        new = values.detach()
+        vars(new).update({_torch.IS_PARAMETER: True} if is_parameter else {})
+    with _torch.DisableTorchFunction():
+        _torch.swap_tensor_impl(tensor, new)
+    tensor.__class__, new.__class__ = type(new), type(tensor)
+    tensor.__dict__, new.__dict__ = attributes | vars(new), vars(tensor)
+
+
+def _as_weight(matrix: Matrix) -> QuantizedTensor:
+    """The codes are a parameter too, so that they count as weights wherever they are held."""
+    if not isinstance(matrix.codes, Parameter):
+        matrix = matrix.with_codes(Parameter(matrix.codes.contiguous(), requires_grad=False))
+    weight = QuantizedTensor.of(matrix)
+    setattr(weight, _torch.IS_PARAMETER, True)
+    return weight
+
+
+def quantized_weight(
+    format: str,
+    codes: Tensor,
+    shape: Sequence[int],
+    dtype: torch.dtype,
+    rounded_to: torch.dtype = torch.float32,
+) -> QuantizedTensor:
+    """Returns a frozen parameter that shares ``codes``: the uint8 rows of a matrix or a stack of matrices.
+
+    Its values are ``decoded.to(rounded_to).to(dtype)``. docs/model-folder.md lists the formats.
+    """
+    if len(shape) < 2 or min(shape) < 1 or not {dtype, rounded_to} <= set(DTYPES):
+        raise invalid(f"a quantized weight is a floating-point matrix, not {dtype} {list(shape)}")
+    encoding = Encoding(format, shape[-1]).to(rounded_to).to(dtype)
+    stored = (*shape[:-1], encoding.row_bytes)
+    if codes.dtype != torch.uint8 or codes.numel() != math.prod(stored):
+        found = f"{codes.numel():,} of {codes.dtype}"
+        raise invalid(f"{format} {list(shape)} takes {math.prod(stored):,} bytes of codes, not {found}")
+    with torch.inference_mode(False):
+        return _as_weight(Matrix(codes.detach().reshape(stored), encoding))
+
+
+def encoding_of(tensor: Tensor) -> Encoding | None:
+    """Returns None unless the tensor is quantized, and its codes and encoding say all about it."""
+    if isinstance(tensor, QuantizedTensor) and tensor.is_whole and not tensor.matrix.transposed:
+        return tensor.matrix.encoding
+    return None
+
+
+def codes_of(tensor: Tensor) -> Tensor:
+    """Returns the tensor that holds a weight's memory: its codes, or else the weight itself."""
+    return tensor.codes if isinstance(tensor, QuantizedTensor) else tensor
