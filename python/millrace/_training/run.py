@@ -13,6 +13,7 @@ from .. import _native
 from .._convert import Conversion
 from .._convert.module.batch import copy_batch
 from .._convert.module.state import named_tensors
+from .._convert.weights.weights import InitialWeights
 from .._errors import Error, invalid, warn
 from .._events import Event
 from .._parallel.report import Explanation
@@ -217,8 +218,13 @@ class Run(RunContext):
                 )
 
     def _compare_weight_files(self, training: Conversion) -> None:
-        """Raises unless a launcher's processes have read the same values for their meta tensors."""
-        if self.engine.world is not None and self.weights.in_files:
+        """Raises unless a launcher's processes have read the same values from their weight files."""
+        if self.engine.world is None:
+            return
+        if isinstance(self.weights, InitialWeights) and self.checkpoint is None:
+            state = self.model.state_dict()
+            self.engine.world.check_weights({key: state[key] for key in self.weights.loaded_keys})
+        elif self.weights.in_files:
             on_meta = {name for name, tensor in named_tensors(self.model).items() if tensor.is_meta}
             stored = {each["name"] for each in training.manifest["tensors"] if each["state_names"]}
             self.engine.world.check_weights({name: training.tensors[name] for name in on_meta & stored})

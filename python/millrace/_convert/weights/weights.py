@@ -95,6 +95,7 @@ class InitialWeights(Weights):
             needs = f"{type(model).__name__}, which needs {listed(list(kept))}"
             message = f"no tensor fits {needs}; the file has {others}"
             raise Error(message, code="bad-file", file=self.path, key="train.init_weights")
+        self.loaded_keys = loaded  # of the model's state dict
         # Files with only the base, or only its adapters, are complete.
         parts = {weight_names.is_adapter_key(key, adapters) for key in loaded}
         self.replaces_base = False in parts
