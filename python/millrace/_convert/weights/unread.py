@@ -22,6 +22,10 @@ _METADATA = {
     *("is_conj", "is_contiguous", "is_floating_point", "is_inference", "is_neg", "ndimension", "nelement"),
     *("numel", "requires_grad_", "size", "storage_offset", "stride"),
 }
+_NO_MEMORY = (
+    "this tensor shares the memory of a weight that millrace.load_pretrained had not read yet, as after "
+    "`tensor.data = weight`; assign `weight.data` instead"
+)
 _CPU = torch.device("cpu")
 _VIEW_PROPERTIES = {"H", "T", "data", "imag", "mH", "mT", "real"}
 _CASTS = {"bfloat16", "cpu", "double", "float", "half", "to"}
@@ -61,6 +65,7 @@ class UnreadTensor(Tensor):
     def _sharing(cls, values: _Values) -> "UnreadTensor":
         with _unobserved():
             tensor = _torch.make_wrapper_subclass(cls, values.source.shape, dtype=values.dtype, device=_CPU)
+            _torch.forbid_data_access(_torch.storage_id(tensor), _NO_MEMORY)  # or reading it would crash
         tensor.unread = values
         return tensor
 
