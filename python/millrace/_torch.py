@@ -87,6 +87,7 @@ GLOBAL_HOOKS: list[Hooks] = [getattr(torch.nn.modules.module, f"_global{name}") 
 # What a conversion replaces or turns off in PyTorch's Python modules.
 CHECKPOINT_GENERATOR, CAST = "_checkpoint_without_reentrant_generator_impl", "_cast"
 DETECT_CAUSAL_MASK, FASTPATH = "_detect_is_causal_mask", "_is_fastpath_enabled"
+PARAMETRIZE_CACHE, PARAMETRIZE_CACHE_DEPTH = "_cache", "_cache_enabled"
 DYNAMO = "torch._dynamo"  # the module, which is loaded only if the script compiles
 
 # Optimizers, schedulers and data loaders.

@@ -92,6 +92,7 @@ OWNERS = {
     "_checkpoint_without_reentrant_generator_impl": lambda: torch.utils.checkpoint,
     "_cast": lambda: torch.amp.autocast_mode,
     "_detect_is_causal_mask": lambda: nn.modules.transformer,
+    "_cache _cache_enabled": lambda: nn.utils.parametrize,
     "_is_fastpath_enabled": lambda: torch.backends.mha,
     "_optimizer_state_dict_pre_hooks _opt_called": lambda: stepped_scheduler().optimizer,
     "_wrapped_by_lr_sched": lambda: stepped_scheduler().optimizer.step,

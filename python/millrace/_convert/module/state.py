@@ -16,6 +16,7 @@ import torch
 import torch.utils.checkpoint
 from torch import Tensor
 from torch.nn.modules import transformer
+from torch.nn.utils import parametrize
 
 from ... import _torch
 from ..._errors import invalid
@@ -239,6 +240,9 @@ def isolated(model: torch.nn.Module, gradients: bool) -> Iterator[None]:
         stack.enter_context(without_checkpoints())
         stack.enter_context(without_compilation())
         stack.enter_context(autocast.isolated())
+        # The script must never find a trace's or a check's weights in the cache of `parametrize.cached`.
+        stack.enter_context(patched(parametrize, _torch.PARAMETRIZE_CACHE, {}))
+        stack.enter_context(patched(parametrize, _torch.PARAMETRIZE_CACHE_DEPTH, 0))
         # Both shortcuts inspect a mask's values to choose between equivalent kernels.
         stack.enter_context(patched(transformer, _torch.DETECT_CAUSAL_MASK, lambda _, hint, size: bool(hint)))
         stack.enter_context(patched(torch.backends.mha, _torch.FASTPATH, False))
