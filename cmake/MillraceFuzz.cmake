@@ -47,7 +47,8 @@ millrace_fuzzed(comm -O0 millrace/comm/frame.cc millrace/comm/control/message.cc
 millrace_fuzzed(model -O0
   millrace/model/ir/arguments.cc millrace/model/ir/graph.cc millrace/model/ir/size_expression.cc
   millrace/model/exec/compiled_graph.cc millrace/model/convert/converted.cc
-  millrace/model/convert/*_reader.cc millrace/model/convert/signature.cc)
+  millrace/model/convert/*_reader.cc millrace/model/convert/signature.cc
+  millrace/model/quantized_matrix.cc)
 millrace_fuzzed(remote -O0 millrace/remote/commands.cc millrace/remote/tensor_store.cc)
 millrace_fuzzed(checkpoint -O0 millrace/checkpoint/safetensors*.cc)
 if(MILLRACE_METHOD_FUZZED)

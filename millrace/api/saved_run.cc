@@ -18,6 +18,7 @@
 #include "millrace/config/parse.h"
 #include "millrace/model/convert/converted.h"
 #include "millrace/model/device.h"
+#include "millrace/model/frozen_tensors.h"
 #include "millrace/report/run_folder.h"
 #include "millrace/train/indexed_input.h"
 #include "millrace/train/loop/run_evaluator.h"
@@ -271,6 +272,9 @@ CheckpointExport export_checkpoint(const std::string& run_or_checkpoint, const s
   if (notes != nullptr && !run.workload.model.data_tensors.empty()) {
     notes->emplace_back(
         "the export contains the training samples, because this model is built from them");
+  }
+  if (notes != nullptr && !encoded_tensors(run.workload.model).empty()) {
+    notes->emplace_back("the export leaves out the quantized weights");
   }
   const TransientMemory transient;
   WeightsExporter exporter(run.workload.model, path, max_shard_bytes, preprocessing);

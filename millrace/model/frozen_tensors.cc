@@ -7,6 +7,7 @@
 #include <string>
 #include <string_view>
 
+#include "millrace/base/document.h"
 #include "millrace/model/convert/converted.h"
 #include "millrace/model/exec/graph_layer.h"
 #include "millrace/model/quantized_matrix.h"
@@ -64,6 +65,21 @@ std::vector<FrozenTensor> frozen_tensors(const Layer& layer) {
     }
   }
   return frozen;
+}
+
+std::set<std::string> encoded_tensors(const Model& model) {
+  const auto may_be_codes = [](const auto& named) { return named.second.dtype == at::kByte; };
+  if (model.converted == nullptr || std::ranges::none_of(model.converted->tensors, may_be_codes)) {
+    return {};
+  }
+  std::set<std::string> names;
+  const Document manifest = parse_json(model.converted->manifest, "the converted model");
+  for (Reader& entry : Reader(manifest).objects("tensors")) {
+    if (entry.has("encoding")) {
+      names.insert(entry.text("name"));
+    }
+  }
+  return names;
 }
 
 int64_t anonymous_frozen_bytes(const Model& model) {

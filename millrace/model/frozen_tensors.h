@@ -4,6 +4,8 @@
 #include <ATen/core/Tensor.h>
 
 #include <cstdint>
+#include <set>
+#include <string>
 #include <vector>
 
 #include "millrace/model/model.h"
@@ -17,6 +19,9 @@ struct FrozenTensor {
 
 // Each tensor once. Empty for a layer that was not converted from PyTorch.
 std::vector<FrozenTensor> frozen_tensors(const Layer& layer);
+
+// Returns the names of the constants that are the codes of quantized weights.
+std::set<std::string> encoded_tensors(const Model& model);
 
 // The bytes of a converted model's constants that are in host memory which no file backs.
 int64_t anonymous_frozen_bytes(const Model& model);

@@ -90,6 +90,19 @@ def no_default_group():
     assert not dist.is_initialized()
 
 
+@scenario(WITHOUT_GROUP)
+def quantized_weights_are_those_of_process_0():
+    def make(seed):
+        torch.manual_seed(seed)
+        middle = nn.Linear(256, 256).requires_grad_(False)  # its codes fill a read-only mapping
+        return nn.Sequential(nn.Linear(4, 256), middle, nn.Linear(256, 3)).double()
+
+    expected = make(0)[1].weight
+    model = parallelize(make(RANK), train=STRICT, quantize="int8")
+    assert_close(model[1].weight.clone(), expected, rtol=0, atol=0.004 * float(expected.abs().max()))
+    assert_averages(model, squares)
+
+
 class ThroughHost(dist.ProcessGroup):
     """Takes NCCL's part for the mock device, which Gloo refuses."""
 

@@ -153,6 +153,20 @@ def test_peft_copies_a_quantized_module_to_train_it():
     assert head.grad.any() and torch.equal(head, base.lm_head.weight)
 
 
+@pytest.mark.parametrize("implementation", ["eager", "batched_mm", "grouped_mm"])
+def test_adapters_on_stacked_experts(implementation):
+    quantize_in_place(base := mixtral().requires_grad_(False), "nf4")
+    base.set_experts_implementation(implementation)
+    model, batch, found = adapted(base, target_parameters=["mlp.experts.down_proj"]), text(4, 5, 0), []
+    plain = decoded_copy(model)
+    for each in (millrace.parallelize(model, parallel={"stages": 2}, verbose=False), plain):
+        (loss := each(**batch).loss).backward()
+        found.append([loss, *(p.grad for p in each.parameters() if p.requires_grad)])
+    assert_close(*found, rtol=1e-5, atol=1e-5)
+    millrace.release(model)
+    assert sum("experts.base_layer" in name for name in quantized_names(model)) == 4
+
+
 def test_trls_defaults_across_hosts(fleet, monkeypatch):  # noqa: F811
     def make():
         quantize_in_place(model := adapted(llama().bfloat16()), "nf4")

@@ -150,6 +150,7 @@ def test_any_other_operator_gets_the_values(decodes):
         lambda w: torch.stack(w.view(6, -1)[1:].unbind()[2:]),
         lambda w: w.mT.reshape(-1).norm(),
         lambda w: w[0].long(),
+        lambda w: torch.tensor(float(f"{w[0, 1, 2]:.5f}")),
         lambda w: torch.tensor(w[0, :2].tolist()),
     ):
         assert torch.equal(read(weight), read(values))

@@ -2,6 +2,8 @@
 
 import copy
 import json
+import os
+import subprocess
 
 import pytest
 import torch
@@ -105,6 +107,17 @@ def test_a_manifest_must_describe_its_codes():
         next(each for each in manifest["tensors"] if "encoding" in each)["encoding"][key] = value
         with pytest.raises(millrace.Error, match=message):
             _native.Model(json.dumps(manifest), converted.tensors)
+
+
+@only_with_full
+def test_the_export_of_a_run_folder_says_what_it_lacks():
+    model, _ = model_in(["q4_k"], has_experts=False)
+    with millrace.Trainer(model, sgd(model), run_dir="run", parallel={"workers": 1}) as trainer:
+        trainer.step({"tokens": tokens()})
+    command = [os.environ["MILLRACE"], "export", "run", "--out", "out.safetensors"]
+    done = subprocess.run(command, check=True, capture_output=True, text=True, timeout=120)
+    assert "leaves out the quantized weights" in done.stderr
+    assert _native.map_weights("out.safetensors").keys().isdisjoint(quantized_names(model))
 
 
 def with_hook(model):

@@ -8,6 +8,7 @@
 #include "millrace/model/compact_tensor.h"
 #include "millrace/model/convert/called_model.h"
 #include "millrace/model/convert/layer_reader.h"
+#include "millrace/model/frozen_tensors.h"
 #include "millrace/model/internal/device_loss.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/mapped_tensor.h"
@@ -136,16 +137,6 @@ QuantizedConstants read_quantized(Reader& manifest, const ConvertedParts& parts)
   }
   reader.finish();
   return constants;
-}
-
-QuantizedConstants encodings_of(const ConvertedParts& parts) {
-  const auto may_be_codes = [](const auto& named) { return named.second.dtype == at::kByte; };
-  if (std::ranges::none_of(parts.tensors, may_be_codes)) {
-    return {};
-  }
-  const Document manifest = parse_json(parts.manifest, "the converted model");
-  Reader reader(manifest);
-  return read_encodings(reader, parts);
 }
 
 // The last layer has computed the loss. The target is [samples, samples of the whole batch].
@@ -384,7 +375,7 @@ StateDict public_state(const Model& model, const StateDict& trained) {
     }
     return state;
   }
-  const QuantizedConstants codes = encodings_of(*model.converted);
+  const std::set<std::string> codes = encoded_tensors(model);
   for (const auto& [name, tensor] : model.converted->tensors) {
     if (codes.contains(name)) {  // no reader of a state dict could decode them
       continue;

@@ -171,6 +171,9 @@ class QuantizedTensor(Tensor):
     const_data_ptr = data_ptr
     numpy, tolist, __dlpack__ = _of_values("numpy"), _of_values("tolist"), _of_values("__dlpack__")
 
+    def __format__(self, format_spec: str) -> str:
+        return object.__format__(self, format_spec) if self.dim() else format(self.item(), format_spec)
+
     def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
         place = "" if self.is_cpu else f", device='{self.device}'"
         text = f"tensor(<{self.matrix.encoding.format}>, size={tuple(self.shape)}, dtype={self.dtype}{place})"
@@ -205,14 +208,14 @@ def _without_values(tensor: Tensor) -> Tensor:
     return torch.empty((), dtype=tensor.dtype, device=tensor.device).expand(tensor.shape)
 
 
-def _write(func: Any, target: Any, source: Any = None, *rest: object) -> Tensor:
-    """Accepts only a copy of the values that the target has, as when its own state dict is loaded."""
-    if func is aten.copy_.default and target.shape == source.shape:
-        is_alias = isinstance(source, QuantizedTensor) and source.matrix is target.matrix
-        if is_alias and source.stride() == target.stride() and source.is_whole:
-            return target  # type: ignore[no-any-return]
-        if torch.equal(target, source.to(target)):
-            return target  # type: ignore[no-any-return]
+def _write(func: Any, target: Any, source: Any = None, *rest: object) -> Any:
+    """Accepts only writes that change nothing, as by loading its state dict or adding a parametrization."""
+    is_alias = isinstance(source, QuantizedTensor) and source.matrix is target.matrix
+    is_same = is_alias and source.is_whole and target.is_whole
+    if is_same and func in (aten.copy_.default, aten.set_.source_Tensor):
+        return target
+    if func is aten.copy_.default and target.shape == source.shape and torch.equal(target, source.to(target)):
+        return target
     raise Error(
         f"{_torch.opname(func)} cannot write into a quantized weight, or a view or cast of one; to merge "
         "adapters or change weights, call millrace.dequantize(model) first, or write into weight.clone()",
