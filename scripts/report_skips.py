@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from xml.etree import ElementTree
 
-# These name data that is not in the repository.
-DATA_VARIABLES = ("MILLRACE_GRAPHS", "MILLRACE_PROFILES")
+# These name data and programs that are not in the repository.
+DATA_VARIABLES = ("MILLRACE_GRAPHS", "MILLRACE_LLAMA_CPP", "MILLRACE_PROFILES")
 
 
 def skipped_tests(report: Path) -> Iterator[tuple[str, str]]:

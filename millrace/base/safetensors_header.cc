@@ -23,8 +23,11 @@ Error malformed(const std::string& file, const std::string& what) {
       .in_file(file);
 }
 
-int64_t read_element_bytes(Reader& reader) {
+int64_t read_element_bytes(Reader& reader, Fp8Codes fp8) {
   const std::string found = reader.text("dtype");
+  if (fp8 == Fp8Codes::kAccepted && found == "F8_E4M3") {
+    return 1;
+  }
   std::vector<std::string> names;
   for (const DtypeEntry& dtype : kDtypeTable) {
     if (dtype.safetensors.empty()) {
@@ -41,10 +44,10 @@ int64_t read_element_bytes(Reader& reader) {
       .in_file(reader.file());
 }
 
-SafetensorsEntry read_header_entry(Reader& reader) {
+SafetensorsEntry read_header_entry(Reader& reader, Fp8Codes fp8) {
   SafetensorsEntry entry{.name = reader.path(),
                          .dtype = reader.text("dtype"),
-                         .element_bytes = read_element_bytes(reader),
+                         .element_bytes = read_element_bytes(reader, fp8),
                          .shape = reader.integers("shape")};
   // Sizes of 0 count as 1 here, because the strides of an empty tensor must not overflow either.
   int64_t bytes = entry.element_bytes;
@@ -68,7 +71,8 @@ SafetensorsEntry read_header_entry(Reader& reader) {
   return entry;
 }
 
-std::vector<SafetensorsEntry> parse_header(const std::string& text, const std::string& file) {
+std::vector<SafetensorsEntry> parse_header(const std::string& text, const std::string& file,
+                                           Fp8Codes fp8) {
   Document header;
   try {
     header = parse_json(text, file);
@@ -82,7 +86,7 @@ std::vector<SafetensorsEntry> parse_header(const std::string& text, const std::s
     }
     try {
       Reader reader = Reader(header).object(member.first);
-      entries.push_back(read_header_entry(reader));
+      entries.push_back(read_header_entry(reader, fp8));
     } catch (const Error& error) {
       if (error.code() == ErrorCode::kBadFile) {
         throw;
@@ -123,7 +127,7 @@ void check_coverage(std::vector<SafetensorsEntry> entries, uint64_t payload_byte
 }  // namespace
 
 std::vector<SafetensorsEntry> read_safetensors_header(uint64_t file_bytes, const ReadBytes& read,
-                                                      const std::string& file) {
+                                                      const std::string& file, Fp8Codes fp8) {
   if (file_bytes < kSafetensorsLengthBytes) {
     throw malformed(file, fmt::format("expected at least 8 bytes, found {}", file_bytes));
   }
@@ -134,7 +138,7 @@ std::vector<SafetensorsEntry> read_safetensors_header(uint64_t file_bytes, const
   }
   std::string text(length, ' ');
   read(kSafetensorsLengthBytes, text.size(), text.data());
-  std::vector<SafetensorsEntry> entries = parse_header(text, file);
+  std::vector<SafetensorsEntry> entries = parse_header(text, file, fp8);
   const uint64_t payload = kSafetensorsLengthBytes + length;
   check_coverage(entries, file_bytes - payload, file);
   for (SafetensorsEntry& entry : entries) {

@@ -26,9 +26,13 @@ struct SafetensorsEntry {
 // Copies `bytes` bytes from `offset` in the file to `destination`.
 using ReadBytes = std::function<void(uint64_t offset, std::size_t bytes, void* destination)>;
 
+// F8_E4M3 tensors are the codes of quantized weights, which only a reader of their scales can use.
+enum class Fp8Codes { kRejected, kAccepted };
+
 // The tensors in the header's order. Throws Error(kBadFile) naming `file` and what is wrong: short,
 // bad header, overlapping or uncovered bytes, unknown dtype, sizes that disagree.
 std::vector<SafetensorsEntry> read_safetensors_header(uint64_t file_bytes, const ReadBytes& read,
-                                                      const std::string& file);
+                                                      const std::string& file,
+                                                      Fp8Codes fp8 = Fp8Codes::kRejected);
 
 }  // namespace millrace

@@ -2,12 +2,15 @@
 // and the files that hold its weights.
 #include <c10/core/DeviceGuard.h>
 
+#include <algorithm>
+#include <filesystem>
 #include <map>
 #include <memory>
 #include <tuple>
 #include <utility>
 
 #include "millrace/base/dtypes.h"
+#include "millrace/base/safetensors_header.h"
 #include "millrace/checkpoint/checkpoint.h"
 #include "millrace/checkpoint/export.h"
 #include "millrace/checkpoint/safetensors_index.h"
@@ -181,6 +184,25 @@ void export_initial_weights(const Model& model, const std::string& path, int64_t
 }
 
 // By PyTorch's names.
+// Maps one safetensors file as map_weights does, and accepts float8_e4m3fn tensors too.
+StateDict map_fp8_file(const std::string& path) {
+  const MappedFile file(path);
+  const auto read = [&file](uint64_t offset, std::size_t bytes, void* destination) {
+    const at::Tensor part =
+        file.tensor(static_cast<int64_t>(offset), {static_cast<int64_t>(bytes)}, at::kByte);
+    std::copy_n(part.const_data_ptr<uint8_t>(), bytes, static_cast<uint8_t*>(destination));
+  };
+  StateDict tensors;
+  for (const SafetensorsEntry& entry :
+       read_safetensors_header(std::filesystem::file_size(path), read, path, Fp8Codes::kAccepted)) {
+    const DtypeEntry* known = find_dtype_entry(&DtypeEntry::safetensors, entry.dtype);
+    const at::ScalarType dtype =
+        known == nullptr ? at::kFloat8_e4m3fn : static_cast<at::ScalarType>(known->number);
+    tensors[entry.name] = file.tensor(entry.begin, entry.shape, dtype);
+  }
+  return tensors;
+}
+
 std::map<std::string, std::string> safetensors_dtypes() {
   std::map<std::string, std::string> codes;
   for (const DtypeEntry& dtype : kDtypeTable) {
@@ -196,6 +218,7 @@ std::map<std::string, std::string> safetensors_dtypes() {
 void bind_model(py::module_& module) {
   using WithoutGil = py::call_guard<py::gil_scoped_release>;
   module.def("map_weights", &map_weights, WithoutGil());
+  module.def("map_fp8_file", &map_fp8_file, WithoutGil());
   module.def("safetensors_dtypes", &safetensors_dtypes);
   module.def("copy_initial", &copy_initial, WithoutGil());
   module.def("as_operand", [](const at::Tensor& tensor, const at::Tensor& like) {

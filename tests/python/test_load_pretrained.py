@@ -149,16 +149,14 @@ def test_errors_name_the_file_and_the_tensor():
     assert_refused_everywhere(f"(?=.*{Path(shard).name}).*{EXPERT}")
 
 
-def test_quantized_files_are_refused_by_the_name_of_their_format():
+def test_other_quantized_formats_are_refused_by_name():
     save("mixtral", max_shard_size="1GB")
     config = json.loads(Path("base/config.json").read_text())
     for name, settings in {
-        "bitsandbytes NF4": {
-            "quant_method": "bitsandbytes",
-            "load_in_4bit": True,
-            "bnb_4bit_quant_type": "nf4",
-        },
-        "block-scaled FP8": {"quant_method": "fp8", "weight_block_size": [128, 128]},
+        "bitsandbytes FP4": {"quant_method": "bitsandbytes", "load_in_4bit": True},
+        "bitsandbytes int8": {"quant_method": "bitsandbytes", "load_in_8bit": True},
+        "FP8 without blocks": {"quant_method": "fp8"},
+        "gptq": {"quant_method": "gptq"},
         "awq": {"quant_method": "awq"},
     }.items():
         Path("base/config.json").write_text(json.dumps(config | {"quantization_config": settings}))

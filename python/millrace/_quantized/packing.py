@@ -53,6 +53,12 @@ def _row_ranges(rows: int, columns: int, *sources: Tensor) -> Iterator[tuple[int
         _native.return_freed_memory()  # or the chunks' temporaries would fragment the heap
 
 
+def stored_chunks(codes: Tensor, columns: int, order: Tensor | None = None) -> Iterator[Tensor]:
+    """Yields the rows of a matrix whose codes need no repacking. ``order`` has the index of each row."""
+    for first, end in _row_ranges(len(codes), columns, codes):
+        yield codes[first:end] if order is None else codes[order[first:end]]
+
+
 def _blocks(scales: Tensor, codes: Tensor) -> Tensor:
     """Puts each float32 scale of [rows, blocks] before its codes of [rows, blocks, bytes]."""
     scales = scales.float().reshape(-1).view(torch.uint8).view(*codes.shape[:2], 4)

@@ -7,6 +7,7 @@ other, its rule runs again on the values.
 
 import copy
 import importlib
+import itertools
 import sys
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -19,7 +20,7 @@ from torch.overrides import TorchFunctionMode
 
 from ... import _torch
 from ..._errors import Error
-from .stored import StoredTensor
+from .stored import Codes, StoredTensor
 
 Rules = list[Any]  # Transformers' WeightRenaming and WeightConverter objects
 
@@ -207,6 +208,20 @@ class Joined(StoredTensor):
             places = destination.split_with_sizes([part.shape[self.dim] for part in self.parts], self.dim)
         for part, place in zip(self.parts, places, strict=True):
             part.copy_to(place)
+
+    def codes(self) -> Codes | None:
+        """Joins whole matrices or whole rows, because the elements of a row share their scales."""
+        parts = [codes for part in self.parts if (codes := part.codes()) is not None]
+        if len(parts) < len(self.parts) or len({(each.format, each.rounded_to) for each in parts}) > 1:
+            return None
+        rank, stacks = len(self.shape), [each.matrices for each in parts]
+        if self.dim % rank == 0 and rank > 2:
+            matrices = list(itertools.chain(*stacks))
+        elif self.dim % rank == rank - 2 and len(self.parts[0].shape) == rank:
+            matrices = [itertools.chain(*rows) for rows in zip(*stacks, strict=True)]
+        else:
+            return None
+        return Codes(parts[0].format, parts[0].rounded_to, matrices)
 
 
 class _Computed(StoredTensor):

@@ -1,7 +1,7 @@
 """Finds weight files, and chooses their reader by their format.
 
 A reader gets the paths of a model's files, and returns a ``StoredTensor`` for each weight, under the key
-that an unquantized file would have.
+that an unquantized file would have. A GGUF file holds a configuration too, and ``gguf_file`` reads it.
 """
 
 import importlib
@@ -13,13 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from ..._errors import Error
-from .stored import StoredTensor, open_pickle, open_safetensors
+from . import scaled
+from .stored import RawTensor, StoredTensor, open_pickle, open_safetensors
 
 Reader = Callable[[Sequence[str]], dict[str, StoredTensor]]
 
 ADAPTER_FILE = "adapter_model.safetensors"  # peft's name
-GGUF = {"quant_method": "GGUF"}
 
+_NF4, _FP8 = "bitsandbytes NF4", "block-scaled FP8"
 _HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?(?<!\.json)(?<!\.safetensors)(?<!\.gguf)")
 _HUB_FILES = ["model*.safetensors", "model.safetensors.index.json", "config.json", "generation_config.json"]
 
@@ -27,10 +28,19 @@ _HUB_FILES = ["model*.safetensors", "model.safetensors.index.json", "config.json
 def reader_for(quantization: Mapping[str, Any] | None, path: str) -> Reader:
     """Returns the reader for files with this ``quantization_config``. Raises if there is none."""
     if not quantization:
-        return _read_unquantized
+        return lambda paths: dict(open_raw(paths))
+    name = _format_name(quantization)
+    if name == _NF4:
+        return lambda paths: scaled.nf4_weights(open_raw(paths))
+    if name == _FP8:
+        tile = quantization["weight_block_size"]
+        if not (isinstance(tile, list | tuple) and [type(size) for size in tile] == [int, int]):
+            message = f"expected two integers as weight_block_size in config.json, found {tile!r}"
+            raise Error(message, code="bad-file", file=path)
+        return lambda paths: scaled.fp8_weights(open_raw(paths, with_fp8=True), tile)
     raise Error(
-        f"the weights are quantized as {_format_name(quantization)}, which Millrace cannot read; "
-        "use the model's unquantized files",
+        f"the weights are quantized as {name}, which Millrace cannot read; use the model's unquantized "
+        f"files, or those in {_NF4}, {_FP8} or GGUF",
         code="unsupported",
         file=path,
     )
@@ -41,24 +51,43 @@ def _format_name(quantization: Mapping[str, Any]) -> str:
         return f"bitsandbytes {str(quantization.get('bnb_4bit_quant_type', 'fp4')).upper()}"
     if quantization.get("load_in_8bit"):
         return "bitsandbytes int8"
-    method = str(quantization.get("quant_method", "an unknown format"))
-    return "block-scaled FP8" if method == "fp8" and quantization.get("weight_block_size") else method
+    method = quantization.get("quant_method", "an unknown format")
+    if method == "fp8":
+        return _FP8 if quantization.get("weight_block_size") else "FP8 without blocks"
+    return str(getattr(method, "value", method))  # Transformers' own objects have an enumeration
 
 
-def _read_unquantized(paths: Sequence[str]) -> dict[str, StoredTensor]:
-    stored: dict[str, StoredTensor] = {}
+def open_raw(paths: Sequence[str], with_fp8: bool = False) -> dict[str, RawTensor]:
+    """Returns each key of the files as it is stored."""
+    stored: dict[str, RawTensor] = {}
     for path in paths:
-        stored.update(open_pickle(path) if path.endswith(".bin") else open_safetensors(path))
+        stored.update(open_pickle(path) if path.endswith(".bin") else open_safetensors(path, with_fp8))
     return stored
 
 
 def open_files(path: str, with_adapters: bool = False) -> dict[str, StoredTensor]:
-    """Opens a file, an index of shards or a folder, in the format that a config.json beside them states."""
-    config = read_beside(path, "config.json") or {}
-    quantization = config.get("quantization_config") or (GGUF if is_gguf(path) else None)
+    """Opens a file, an index of shards or a folder. Raises if it is GGUF, or its config.json quantizes it."""
+    quantization = (read_beside(path, "config.json") or {}).get("quantization_config")
+    if is_gguf(path):
+        raise needs_loader("GGUF", path)
+    read = reader_for(quantization, path)
+    if quantization:
+        raise needs_loader(_format_name(quantization), path)
     adapters = Path(path, ADAPTER_FILE)
-    paths = [path, str(adapters)] if with_adapters and adapters.exists() else [path]
-    return reader_for(quantization, path)(paths)
+    return read([path, str(adapters)] if with_adapters and adapters.exists() else [path])
+
+
+def needs_loader(format: str, path: str) -> Error:
+    """Returns the error that gives the line which loads these quantized weights."""
+    place = Path(path)
+    if format == "GGUF":
+        file = min(place.glob("*.gguf"), default=place)
+        folder, option = file.parent, f", gguf_file={file.name!r}"
+    else:
+        folder, option = place if place.is_dir() else place.parent, ""
+    line = f"millrace.load_pretrained({str(folder)!r}, transformers.AutoModelForCausalLM{option})"
+    message = f"the weights are quantized as {format}; load them with a line such as: model = {line}"
+    return Error(message, code="unsupported", file=path)
 
 
 def is_gguf(path: str) -> bool:

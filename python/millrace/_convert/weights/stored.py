@@ -2,21 +2,40 @@
 
 import abc
 import functools
+import importlib
+import itertools
+import math
 import mmap
 import os
 import weakref
 import zipfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from ... import _mapped, _native
 from ..._errors import Error, warn
+from ..._quantized import Encoding, packing, quantized_weight
+from ..._quantized.matrix import Matrix
 from . import weight_file
 
 _MAP_NORESERVE = 0x4000  # without it, Linux refuses a writable mapping that is larger than its memory
+
+
+class Codes(NamedTuple):
+    """A quantized matrix or stack of matrices, whose decoded values are rounded to ``rounded_to``.
+
+    Each of ``matrices`` yields uint8 [some rows, bytes per row], once. ``mapped`` has all rows, if a file
+    holds them in this layout.
+    """
+
+    format: str
+    rounded_to: torch.dtype
+    matrices: Sequence[Iterable[Tensor]]
+    mapped: Tensor | None = None
 
 
 class StoredTensor(abc.ABC):
@@ -42,7 +61,18 @@ class StoredTensor(abc.ABC):
         return values
 
     def as_weight(self, dtype: torch.dtype) -> Tensor | None:
-        """Returns a tensor that a model can hold, or None if that takes reading and converting the values."""
+        """Returns a tensor that a model can hold, or None if that takes reading and converting the values.
+
+        Quantized values stay quantized. Codes that need another layout are written to a temporary file.
+        """
+        if (codes := self.codes()) is None:
+            return None
+        rows = packing.Rows(codes.format, itertools.chain(*codes.matrices))
+        joined = packing.codes_in_file(rows, self.shape) if codes.mapped is None else codes.mapped
+        return quantized_weight(codes.format, joined, self.shape, dtype, codes.rounded_to)
+
+    def codes(self) -> Codes | None:
+        """Returns None unless the values are rows of one quantized format."""
         return None
 
     def viewed_as(self, view: Tensor) -> "StoredTensor | None":
@@ -53,16 +83,54 @@ class StoredTensor(abc.ABC):
         return torch.empty(self.shape, dtype=self.dtype, device="meta")
 
 
-class _PrivateMapping:
+class QuantizedInFile(StoredTensor):
+    """A matrix or a stack of matrices that files hold as codes."""
+
+    @abc.abstractmethod
+    def codes(self) -> Codes: ...
+
+    def copy_to(self, destination: Tensor) -> None:
+        codes = self.codes()
+        encoding = Encoding(codes.format, self.shape[-1]).to(codes.rounded_to).to(torch.float32)
+        for matrix, chunks in zip(matrices_of(destination), codes.matrices, strict=True):
+            first = 0
+            for chunk in chunks:
+                matrix[first : first + len(chunk)] = Matrix(chunk, encoding).decode()
+                first += len(chunk)
+
+
+def matrices_of(stack: Tensor) -> list[Tensor]:
+    """Returns views of the last two dimensions."""
+    return [stack[index] for index in itertools.product(*map(range, stack.shape[:-2]))]
+
+
+def reader_package(module: str, file: str) -> Any:
+    """Imports a module of the optional package that reads this file."""
+    package = module.partition(".")[0]
+    try:
+        return importlib.import_module(module)
+    except ImportError as error:
+        message = f"reading these weights needs the package {package} ({error}); run: pip install {package}"
+        raise Error(message, code="unsupported", file=file) from error
+
+
+class PrivateMapping:
     """A writable mapping of a file, made on first use. Writes do not reach the file."""
 
     def __init__(self, file: str) -> None:
         self.file = file
 
     @functools.cached_property
-    def memory(self) -> mmap.mmap:
+    def _memory(self) -> mmap.mmap:
         with Path(self.file).open("rb") as stream:
             return mmap.mmap(stream.fileno(), 0, flags=mmap.MAP_PRIVATE | _MAP_NORESERVE)
+
+    def tensor(self, offset: int, shape: Sequence[int], dtype: torch.dtype) -> Tensor | None:
+        """Returns None for a tensor that is empty or not aligned."""
+        count = math.prod(shape)
+        if offset % dtype.itemsize or not count:
+            return None
+        return torch.frombuffer(self._memory, dtype=dtype, count=count, offset=offset).view(shape).data
 
 
 class InSafetensors(StoredTensor):
@@ -72,7 +140,7 @@ class InSafetensors(StoredTensor):
     """
 
     def __init__(
-        self, key: str, values: Tensor, mapping: _PrivateMapping, offset: int, address: _mapped.InFile | None
+        self, key: str, values: Tensor, mapping: PrivateMapping, offset: int, address: _mapped.InFile | None
     ) -> None:
         super().__init__(mapping.file, [key], values.shape, values.dtype)
         self.values, self.address, self._mapping, self._offset = values, address, mapping, offset
@@ -81,15 +149,9 @@ class InSafetensors(StoredTensor):
         _native.copy_initial(destination, self.values)
 
     def as_weight(self, dtype: torch.dtype) -> Tensor | None:
-        count = self.values.numel()
-        if (
-            dtype != self.dtype
-            or self._offset % dtype.itemsize
-            or not (count and self.values.is_contiguous())
-        ):
+        if dtype != self.dtype or not self.values.is_contiguous():
             return None
-        flat = torch.frombuffer(self._mapping.memory, dtype=dtype, count=count, offset=self._offset)
-        return flat.view(self.shape).data
+        return self._mapping.tensor(self._offset, self.shape, dtype)
 
     def viewed_as(self, view: Tensor) -> StoredTensor | None:
         if self.address is None:
@@ -103,19 +165,22 @@ class InSafetensors(StoredTensor):
 class _InPickle(StoredTensor):
     def __init__(self, file: str, key: str, values: Tensor) -> None:
         super().__init__(file, [key], values.shape, values.dtype)
-        self._values = values
+        self.values = values
 
     def copy_to(self, destination: Tensor) -> None:
-        destination.copy_(self._values)
+        destination.copy_(self.values)
 
     def as_weight(self, dtype: torch.dtype) -> Tensor | None:
-        return self._values if dtype == self.dtype else None
+        return self.values if dtype == self.dtype else None
 
 
-def open_safetensors(path: str) -> dict[str, InSafetensors]:
-    """Opens a safetensors file, an index of shards, or a folder with either."""
-    tensors = _native.map_weights(path)
-    mapping_of = functools.cache(_PrivateMapping)
+RawTensor = InSafetensors | _InPickle  # one key of a file, whose tensor is ``values``
+
+
+def open_safetensors(path: str, with_fp8: bool = False) -> dict[str, InSafetensors]:
+    """Opens a safetensors file, an index of shards, or a folder with either. ``with_fp8`` needs a file."""
+    tensors = _native.map_fp8_file(path) if with_fp8 else _native.map_weights(path)
+    mapping_of = functools.cache(PrivateMapping)
     is_one_file = Path(path).is_file() and not path.endswith(".json")  # whose name may be that of a link
     places = _mapped.places_in_files([each.const_data_ptr() for each in tensors.values()])
     stored = {}
@@ -126,7 +191,7 @@ def open_safetensors(path: str) -> dict[str, InSafetensors]:
     return stored
 
 
-def open_pickle(file: str) -> dict[str, StoredTensor]:
+def open_pickle(file: str) -> dict[str, _InPickle]:
     """Opens a state dict from ``torch.save``. It runs no code from the file."""
     try:
         can_map = zipfile.is_zipfile(file)
