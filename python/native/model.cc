@@ -183,7 +183,6 @@ void export_initial_weights(const Model& model, const std::string& path, int64_t
   exporter.commit();
 }
 
-// By PyTorch's names.
 // Maps one safetensors file as map_weights does, and accepts float8_e4m3fn tensors too.
 StateDict map_fp8_file(const std::string& path) {
   const MappedFile file(path);
@@ -203,6 +202,7 @@ StateDict map_fp8_file(const std::string& path) {
   return tensors;
 }
 
+// By PyTorch's names.
 std::map<std::string, std::string> safetensors_dtypes() {
   std::map<std::string, std::string> codes;
   for (const DtypeEntry& dtype : kDtypeTable) {

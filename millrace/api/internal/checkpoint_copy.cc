@@ -114,10 +114,11 @@ bool may_write_records(const fs::path& run_dir) {
 }
 
 std::string copy_checkpoint_files(World& world, int source, const std::string& where,
-                                         const std::string& checkpoint) {
+                                  const std::string& checkpoint) {
   const FileTransfer transfer(world, source);
   // ".", "step-N" or "checkpoints/step-N"
-  const fs::path inside = transfer.of_source(fs::path(checkpoint).lexically_relative(where).string());
+  const fs::path inside =
+      transfer.of_source(fs::path(checkpoint).lexically_relative(where).string());
   const bool is_run_folder = inside.parent_path() == kCheckpointsFolder;
   const fs::path target = without_final_slash(FileTransfer::below(where, inside));
   // CheckpointWriter removes what is left under such a name.

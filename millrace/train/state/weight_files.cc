@@ -67,10 +67,10 @@ void check_same_weights(World& world, const StateDict& weights) {
     own[name] = checksum_in_chunks(tensor);
   }
   const std::string difference = weight_difference(own, broadcast(world, own, kPatienceS));
-  const std::string conflict =
-      difference.empty() ? ""
-                         : fmt::format("process {} on host {} has read {}", world.process(),
-                                       own_host_name(), difference);
+  const std::string conflict = difference.empty()
+                                   ? ""
+                                   : fmt::format("process {} on host {} has read {}",
+                                                 world.process(), own_host_name(), difference);
   for (const std::string& each : all_gather(world, conflict, kPatienceS)) {
     if (!each.empty()) {
       throw Error(ErrorCode::kInvalidArgument, each);
