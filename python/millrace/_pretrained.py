@@ -111,7 +111,11 @@ def _with_gguf_config(files: GgufFiles, options: dict[str, Any]) -> dict[str, An
         config, rest = gguf_config.make_config(files, rest)
     elif isinstance(config, str | os.PathLike):
         load = importlib.import_module("transformers").AutoConfig.from_pretrained
-        config, rest = load(config, return_unused_kwargs=True, **rest)
+        config, unused = load(config, return_unused_kwargs=True, **rest)
+        if (text := config.get_text_config()) is not config:  # the options must change this one
+            config, unused = type(text).from_dict(text.to_dict(), return_unused_kwargs=True, **rest)
+        rest = unused
+    config = config.get_text_config()  # the file has only the language model of a multimodal one
     return {"config": config, **({} if config.dtype else {"dtype": torch.float32}), **rest} | dtypes
 
 

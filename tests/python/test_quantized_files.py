@@ -137,6 +137,17 @@ def test_every_gguf_type_has_the_values_that_transformers_decodes():
     assert classifier.score.weight.shape == (3, 256)
 
 
+def test_gguf_takes_the_text_part_of_a_multimodal_configuration():
+    architecture, options, settings = GGUF_MODELS["gemma3_text"]
+    source = random_model("gemma3_text", **options).bfloat16().float()
+    write_gguf("text.gguf", source, architecture, encoded_as(Type.BF16), settings)
+    whole = transformers.Gemma3Config(text_config=source.config.to_dict())
+    assert_same_state(load("text.gguf", config=whole), source)
+    whole.text_config.vocab_size = 64
+    whole.save_pretrained("original")
+    assert_same_state(load("text.gguf", config="original", vocab_size=40), source)
+
+
 def test_bad_gguf_files(monkeypatch):
     model, q8 = random_model("llama"), encoded_as(Type.Q8_0)
     for message, changes in {
