@@ -14,6 +14,7 @@ import mmap
 import os
 import shutil
 import tempfile
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -27,6 +28,7 @@ from ._errors import Error
 
 LEAST_BYTES = 64 << 10  # a smaller tensor is not worth a mapping
 _LEAST_FILE_BYTES = 8 << 20
+_CHUNK_BYTES = 8 << 20
 _SPARE_COPIES = 16  # the disk must keep room for checkpoints
 _MADV_PAGEOUT = 21  # Linux 5.4; unlike MADV_DONTNEED, it keeps what has been written
 _madvise = ctypes.CDLL(None).madvise
@@ -41,21 +43,63 @@ class InFile(NamedTuple):
 
 
 class ReadOnlyBytes(NamedTuple):
-    """Carries the bytes of a read-only mapping to another process, which must not write them either."""
+    """Stands for a uint8 tensor in a file of ``SharedBytes``."""
 
-    values: Tensor
+    path: str
+    offset: int
+    shape: tuple[int, ...]
 
 
 Portable = Tensor | InFile | ReadOnlyBytes
 
 
+class SharedBytes:
+    """Copies read-only uint8 tensors into files that other processes can map while this object exists.
+
+    The tensors' own temporary files are closed, because a model may have more than a process can keep open.
+    """
+
+    def __init__(self) -> None:
+        self._copies: dict[object, tuple[Tensor, ReadOnlyBytes]] = {}  # the tensor keeps its key valid
+
+    def addresses(self, tensors: Mapping[str, Tensor]) -> dict[str, ReadOnlyBytes]:
+        if new := [each for each in tensors.values() if _view_key(each) not in self._copies]:
+            self._write(new)
+        return {name: self._copies[_view_key(each)][1] for name, each in tensors.items()}
+
+    def _write(self, tensors: Sequence[Tensor]) -> None:
+        offsets, total = _page_offsets(tensors)
+        with temporary_file(total) as path, path.open("r+b") as file:
+            for each, offset in zip(tensors, offsets, strict=True):
+                file.seek(offset)
+                flat = each.reshape(-1)
+                for first in range(0, len(flat), _CHUNK_BYTES):
+                    file.write(read(flat[first : first + _CHUNK_BYTES], torch.uint8).numpy().data)
+            descriptor = os.open(path, os.O_RDONLY)
+        weakref.finalize(self, os.close, descriptor)
+        name = str(path_of_descriptor(descriptor))
+        for each, offset in zip(tensors, offsets, strict=True):
+            self._copies[_view_key(each)] = each, ReadOnlyBytes(name, offset, tuple(each.shape))
+
+
+def _view_key(tensor: Tensor) -> object:
+    return tensor.const_data_ptr(), tensor.shape, tensor.stride()
+
+
+def _page_offsets(tensors: Sequence[Tensor]) -> tuple[list[int], int]:
+    """Returns where the tensors start in a file if each starts a page, and the size of that file."""
+    pages = (-(-each.nbytes // mmap.PAGESIZE) for each in tensors)
+    *offsets, total = itertools.accumulate((count * mmap.PAGESIZE for count in pages), initial=0)
+    return offsets, total
+
+
 def resolve(tensors: Mapping[str, Portable]) -> dict[str, Tensor]:
     """Maps the files in this process."""
-    stored = functools.cache(_native.map_weights)
+    stored, file_of = functools.cache(_native.map_weights), functools.cache(_native.MappedFile)
 
     def mapped(each: Portable) -> Tensor:
         if isinstance(each, ReadOnlyBytes):
-            return read_only_bytes([each.values], each.values.shape)
+            return file_of(each.path).bytes(each.offset, list(each.shape))
         return stored(each.path)[each.key] if isinstance(each, InFile) else each
 
     return {name: mapped(each) for name, each in tensors.items()}
@@ -156,8 +200,7 @@ def copies_in_file(
     A copy is read and written like any tensor, and the system can drop the pages that have not been written.
     Returns None if the tensors are small, or if the file cannot be written.
     """
-    pages = (-(-each.nbytes // mmap.PAGESIZE) for each in tensors)
-    *offsets, total = itertools.accumulate((count * mmap.PAGESIZE for count in pages), initial=0)
+    offsets, total = _page_offsets(tensors)
     if total < _LEAST_FILE_BYTES:
         return None
     with contextlib.suppress(Error, RuntimeError), torch.inference_mode(False):

@@ -13,13 +13,18 @@ import pytest
 import torch
 import transformers
 from pretrained import LANGUAGE, TOKENS, assert_same_model, assert_same_state, blank, save, stored
+from quantizing import quantized_names
 from safetensors.torch import load_file, save_file
 from training import on_meta, sgd, train_eagerly
 from transformers.core_model_loading import PermuteForRope, WeightConverter
 
 import millrace
-from millrace._convert.weights import formats, weight_names
+from millrace import _mapped
+from millrace._convert.weights import formats, quantization, weight_names
+from millrace._convert.weights.stored import StoredTensor
 from millrace._convert.weights.unread import UnreadTensor, read_once
+from millrace._convert.weights.weights import Weights
+from millrace._quantized import codes_of
 
 pytestmark = pytest.mark.usefixtures("isolated")
 
@@ -205,3 +210,80 @@ def test_init_weights_renames_keys_inside_a_wrapper():
     with pytest.warns(UserWarning, match=r"24 of 26 .* head.weight \(not in the file\), head.bias [^;]*$"):
         millrace.Trainer(model, sgd(model), train={"init_weights": "base"})
     assert_same_state(model["backbone"], kind.from_pretrained("base"))
+
+
+def initialized(model, path):
+    millrace.Trainer(model, sgd(model), train={"init_weights": path})
+    return model
+
+
+@pytest.mark.parametrize("names", [("default", "b"), ("task",)])
+def test_each_adapter_starts_from_its_own_export(names):
+    def adapted(names=names):
+        lora = peft.LoraConfig(target_modules=["q_proj"], init_lora_weights=False)
+        model = peft.get_peft_model(LANGUAGE.from_pretrained("base"), lora, names[0])
+        for name in names[1:]:
+            model.add_adapter(name, lora)
+        return model
+
+    save("gemma3_text")
+    model, again = adapted(), adapted()
+    with millrace.Trainer(model, sgd(model), parallel={"workers": 1}) as trainer:
+        trainer.step(TOKENS)
+        trainer.export_weights("tuned")
+    with millrace.Trainer(
+        again, sgd(again), parallel={"workers": 1}, train={"init_weights": "tuned"}
+    ) as trainer:
+        assert_same_state(again, model)
+        trainer.step(TOKENS)
+        with pytest.raises(millrace.Error, match="would overwrite the adapter"):
+            trainer.export_weights("tuned")
+        trainer.export_weights("other")
+    renamed = initialized(adapted(["sole"]), f"tuned/{names[-1]}")
+    torch.testing.assert_close(
+        peft.get_peft_model_state_dict(renamed, adapter_name="sole"),
+        peft.get_peft_model_state_dict(model, adapter_name=names[-1]),
+    )
+
+
+@pytest.mark.filterwarnings("ignore:init_weights. 23 of 25")  # BertModel has no classifier
+@pytest.mark.parametrize("name", ["encoder", "bert"])
+def test_a_wrapper_whose_names_occur_in_its_transformers_model(name):
+    def wrapper(kind):
+        return torch.nn.ModuleDict({name: kind(config), "classifier": torch.nn.Linear(16, 2)})
+
+    config = transformers.BertConfig(vocab_size=40, **pretrained.SIZES)
+    for kind in (transformers.BertModel, transformers.BertForSequenceClassification):
+        source = wrapper(kind)
+        source[name].save_pretrained(kind.__name__)
+        assert_same_state(initialized(wrapper(kind), kind.__name__)[name], source[name])
+    save_file(source["classifier"].state_dict(prefix="classifier."), "head.safetensors")
+    model = wrapper(kind)
+    backbone = copy.deepcopy(model[name])
+    with pytest.warns(UserWarning, match="init_weights: 2 of"):
+        initialized(model, "head.safetensors")
+    assert_same_state(model["classifier"], source["classifier"])
+    assert_same_state(model[name], backbone)
+
+
+@pytest.mark.parametrize("dtypes", [(torch.bfloat16, torch.float32), (torch.float32, torch.bfloat16)])
+def test_quantize_reads_no_unread_weight_into_memory(dtypes, monkeypatch):
+    sizes = pretrained.TEXT | {"hidden_size": 64, "intermediate_size": 192, "num_local_experts": 3}
+    LANGUAGE.from_config(transformers.MixtralConfig(**sizes)).to(dtypes[0]).save_pretrained("base")
+    model, expected = both(dtype=dtypes[1])
+    monkeypatch.delattr(StoredTensor, "read")
+    for each in (model, expected):
+        quantization.quantize_in_place(each.requires_grad_(False), "int8")
+    assert {"lm_head.weight", "model.layers.0.mlp.experts.gate_up_proj"} <= set(quantized_names(model))
+    for found, wanted in zip(model.parameters(), expected.parameters(), strict=True):
+        assert torch.equal(codes_of(found), codes_of(wanted))
+
+
+def test_other_processes_get_the_address_of_one_copy_of_the_codes():
+    values = {"a": torch.randint(256, (3, 7001)).byte(), "b": torch.randint(256, (2, 5, 9000)).byte()}
+    codes = {name: _mapped.read_only_bytes([each], each.shape) for name, each in values.items()}
+    weights = Weights()
+    message = pickle.dumps(weights.portable(codes))
+    assert len(message) < 1000
+    assert weights.portable(codes) == pickle.loads(message)  # as after a restart
+    torch.testing.assert_close(_mapped.resolve(pickle.loads(message)), values)

@@ -157,3 +157,19 @@ def test_trainer_trains_and_resumes(prepare, options):
     assert_close({key: each.clone() for key, each in state.items()}, dict(plain.state_dict()))
     assert len(quantized_names(model)) == 4
     assert _native.map_weights("out").keys() == state.keys() - quantized_names(model).keys() - {"head.weight"}
+
+
+@only_with_full
+def test_other_processes_map_the_codes_also_after_another_conversion():
+    frozen = [nn.Linear(256, 256).requires_grad_(False) for _ in range(2)]
+    model = nn.Sequential(nn.Linear(4, 256), frozen[0], nn.LeakyReLU(), frozen[1], nn.Linear(256, 2))
+    batch, loss_fn = (torch.randn(4, 4), torch.randn(4, 2)), nn.functional.mse_loss
+    options = {"quantize": "int8", "parallel": STAGES, "processes": 2}
+    with millrace.Trainer(model, sgd(model), loss=loss_fn, **options) as trainer:
+        optimizer = sgd(plain := decoded_copy(model))
+        (expected := loss_fn(plain(batch[0]), batch[1])).backward()
+        optimizer.step()
+        assert trainer.step(batch) == pytest.approx(expected.item(), rel=1e-5)
+        model[2].negative_slope = plain[2].negative_slope = 0.5
+        with pytest.warns(UserWarning, match="converted again"):
+            assert trainer.step(batch) == pytest.approx(loss_fn(plain(batch[0]), batch[1]).item(), rel=1e-5)

@@ -65,13 +65,16 @@ def _blocks(scales: Tensor, codes: Tensor) -> Tensor:
     return torch.cat([scales, codes], 2).flatten(1)
 
 
-def quantized_rows(values: Tensor, format: str) -> Rows:
-    """Quantizes a matrix or a stack of matrices to ``"int8"`` or ``"nf4"``."""
+def quantized_rows(values: Tensor, format: str, dtype: torch.dtype | None = None) -> Rows:
+    """Quantizes a matrix or a stack of matrices to ``"int8"`` or ``"nf4"``, after a cast to ``dtype``."""
 
     def chunks() -> Iterator[Tensor]:
         for matrix in values.reshape(-1, *values.shape[-2:]):
             for first, end in _row_ranges(len(matrix), matrix.shape[1], matrix):
-                yield _native.quantize_matrix(matrix[first:end], format)
+                rows = matrix[first:end]
+                if dtype is not None and dtype != rows.dtype:
+                    rows = _mapped.read(rows, dtype)
+                yield _native.quantize_matrix(rows, format)
 
     return Rows(format, chunks())
 

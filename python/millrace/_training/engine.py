@@ -173,7 +173,9 @@ class Engine:
             return result
         with self._listener.native_call():
             if self._others is not None:  # they receive a state through the backend
-                sent = [{}] if method is _native.Trainer.load_state else map(_portable, args)
+                sent = [{}] if method is _native.Trainer.load_state else list(map(_portable, args))
+                if method is _native.Trainer.replace_model and self._model is not None:
+                    sent[2] = self._model[1].weights.portable(self._tensors)
                 self._send(TrainerFollower.repeat, method.__name__, *sent)
             self._caller = threading.get_ident()
             try:

@@ -32,5 +32,7 @@ class TrainerFollower(Follower):
 
     def repeat(self, method: str, *arguments: Any) -> None:
         """Calls a method of the native trainer."""
-        self._tensors = arguments[2] if method == "replace_model" else self._tensors
+        if method == "replace_model":
+            self._tensors = resolve(arguments[2])
+            arguments = (*arguments[:2], self._tensors, *arguments[3:])
         getattr(self._trainer, method)(*arguments)

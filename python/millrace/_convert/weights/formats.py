@@ -8,7 +8,7 @@ import importlib
 import json
 import os
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,7 @@ from .stored import RawTensor, StoredTensor, open_pickle, open_safetensors
 Reader = Callable[[Sequence[str]], dict[str, StoredTensor]]
 
 ADAPTER_FILE = "adapter_model.safetensors"  # peft's name
+DEFAULT_ADAPTER = "default"  # peft saves any other in a subfolder of its name
 
 _NF4, _FP8 = "bitsandbytes NF4", "block-scaled FP8"
 _HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?(?<!\.json)(?<!\.safetensors)(?<!\.gguf)")
@@ -65,16 +66,31 @@ def open_raw(paths: Sequence[str], with_fp8: bool = False) -> dict[str, RawTenso
     return stored
 
 
-def open_files(path: str, with_adapters: bool = False) -> dict[str, StoredTensor]:
-    """Opens a file, an index of shards or a folder. Raises if it is GGUF, or its config.json quantizes it."""
+def adapter_files(folder: str | Path, adapters: Collection[str]) -> dict[str, Path]:
+    """Returns the files that a folder has for these adapters, by subfolder: "" or "name/"."""
+    subfolders = ["", *(f"{name}/" for name in sorted(adapters) if name != DEFAULT_ADAPTER)]
+    return {each: file for each in subfolders if (file := Path(folder, each, ADAPTER_FILE)).exists()}
+
+
+def open_files(path: str, adapters: Collection[str] = ()) -> dict[str, StoredTensor]:
+    """Opens a file, an index of shards or a folder. Raises if it is GGUF, or its config.json quantizes it.
+
+    The keys of an adapter's file start with its subfolder, because peft gives all adapters the same keys.
+    """
     quantization = (read_beside(path, "config.json") or {}).get("quantization_config")
     if is_gguf(path):
         raise needs_loader("GGUF", path)
     read = reader_for(quantization, path)
     if quantization:
         raise needs_loader(_format_name(quantization), path)
-    adapters = Path(path, ADAPTER_FILE)
-    return read([path, str(adapters)] if with_adapters and adapters.exists() else [path])
+    files = adapter_files(path, adapters) if adapters else {}
+    has_base = not files or any(each.name != ADAPTER_FILE for each in Path(path).glob("*.safetensors*"))
+    stored = read([path]) if has_base else {}
+    for subfolder, file in files.items():
+        for key, each in read([str(file)]).items():
+            each.keys = (subfolder + key,)
+            stored[subfolder + key] = each
+    return stored
 
 
 def needs_loader(format: str, path: str) -> Error:

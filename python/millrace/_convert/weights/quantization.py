@@ -96,7 +96,8 @@ def _is_factor(path: str, module: torch.nn.Module, name: str, weight: Tensor) ->
 
 
 def _quantized(weight: Tensor, format: str) -> Tensor:
-    codes = packing.codes_in_file(packing.quantized_rows(unread.read_once(weight), format), weight.shape)
+    rows = packing.quantized_rows(unread.read_once(weight), format, weight.dtype)
+    codes = packing.codes_in_file(rows, weight.shape)
     return quantized_weight(format, codes.to(weight.device), weight.shape, weight.dtype)
 
 

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from ... import _mapped, _torch
-from .stored import StoredTensor
+from .stored import RawTensor, StoredTensor
 
 # The methods that need no values. Properties need none either, except those that return a view.
 _METADATA = {
@@ -161,7 +161,13 @@ def convert_all(model: torch.nn.Module) -> None:
 
 
 def read_once(tensor: Tensor) -> Tensor:
-    """Returns a weight's values. Those of an unread one are in new memory, and are written to no file."""
-    if isinstance(tensor, UnreadTensor) and tensor.unread.converted is None:
-        return tensor.unread.source.read(tensor.unread.dtype)
-    return _values_of(tensor).detach()
+    """Returns a weight's values, which the caller must cast to its dtype. An unread weight stays unread.
+
+    Its values are those of its file if they only need that cast, and otherwise in a temporary file.
+    """
+    if not isinstance(tensor, UnreadTensor) or tensor.unread.converted is not None:
+        return _values_of(tensor).detach()
+    source = tensor.unread.source
+    if isinstance(source, RawTensor):
+        return source.values
+    return _mapped.filled_in_file(source.shape, tensor.dtype, source.copy_to)

@@ -1,8 +1,9 @@
 """The key matcher: says which stored tensors make each tensor of a model, and the reverse for saving."""
 
+import functools
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from types import SimpleNamespace
 from typing import NamedTuple
 
@@ -13,6 +14,7 @@ from ..._errors import Error
 from ..ir.graph import torch_name
 from ..module.state import uncompiled, uncompiled_name
 from . import converters
+from .formats import DEFAULT_ADAPTER
 from .stored import StoredTensor
 
 _PEFT_PREFIX = "base_model.model."
@@ -71,7 +73,10 @@ def _unwrapped(key: str) -> str:
 
 
 class _Base:
-    """The outermost Transformers model inside a module. ``names`` has its own name for each of its keys."""
+    """The outermost Transformers model inside a module. ``names`` has its own name for each of its keys.
+
+    ``outside`` has the keys under which files may hold the module's other tensors.
+    """
 
     def __init__(self, model: torch.nn.Module, state: Mapping[str, Tensor]) -> None:
         found = ((path, module) for path, module in model.named_modules() if is_pretrained(module))
@@ -81,14 +86,23 @@ class _Base:
         inside = [key for key in state if key.startswith(self.prefix)]
         self.names = {key: _unwrapped(key.removeprefix(self.prefix)) for key in inside}
         self.tensors = {name: state[key] for key, name in self.names.items()}
+        others = state.keys() - self.names.keys()
+        self.outside = {name for key in others for name in (key, uncompiled_name(key), _unwrapped(key))}
 
     def load(self, stored: Mapping[str, StoredTensor], rules: converters.Rules | None) -> converters.Loaded:
-        """The files may be those of this model, or those of the module around it."""
+        """Reads the files as this model's or as the outer module's, whichever fits more tensors."""
         if not converters.has_rules(self.module):
             return converters.Loaded({}, {}, [])
-        outer = _unwrapped(self.prefix)
-        own = {key.removeprefix(outer): each for key, each in stored.items() if key.startswith(outer)}
-        return converters.to_module(self.module, self.tensors, own or stored, rules)
+        read = functools.partial(converters.to_module, self.module, self.tensors, rules=rules)
+        bare, outer = read(stored), _unwrapped(self.prefix)
+        if not outer:
+            return bare
+        free = {key: each for key, each in stored.items() if key not in self.outside}
+        wrapped = read({key.removeprefix(outer): each for key, each in free.items() if key.startswith(outer)})
+        # Keys that name a tensor of the outer module exactly are no sign of this model's own files.
+        inexact = free.keys() - {outer + name for name in self.tensors}
+        fits_inexact = any(not inexact.isdisjoint(each.keys) for each in bare.sources.values())
+        return bare if fits_inexact and len(bare.sources) > len(wrapped.sources) else wrapped
 
     def worth_reporting(self, unused: Sequence[str]) -> list[str]:
         """Leaves out the keys that Transformers ignores, such as the buffers of its earlier releases."""
@@ -114,17 +128,20 @@ def match(
     is_state_dict = may_be_state_dict and all(uncompiled_name(key) in stored for key in state)
     loaded = converters.Loaded({}, {}, []) if is_state_dict else base.load(stored, rules)
     taken = {key for each in loaded.sources.values() for key in each.keys}
-    rest = {key: each for key, each in stored.items() if taken.isdisjoint(each.keys)}
+    rest = {key: each for key, each in stored.items() if key in base.outside or taken.isdisjoint(each.keys)}
+    subfolders = _subfolders(adapters, stored)
     prefix = getattr(base.module, "base_model_prefix", "")
 
     def candidates(key: str) -> Iterator[StoredTensor | None]:
         yield rest.get(key)
         yield rest.get(uncompiled_name(key))
         if is_adapter_key(key, adapters):
-            yield rest.get(_saved_by_peft(key, adapters))
+            yield rest.get(_saved_by_peft(key, subfolders))
         yield loaded.sources.get(base.names.get(key, ""))
         name = _unwrapped(key)
-        yield from map(rest.get, (name, name.removeprefix(f"{prefix}."), f"{prefix}.{name}"))
+        yield rest.get(name)
+        for other in (name.removeprefix(f"{prefix}."), f"{prefix}.{name}"):
+            yield None if other in base.outside else rest.get(other)
 
     sources = {key: each for key in state if (each := next(filter(None, candidates(key)), None))}
     used = {key for each in sources.values() for key in each.keys}
@@ -132,9 +149,19 @@ def match(
     return Match(sources, base.worth_reporting(unused), loaded.rules)
 
 
-def _saved_by_peft(key: str, adapters: set[str]) -> str:
-    parts = (part for part in _unwrapped(key).split(".") if part not in adapters)
-    return _PEFT_PREFIX + ".".join(parts)
+def _subfolders(adapters: set[str], keys: Collection[str]) -> dict[str, str]:
+    """Returns the subfolder of each adapter's file. The top one serves the default adapter, or a sole one."""
+    subfolders = {name: "" if name == DEFAULT_ADAPTER else f"{name}/" for name in adapters}
+    if len(adapters) == 1 and not any(key.startswith(tuple(subfolders.values())) for key in keys):
+        return dict.fromkeys(adapters, "")
+    return subfolders
+
+
+def _saved_by_peft(key: str, subfolders: Mapping[str, str]) -> str:
+    """Returns the key that ``formats.open_files`` gives to an adapter's tensor."""
+    adapter = next(part for part in reversed(key.split(".")) if part in subfolders)
+    parts = (part for part in _unwrapped(key).split(".") if part != adapter)
+    return subfolders[adapter] + _PEFT_PREFIX + ".".join(parts)
 
 
 def publish(

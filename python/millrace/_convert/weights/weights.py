@@ -13,7 +13,7 @@ from torch.nn.parameter import is_lazy
 
 from ... import _native, _torch
 from ..._errors import Error, invalid, warn
-from ..._mapped import Portable, ReadOnlyBytes, read
+from ..._mapped import Portable, SharedBytes, read
 from ..._quantized import codes_of
 from ..ir.model_format import Manifest
 from ..module import host, stand_ins, state
@@ -43,7 +43,7 @@ class Weights:
         self.path = formats.local_path(
             path, may_download=any(map(weight_names.is_pretrained, model.modules()))
         )
-        stored = formats.open_files(self.path, with_adapters=bool(weight_names.adapter_names(model)))
+        stored = formats.open_files(self.path, weight_names.adapter_names(model))
         is_bare = formats.read_beside(self.path, "config.json") is None
         found = weight_names.match(model, stored, may_be_state_dict=is_bare)
         self.rules = found.rules
@@ -69,10 +69,14 @@ class Weights:
 
     def portable(self, tensors: Mapping[str, Tensor]) -> dict[str, Portable]:
         """Prepares a conversion's tensors for another process, which calls ``resolve``."""
-        return {
-            name: ReadOnlyBytes(each) if each.dtype == torch.uint8 and _native.is_mapped(each) else each
-            for name, each in tensors.items()
+        codes = {
+            n: each for n, each in tensors.items() if each.dtype == torch.uint8 and _native.is_mapped(each)
         }
+        return {**tensors, **self._shared_codes.addresses(codes)}
+
+    @functools.cached_property
+    def _shared_codes(self) -> SharedBytes:
+        return SharedBytes()
 
 
 class InitialWeights(Weights):
@@ -186,7 +190,8 @@ class FileWeights(Weights):
 
     def portable(self, tensors: Mapping[str, Tensor]) -> dict[str, Portable]:
         addresses = {name: each.address for name, each in self._mapped.items()}
-        return {name: addresses.get(name) or each for name, each in super().portable(tensors).items()}
+        others = super().portable({name: each for name, each in tensors.items() if not addresses.get(name)})
+        return {name: addresses.get(name) or others[name] for name in tensors}
 
     def read_all(self, model: torch.nn.Module) -> dict[str, Tensor]:
         """Reads a copy of every value that the model lacks, by name."""

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import torch
 
-from ..._convert.weights.formats import ADAPTER_FILE
-from ..._convert.weights.weight_names import is_pretrained
+from ..._convert.weights.formats import adapter_files
+from ..._convert.weights.weight_names import adapter_names, is_pretrained
 from ..._convert.weights.weights import Weights
 from ..._errors import Error
 
@@ -21,18 +21,20 @@ class Sources:
         given = (each for each in named if each and isinstance(each, str | os.PathLike))
         self.paths = sorted({str(Path(each).absolute()) for each in given if Path(each).exists()})
         # from_pretrained also loads an adapter that is in the folder.
-        files = (Path(each, ADAPTER_FILE) if Path(each).is_dir() else Path(each) for each in self.paths)
-        self._files = [each for each in files if each.exists()]
+        self._adapters = adapter_names(model)
+        self._files = [Path(each) for each in self.paths if not Path(each).is_dir()]
+        self._files += [file for each in self.paths for file in adapter_files(each, self._adapters).values()]
 
     def check_adapter_output(self, folder: Path) -> None:
         """Raises if saving adapters into ``folder`` would replace a file that the run has read."""
-        output = folder / ADAPTER_FILE
-        if output.exists() and any(each.exists() and output.samefile(each) for each in self._files):
-            raise Error(
-                "the export would overwrite the adapter from which this run started; choose another folder",
-                code="invalid-argument",
-                file=str(output),
-            )
+        for output in adapter_files(folder, self._adapters).values():
+            if any(each.exists() and output.samefile(each) for each in self._files):
+                raise Error(
+                    "the export would overwrite the adapter from which this run started; "
+                    "choose another folder",
+                    code="invalid-argument",
+                    file=str(output),
+                )
 
     def write(self, run_dir: Path) -> None:
         """Records the paths for ``millrace export``."""
