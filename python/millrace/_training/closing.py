@@ -34,12 +34,11 @@ def close(run: Run, dropped: bool = False) -> None:
             kept = "the weights that it last received" if run.live else "its initial weights"
             warn(f"the run failed, so the model keeps {kept}")
         elif not dropped and (run.engine.running or not run.started):  # the run had nothing left to do
-            if not run.live:
-                run.load_checkpoint_weights()
-            run.share_checkpoint_weights()
+            run.close_unused()
     finally:
         run.closed = True
         open_runs.discard(run)
+        run.resume.close()
         run.link.close()
         if run.started:
             run.backend.close()

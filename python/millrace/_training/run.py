@@ -76,8 +76,13 @@ class Run(RunContext):
         if self.checkpoint is not None and self.checkpoint.folder and not self.weights.in_files:
             self.checkpoint.load_weights(self.model)
 
-    def share_checkpoint_weights(self) -> None:
-        """Gives the weights that process 0 has loaded to the processes without the checkpoint. Collective."""
+    def close_unused(self) -> None:
+        """Gives the model the checkpoint's weights, from process 0 if this host lacks them. Collective."""
+        if self.resume.has_met:
+            self.meet()
+        self.resume.check_close()
+        if not self.live:
+            self.load_checkpoint_weights()
         if not self.weights.in_files:
             self.resume.share_weights(self.model)
 
@@ -100,9 +105,17 @@ class Run(RunContext):
 
     def load_resumed_weights(self) -> None:
         """Gives the model the checkpoint's weights before the first batch. One process may do that alone."""
-        self.agreed_position()
-        if self.checkpoint is not None and self.checkpoint.folder is None and not self.weights.in_files:
-            raise invalid("the checkpoint is on another host; call plan(batch) in every process first")
+        if self.weights.in_files:
+            return
+        if self.resume.is_agreed or not self.resume.is_named:
+            self.agreed_position()
+            is_missing = self.checkpoint is not None and self.checkpoint.folder is None
+        else:
+            is_missing = self.checkpoint is None
+        if is_missing:
+            raise invalid(
+                "the checkpoint is on another host, or missing; call plan(batch) in every process first"
+            )
         if not self.live:
             self.load_checkpoint_weights()
 
@@ -221,6 +234,10 @@ class Run(RunContext):
         """Raises unless a launcher's processes have read the same values from their weight files."""
         if self.engine.world is None:
             return
+        is_initial = isinstance(self.weights, InitialWeights)
+        self.resume.check_start(
+            "train.init_weights" if is_initial else "weights" if self.weights.in_files else ""
+        )
         if isinstance(self.weights, InitialWeights) and self.checkpoint is None:
             state = self.model.state_dict()
             self.engine.world.check_weights({key: state[key] for key in self.weights.loaded_keys})

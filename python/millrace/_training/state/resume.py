@@ -4,6 +4,7 @@ Their hosts may have different checkpoints, or none. They meet when the script f
 in the constructor, because a script may construct a trainer in only some processes.
 """
 
+import contextlib
 import json
 import threading
 from collections.abc import Sequence
@@ -22,6 +23,8 @@ from ..engine import Engine
 from .checkpoint import Checkpoint, Progress, copy_weight, find_checkpoint
 
 _READ_WAIT_S = 20  # for the other processes, if this one probably has the answer itself
+_CLOSE = "close"
+_leaving: list[threading.Thread] = []  # each ends the meeting of a closed trainer, which holds the port
 
 
 class _Agreement(NamedTuple):
@@ -47,6 +50,7 @@ class ResumePoint:
                 break
         self.is_agreed = not engine.launched
         self._is_everywhere = True  # every process has the checkpoint's files
+        self._has_next_step = False  # the processes have compared what follows their meeting
         self._pending: futures.Future[_Agreement] | None = None
         self._told: Progress | None = None  # to the script, before the processes agreed
 
@@ -54,11 +58,21 @@ class ResumePoint:
     def progress(self) -> Progress:
         return self.checkpoint.progress if self.checkpoint else Progress()
 
+    @property
+    def is_named(self) -> bool:
+        """Whether ``resume`` is a path. Another checkpoint on another host is then an error."""
+        return all(self._choices) and "auto" not in self._choices
+
+    @property
+    def has_met(self) -> bool:
+        """Whether the others have come since ``await_others`` gave up."""
+        return self._pending is not None and self._pending.done() and self._pending.exception() is None
+
     def agree(self) -> None:
         """Waits for the other processes, and takes the newest checkpoint that any of them has."""
         pending, self._pending = self._pending, None
         if pending is None or _has_timed_out(pending):
-            agreement = self._meet(self._new_world())
+            agreement = self._meet(self._new_world(), _leaving)
         else:
             agreement = pending.result()
         self.checkpoint, self._is_everywhere = agreement.checkpoint, agreement.is_everywhere
@@ -82,6 +96,9 @@ class ResumePoint:
         """
         if any(self._choices) and self._told is None:
             world = self._new_world()
+            if self.checkpoint and world.is_on_one_host():  # the others have found the same
+                self._told = self.progress
+                return False
             pending = self._pending = self._pending or self._meet_in_background(world)
             futures.wait([pending], _READ_WAIT_S if self.checkpoint or world.is_on_one_host() else None)
             if pending.done() and not _has_timed_out(pending):
@@ -92,6 +109,25 @@ class ResumePoint:
             )
         self._told = self.progress
         return False
+
+    def check_start(self, source: str) -> None:
+        """Raises unless process 0 starts too, with weights from the same argument or key. Collective."""
+        if self._engine.world is not None and not self._has_next_step:
+            self._has_next_step = True
+            _check_next_step(self._engine.world, source)
+
+    def check_close(self) -> None:
+        """Raises if process 0 starts, while this process closes before its first batch. Collective."""
+        self.check_start(_CLOSE)
+
+    def close(self) -> None:
+        """Leaves a meeting that still waits for the others. It cannot be cancelled, so a thread ends it."""
+        pending, self._pending = self._pending, None
+        if pending is not None:
+            _leaving.append(
+                threading.Thread(target=_leave, args=[pending], name="millrace-leave", daemon=True)
+            )
+            _leaving[-1].start()
 
     def share_weights(self, model: torch.nn.Module) -> None:
         """Sends process 0's values of the checkpoint's weights, if another process lacks the files."""
@@ -107,7 +143,9 @@ class ResumePoint:
     def _new_world(self) -> _native.LaunchedWorld:
         return _native.LaunchedWorld(json.dumps(self._config.without_model()), self._engine.backend)
 
-    def _meet(self, world: _native.LaunchedWorld) -> _Agreement:
+    def _meet(self, world: _native.LaunchedWorld, earlier: Sequence[threading.Thread]) -> _Agreement:
+        for thread in earlier:
+            thread.join()  # its meeting has a deadline
         world.join()
         for resume in self._choices:
             if found := world.find_checkpoint(self._engine.run_dir, resume):
@@ -117,11 +155,11 @@ class ResumePoint:
         return _Agreement(world, self._choices[-1])
 
     def _meet_in_background(self, world: _native.LaunchedWorld) -> futures.Future[_Agreement]:
-        future = futures.Future[_Agreement]()
+        future, earlier = futures.Future[_Agreement](), list(_leaving)
 
         def meet() -> None:
             try:
-                future.set_result(self._meet(world))
+                future.set_result(self._meet(world, earlier))
             except Exception as error:
                 future.set_exception(error)
 
@@ -130,6 +168,36 @@ class ResumePoint:
         else:  # an executor's thread would delay the script's exit
             threading.Thread(target=meet, name="millrace-meet", daemon=True).start()
         return future
+
+
+def _check_next_step(world: _native.LaunchedWorld, own: str) -> None:
+    """Ends the job if process 0 continues otherwise, before their messages can get mixed up."""
+    (first,) = world.broadcast({own: torch.empty(0, device="cpu")})
+    if first == own:
+        return
+    if _CLOSE in (first, own):
+        error = invalid(
+            "one process closed a trainer before its first batch, while another started one; with resume, "
+            "create each trainer, and read its global_step, epoch or state_dict(), in every process"
+        )
+    else:
+        key = first or own
+        error = invalid(f"only some processes were given {key}; pass it in every process", key)
+    world.abort(error.message)
+    raise error
+
+
+def _leave(meeting: futures.Future[_Agreement]) -> None:
+    with contextlib.suppress(Error):  # the other processes raise it
+        agreement = meeting.result()
+        _check_next_step(agreement.world, _CLOSE)
+        if agreement.is_everywhere:
+            agreement.world.close()
+        else:
+            agreement.world.abort(
+                "a process closed its trainer before the others had the checkpoint's weights; read "
+                "global_step or epoch in every process at the same point"
+            )
 
 
 def _has_timed_out(meeting: futures.Future[_Agreement]) -> bool:
