@@ -373,7 +373,7 @@ class Trainer:
         """Writes the current weights as safetensors shards with an index, a few tensors at a time.
 
         A model from Transformers gets its configurations, and the keys that ``save_pretrained`` would write.
-        One from peft gets its adapters, and its Transformers base only if loading them would not restore it.
+        One from peft gets its adapters, and its Transformers base unless that is known to equal its files.
         ``from_pretrained`` loads the folder. Under a launcher every process calls this, and process 0 writes.
 
         It refuses a folder that holds the run's initial weights, or any that no export wrote, and the trainer

@@ -1,5 +1,6 @@
 """Cases that every process of a launcher runs, each in a folder of its own, as on hosts that share none."""
 
+import contextlib
 import importlib
 import json
 import multiprocessing
@@ -268,6 +269,78 @@ def scripts_with_their_own_barriers():
     trainer = trainer_of(mlp(), resume=None if RANK else "run")
     with pytest.raises(millrace.Error, match=r"was given global_step 0 .* resumes at step 3"):
         trainer.step(BATCHES[trainer.global_step])
+
+
+def a_reader_alone():
+    """Process 0 reads a checkpoint with a trainer of its own, and then all start a new run."""
+    move_to("alone")
+    continue_loop(0, 2)
+    if RANK:
+        with pytest.raises(millrace.Error, match="on another host, or missing"):
+            trainer_of(mlp(), resume="run").state_dict()
+    for index, options in enumerate([{"resume": "run"}, AUTO]):
+        if index:
+            os.environ.update(TORCHELASTIC_RUN_ID="test", LOCAL_WORLD_SIZE=str(SIZE))  # one host
+        if RANK == 0:
+            with trainer_of(mlp(), **options) as trainer:
+                (saved := mlp()).load_state_dict(trainer.state_dict())
+                assert not index or trainer.global_step == 2
+            assert_trained(saved, BATCHES[:2])
+        with trainer_of(model := mlp(), run_dir=f"new{index}") as trainer:
+            trainer.fit(BATCHES[:1])
+        assert_trained(model, BATCHES[:1])
+
+
+def a_position_read_alone(waits=True):
+    move_to(f"position-{waits}")
+    continue_loop(0, 2)
+    resume._READ_WAIT_S = 120 if waits else 0
+    if RANK == 0:
+        with contextlib.suppress(millrace.Error), trainer_of(mlp(), **AUTO) as trainer:
+            assert trainer.global_step == 2
+    if not waits:
+        barrier("closed")
+    if RANK:
+        with pytest.raises(millrace.Error, match="closed a trainer before its first batch"):
+            trainer_of(mlp(), run_dir="new").fit(BATCHES)
+    barrier(f"raised-{waits}")
+    with trainer_of(model := mlp()) as trainer:  # the port is free again
+        trainer.step(BATCHES[0])
+    assert_trained(model, BATCHES[:1])
+
+
+def a_position_read_before_a_barrier():
+    a_position_read_alone(waits=False)
+
+
+def init_weights_in_one_process():
+    move_to("one-sided")
+    save_file(mlp().state_dict(), "initial.safetensors")
+    for host in (0, 1):
+        train = {"init_weights": "initial.safetensors"} if host == RANK else {}
+        with pytest.raises(millrace.Error, match=r"only some processes were given .*init_weights"):
+            trainer_of(mlp(), train=train).step(BATCHES[0])
+
+
+def a_base_that_a_callback_edits():
+    peft, transformers = map(importlib.import_module, ("peft", "transformers"))
+    move_to("edited")
+    torch.manual_seed(0)
+    config = transformers.GPT2Config(vocab_size=11, n_embd=80, n_layer=2, n_head=2)
+    transformers.GPT2LMHeadModel(config).save_pretrained("base")
+    base = transformers.GPT2LMHeadModel.from_pretrained("base")
+    model, edited = peft.get_peft_model(base, peft.LoraConfig()), base.transformer.h[0].mlp.c_fc.weight
+    batch = dict.fromkeys(("input_ids", "labels"), torch.arange(24).view(4, 6) % 11)
+
+    def edit(event):
+        edited.detach().add_(1)
+
+    with trainer_of(model, loss=None, callbacks=[edit]) as trainer:
+        trainer.fit([batch])
+        trainer.export_weights("tuned")
+    assert RANK or torch.equal(
+        millrace._native.map_weights("tuned")["transformer.h.0.mlp.c_fc.weight"], edited
+    )
 
 
 def initial_state():

@@ -13,6 +13,17 @@ def test_resuming():
     )
 
 
+def test_processes_that_do_different_things():
+    cases.launch(
+        2,
+        cases.a_reader_alone,
+        cases.a_position_read_alone,
+        cases.a_position_read_before_a_barrier,
+        cases.init_weights_in_one_process,
+        cases.a_base_that_a_callback_edits,
+    )
+
+
 def test_weights_memory_and_secrets():
     cases.launch(
         3,

@@ -2,6 +2,9 @@
 
 import contextlib
 import copy
+import os
+import shutil
+import subprocess
 from pathlib import Path
 
 import datasets
@@ -21,7 +24,7 @@ from trainer_scripts import (
     stop_at,
     trainer_of,
 )
-from training import assert_same_weights, mlp, sgd, train_eagerly
+from training import assert_same_weights, mlp, on_meta, sgd, train_eagerly
 
 import millrace
 
@@ -86,6 +89,95 @@ def test_an_export_into_the_folder_of_the_base_adds_only_adapters():
         trainer.plan(batch)
         with pytest.raises(millrace.Error, match="overwrite the adapter"):
             trainer.export_weights("base")
+
+
+def export_after_a_step(model, folder="tuned", **options):
+    with trainer_of(model, loss=None, **options) as trainer:
+        trainer.step({"input_ids": TOKENS, "labels": TOKENS})
+        trainer.export_weights(folder)
+
+
+def assert_loads_as(model, folder="tuned"):
+    loaded = transformers.AutoModelForCausalLM.from_pretrained(folder)
+    torch.testing.assert_close(loaded(TOKENS).logits, model.eval()(TOKENS).logits)
+
+
+@pytest.mark.parametrize("origin", ["files", "hub_cache", "from_config", "edited", "no_files"])
+def test_an_export_omits_only_a_base_that_equals_its_files(origin, monkeypatch):
+    base = saved_base()
+    if origin == "hub_cache":
+        shutil.copytree("base", "hub/models--owner--model/snapshots/main")
+        monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", "hub")
+        base.name_or_path = "owner/model"
+    elif origin == "from_config":
+        base = transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.from_pretrained("base"))
+    elif origin == "edited":
+        base.transformer.h[0].attn.c_attn.weight.detach().add_(torch.rand(8, 24))
+    elif origin == "no_files":
+        Path("base/model.safetensors").unlink()
+    model = with_lora(base)
+    if origin == "hub_cache":
+        model.peft_config["default"].base_model_name_or_path = "base"  # so that peft asks no server
+    export_after_a_step(model)
+    assert Path("tuned/config.json").exists() == (origin not in ("files", "hub_cache"))
+    assert_loads_as(model)
+
+
+@pytest.mark.parametrize(
+    "config", [peft.LoraConfig(task_type="SEQ_CLS"), peft.LoraConfig(trainable_token_indices=[1])]
+)
+def test_modules_that_adapters_replace_are_no_change_of_the_base(config):
+    saved_base()
+    base = transformers.AutoModelForSequenceClassification.from_pretrained("base", pad_token_id=0)
+    if not config.task_type:
+        base = saved_base()
+    model = peft.get_peft_model(base, config)
+    with trainer_of(model, loss=None) as trainer:
+        trainer.step({"input_ids": TOKENS, "labels": TOKENS[:, 0] % 2 if config.task_type else TOKENS})
+        trainer.export_weights("tuned")
+    assert not list(Path("tuned").glob("model*"))
+
+
+def test_an_export_of_adapters_leaves_no_other_base_unmentioned():
+    export_after_a_step(saved_base())
+    export_after_a_step(model := with_lora(saved_base()))
+    assert_loads_as(model)
+    transformers.GPT2LMHeadModel(model.config).save_pretrained("foreign")
+    with pytest.warns(UserWarning, match="foreign holds other weights"):
+        export_after_a_step(model, "foreign")
+    with trainer_of(model, loss=None) as trainer:
+        trainer.step({"input_ids": TOKENS, "labels": TOKENS})
+        model.merge_adapter()
+        with pytest.warns(UserWarning, match="adapters are merged"):
+            trainer.export_weights("merged")
+    assert_loads_as(model, "merged")
+
+
+@pytest.mark.filterwarnings("ignore:.*(Python|quantize leaves out)")
+@pytest.mark.parametrize("falls_back", [False, True])
+def test_the_export_of_a_quantized_model_has_its_trained_head(falls_back):
+    sizes = {"vocab_size": 11, "hidden_size": 32, "intermediate_size": 32, "num_attention_heads": 2}
+    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(num_hidden_layers=1, **sizes))
+    model.model.requires_grad_(False)
+    if falls_back:
+        model.lm_head.weight.register_hook(lambda gradient: gradient)
+    with pytest.warns(UserWarning, match="leaves out the 7 quantized weights"):
+        export_after_a_step(model, quantize="int8", run_dir="run")
+    command = [os.environ["MILLRACE"], "export", "run", "--out", "out.safetensors"]
+    done = subprocess.run(command, check=True, capture_output=True, text=True, timeout=120)
+    assert "leaves out the quantized weights" in done.stderr
+    for path in ("tuned", "out.safetensors"):
+        stored = millrace._native.map_weights(path)
+        assert len(stored) == len(model.state_dict()) - 7
+        assert torch.equal(stored["lm_head.weight"], model.lm_head.weight)
+
+
+def test_a_model_on_the_meta_device_saves_a_given_state_dict():
+    expected = saved_base()
+    model = on_meta(transformers.GPT2LMHeadModel, expected.config)
+    with trainer_of(model, loss=None, weights="base") as trainer:
+        model.save_pretrained("out", state_dict=trainer.state_dict())
+    assert_loads_as(expected, "out")
 
 
 @pytest.mark.parametrize("weights", [None, "base"])

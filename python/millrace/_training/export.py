@@ -2,16 +2,19 @@
 
 import copy
 import functools
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from .._convert.module.state import named_tensors, uncompiled
+from .. import _native
+from .._convert.module.state import uncompiled, uncompiled_name
 from .._convert.weights import formats, weight_names
 from .._convert.weights.stored import ConvertedFile, InSafetensors, open_safetensors
 from .._convert.weights.weight_names import is_pretrained, uses_peft
+from .._convert.weights.weights import equal_files
 from .._errors import Error, invalid, warn
 from .._quantized import QuantizedTensor
 from .backends.attached_weights import export_tensors
@@ -33,7 +36,7 @@ def export(run: Run, folder: Path, max_shard_bytes: int) -> None:
     has_adapters, base = uses_peft(model), weight_names.published_base(model)
     with run.workers():
         state = run.backend.state_dict(copies_frozen=False) if has_adapters else None
-        writes_weights = not (has_adapters and base is not None and _adapters_suffice(run, base))
+        writes_weights = not has_adapters or base is None or _needs_base(run, base, folder)
         try:
             if writes_weights:
                 run.backend.export(f"{folder}/", max_shard_bytes)
@@ -41,13 +44,13 @@ def export(run: Run, folder: Path, max_shard_bytes: int) -> None:
             if not (has_adapters and error.code == "invalid-argument" and run.engine.running):
                 raise
             writes_weights = False
-            run.listener.console.note(f"{folder} holds other weights, so only the adapters were exported")
-        quantized = sum(isinstance(each, QuantizedTensor) for each in model.parameters())
-        if run.leads and writes_weights and quantized:
-            warn(
-                f"the export leaves out the {quantized} quantized weights; for their values, close the "
-                "trainer and save the model itself"
-            )
+            if run.leads:
+                warn(
+                    f"{folder} holds other weights, so only the adapters were exported; for this model's "
+                    "base too, choose another folder"
+                )
+        if run.leads:
+            _warn_of_omissions(model, writes_weights)
         if run.leads and has_adapters:
             run.sources.check_adapter_output(folder)
             model.save_pretrained(str(folder), state_dict=state)
@@ -59,17 +62,53 @@ def export(run: Run, folder: Path, max_shard_bytes: int) -> None:
         run.taken_steps = run.position.step
 
 
-def _adapters_suffice(run: Run, base: torch.nn.Module) -> bool:
-    """Whether the base is as in the files that it came from. Merged adapters do not count as a change."""
-    if run.weights.replaces_base or not (getattr(base, "name_or_path", "") or run.weights.in_files):
+def _needs_base(run: Run, base: torch.nn.Module, folder: Path) -> bool:
+    """Whether an export of adapters must write their base too. Under a launcher, process 0 decides."""
+    needs = run.leads and not _adapters_suffice(run, base, folder)
+    if run.engine.launched and not run.engine.in_call:
+        return bool(run.engine.call(_native.Trainer.all_reduce_max, float(needs)))
+    return needs
+
+
+def _adapters_suffice(run: Run, base: torch.nn.Module, folder: Path) -> bool:
+    """Whether the base is known to be as in its files, and the folder has no other.
+
+    Quantized weights and those with merged adapters cannot be compared. They get a warning instead.
+    """
+    source = run.weights.path if run.weights.in_files else formats.on_disk(getattr(base, "name_or_path", ""))
+    if any(folder.glob("model*.safetensors")) and not (source and formats.folder_of(source).samefile(folder)):
         return False
-    adapters, tensors = weight_names.adapter_names(run.model), named_tensors(run.model)
-    is_merged = any(vars(each).get("merged_adapters") for each in base.modules())
-    changed = run.backend.changed_tensors() & run.model.state_dict().keys() & tensors.keys()
-    return all(
-        weight_names.is_adapter_key(name, adapters) or (is_merged and not tensors[name].requires_grad)
-        for name in changed
-    )
+    adapters, merged = weight_names.adapter_names(run.model), _merged_weights(run.model)
+    tensors = [
+        (tensor, keys)
+        for tensor, keys in weight_names.tied_keys(run.model)
+        if not all(weight_names.is_adapter_key(key, adapters) for key in keys) and id(tensor) not in merged
+    ]
+    changed = run.backend.changed_tensors()
+    if any(not changed.isdisjoint((*keys, *map(uncompiled_name, keys))) for _, keys in tensors):
+        return False
+    if any(isinstance(tensor, QuantizedTensor) for tensor, _ in tensors):
+        return True  # a part of the base would not load
+    own = [(tensor, keys) for tensor, keys in tensors if not tensor.is_meta]
+    return source is not None and equal_files(run.model, own, source)
+
+
+def _merged_weights(model: torch.nn.Module) -> set[int]:
+    """Returns the ids of the frozen parameters in layers whose adapters are merged."""
+    layers = (each for each in model.modules() if vars(each).get("merged_adapters"))
+    return {id(each) for layer in layers for each in layer.parameters() if not each.requires_grad}
+
+
+def _warn_of_omissions(model: torch.nn.Module, writes_weights: bool) -> None:
+    if quantized := sum(isinstance(each, QuantizedTensor) for each in model.parameters()):
+        rest = "" if writes_weights else " and the rest of the base, so load the adapters onto the same base"
+        warn(
+            f"the export leaves out the {quantized} quantized weights{rest}; for their values, close the "
+            "trainer and save the model itself"
+        )
+    if _merged_weights(model):
+        effect = "applies them twice" if writes_weights else "lacks any other change to those layers"
+        warn(f"the adapters are merged, so the loaded export {effect}; call unmerge_adapter() first")
 
 
 def _rewrite_as_published(run: Run, folder: Path, max_shard_bytes: int) -> None:
@@ -119,7 +158,8 @@ def explain_missing_weights(model: torch.nn.Module) -> None:
 
 
 def _call_with_weights(module: torch.nn.Module, method: str, /, *args: object, **kwargs: object) -> object:
-    if any(each.is_meta for each in module.parameters()):
+    has_state_dict = any(isinstance(each, Mapping) for each in (*args, kwargs.get("state_dict")))
+    if not has_state_dict and any(each.is_meta for each in module.parameters()):
         raise invalid(
             f"{method}() needs the weights, but this model is on the meta device; call "
             "trainer.export_weights(folder), and load that folder with millrace.load_pretrained"

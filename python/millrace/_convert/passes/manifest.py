@@ -153,7 +153,7 @@ def header(name: str, dtype: str, purpose: str, inputs: Sequence[str], trace: Tr
     }
 
 
-def _tensor_entry(name: str, kind: str, tensor: Value | torch.Tensor, keys: list[str]) -> TensorEntry:
+def tensor_entry(name: str, kind: str, tensor: Value | torch.Tensor, keys: list[str]) -> TensorEntry:
     """Lists a quantized weight as its codes."""
     entry: TensorEntry = {
         "name": name,
@@ -186,7 +186,7 @@ def complete(
     result: Manifest = {
         **start,
         "tensors": [
-            _tensor_entry(name, kinds.get(name, "constant"), tensor, keys.get(name, []))
+            tensor_entry(name, kinds.get(name, "constant"), tensor, keys.get(name, []))
             for name, tensor in tensors.items()
         ],
         "whole_batch": program.why_undivided,

@@ -112,14 +112,29 @@ def is_gguf(path: str) -> bool:
     return path.endswith(".gguf") or suffixes & {".gguf", ".safetensors", ".bin"} == {".gguf"}
 
 
+def folder_of(path: str) -> Path:
+    return Path(path) if Path(path).is_dir() else Path(path).parent
+
+
 def read_beside(path: str, name: str) -> dict[str, Any] | None:
     """Returns the contents of a JSON file in the folder of these weights, or None if there is none."""
-    file = (Path(path) if Path(path).is_dir() else Path(path).parent) / name
+    file = folder_of(path) / name
     try:
         contents = json.loads(file.read_bytes())
     except (OSError, ValueError):  # it may belong to another program
         return None
     return contents if isinstance(contents, dict) else None
+
+
+def on_disk(name: str) -> str | None:
+    """Returns the path for a model's ``name_or_path``, perhaps in the Hub's cache. It downloads nothing."""
+    if name and Path(name).exists():
+        return name
+    try:
+        file = importlib.import_module("huggingface_hub").try_to_load_from_cache(name, "config.json")
+    except (OSError, ValueError):  # it is no name of a Hub model
+        return None
+    return str(Path(file).parent) if isinstance(file, str) else None
 
 
 def local_path(path: str | os.PathLike[str], may_download: bool) -> str:

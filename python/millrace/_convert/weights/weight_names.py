@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from ..._errors import Error
+from ..._quantized import QuantizedTensor
 from ..ir.graph import torch_name
 from ..module.state import uncompiled, uncompiled_name
 from . import converters
@@ -18,7 +19,7 @@ from .formats import DEFAULT_ADAPTER
 from .stored import StoredTensor
 
 _PEFT_PREFIX = "base_model.model."
-_PEFT_WRAPPERS = re.compile(r"(?<=\.)(base_layer|original_module|modules_to_save\.[^.]+)\.")
+_PEFT_WRAPPERS = re.compile(r"(?<=\.)((token_adapter\.)?base_layer|original_module|modules_to_save\.[^.]+)\.")
 
 
 class Match(NamedTuple):
@@ -167,12 +168,19 @@ def _saved_by_peft(key: str, subfolders: Mapping[str, str]) -> str:
 def publish(
     model: torch.nn.Module, stored: Mapping[str, StoredTensor], rules: converters.Rules | None = None
 ) -> dict[str, StoredTensor]:
-    """Turns a stored state dict into what ``save_pretrained`` of the model's ``published_base`` writes."""
+    """Turns a stored state dict into what ``save_pretrained`` of the model's ``published_base`` writes.
+
+    It leaves out quantized weights, as exports do.
+    """
     state, adapters = _tensors_of(model), adapter_names(model)
     base = _Base(model, state)
     keys = {name: key for key, name in base.names.items() if not is_adapter_key(key, adapters)}
     tensors = {name: state[key] for name, key in keys.items()}
-    own = {name: stored[uncompiled_name(key)] for name, key in keys.items()}
+    own = {
+        n: stored[uncompiled_name(key)]
+        for n, key in keys.items()
+        if not isinstance(state[key], QuantizedTensor)
+    }
     for copy, original in getattr(base.module, "all_tied_weights_keys", {}).items():
         if original in own and tensors.get(copy) is tensors[original]:
             del own[copy]

@@ -3,7 +3,7 @@
 import contextlib
 import functools
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from typing import Any, TypeVar
 
@@ -37,15 +37,12 @@ class Weights:
     in_files = False
     path: str | None = None
     rules: converters.Rules | None = None
-    replaces_base = False  # whether they overwrite more of the model than its adapters
 
     def _match(self, model: torch.nn.Module, path: str | os.PathLike[str]) -> weight_names.Match:
         self.path = formats.local_path(
             path, may_download=any(map(weight_names.is_pretrained, model.modules()))
         )
-        stored = formats.open_files(self.path, weight_names.adapter_names(model))
-        is_bare = formats.read_beside(self.path, "config.json") is None
-        found = weight_names.match(model, stored, may_be_state_dict=is_bare)
+        found = _match_files(model, self.path)
         self.rules = found.rules
         return found
 
@@ -102,7 +99,6 @@ class InitialWeights(Weights):
         self.loaded_keys = loaded  # of the model's state dict
         # Files with only the base, or only its adapters, are complete.
         parts = {weight_names.is_adapter_key(key, adapters) for key in loaded}
-        self.replaces_base = False in parts
         lacking = [
             f"{key} ({why})"
             for key, why in kept.items()
@@ -198,6 +194,31 @@ class FileWeights(Weights):
         tensors = state.named_tensors(model)
         matrices = {name: each.read(tensors[name].dtype) for name, each in self._matrices.items()}
         return {name: read(value, tensors[name].dtype) for name, value in self._values.items()} | matrices
+
+
+def _match_files(model: torch.nn.Module, path: str) -> weight_names.Match:
+    stored = formats.open_files(path, weight_names.adapter_names(model))
+    is_bare = formats.read_beside(path, "config.json") is None
+    return weight_names.match(model, stored, may_be_state_dict=is_bare)
+
+
+def equal_files(model: torch.nn.Module, tensors: Iterable[tuple[Tensor, list[str]]], path: str) -> bool:
+    """Whether these of the model's ``tied_keys`` have the values of readable files. It reads one at a time.
+
+    The files may lack a module that an adapter replaces, such as a new classification head.
+    """
+    try:
+        sources = _match_files(model, path).sources
+        for tensor, keys in tensors:
+            source = next((sources[key] for key in keys if key in sources), None)
+            if source is None or source.shape != tensor.shape:
+                if not all(".original_module." in key for key in keys):
+                    return False
+            elif not torch.equal(source.read(tensor.dtype), tensor.detach().cpu()):
+                return False
+    except Error:
+        return False
+    return True
 
 
 def _needed_sources(

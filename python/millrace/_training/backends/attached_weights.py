@@ -12,14 +12,13 @@ from torch import Tensor
 
 from ... import _native, _torch
 from ..._convert import write_folder
-from ..._convert.ir.graph import torch_name
 from ..._convert.ir.model_format import GraphEntry
 from ..._convert.module.state import named_tensors, substituted, uncompiled
-from ..._convert.passes.manifest import state_names
+from ..._convert.passes.manifest import state_names, tensor_entry
 from ..._convert.weights.weights import FileWeights, Weights
 from ..._errors import invalid
 from ..._optimizer import OptimizerReader
-from ..._quantized import QuantizedTensor
+from ..._quantized import QuantizedTensor, codes_of, encoding_of
 from ..state.masters import Masters, convert_state
 from ..state.writes import Writes
 
@@ -66,13 +65,7 @@ def _manifest(
         "example": {"B": 1},
         "guards": [refusal],
         "tensors": [
-            {
-                "name": name,
-                "kind": "buffer" if name in in_checkpoints else "constant",
-                "dtype": torch_name(tensor.dtype),
-                "shape": list(tensor.shape),
-                "state_names": keys.get(name, []),
-            }
+            tensor_entry(name, "buffer" if name in in_checkpoints else "constant", tensor, keys.get(name, []))
             for name, tensor in tensors.items()
         ],
         "whole_batch": "",
@@ -179,12 +172,13 @@ class AttachedWeights:
 
     def write(self, run_dir: Path) -> None:
         """After a checkpoint: writes a model folder with which ``millrace export`` reads it."""
-        tensors = self._tensors() | self._masters.values
+        quantized = {name: each for name, each in self._model.named_parameters() if encoding_of(each)}
+        tensors = self._tensors() | quantized | self._masters.values
         name = type(uncompiled(self._model)).__name__
         manifest = _manifest(name, tensors, self._keys(), sorted(self._changing & tensors.keys()))
         if manifest != self._folder:
             folder: Any = SimpleNamespace(
-                manifest=manifest, tensors={n: t.data.cpu() for n, t in tensors.items()}
+                manifest=manifest, tensors={n: codes_of(t).data.cpu() for n, t in tensors.items()}
             )
             write_folder(run_dir / "model", folder)
             self._folder = manifest
