@@ -65,7 +65,7 @@ def load_pretrained(name_or_folder: str | os.PathLike[str], model_class: Any, /,
         raise Error("load_pretrained needs a later release of Transformers; upgrade it", code="unsupported")
     name = os.fspath(name_or_folder)
     gguf = _open_gguf(name, options)
-    loader = _Loader(modeling, name, gguf)
+    loader = _PretrainedLoader(modeling, name, gguf)
     with (
         threads.one_at_a_time(),
         threads.replaced(modeling, "get_hf_quantizer", loader.choose_reader),
@@ -130,7 +130,7 @@ def _replaced_static_method(owner: type, name: str, function: Callable[..., obje
             setattr(owner, name, original)
 
 
-class _Loader:
+class _PretrainedLoader:
     """Its public methods take the place of Transformers' functions during one ``from_pretrained``."""
 
     def __init__(self, modeling: Any, name: str, gguf: GgufFiles | None) -> None:

@@ -82,7 +82,7 @@ def test_sizes_that_do_not_fit_are_refused():
         "q4_k or q6_k, found .q2_k": lambda: quantized_weight("q2_k", codes, (4, 32), torch.float32),
         "found .bnb_nf4/0": lambda: quantized_weight("bnb_nf4/0", codes, (4, 32), torch.float32),
         "floating-point matrix": lambda: quantized_weight("q8_0", codes, (128,), torch.float32),
-        "not 136": lambda: packing.codes_in_file(packing.Rows("q8_0", [codes]), (5, 32)),
+        "not 136": lambda: packing.codes_in_file(packing.CodeRows("q8_0", [codes]), (5, 32)),
         "no NF4 matrix": lambda: packing.bnb_nf4_rows(codes, torch.ones(2), (4, 32), 64),
         r"needs \[2, 2\] scales": lambda: packing.fp8_rows(values, torch.ones(1, 4), (2, 16)),
     }.items():

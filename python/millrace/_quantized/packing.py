@@ -15,14 +15,14 @@ _CHUNK_ELEMENTS = 1 << 22
 _VECTOR = 16  # the kernels are slow for blocks that are no multiple of this
 
 
-class Rows(NamedTuple):
+class CodeRows(NamedTuple):
     """The codes of a matrix. ``chunks`` are uint8 [some rows, bytes per row], and are made when read."""
 
     format: str
     chunks: Iterable[Tensor]
 
 
-def codes_in_file(rows: Rows, shape: Sequence[int]) -> Tensor:
+def codes_in_file(rows: CodeRows, shape: Sequence[int]) -> Tensor:
     """Returns the codes of a weight of this shape in a read-only mapping, of which nothing is resident yet.
 
     The chunks may come from several matrices, which are then joined or stacked.
@@ -65,7 +65,7 @@ def _blocks(scales: Tensor, codes: Tensor) -> Tensor:
     return torch.cat([scales, codes], 2).flatten(1)
 
 
-def quantized_rows(values: Tensor, format: str, dtype: torch.dtype | None = None) -> Rows:
+def quantized_rows(values: Tensor, format: str, dtype: torch.dtype | None = None) -> CodeRows:
     """Quantizes a matrix or a stack of matrices to ``"int8"`` or ``"nf4"``, after a cast to ``dtype``."""
 
     def chunks() -> Iterator[Tensor]:
@@ -76,10 +76,10 @@ def quantized_rows(values: Tensor, format: str, dtype: torch.dtype | None = None
                     rows = _mapped.read(rows, dtype)
                 yield _native.quantize_matrix(rows, format)
 
-    return Rows(format, chunks())
+    return CodeRows(format, chunks())
 
 
-def bnb_nf4_rows(packed: Tensor, absmax: Tensor, shape: Sequence[int], block_size: int) -> Rows:
+def bnb_nf4_rows(packed: Tensor, absmax: Tensor, shape: Sequence[int], block_size: int) -> CodeRows:
     """Repacks bitsandbytes' NF4, whose blocks run over the flattened matrix. ``absmax`` is not quantized.
 
     If rows end within blocks, the result has smaller blocks, which repeat their scale.
@@ -103,10 +103,10 @@ def bnb_nf4_rows(packed: Tensor, absmax: Tensor, shape: Sequence[int], block_siz
                 codes = packed[first * columns // 2 : end * columns // 2]
             yield _blocks(absmax[starts // block_size], codes.view(end - first, columns // block, -1))
 
-    return Rows(f"bnb_nf4/{block}", chunks())
+    return CodeRows(f"bnb_nf4/{block}", chunks())
 
 
-def fp8_rows(values: Tensor, scales: Tensor, tile: Sequence[int]) -> Rows:
+def fp8_rows(values: Tensor, scales: Tensor, tile: Sequence[int]) -> CodeRows:
     """Repacks a float8_e4m3fn matrix that has one factor for each tile. The last tiles may be partial."""
     if values.dtype != torch.float8_e4m3fn or values.dim() != 2 or len(tile) != 2 or min(tile) < 1:
         found = f"{values.dtype} {list(values.shape)} in tiles of {list(tile)}"
@@ -126,4 +126,4 @@ def fp8_rows(values: Tensor, scales: Tensor, tile: Sequence[int]) -> Rows:
             own = factors[torch.arange(first, end, device="cpu") // height]
             yield _blocks(own, codes.view(end - first, -1, block))
 
-    return Rows(f"fp8_e4m3/{block}", chunks())
+    return CodeRows(f"fp8_e4m3/{block}", chunks())

@@ -27,7 +27,7 @@ Rules = list[Any]  # Transformers' WeightRenaming and WeightConverter objects
 USED_RULES = "_weight_conversions"  # the attribute in which a model keeps the rules that loaded it
 
 
-class Loaded(NamedTuple):
+class MatchedSources(NamedTuple):
     sources: dict[str, StoredTensor]  # by the model's names
     unexpected: dict[str, str]  # the keys for which the model has no place, and their new names
     rules: Rules  # those that matched a key
@@ -53,11 +53,11 @@ def to_module(
     tensors: Mapping[str, Tensor],
     stored: Mapping[str, StoredTensor],
     rules: Rules | None = None,
-) -> Loaded:
+) -> MatchedSources:
     """Converts stored tensors as ``from_pretrained`` does. ``tensors`` is the model's state dict."""
     rules = _rules_of(model, with_legacy=True) if rules is None else rules
     groups, rename, prefix = (
-        _Groups(model, tensors, rules),
+        _ConverterCalls(model, tensors, rules),
         library().rename_source_key,
         model.base_model_prefix,
     )
@@ -72,7 +72,7 @@ def to_module(
             sources.setdefault(name, stored[key])
         else:
             groups.add(name, pattern, stored[key])
-    return Loaded(sources | groups.results(), unexpected, [rule for rule in rules if rule.was_used()])
+    return MatchedSources(sources | groups.results(), unexpected, [rule for rule in rules if rule.was_used()])
 
 
 def to_published(
@@ -89,7 +89,7 @@ def to_published(
     if rules is None:  # only loading tells whether the files have a prefix
         defaults = _rules_of(model, with_legacy=False)
         rules = [rule for rule in defaults if not isinstance(rule, library().PrefixChange)]
-    groups = _Groups(model, tensors, [rule.reverse_transform() for rule in reversed(rules)])
+    groups = _ConverterCalls(model, tensors, [rule.reverse_transform() for rule in reversed(rules)])
     rename, published = library().rename_source_key, {}
     for key in sorted(stored, key=library().dot_natural_key):
         name, pattern = rename(key, [], groups.converters)
@@ -100,7 +100,7 @@ def to_published(
     return published | {rename(key, groups.renamings, [])[0]: each for key, each in groups.results().items()}
 
 
-class _Groups:
+class _ConverterCalls:
     """Collects the stored tensors that each application of a converter needs."""
 
     def __init__(self, model: torch.nn.Module, tensors: Mapping[str, Tensor], rules: Rules) -> None:
@@ -109,17 +109,19 @@ class _Groups:
         self._by_pattern = {pattern: rule for rule in self.converters for pattern in rule.source_patterns}
         # Converters ask for parameters by names that peft's wrappers have changed in the model itself.
         self._model = SimpleNamespace(config=model.config, get_parameter=tensors.__getitem__)
-        self._groups: dict[str, _Group] = {}
+        self._groups: dict[str, _ConverterCall] = {}
 
     def add(self, name: str, pattern: str, part: StoredTensor) -> None:
-        group = self._groups.setdefault(name, _Group(self._by_pattern[pattern], name, self._model, []))
+        group = self._groups.setdefault(
+            name, _ConverterCall(self._by_pattern[pattern], name, self._model, [])
+        )
         group.parts.append((pattern, part))
 
     def results(self) -> dict[str, StoredTensor]:
         return {name: each for group in self._groups.values() for name, each in group.results().items()}
 
 
-class _Group(NamedTuple):
+class _ConverterCall(NamedTuple):
     """A converter with its inputs, each beside the pattern that it matched. ``name`` is its first result."""
 
     converter: Any
@@ -135,13 +137,16 @@ class _Group(NamedTuple):
         return {name: each[0] if isinstance(each, list) else each for name, each in results.items()}
 
     def results(self) -> dict[str, StoredTensor]:
-        trace = _Trace()
+        trace = _JoinRecorder()
         try:
             with trace:
                 results = self.run(trace.placeholder_for)
         except Exception:  # perhaps only because it needs a copy that the trace leaves out
-            trace, results = _Trace(), self._placeholders()
-        return {name: trace.source_of(each) or _Computed(self, name, each) for name, each in results.items()}
+            trace, results = _JoinRecorder(), self._placeholders()
+        return {
+            name: trace.source_of(each) or _ConverterResult(self, name, each)
+            for name, each in results.items()
+        }
 
     def _placeholders(self) -> dict[str, Tensor]:
         try:
@@ -157,7 +162,7 @@ class _Group(NamedTuple):
             ) from error
 
 
-class _Trace(TorchFunctionMode):
+class _JoinRecorder(TorchFunctionMode):
     """Records how a converter joins placeholders, and keeps its views from becoming copies."""
 
     def __init__(self) -> None:
@@ -224,8 +229,8 @@ class Joined(StoredTensor):
         return Codes(parts[0].format, parts[0].rounded_to, matrices)
 
 
-class _Computed(StoredTensor):
-    def __init__(self, group: _Group, name: str, result: Tensor) -> None:
+class _ConverterResult(StoredTensor):
+    def __init__(self, group: _ConverterCall, name: str, result: Tensor) -> None:
         parts = [part for _, part in group.parts]
         super().__init__(
             parts[0].file, [key for each in parts for key in each.keys], result.shape, result.dtype

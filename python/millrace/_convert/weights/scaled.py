@@ -22,7 +22,7 @@ def _mismatch(tensor: StoredTensor, reason: str) -> Error:
 
 class _Scaled(QuantizedInFile):
     @abc.abstractmethod
-    def _repack(self) -> list[packing.Rows]:
+    def _repack(self) -> list[packing.CodeRows]:
         """Returns the rows of each matrix. Raises if the codes and the scales do not fit together."""
 
     def codes(self) -> Codes:
@@ -48,7 +48,7 @@ class Nf4(_Scaled):
         super().__init__(packed.file, keys, (rows, columns), state.dtype)
         self._packed, self._parts = packed, parts
 
-    def _repack(self) -> list[packing.Rows]:
+    def _repack(self) -> list[packing.CodeRows]:
         copies = {each.keys[0]: each.read(each.dtype) for each in self._parts}  # aligned, and soon freed
         state = self._library.QuantState.from_dict(copies, torch.device("cpu"))
         absmax = state.absmax
@@ -81,7 +81,7 @@ class _Fp8(_Scaled):
             raise _mismatch(self, f"{list(values.shape)} does not fit the scales {list(scales.shape)}")
         self._values, self._scales, self._tile = values, scales, tile
 
-    def _repack(self) -> list[packing.Rows]:
+    def _repack(self) -> list[packing.CodeRows]:
         pairs = matrices_of(self._values.values), matrices_of(self._scales.read(self._scales.dtype))
         return [packing.fp8_rows(values, scales, self._tile) for values, scales in zip(*pairs, strict=True)]
 

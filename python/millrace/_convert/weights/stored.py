@@ -67,7 +67,7 @@ class StoredTensor(abc.ABC):
         """
         if (codes := self.codes()) is None:
             return None
-        rows = packing.Rows(codes.format, itertools.chain(*codes.matrices))
+        rows = packing.CodeRows(codes.format, itertools.chain(*codes.matrices))
         joined = packing.codes_in_file(rows, self.shape) if codes.mapped is None else codes.mapped
         return quantized_weight(codes.format, joined, self.shape, dtype, codes.rounded_to)
 

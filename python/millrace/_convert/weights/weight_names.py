@@ -90,10 +90,12 @@ class _Base:
         others = state.keys() - self.names.keys()
         self.outside = {name for key in others for name in (key, uncompiled_name(key), _unwrapped(key))}
 
-    def load(self, stored: Mapping[str, StoredTensor], rules: converters.Rules | None) -> converters.Loaded:
+    def load(
+        self, stored: Mapping[str, StoredTensor], rules: converters.Rules | None
+    ) -> converters.MatchedSources:
         """Reads the files as this model's or as the outer module's, whichever fits more tensors."""
         if not converters.has_rules(self.module):
-            return converters.Loaded({}, {}, [])
+            return converters.MatchedSources({}, {}, [])
         read = functools.partial(converters.to_module, self.module, self.tensors, rules=rules)
         bare, outer = read(stored), _unwrapped(self.prefix)
         if not outer:
@@ -127,7 +129,7 @@ def match(
     state, adapters = _tensors_of(model), adapter_names(model)
     base = _Base(model, state)
     is_state_dict = may_be_state_dict and all(uncompiled_name(key) in stored for key in state)
-    loaded = converters.Loaded({}, {}, []) if is_state_dict else base.load(stored, rules)
+    loaded = converters.MatchedSources({}, {}, []) if is_state_dict else base.load(stored, rules)
     taken = {key for each in loaded.sources.values() for key in each.keys}
     rest = {key: each for key, each in stored.items() if key in base.outside or taken.isdisjoint(each.keys)}
     subfolders = _subfolders(adapters, stored)
