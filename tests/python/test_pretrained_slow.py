@@ -1,6 +1,6 @@
-"""Pretrained distilgpt2 in two stages, which cut its tied embedding, follows eager PyTorch.
+"""Pretrained distilgpt2, with its tied embedding, follows eager PyTorch in a pipeline of two workers.
 
-Run as a script with a number of processes, this file trains and writes losses.json and tuned/.
+Run as a script with a number of processes and a planner, this file trains and writes losses.json and tuned/.
 """
 
 import json
@@ -35,14 +35,16 @@ def load_batches():
     return batches, held_out
 
 
-def train(processes):
+def train(processes, planner):
     model, optimizer = load()
     batches, _ = load_batches()
-    layout = {"stages": 2, "microbatches": 2}
+    layout = {"stages": 2, "microbatches": 2, "plan": planner}
     with millrace.Trainer(
         model, optimizer, parallel=layout, train={"clip_norm": CLIP_NORM}, processes=processes
     ) as trainer:
-        assert len(trainer.plan(batches[0]).stages) == 2
+        ranks = [stage["ranks"] for stage in trainer.plan(batches[0]).stages]
+        may_keep_ends = processes > 1 and planner == "pipedream"
+        assert ranks == [[0], [1]] or (may_keep_ends and ranks == [[0], [1], [0]])
         losses = [trainer.step(batch) for batch in batches]
     if os.environ.get("RANK", "0") == "0":
         Path("losses.json").write_text(json.dumps(losses))
@@ -71,7 +73,7 @@ TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0
 
 @pytest.mark.parametrize(
     "arguments",
-    [[__file__, "1"], [__file__, "2"], [*TORCHRUN, __file__, "1"]],
+    [[__file__, "1", "pipedream"], [__file__, "2", "pipedream"], [*TORCHRUN, __file__, "1", "equal-layers"]],
     ids=["threads", "processes", "torchrun"],
 )
 def test_distilgpt2_follows_eager_pytorch(eager, arguments):
@@ -86,4 +88,4 @@ def test_distilgpt2_follows_eager_pytorch(eager, arguments):
 
 
 if __name__ == "__main__":
-    train(int(sys.argv[1]))
+    train(int(sys.argv[1]), sys.argv[2])
