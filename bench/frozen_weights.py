@@ -58,7 +58,9 @@ def write_random_weights(config: Any, folder: Path) -> None:
     for index, (name, parameter) in enumerate(parameters.items()):
         window = pool[index : index + parameter.numel()].view(parameter.shape)
         save_file({name: window if window.dim() > 1 else torch.ones_like(window)}, folder / files[name])
-    (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": files}))
+    (folder / "model.safetensors.index.json").write_text(json.dumps({"metadata": {}, "weight_map": files}))
+    config.dtype = torch.bfloat16
+    config.save_pretrained(folder)
 
 
 def lora_trainer(config: Any, weights: Path, name: str, options: argparse.Namespace) -> millrace.Trainer:

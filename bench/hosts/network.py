@@ -6,12 +6,14 @@ import secrets
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from speed.link import ADDRESSES, sent_bytes
 from speed.resident import Launch, ResidentJob, socket_in
+
+from .limits import Limits
 
 _PREPARE = 'hostname "$0" && mount -t tmpfs none /dev/shm && exec "$@"'
 
@@ -32,7 +34,7 @@ class Network:
         words += ["sh", "-c", _PREPARE, f"host{host}"]
         return [*words, "taskset", "--cpu-list", str(self._cores[host % len(self._cores)]), *command]
 
-    def job(self, hosts: int, is_millrace: bool) -> ResidentJob:
+    def job(self, hosts: int, is_millrace: bool, limits: Sequence[Limits] = ()) -> ResidentJob:
         """Runs ``hosts.scripts``: once under ``millrace run``, or else on every host, with tcmalloc."""
         folder = Path(tempfile.mkdtemp(dir=self.folder))
         launcher = ["-m", "millrace", "run"] if is_millrace and hosts > 1 else []
@@ -45,7 +47,8 @@ class Network:
             own = self.folder_of(host)
             variables = {"MILLRACE_CACHE": str(own / "cache"), "TMPDIR": str(own), "PYTHONUNBUFFERED": "1"}
             variables |= world | {"RANK": str(host)} if hosts > 1 else {}
-            launches.append(Launch(self._on(host, command), own, variables))
+            words = self._on(host, command)
+            launches.append(Launch(limits[host].command(words) if limits else words, own, variables))
         return ResidentJob(launches, 1 if is_millrace else hosts, folder, tcmalloc=not is_millrace)
 
     @contextmanager

@@ -1,4 +1,4 @@
-"""The tied Llamas that are measured. Their weights are random."""
+"""The Llamas that are measured. Their weights are random."""
 
 from dataclasses import dataclass
 
@@ -17,12 +17,13 @@ class Shape:
     vocabulary: int
     samples: int
     length: int
+    is_tied: bool = True
 
     @property
     def parameters(self) -> int:
         key_width = self.width // self.heads * self.key_heads
         block = self.width * (2 * self.width + 2 * key_width + 3 * self.inner_width + 2)
-        return self.blocks * block + (self.vocabulary + 1) * self.width
+        return self.blocks * block + ((2 - self.is_tied) * self.vocabulary + 1) * self.width
 
     @property
     def activation_bytes(self) -> int:
@@ -32,4 +33,6 @@ class Shape:
 
 SMOLLM2_135M = Shape(30, 576, 1536, 9, 3, 49152, samples=16, length=128)
 HALF_BILLION = Shape(24, 1280, 3904, 20, 5, 32000, samples=4, length=32)
+LLAMA_1B = Shape(16, 2048, 8192, 32, 8, 128256, samples=4, length=256)
+LLAMA_8B = Shape(32, 4096, 14336, 32, 8, 128256, samples=1, length=256, is_tied=False)
 TINY = Shape(8, 128, 256, 4, 2, 512, samples=8, length=32)

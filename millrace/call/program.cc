@@ -27,6 +27,24 @@ std::map<int, at::Device> on_device_of_tensors(const Model& model, const std::ve
   return devices;
 }
 
+std::vector<FrozenTensor> streamed_tensors(const Stage& stage, const std::set<std::string>& names) {
+  std::set<const c10::TensorImpl*> wanted;
+  for (const auto& [name, own] : stage.model().converted->tensors) {
+    if (names.contains(name)) {
+      wanted.insert(own.value.unsafeGetTensorImpl());
+    }
+  }
+  std::vector<FrozenTensor> streamed;
+  for (int layer = 0; !wanted.empty() && layer < stage.num_layers(); ++layer) {
+    for (const FrozenTensor& frozen : frozen_tensors(stage.layer(layer))) {
+      if (wanted.contains(frozen.stored.unsafeGetTensorImpl())) {
+        streamed.push_back(frozen);
+      }
+    }
+  }
+  return streamed;
+}
+
 }  // namespace
 
 CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_ranks,
@@ -66,6 +84,10 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
               .try_emplace(stage, model_, layers[stage], stage_of_layer, device_of(rank))
               .first->second;
       own.backward_follows = backward_follows_forward(actions, stage);
+      own.streamed = streamed_tensors(own.stage, options.streamed);
+      if (!own.streamed.empty()) {
+        loading_streams_.try_emplace(rank, device_of(rank));
+      }
       for (const Action& action : actions) {
         const bool is_own = action.kind == ActionKind::kForward && action.stage == stage;
         for (int64_t m = action.first; is_own && m <= action.last; ++m) {

@@ -11,6 +11,8 @@
 
 #include "millrace/core/plan.h"
 #include "millrace/core/schedule.h"
+#include "millrace/model/device.h"
+#include "millrace/model/frozen_tensors.h"
 #include "millrace/model/stage.h"
 #include "millrace/runtime/neighbours.h"
 
@@ -23,8 +25,9 @@ struct CallStage {
 
   Stage stage;
   StageBorders borders;
-  std::set<int64_t> microbatches;  // that this rank runs
-  bool backward_follows = false;   // LayerContext's, when the whole schedule runs at once
+  std::set<int64_t> microbatches;      // that this rank runs
+  bool backward_follows = false;       // LayerContext's, when the whole schedule runs at once
+  std::vector<FrozenTensor> streamed;  // those of CallOptions that it reads
 };
 
 struct CallOptions {
@@ -34,6 +37,8 @@ struct CallOptions {
   // By local rank, all of one type. A stage copies what it reads from another of them. If this is
   // empty, the program computes on the device of the model's tensors, and a GPU gets one rank.
   std::map<int, at::Device> devices{};
+  // Constants in host memory that are loaded for one stage at a time (internal/weight_stream.h).
+  std::set<std::string> streamed{};
 };
 
 class CallProgram {
@@ -47,6 +52,8 @@ class CallProgram {
 
   const Model& model() const { return model_; }
   at::Device device_of(int rank) const { return devices_.at(rank); }
+  // On which a rank with streamed constants copies them to its GPU.
+  const DeviceStream& loading_stream_of(int rank) const { return loading_streams_.at(rank); }
   // Those on which the stages compute or the tensors may be. Empty on the CPU.
   const std::vector<at::Device>& gpus() const { return gpus_; }
   const Plan& plan() const { return plan_; }
@@ -78,6 +85,7 @@ class CallProgram {
   Model model_;
   Plan plan_;
   std::map<int, at::Device> devices_;  // by local rank
+  std::map<int, DeviceStream> loading_streams_;
   std::vector<at::Device> gpus_;
   bool skips_rows_ = false;
   LoweredSchedule schedule_;

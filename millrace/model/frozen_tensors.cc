@@ -23,6 +23,15 @@ int64_t held_bytes(const GraphConstant& constant) {
   return stored.numel() * stored.element_size();
 }
 
+// Whether only embeddings read the value, directly or after decoding it.
+bool is_only_looked_up(const Graph& forward, GraphValue value) {
+  return std::ranges::all_of(forward.nodes, [&](const GraphNode& node) {
+    const auto is_value = [value](const GraphArgument& each) { return each.value() == value; };
+    return std::ranges::none_of(node.arguments, is_value) || node.op == "aten::embedding" ||
+           (node.op == "millrace::dequantize" && is_only_looked_up(forward, node.outputs.at(0)));
+  });
+}
+
 // The first address of each of this process's mappings of a file, by its end.
 std::map<std::uintptr_t, std::uintptr_t> file_mappings() {
   std::map<std::uintptr_t, std::uintptr_t> begins;
@@ -61,7 +70,7 @@ std::vector<FrozenTensor> frozen_tensors(const Layer& layer) {
       return each.stored.is_same(stored);
     };
     if (reads.contains(value) && std::ranges::none_of(frozen, is_stored)) {
-      frozen.push_back({stored, held_bytes(constant)});
+      frozen.push_back({stored, held_bytes(constant), is_only_looked_up(graphs.forward, value)});
     }
   }
   return frozen;

@@ -14,7 +14,8 @@ namespace millrace {
 
 struct FrozenTensor {
   at::Tensor stored;
-  int64_t bytes = 0;  // as it is stored or, if it is quantized, of its codes
+  int64_t bytes = 0;      // as it is stored or, if it is quantized, of its codes
+  bool is_table = false;  // the layer only looks up rows of it, as an embedding does
 };
 
 // Each tensor once. Empty for a layer that was not converted from PyTorch.

@@ -46,6 +46,14 @@ void Activations::add(const Stage& stage, const Tensors& outputs) {
   }
 }
 
+void Activations::repeat(int from, int to) {
+  for (const auto& [place, tensor] : std::map(made_)) {
+    if (place.first == from) {
+      made_[{to, place.second}] = tensor;
+    }
+  }
+}
+
 void Activations::drop_used(int layer, const std::vector<int>& last_users) {
   std::erase_if(made_, [&](const auto& each) {
     return last_users[static_cast<std::size_t>(each.first.first)] <= layer;

@@ -28,6 +28,8 @@ class Activations {
   Tensors inputs_of(const Stage& stage) const;
   // Keeps what the stage's forward returned.
   void add(const Stage& stage, const Tensors& outputs);
+  // Lets the outputs of layer `from` stand for those of layer `to`, which does not run.
+  void repeat(int from, int to);
   // Drops what no layer after `layer` takes. `last_users` is from find_last_users().
   void drop_used(int layer, const std::vector<int>& last_users);
   // The batch's inputs and all outputs that are kept.

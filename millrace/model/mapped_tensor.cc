@@ -19,6 +19,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/file_mapping.h"
+#include "millrace/base/mapped_pages.h"
 #include "millrace/model/quantized_matrix.h"
 
 namespace millrace {
@@ -84,6 +85,17 @@ int64_t spanned_bytes(const at::Tensor& tensor) {
     elements += (tensor.size(d) - 1) * tensor.stride(d);
   }
   return elements * tensor.element_size();
+}
+
+// Empty if libtorch has allocated the tensor, or if it is too small to be worth a system call.
+std::span<const char> borrowed_bytes(const at::Tensor& tensor) {
+  constexpr std::size_t kLeastBytes = 64 << 10;
+  if (!tensor.defined() || !tensor.is_cpu() || !tensor.has_storage() ||
+      tensor.storage().resizable() || tensor.nbytes() < kLeastBytes) {
+    return {};
+  }
+  return {static_cast<const char*>(tensor.const_data_ptr()),
+          static_cast<std::size_t>(spanned_bytes(tensor))};
 }
 
 void copy_mapped_chunk(const at::Tensor& destination, const at::Tensor& source) {
@@ -193,12 +205,28 @@ at::Tensor as_operand(const at::Tensor& tensor, at::ScalarType dtype) {
   return copy.view(internal::format_asked_by(dtype) == nullptr ? tensor.sizes() : copy.sizes());
 }
 
+void load_pages(const at::Tensor& tensor) {
+  if (const std::span<const char> bytes = borrowed_bytes(tensor);
+      !bytes.empty() && !read_pages(bytes)) {
+    throw Error(ErrorCode::kBadFile,
+                "cannot read a frozen weight from its file; was the file cut off or overwritten "
+                "while the model was in use?");
+  }
+}
+
 void release_pages(const at::Tensor& tensor) {
-  const std::lock_guard lock(mapped_ranges().mutex);
+  std::unique_lock lock(mapped_ranges().mutex);
   if (const MappedRange* range = mapped_ranges().find(tensor); range != nullptr) {
     const int64_t first =
         static_cast<const char*>(tensor.const_data_ptr()) - range->file.bytes().data();
     range->file.release_pages(first, spanned_bytes(tensor));
+    return;
+  }
+  lock.unlock();
+  // A driver may be unable to map its pinned pages again.
+  if (const std::span<const char> bytes = borrowed_bytes(tensor);
+      !bytes.empty() && !tensor.is_pinned()) {
+    drop_clean_pages(bytes);
   }
 }
 

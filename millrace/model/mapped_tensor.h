@@ -36,11 +36,14 @@ void copy_initial(const at::Tensor& destination, const at::Tensor& source);
 // aligned, that is a copy, which later calls share until release_mapped_memory().
 at::Tensor as_operand(const at::Tensor& tensor, at::ScalarType dtype);
 
-// Takes a mapped tensor's pages out of the process's resident memory. Its values stay readable.
-// Does nothing to other tensors.
+// These two also work on tensors in another library's mapping, as from_pretrained makes them.
+// Reads a tensor's pages into resident memory. Throws Error(kBadFile) if its file has been cut off.
+void load_pages(const at::Tensor& tensor);
+// Takes them out again, except those that have been written. Its values stay readable. Does nothing
+// to a tensor that no file backs.
 void release_pages(const at::Tensor& tensor);
 
-// The same for all mapped files, and drops the copies that as_operand() keeps.
+// The same for every MappedFile, and drops the copies that as_operand() keeps.
 void release_mapped_memory();
 
 }  // namespace millrace

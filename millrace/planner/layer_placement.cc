@@ -4,6 +4,7 @@
 #include <numeric>
 #include <utility>
 
+#include "millrace/planner/weight_streaming.h"
 #include "millrace/sim/simulate.h"
 
 namespace millrace {
@@ -43,23 +44,50 @@ std::vector<double> bytes_sent_by_devices(const PlacementRequest& request, const
   return sent;
 }
 
+Profile without_frozen_bytes(Profile profile) {
+  for (LayerProfile& layer : profile.layers) {
+    layer.frozen_bytes = 0;
+    layer.shared_frozen.clear();
+  }
+  return profile;
+}
+
+// The simulator would count every stage's frozen weights as resident.
+Simulation simulate_with_memory(const PlacementRequest& request, const std::vector<int>& devices,
+                                Plan& plan) {
+  const auto simulate = [&](const Profile& profile) {
+    return simulate_plan(
+        plan, profile, request.cluster, request.batch,
+        {.optimizer_buffers = kOptimizerMoments, .boundary_codec = request.boundary_codec});
+  };
+  const bool streams = !request.streamed.empty();
+  Simulation simulation =
+      streams ? simulate(without_frozen_bytes(request.profile)) : simulate(request.profile);
+  plan.memory = memory_by_rank(simulation);
+  for (int device = 0; streams && device < std::ssize(plan.memory); ++device) {
+    plan.memory[device].weight_bytes +=
+        held_frozen_bytes(request.profile, devices, request.streamed, device);
+  }
+  return simulation;
+}
+
 LayerPlacement simulate_placement(const PlacementRequest& request, const std::vector<int>& devices,
                                   int microbatches, Recompute recompute) {
-  Plan plan = plan_with_ranks(layer_names(request.profile), devices, request.cluster.num_devices());
+  Plan plan = plan_with_ranks(layer_names(request.profile), devices, request.cluster.num_devices(),
+                              request.streamed);
   plan.schedule = request.schedule;
   plan.microbatches = microbatches;
   plan.recompute = recompute;
-  const Simulation simulation = simulate_plan(
-      plan, request.profile, request.cluster, request.batch,
-      {.optimizer_buffers = kOptimizerMoments, .boundary_codec = request.boundary_codec});
-  plan.memory = memory_by_rank(simulation);
+  const Simulation simulation = simulate_with_memory(request, devices, plan);
   double missing_bytes = 0;
   for (int device = 0; device < std::ssize(plan.memory); ++device) {
-    missing_bytes += std::max(
-        0.0, static_cast<double>(plan.memory[device].total()) - request.cluster.memory_of(device));
+    const double weight = request.can_stream.empty() || request.can_stream[device] ? 1 : 2;
+    missing_bytes += weight * std::max(0.0, static_cast<double>(plan.memory[device].total()) -
+                                                request.cluster.memory_of(device));
   }
   std::vector<double> sent = bytes_sent_by_devices(request, plan, simulation.link_codecs);
-  return {devices, std::move(plan), simulation.step_s, missing_bytes, std::move(sent)};
+  return {devices,       std::move(plan), simulation.step_s,
+          missing_bytes, std::move(sent), request.streamed};
 }
 
 // Memory comes first. A faster plan must gain this share of the other's time.
@@ -200,12 +228,13 @@ bool move_layers(const PlacementRequest& request, const RunLengths& least, RunLe
 }  // namespace
 
 Plan plan_with_ranks(const std::vector<std::string>& layers, const std::vector<int>& ranks,
-                     int workers) {
-  MILLRACE_CHECK(layers.size() == ranks.size());
+                     int workers, const std::vector<bool>& streamed) {
+  MILLRACE_CHECK(layers.size() == ranks.size() &&
+                 (streamed.empty() || streamed.size() == layers.size()));
   Plan plan;
   plan.workers = workers;
   for (std::size_t layer = 0; layer < layers.size(); ++layer) {
-    if (layer == 0 || ranks[layer] != ranks[layer - 1]) {
+    if (layer == 0 || ranks[layer] != ranks[layer - 1] || (!streamed.empty() && streamed[layer])) {
       plan.stages.push_back({{}, {ranks[layer]}});
     }
     plan.stages.back().layers.push_back(layers[layer]);

@@ -28,6 +28,10 @@ struct PlacementRequest {
   // device.
   int first_layers = 1;
   int last_layers = 1;
+  // By layer, or empty: whether its frozen weights are streamed (weight_streaming.h).
+  std::vector<bool> streamed{};
+  // By device, or empty: whether it could stream. Memory that must be lacking is lacking there.
+  std::vector<bool> can_stream{};
 };
 
 // The trained weights have gradients and two buffers of optimizer state.
@@ -35,13 +39,14 @@ struct LayerPlacement {
   std::vector<int> devices;  // by layer
   Plan plan;                 // with its memory; ranks are devices
   double step_s = 0;
-  double missing_bytes = 0;          // over all devices; 0 if the plan fits
+  double missing_bytes = 0;          // a weighted sum over all devices; 0 if the plan fits
   std::vector<double> sent_bytes{};  // by device, in a step
+  std::vector<bool> streamed{};      // as in the request
 };
 
-// One stage for each run of layers that have the same rank.
+// One stage for each run of layers that have the same rank. A `streamed` layer starts a stage too.
 Plan plan_with_ranks(const std::vector<std::string>& layers, const std::vector<int>& ranks,
-                     int workers);
+                     int workers, const std::vector<bool>& streamed = {});
 
 // Chooses the microbatches and the recomputation for layers that have their devices. Of plans that
 // do not fit, it returns the one that lacks the least memory.

@@ -114,7 +114,9 @@ class LayerProfiler {
                             static_cast<double>(groups_.size()));
         }
       };
-      profile_group(of_group, groups_[g]);
+      if (!repeat_large_layer(groups_[g])) {
+        profile_group(of_group, groups_[g]);
+      }
       release_mapped_memory();  // frozen weights that the group has read
       release_cached_memory(compute_device(request_.train.device, request_.place));
       of_group.progress(1);
@@ -239,6 +241,29 @@ class LayerProfiler {
     return count;
   }
 
+  // Gives a layer with large frozen weights the figures and outputs of the one before, if that has
+  // the same shapes and was itself identical to an earlier one. Running it would read all weights.
+  bool repeat_large_layer(const std::vector<int>& group) {
+    const int index = group.front();
+    const auto l = static_cast<std::size_t>(index);
+    const auto is_near = [index](int from) { return from == index - 1 || from == kModelInput; };
+    if (group.size() > 1 || l == 0 || layers_[l].frozen_bytes < request_.group_bytes ||
+        layers_[l].frozen_bytes != layers_[l - 1].frozen_bytes ||
+        keys_[l] != static_key(index - 1) || measured_.at(keys_[l - 1]) == l - 1 ||
+        !std::ranges::all_of(model_.inputs_of(index), is_near)) {
+      return false;
+    }
+    keys_[l] = keys_[l - 1];
+    copy_measured(layers_[l - 1], layers_[l]);
+    for (const auto bytes : {&LayerProfile::parameter_bytes, &LayerProfile::output_bytes,
+                             &LayerProfile::stash_bytes, &LayerProfile::shared_stash_bytes}) {
+      layers_[l].*bytes = layers_[l - 1].*bytes;
+    }
+    activations_.repeat(index - 1, index);
+    activations_.drop_used(index, find_last_users(model_));
+    return true;
+  }
+
   void profile_group(const ProfileRequest& request, const std::vector<int>& group) {
     const auto first = static_cast<std::size_t>(group.front());
     const std::span<LayerProfile> layers = std::span(layers_).subspan(first, group.size());
@@ -255,6 +280,9 @@ class LayerProfiler {
       const std::size_t twin = measured_.try_emplace(keys[l], first + l).first->second;
       if (twin < first) {
         copy_measured(layers_[twin], layers[l]);
+      }
+      for (const FrozenTensor& frozen : frozen_tensors(*model_.layers[first + l])) {
+        release_pages(frozen.stored);
       }
     }
   }

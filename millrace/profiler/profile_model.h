@@ -6,7 +6,8 @@
 //
 // - Holds one group of layers at a time (model/layer_groups.h).
 // - The profiler runs every group forward once, which gives the next group real inputs and records
-//   each layer's operators. Only a group with a new computation is timed.
+//   each layer's operators. Only a group with a new computation is timed. Of a run of equal layers
+//   with large frozen weights, only the first two run at all.
 #pragma once
 
 #include <cstdint>

@@ -137,7 +137,9 @@ LoadProgram read_load(Reader& reader, std::string_view& payload) {
           reader.text("config"),
           reader.text("schedule"),
           static_cast<int>(std::min(reader.count("microbatches", 1), kMostMicrobatches)),
-          parse_recompute(reader.text("recompute"))};
+          parse_recompute(reader.text("recompute")),
+          reader.has("streamed") ? reader.integers("streamed_layers") : std::vector<int64_t>(),
+          reader.has("streamed") ? reader.texts("streamed") : std::vector<std::string>()};
 }
 
 StartCall read_call(Reader& reader) {

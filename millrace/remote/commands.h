@@ -101,6 +101,8 @@ struct LoadProgram {
   std::string schedule{};
   int microbatches = 1;
   Recompute recompute = Recompute::kNothing;
+  std::vector<int64_t> streamed_layers{};  // by index
+  std::vector<std::string> streamed{};     // those of `tensors` that are streamed
 };
 
 // "call": starts a call of a program. The other fields are the arguments of Call.

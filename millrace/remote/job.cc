@@ -19,13 +19,15 @@
 namespace millrace::remote {
 namespace {
 
-// Tensors of the manifest's shapes, without memory.
-StateDict blank_tensors(const Document& manifest, const std::vector<std::string>& on_device,
-                        at::Device device) {
+// Tensors of the manifest's shapes, without memory. Those that the command streams or leaves to
+// other processes are on the host.
+StateDict blank_tensors(const Document& manifest, const LoadProgram& command, at::Device device) {
   StateDict tensors;
   for (Reader& entry : Reader(manifest).objects("tensors")) {
     const std::string name = entry.text("name");
-    const at::TensorOptions options(std::ranges::count(on_device, name) > 0 ? device : at::kCPU);
+    const bool is_on_device = std::ranges::count(command.tensors, name) > 0 &&
+                              std::ranges::count(command.streamed, name) == 0;
+    const at::TensorOptions options(is_on_device ? device : at::kCPU);
     tensors[name] = at::zeros({}, options.dtype(read_dtype(entry))).expand(entry.integers("shape"));
   }
   return tensors;
@@ -107,17 +109,22 @@ std::shared_ptr<CallProgram> Job::load(const LoadProgram& command) {
   const Document manifest = parse_json(command.manifest, "the script's model");
   const RunConfig config =
       checked_document(parse_json(command.config, "the script's keys"), WorkloadSource::kCaller);
-  Model model = called_model(manifest, blank_tensors(manifest, command.tensors, devices_.front()),
+  Model model = called_model(manifest, blank_tensors(manifest, command, devices_.front()),
                              {command.differentiated.begin(), command.differentiated.end()});
   model.kernels = config.train.kernels;
+  std::vector<bool> streamed(command.ranks.size());
+  for (int64_t layer = 0; layer < std::ssize(streamed); ++layer) {
+    streamed[layer] = std::ranges::count(command.streamed_layers, layer) > 0;
+  }
   Plan plan = plan_with_ranks(model.layer_names(), {command.ranks.begin(), command.ranks.end()},
-                              world().num_ranks());
+                              world().num_ranks(), streamed);
   plan.schedule = command.schedule;
   plan.microbatches = command.microbatches;
   plan.recompute = command.recompute;
   plan.threads = config.parallel.threads.value_or(threads_);
   CallOptions options{boundary_codec_of(config.parallel),
                       std::set(command.tensors.begin(), command.tensors.end())};
+  options.streamed = {command.streamed.begin(), command.streamed.end()};
   std::vector<int> ranks = world().local_ranks();
   ranks.resize(devices_.size());
   for (std::size_t index = 0; index < ranks.size(); ++index) {

@@ -13,6 +13,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/file.h"
+#include "millrace/model/mapped_tensor.h"
 
 namespace millrace::remote {
 namespace {
@@ -68,7 +69,9 @@ at::Tensor WeightCache::open(const std::string& checksum, int64_t size) const {
   fs::last_write_time(file, fs::file_time_type::clock::now(), ignored);
   try {
     const at::Tensor bytes = map_privately(file, size);
-    return checksum_of(bytes) == checksum ? bytes : at::Tensor();
+    const bool is_intact = checksum_of(bytes) == checksum;
+    release_pages(bytes);  // all weights together may not fit
+    return is_intact ? bytes : at::Tensor();
   } catch (const c10::Error&) {  // it is unreadable, or has just been deleted
     return {};
   }

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cstdint>
+#include <initializer_list>
 #include <vector>
 
 #include "millrace/schedule/internal/given_placement.h"
@@ -29,11 +30,41 @@ TurnOffsets turn_offsets(const internal::Placement& placement, int stage) {
   return {(depth + 1) / 2, depth / 2 + 1};
 }
 
+bool is_breadth_first(const internal::Placement& placement) {
+  return std::ranges::adjacent_find(placement) != placement.end();
+}
+
+// With `alternates`, the last stage follows each forward pass with its backward pass.
+void add_breadth_first(Schedule& schedule, const internal::Placement& placement, int microbatches,
+                       bool alternates) {
+  const auto add = [&](int stage, std::initializer_list<ActionKind> kinds) {
+    for (int microbatch = 0; microbatch < microbatches; ++microbatch) {
+      for (const ActionKind kind : kinds) {
+        schedule.period.at(placement[stage].front()).push_back(Action::of(kind, stage, microbatch));
+      }
+    }
+  };
+  const int separate = schedule.num_stages - (alternates ? 1 : 0);
+  for (int stage = 0; stage < separate; ++stage) {
+    add(stage, {ActionKind::kForward});
+  }
+  if (alternates) {
+    add(separate, {ActionKind::kForward, ActionKind::kBackward});
+  }
+  for (int stage = separate - 1; stage >= 0; --stage) {
+    add(stage, {ActionKind::kBackward});
+  }
+}
+
 // Neither offset grows along the chain. Every rank's list is therefore a part of one order in which
 // each action follows those that it needs, and no placement can deadlock.
 Schedule schedule_in_turns(const char* name, const ScheduleConfig& config, bool alternates) {
   const internal::Placement placement = internal::given_placement(config);
   Schedule schedule = internal::placed_schedule(name, config, placement, true);
+  if (is_breadth_first(placement)) {
+    add_breadth_first(schedule, placement, config.num_microbatches, alternates);
+    return schedule;
+  }
   const int64_t microbatches = config.num_microbatches;
   const int64_t delay = alternates ? 0 : microbatches;
   const auto add = [&](ActionKind kind, int stage, int64_t microbatch) {
@@ -58,9 +89,11 @@ StashFormula stash_in_turns(const ScheduleConfig& config, bool alternates) {
   StashFormula formula{.ranks = std::vector<int>(config.num_ranks), .exact = !alternates};
   for (int stage = 0; stage < std::ssize(placement); ++stage) {
     const auto [lead, lag] = turn_offsets(placement, stage);
+    const bool takes_turns =
+        alternates && (!is_breadth_first(placement) || stage + 1 == std::ssize(placement));
     formula.ranks.at(placement[stage].front()) +=
-        alternates ? std::min(config.num_microbatches, static_cast<int>(lead + lag + 1))
-                   : config.num_microbatches;
+        takes_turns ? std::min(config.num_microbatches, static_cast<int>(lead + lag + 1))
+                    : config.num_microbatches;
   }
   return formula;
 }

@@ -30,9 +30,6 @@ LEAST_BYTES = 64 << 10  # a smaller tensor is not worth a mapping
 _LEAST_FILE_BYTES = 8 << 20
 _CHUNK_BYTES = 8 << 20
 _SPARE_COPIES = 16  # the disk must keep room for checkpoints
-_MADV_PAGEOUT = 21  # Linux 5.4; unlike MADV_DONTNEED, it keeps what has been written
-_madvise = ctypes.CDLL(None).madvise
-_madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
 
 
 class InFile(NamedTuple):
@@ -169,17 +166,15 @@ def filled_in_file(shape: torch.Size, dtype: torch.dtype, fill: Callable[[Tensor
         )
 
 
-def page_out(tensor: Tensor) -> None:
-    """Lets the system drop a mapped tensor's pages, also one from ``from_pretrained``. Values stay."""
-    storage = tensor.untyped_storage()
-    if tensor.is_cpu and tensor.nbytes >= LEAST_BYTES and not storage.resizable():
-        _native.release_pages(tensor)
-        skipped = tensor.data_ptr() % mmap.PAGESIZE
-        _madvise(tensor.data_ptr() - skipped, tensor.nbytes + skipped, _MADV_PAGEOUT)
-
-
 def is_in_file(tensor: Tensor) -> bool:
-    return not tensor.untyped_storage().resizable() and not in_foreign_memory({"": tensor})
+    return in_files([tensor])[0]
+
+
+def in_files(tensors: Sequence[Tensor]) -> list[bool]:
+    """``is_in_file`` for many tensors at once."""
+    borrowed = {str(id(each)): each for each in tensors if not each.untyped_storage().resizable()}
+    backed = borrowed.keys() - in_foreign_memory(borrowed)
+    return [str(id(each)) in backed for each in tensors]
 
 
 def in_file(values: Tensor, may_share: bool) -> Tensor:

@@ -234,7 +234,8 @@ void bind_model(py::module_& module) {
         return file.tensor(offset, shape, at::kByte);
       });
   module.def("is_mapped", &is_mapped);
-  module.def("release_pages", &release_pages);
+  module.def("release_pages",
+             [](const py::handle& tensor) { release_pages(original_tensor(tensor)); });
   module.def("release_mapped_memory", &release_mapped_memory);
   py::class_<CheckpointReader>(module, "CheckpointReader")
       .def(py::init<const std::string&>())

@@ -11,7 +11,7 @@
 
 #include "millrace/base/dtypes.h"
 #include "millrace/call/profile.h"
-#include "millrace/planner/layer_placement.h"
+#include "millrace/planner/weight_streaming.h"
 #include "millrace/remote/job.h"
 #include "millrace/remote/weight_cache.h"
 #include "python/native/arguments.h"
@@ -88,15 +88,26 @@ auto plan_placement(const std::string& json) {
   request.last_layers = static_cast<int>(reader.integer("last_layers", 1));
   const std::vector<int64_t> given =
       reader.has("devices") ? reader.integers("devices") : std::vector<int64_t>();
-  const LayerPlacement found = given.empty()
-                                   ? place_layers(request)
-                                   : schedule_placed_layers(request, {given.begin(), given.end()});
+  const auto flags = [&reader](const char* key) {
+    const std::vector<int64_t> listed =
+        reader.has(key) ? reader.integers(key) : std::vector<int64_t>();
+    return std::vector<bool>(listed.begin(), listed.end());
+  };
+  request.streamed = flags("streamed");
+  request.can_stream = flags("can_stream");
+  LayerPlacement found = given.empty()
+                             ? place_layers(request)
+                             : schedule_placed_layers(request, {given.begin(), given.end()});
+  if (!request.can_stream.empty()) {
+    found = stream_layers(request, found, reader.numbers("resident_limits"));
+  }
+  found.streamed.resize(found.devices.size());
   std::vector<int64_t> memory;
   for (const MemoryUse& use : found.plan.memory) {
     memory.push_back(use.total());
   }
   return std::tuple(to_json(to_value(found.plan), -1), found.devices, found.step_s, memory,
-                    found.sent_bytes);
+                    found.sent_bytes, found.streamed);
 }
 
 }  // namespace

@@ -1,7 +1,7 @@
 import sys
 from multiprocessing.connection import Client
 
-from . import checkpoints, generating, training
+from . import checkpoints, downloaded, generating, training
 from .common import Script
 
 SCRIPTS: dict[str, Script] = {
@@ -11,6 +11,7 @@ SCRIPTS: dict[str, Script] = {
     "train-and-save": checkpoints.train_and_save,
     "resume": checkpoints.resume,
     "trainer-resume": checkpoints.trainer_resume,
+    "fine-tune": downloaded.fine_tune,
     "generate": generating.generate,
 }
 

@@ -20,8 +20,7 @@ Report = Callable[..., object]  # sends its keyword arguments, and returns the m
 Script = Callable[[Setup, Report], None]
 
 
-def llama(shape: Shape) -> Any:
-    torch.manual_seed(0)
+def llama_config(shape: Shape) -> Any:
     sizes: dict[str, Any] = {
         "num_hidden_layers": shape.blocks,
         "hidden_size": shape.width,
@@ -29,10 +28,15 @@ def llama(shape: Shape) -> Any:
         "num_attention_heads": shape.heads,
         "num_key_value_heads": shape.key_heads,
         "vocab_size": shape.vocabulary,
-        "tie_word_embeddings": True,
+        "tie_word_embeddings": shape.is_tied,
     }
+    return transformers.LlamaConfig(**sizes)
+
+
+def llama(shape: Shape) -> Any:
+    torch.manual_seed(0)
     kind: Any = transformers.LlamaForCausalLM
-    return kind(transformers.LlamaConfig(**sizes))
+    return kind(llama_config(shape))
 
 
 def parallelized(model: Any, setup: Setup) -> Any:

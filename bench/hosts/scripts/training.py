@@ -70,38 +70,52 @@ def full(setup: Setup, report: Report) -> None:
         report(**({} if loss is None else {"loss": loss}), **({} if step else notes))
 
 
-def sft_lora(setup: Setup, report: Report) -> None:
-    """TRL's SFT in float32, without gradient checkpointing. Under a launcher's variables it uses DDP."""
+def sft_trainer(model: Any, sequences: Tensor, on_loss: Callable[[float], None], **settings: object) -> Any:
+    """Returns TRL's trainer for LoRA on these tokens. ``settings`` are those of its configuration."""
     datasets, tokenizers, trl = map(importlib.import_module, ("datasets", "tokenizers", "trl"))
 
     class Turns(transformers.TrainerCallback):
         def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **_: Any) -> None:
-            if setup["side"] == "millrace":
-                await_workers(model)
-            report(loss=float(logs["loss"]))
+            if "loss" in logs:
+                on_loss(float(logs["loss"]))
 
-    shape, model = setup["shape"], _model(setup)
     words = tokenizers.Tokenizer(tokenizers.models.WordLevel({"<pad>": 0, "<s>": 1, "</s>": 2}, "<pad>"))
     make_tokenizer: Any = transformers.PreTrainedTokenizerFast
-    sequences = torch.cat([tokens(shape, step) for step in range(_ENDLESS_STEPS)])
     arguments = trl.SFTConfig(
-        per_device_train_batch_size=shape.samples // (2 if setup["side"] == "ddp" else 1),
-        learning_rate=10 * LEARNING_RATE,
         logging_steps=1,
         save_strategy="no",
         use_cpu=True,
-        bf16=False,
-        gradient_checkpointing=False,
-        ddp_find_unused_parameters=False,
         disable_tqdm=True,
         dataset_kwargs={"skip_prepare_dataset": True},
+        **settings,
     )
     torch.manual_seed(0)  # for the adapters
-    trl.SFTTrainer(
+    return trl.SFTTrainer(
         model,
         arguments,
         train_dataset=datasets.Dataset.from_dict({"input_ids": sequences.tolist()}),
         processing_class=make_tokenizer(tokenizer_object=words, pad_token="<pad>", eos_token="</s>"),
-        peft_config=lora_config(),
+        peft_config=None if hasattr(model, "peft_config") else lora_config(),
         callbacks=[Turns()],
+    )
+
+
+def sft_lora(setup: Setup, report: Report) -> None:
+    """TRL's SFT in float32, without gradient checkpointing. Under a launcher's variables it uses DDP."""
+
+    def on_loss(loss: float) -> None:
+        if setup["side"] == "millrace":
+            await_workers(model)
+        report(loss=loss)
+
+    shape, model = setup["shape"], _model(setup)
+    sft_trainer(
+        model,
+        torch.cat([tokens(shape, step) for step in range(_ENDLESS_STEPS)]),
+        on_loss,
+        per_device_train_batch_size=shape.samples // (2 if setup["side"] == "ddp" else 1),
+        learning_rate=10 * LEARNING_RATE,
+        bf16=False,
+        gradient_checkpointing=False,
+        ddp_find_unused_parameters=False,
     ).train()

@@ -4,7 +4,6 @@
 #include <utility>
 
 #include "millrace/model/device.h"
-#include "millrace/model/weight_casts.h"
 #include "millrace/runtime/failure.h"
 
 namespace millrace::internal {
@@ -16,7 +15,9 @@ constexpr int64_t kMaxNarrowTerms = 4;
 }  // namespace
 
 RankPass::RankPass(const Call& call, Communicator& communicator)
-    : call_(call), rank_(communicator.rank()) {
+    : call_(call),
+      rank_(communicator.rank()),
+      casts_([this](const at::Tensor& tensor) { return is_reused_weight(tensor); }) {
   const CallProgram& program = *call.program;
   const LoweredSchedule& schedule = program.schedule();
   const bool synchronizes = synchronizes_batch_norm(program.model(), schedule, program.plan().rule);
@@ -41,16 +42,24 @@ RankPass::RankPass(const Call& call, Communicator& communicator)
 void RankPass::run(CallPhase phase, const std::vector<Tensors>& gradients) {
   phase_ = phase;
   gradients_ = &gradients;
-  WeightCasts casts([this](const at::Tensor& tensor) { return is_reused_weight(tensor); });
-  const WeightCasts::Scope scope(casts);
+  const WeightCasts::Scope scope(casts_);
   for_stages([this](LocalStage& own) { prepare_stage(own); });
-  interpret(call_.program->schedule(), rank_, 1, *this);
+  if (std::vector<const CallStage*> visits = streamed_visits(); !visits.empty()) {
+    stream_.emplace(std::move(visits), call_.program->loading_stream_of(rank_));
+  }
+  try {
+    interpret(call_.program->schedule(), rank_, 1, *this);
+  } catch (...) {
+    stream_.reset();  // its thread reads tensors that are about to be unbound
+    throw;
+  }
+  stream_.reset();
   for (auto& [index, own] : stages_) {
     own.passes.drain();
     own.weights.clear();
     own.sums.clear();
   }
-  casts.clear();
+  casts_.clear();
   for_stages([this](LocalStage& own) {
     for (auto& [name, sum] : own.result.weight_gradients) {
       sum = sum.to(call_.tensors.at(name).scalar_type());
@@ -131,6 +140,38 @@ bool RankPass::is_in_phase(const Action& action) const {
   return phase_ != (is_forward ? CallPhase::kBackward : CallPhase::kForward);
 }
 
+bool RankPass::reads_weights(const Action& action) const {
+  const bool is_backward =
+      action.kind == ActionKind::kBackward || action.kind == ActionKind::kInputGradient;
+  return is_in_phase(action) &&
+         (action.kind == ActionKind::kForward ||
+          (is_backward && stages_.at(action.stage).planned.stage.has_backward()));
+}
+
+// The stages with streamed weights, in the order in which they compute in this phase.
+std::vector<const CallStage*> RankPass::streamed_visits() const {
+  std::vector<const CallStage*> visits;
+  for (const Action& action : call_.program->schedule().ranks[rank_]) {
+    const CallStage* stage = reads_weights(action) ? &stages_.at(action.stage).planned : nullptr;
+    if (stage != nullptr && !stage->streamed.empty() &&
+        (visits.empty() || visits.back() != stage)) {
+      visits.push_back(stage);
+    }
+  }
+  return visits;
+}
+
+void RankPass::await_weights(const Action& action) {
+  try {
+    if (stream_ && !stopped_ && reads_weights(action) &&
+        stream_->enter(stages_.at(action.stage).planned)) {
+      casts_.clear();  // or the copies of all streamed weights would stay
+    }
+  } catch (...) {
+    log_failure(kNone);
+  }
+}
+
 Batch RankPass::load(int64_t microbatch, bool backward_follows, LayerContext& context) const {
   const Call::Microbatch& part = call_.microbatches[microbatch];
   context = {.seed = call_.seed, .first_place = part.first, .backward_follows = backward_follows};
@@ -138,6 +179,7 @@ Batch RankPass::load(int64_t microbatch, bool backward_follows, LayerContext& co
 }
 
 void RankPass::forward(const Action& action) {
+  await_weights(action);
   LocalStage& own = stages_.at(action.stage);
   WholeParameters parameters(&own.weights, &own.sums);
   const bool follows = phase_ == CallPhase::kBoth && own.planned.backward_follows;
@@ -157,6 +199,7 @@ void RankPass::forward(const Action& action) {
 }
 
 void RankPass::backward(const Action& action) {
+  await_weights(action);
   LocalStage& own = stages_.at(action.stage);
   const Stage& stage = own.planned.stage;
   WholeParameters parameters(&own.weights, &own.sums);

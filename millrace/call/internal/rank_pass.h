@@ -8,9 +8,12 @@
 #include <exception>
 #include <functional>
 #include <map>
+#include <optional>
 #include <vector>
 
 #include "millrace/call/call.h"
+#include "millrace/call/internal/weight_stream.h"
+#include "millrace/model/weight_casts.h"
 #include "millrace/runtime/stage_passes.h"
 #include "millrace/schedule/interpret.h"
 
@@ -65,6 +68,9 @@ class RankPass final : public ActionHandler, public RankMicrobatches {
   bool is_reused_weight(const at::Tensor& tensor) const;          // or a view of one
   void for_stages(const std::function<void(LocalStage&)>& work);  // unless the rank has stopped
   void prepare_stage(LocalStage& own);
+  bool reads_weights(const Action& action) const;
+  std::vector<const CallStage*> streamed_visits() const;
+  void await_weights(const Action& action);
   Batch load(int64_t microbatch, bool backward_follows, LayerContext& context) const;
 
   const Call& call_;
@@ -75,6 +81,8 @@ class RankPass final : public ActionHandler, public RankMicrobatches {
   bool repeats_weights_ = false;                     // several passes read each weight
   bool stopped_ = false;                             // by a failure here or on another rank
   std::exception_ptr failure_;
+  WeightCasts casts_;
+  std::optional<WeightStream> stream_;  // during a phase
 };
 
 }  // namespace millrace::internal

@@ -3,6 +3,7 @@
 
 #include <map>
 #include <utility>
+#include <vector>
 
 #include "millrace/model/compact_tensor.h"
 #include "millrace/model/ir/node_arguments.h"
@@ -41,11 +42,12 @@ class CompactWeightsPass {
   }
 
  private:
-  // A value that equals a compact constant, or its transpose.
+  // A value that equals a slice of a compact constant, or its transpose.
   struct WeightView {
     GraphValue compact;
     at::ScalarType dtype;  // of the value
     bool transposed = false;
+    std::vector<GraphNode> slices{};  // to apply before transposing
   };
 
   void find_weights() {
@@ -80,6 +82,8 @@ class CompactWeightsPass {
     } else if (node.op == "aten::_to_copy" && is_none(node.arguments.back()) &&
                equals_integer(node.arguments[1], static_cast<int>(at::kFloat))) {
       view.dtype = at::kFloat;
+    } else if (node.op == "aten::slice.Tensor" && !view.transposed) {
+      view.slices.push_back(node);
     } else if (node.op != "aten::alias" && node.op != "aten::detach") {
       return false;
     }
@@ -99,7 +103,7 @@ class CompactWeightsPass {
 
   void rewrite_operands(const GraphBuilder& emit, GraphNode& node) const {
     const WeightView* table = node.op == "aten::embedding" ? view_of(node.arguments[0]) : nullptr;
-    if (table != nullptr && !table->transposed) {
+    if (table != nullptr && !table->transposed && table->slices.empty()) {
       node = make_node("millrace::embedding",
                        {table->compact, node.arguments[1], static_cast<int>(table->dtype)},
                        node.outputs);
@@ -114,7 +118,12 @@ class CompactWeightsPass {
   }
 
   static GraphValue oriented(const GraphBuilder& emit, const WeightView& view) {
-    return view.transposed ? emit("aten::t", {view.compact}) : view.compact;
+    GraphValue value = view.compact;
+    for (GraphNode slice : view.slices) {
+      slice.arguments[0] = value;
+      value = emit(slice.op, std::move(slice.arguments));
+    }
+    return view.transposed ? emit("aten::t", {value}) : value;
   }
 
   LayerGraphs& layer_;

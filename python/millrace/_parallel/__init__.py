@@ -10,7 +10,8 @@
 - ``variant``, ``call`` and ``nodes`` keep one program per set of differentiated outputs, run it, and
   connect it to autograd.
 - ``workers`` manages threads and local processes. ``placed`` and ``placed_calls`` take its place for a model
-  whose weights are on several hosts or devices (millrace/_remote). ``device_map`` tells libraries so.
+  whose weights are on several hosts or devices, or are streamed (millrace/_remote). ``device_map`` tells
+  libraries so.
 - Under torchrun, ``distributed`` gives the model the interface of DistributedDataParallel. ``world`` connects
   the processes, ``reduction`` averages gradients, ``broadcasts`` sends parameters and buffers, and
   ``unwrapped`` is ``model.module``.
@@ -37,6 +38,7 @@ from .._devices import gpus_of
 from .._errors import invalid
 from .._hosts import is_launched
 from .._native import ExecutionPath
+from .._remote import streaming
 from .._remote.start import device_names, fleet_for
 from . import world
 from .attachment import Attachment, attachment_of
@@ -67,7 +69,7 @@ def parallelize(
     The first call converts, profiles and plans. A call that does not convert runs in Python, with a warning.
     Under torchrun each process passes its own batch and gets averaged gradients, as with DDP.
     ``torch.manual_seed`` seeds Millrace's draws.
-    A module on a GPU runs there.
+    A module on a GPU runs there. Frozen weights that do not fit in memory are streamed from their files.
 
     Args:
         model: The module. Its class, parameters and state dict stay as they are.
@@ -114,13 +116,17 @@ def parallelize(
     if any(parameter.is_meta for parameter in model.parameters()):
         raise invalid("a model on the meta device needs millrace.Trainer, with weights=")
     release(model)
+    is_on_cpu = names in ([], ["cpu"]) and processes == 1 and not gpus_of(model)
+    may_stream = is_on_cpu and streaming.needs_placement(
+        model, layout.parallel, layout.workers, quantize, is_alone=hosts is None and not is_launched()
+    )
     if quantize is not None:
         quantization.quantize_in_place(model, quantize)
     unread.convert_all(model)
     held = list(map(str, gpus_of(model))) if processes == 1 else []
     # Unless it asks for a pipeline, a script that has divided its model decides where the results are.
     held = held if keeps_map or hosts is not None or is_launched() else held[:1]
-    fleet = fleet_for(hosts, names, held, layout.runner_config, layout.timeout_s)
+    fleet = fleet_for(hosts, names, held, layout.runner_config, layout.timeout_s, may_stream)
     if fleet is not None:
         remove_device_map(uncompiled(model))
         layout.place(trained_weights, fleet.gpus, keeps_devices=keeps_map)

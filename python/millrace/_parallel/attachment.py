@@ -62,7 +62,8 @@ class Attachment:
             for path, module in [("", model), *_called_parts(model, "")]
             if not path or vars(module).get(_torch.COMPILED_CALL) is None
         ]
-        if layout.gpus:  # any of them may be the first to run in Python, as when a checkpoint repeats it
+        # Any of them may be the first to run in Python, as when a checkpoint repeats it.
+        if layout.gpus or self._workers.streams:
             self.reach_blocks()
 
     @property

@@ -27,6 +27,7 @@ from .workers import PendingCall
 
 Values = dict[Value, Tensor]
 _LONG_PASS_FLOPS = 1 << 30
+_LARGE_BYTES = 1 << 20
 
 
 class ConvertedCall:
@@ -233,10 +234,12 @@ class ConvertedCall:
         return program.graphs.gradients(result)
 
     def _checksums(self) -> dict[str, str]:
+        """Leaves out codes, which never change, and large frozen weights, which may not fit in memory."""
+        trained = self.variant.computation.trained
         return {
             name: str(tensor.held.writes if isinstance(tensor, Handle) else tensor.sum().item())
             for name, tensor in self._tensors.items()
-            if not self._trace.sources[name].encoding  # codes never change
+            if not self._trace.sources[name].encoding and (name in trained or tensor.nbytes < _LARGE_BYTES)
         }
 
     def _check(self, seeds: Values, repeats: bool) -> None:

@@ -36,6 +36,10 @@ class CallPlan:
         return json.dumps(self.fields)
 
     @property
+    def stages(self) -> int:
+        return len(self.fields["stages"])
+
+    @property
     def replicas(self) -> int:
         return max(len(stage["ranks"]) for stage in self.fields["stages"])
 
@@ -79,19 +83,19 @@ class Layout:
         if self.is_placed:
             return
         self._request = _native.LayoutRequest(self._path, self._parallel, self.processes, core_ids, 0)
-        self._workers, self.divides = self._request.call_workers(), self._request.may_divide_calls()
+        self.workers, self.divides = self._request.call_workers(), self._request.may_divide_calls()
         self.is_open = self._request.leaves_calls_open()  # Python may be chosen
 
     def place(self, trained_weights: str, gpus: list[torch.device], keeps_devices: bool) -> None:
         """Leaves the stages to a placement of the weights, whose calls never go to Python for speed."""
         self.is_placed, self.trained_weights = True, trained_weights
         self.gpus, self.keeps_devices = gpus, keeps_devices
-        self._workers, self.divides, self.is_open = 1, True, False
+        self.workers, self.divides, self.is_open = 1, True, False
 
     @property
     def runner_config(self) -> str:
         keys = ("timeout_s", "boundary_codec", "boundary_ratio", *("threads",) * self.is_placed)
-        parallel = {"workers": self._workers} | {
+        parallel = {"workers": self.workers} | {
             key: self.parallel[key] for key in keys if key in self.parallel
         }
         return json.dumps({"parallel": parallel, "train": {"batch": 1 << 30} | self._train})

@@ -1,10 +1,11 @@
 """The workers of a model whose weights are placed on several hosts or devices."""
 
+import contextlib
 import itertools
 import json
 import weakref
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -18,13 +19,15 @@ from .._convert.calls.conversion import ONE_SAMPLE
 from .._convert.calls.graphs import CallGraphs
 from .._convert.module.elsewhere import with_examples
 from .._devices import device_among, moved
-from .._errors import warn
+from .._errors import Error, warn
+from .._formats import PlanFile
 from .._remote import hooks, start
 from .._remote.fleet import Fleet, Regrouped, Site
 from .._remote.handle import Handle, site_of
 from .._remote.placement import ChooseSites, Placement
 from .._remote.planning import SitePlan, SitePlanner
 from .._remote.sites import size_of
+from .._remote.streaming import LAYOUT_KEYS, resident_bytes
 from .._remote.structure import LayerCosts
 from .._remote.tensor import fetched
 from .._wording import byte_count, counted
@@ -35,7 +38,6 @@ from .report import Report, span
 from .workers import Workers
 
 _R = TypeVar("_R")
-_LAYOUT_KEYS = ("workers", "stages", "replicas", "chunks", "schedule", "plan")
 _LONG_TRANSFER_BYTES = 32 << 20
 _FULL_PIPELINE = 0.75  # the share of the time in which equal stages compute
 
@@ -43,6 +45,12 @@ _FULL_PIPELINE = 0.75  # the share of the time in which equal stages compute
 @dataclass(eq=False, kw_only=True)
 class PlacedPlan(CallPlan):
     sites: list[Site]  # by layer
+    streamed: set[str]  # the names of tensors
+
+    @property
+    def stages(self) -> int:
+        """The schedule gives each streamed layer a stage of its own, which does not count here."""
+        return len(list(itertools.groupby(self.sites)))
 
 
 def _overruling(layout: Layout, fleet: Fleet) -> ChooseSites | None:
@@ -68,7 +76,7 @@ class PlacedWorkers(Workers):
         self._spare_bytes, self._described, self._warned = 0, list[object](), False
         self._console = Console(int(report.verbose))
         self._supplied = set[Site]()  # those that have been sent weights
-        if ignored := [key for key in _LAYOUT_KEYS if key in layout.parallel]:
+        if ignored := [key for key in LAYOUT_KEYS if key in layout.parallel]:
             warn(f"millrace: parallel[{ignored[0]!r}] has no effect, because each host or GPU runs one stage")
         self._model = weakref.ref(model)
         with self.lock:
@@ -94,6 +102,10 @@ class PlacedWorkers(Workers):
         return any(site.device.type != "cpu" for site in self._fleet.sites)
 
     @property
+    def streams(self) -> bool:
+        return bool(self.placement.streamed)
+
+    @property
     def spare_bytes(self) -> int:
         return self._spare_bytes
 
@@ -101,13 +113,16 @@ class PlacedWorkers(Workers):
         if not self.why_unavailable():
             with self.lock:
                 self.placement.refresh()
+                self.placement.streamed.after_python()
 
     def before_python(self) -> None:
         if not self.why_unavailable():
             with self.lock:
                 self.repeating(lambda: self.placement.upload(self._show_progress))
+                self.placement.streamed.before_python()
 
     def enter(self, module: Module) -> None:
+        self.placement.streamed.enter(module)
         site = self.placement.site_of_module(module)
         self._fleet.current = site if site is not None and not site.is_lost else self._fleet.current
 
@@ -146,22 +161,48 @@ class PlacedWorkers(Workers):
         given, note = self._given_keys(graphs, computation, samples)
         shapes = [(each["kind"], each["shape"]) for each in manifest["tensors"]]
         kind = json.dumps([names, shapes, bool(order), manifest["whole_batch"], manifest["inputs"]])
+        placement, own = self.placement, weights.values()
+
+        def streamed() -> set[str]:
+            return {name for name, each in weights.items() if each in placement.streamed}
+
         if order is None:
-            return self._forward_plan(names, self._sites_of(layers), samples, given)
+            sites = self._sites_of(layers)
+            return PlacedPlan(
+                self._forward_plan(names, sites, samples, given),
+                samples,
+                "",
+                sites=sites,
+                streamed=streamed(),
+            )
         profile = self._profile(kind, graphs, inputs, weights, given.get("microbatches") == 1)
         costs = LayerCosts(profile, names, layers, samples, f"{order}-placed")
-        if self.placement.wants_review(weights.values()):
-            self.placement.review(costs, self._sites_of(layers), given)
+
+        def review() -> None:
+            placement.review(costs, self._sites_of(layers), given)
             self._update_device_map()
-        sites = self._sites_of(layers)
-        key = (kind, order, json.dumps(given), *sites)
-        if key not in self._plans or not self._plans[key].suits(samples):
-            plan = self.placement.planner.plan(
-                costs, self.placement.taken_beside(weights.values()), given, sites
-            )
-            self.placement.reserve(plan)
-            fields = plan.fields | {"threads": self._fleet.home.threads}
-            self._plans[key] = PlacedPlan(fields, samples, note, self._describe(plan, samples), sites=sites)
+
+        def scheduled() -> SitePlan:
+            sites, flags = self._sites_of(layers), placement.streamed.of_layers(layers)
+            return placement.planner.plan(costs, placement.taken_beside(own), given, sites, flags)
+
+        if placement.wants_review(own):
+            review()
+        key = (kind, order, json.dumps(given), frozenset(streamed()), *self._sites_of(layers))
+        if key in self._plans and self._plans[key].suits(samples):
+            return self._plans[key]
+        plan = scheduled()
+        if placement.planner.shortage(plan.needed_bytes, "") and placement.may_review(own):
+            with contextlib.suppress(Error):  # the summary warns instead
+                review()  # these inputs are larger, and more weights may have to be streamed
+            plan = scheduled()
+        placement.reserve(plan)
+        fields, rows = (
+            plan.fields | {"threads": self._fleet.home.threads},
+            self._describe(plan, samples, given),
+        )
+        key = (*key[:3], frozenset(streamed()), *plan.sites)
+        self._plans[key] = PlacedPlan(fields, samples, note, rows, sites=plan.sites, streamed=streamed())
         return self._plans[key]
 
     def _given_keys(
@@ -179,7 +220,7 @@ class PlacedWorkers(Workers):
             given["microbatches"] = 1
         if (recompute := keys.get("recompute", "layer" if computation.checkpoints else "auto")) != "auto":
             given["recompute"] = recompute
-        is_news = reason not in ("", ONE_SAMPLE)
+        is_news = reason not in ("", ONE_SAMPLE) and len(self._fleet.sites) > 1
         stages = "hosts" if self._fleet.links else "GPUs"
         return (
             given,
@@ -223,28 +264,23 @@ class PlacedWorkers(Workers):
 
     def _forward_plan(
         self, names: list[str], sites: list[Site], samples: int, given: Mapping[str, object]
-    ) -> PlacedPlan:
+    ) -> PlanFile:
         """Without a backward pass no activations are kept, so nothing depends on a profile."""
         live = self._fleet.live_sites
         runs = itertools.groupby(zip(sites, names, strict=True), lambda pair: pair[0])
         count = given.get("microbatches", min(samples, 4 * (len(set(sites)) - 1) or 1))
         assert isinstance(count, int)
-        return PlacedPlan(
-            {
-                "stages": [
-                    {"layers": [name for _, name in run], "ranks": [live.index(site)]} for site, run in runs
-                ],
-                "schedule": "gpipe-placed",
-                "microbatches": count,
-                "recompute": "none",
-                "threads": self._fleet.home.threads,
-            },
-            samples,
-            "",
-            sites=sites,
-        )
+        return {
+            "stages": [
+                {"layers": [name for _, name in run], "ranks": [live.index(site)]} for site, run in runs
+            ],
+            "schedule": "gpipe-placed",
+            "microbatches": count,
+            "recompute": "none",
+            "threads": self._fleet.home.threads,
+        }
 
-    def _describe(self, plan: SitePlan, samples: int) -> list[tuple[str, str]]:
+    def _describe(self, plan: SitePlan, samples: int, given: Mapping[str, object]) -> list[tuple[str, str]]:
         """Returns the rows of the plan's summary. It prints them if the placement is new."""
         placement, rows = self.placement, []
         memory, runs = (
@@ -255,15 +291,11 @@ class PlacedWorkers(Workers):
         for site, needed in plan.needed_bytes.items():
             layers = " and ".join(text for own, text in spans if own is site) or "no layers"
             text = f"{site.name}: {layers}; {byte_count(needed)} of {byte_count(memory[site])}"
-            rows.append(
-                (
-                    "host" if self._fleet.links else "device",
-                    f"{text}; sends {byte_count(plan.sent_bytes[site])} per step",
-                )
-            )
-        rows += [("note", note) for note in self._notes(plan, samples)]
+            text += f"; sends {byte_count(plan.sent_bytes[site])} per step" * (len(memory) > 1)
+            rows.append(("host" if self._fleet.links else "device", text))
+        rows += [("note", note) for note in (*self._memory_notes(plan, given), *self._notes(plan, samples))]
         self._spare_bytes = self._bytes_for_copies(plan)
-        if (state := [spans, placement.keeps_trained]) != self._described:
+        if (state := [spans, placement.keeps_trained, plan.streamed.count(True)]) != self._described:
             self._described = state
             self._report.say_table(rows)
         if not self._warned and (error := placement.planner.shortage(plan.needed_bytes, "training")):
@@ -271,9 +303,26 @@ class PlacedWorkers(Workers):
             warn(f"millrace: {error.message}")
         return rows
 
+    def _memory_notes(self, plan: SitePlan, given: Mapping[str, object]) -> Iterator[str]:
+        """Says what the planner has chosen to save memory."""
+        if any(plan.streamed):
+            source = "host memory" if self._fleet.gpus else "their files"
+            yield (
+                f"{byte_count(self.placement.streamed.bytes)} of frozen weights, in {sum(plan.streamed)} of "
+                f"{len(plan.streamed)} layers, do not fit and are streamed from {source}, twice per call; "
+                "a larger batch hides more of that time, and gradient accumulation does not"
+            )
+        if plan.fields["recompute"] not in ("none", given.get("recompute")):
+            yield "activations are recomputed in the backward pass, to save memory"
+        if any(plan.streamed) and not self._fleet.gpus:
+            total = plan.needed_bytes[self._fleet.home] + resident_bytes()[0]
+            yield f"with Python and its libraries, this process needs about {byte_count(total)}"
+
     def _notes(self, plan: SitePlan, samples: int) -> list[str]:
         notes, stages = [], len(set(plan.sites))
-        if samples / (samples + stages - 1) < _FULL_PIPELINE:
+        if any(plan.streamed) and stages > 1:
+            notes.append("a streamed layer runs all microbatches at once, so the stages mostly take turns")
+        elif samples / (samples + stages - 1) < _FULL_PIPELINE:
             notes.append(
                 f"a batch of {counted(samples, 'sample')} is too small to fill the pipeline, so the "
                 f"stages mostly wait for each other; use at least {4 * (stages - 1)} per call"
@@ -297,7 +346,9 @@ class PlacedWorkers(Workers):
     def load(self, graphs: CallGraphs, tensors: dict[str, Tensor], plan: CallPlan, /) -> PlacedProgram:
         assert isinstance(plan, PlacedPlan)
         self.placement.upload(self._show_progress)
-        return PlacedProgram(self._fleet, graphs, plan.fields, plan.sites, self._layout.runner_config)
+        return PlacedProgram(
+            self._fleet, graphs, plan.fields, plan.sites, plan.streamed, self._layout.runner_config
+        )
 
     def _show_progress(self, site: Site, sent: int, cached: int, total: int) -> None:
         line = f"millrace: sending weights to {site.name}: {byte_count(sent + cached)} of {byte_count(total)}"

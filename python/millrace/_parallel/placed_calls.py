@@ -50,14 +50,22 @@ class PlacedProgram:
     """A program in the processes of its layers. ``reads`` has each one's tensors, and their sites."""
 
     def __init__(
-        self, fleet: Fleet, graphs: CallGraphs, plan: PlanFile, sites: list[Site], config: str
+        self,
+        fleet: Fleet,
+        graphs: CallGraphs,
+        plan: PlanFile,
+        sites: list[Site],
+        streamed: set[str],
+        config: str,
     ) -> None:
+        self.streamed = streamed
         self.fleet, self.sites, self.number, self._epoch = fleet, sites, next(fleet.numbers), fleet.epoch
         manifest, statistics = graphs.manifest, graphs.manifest["statistics"]
         self.reads: dict[WorkerLink | None, dict[str, Site]] = defaultdict(dict, {None: {}})
         self.inputs: dict[WorkerLink | None, set[int]] = defaultdict(lambda: inputs_read(statistics))
         self.first_sites: dict[WorkerLink | None, Site] = {None: fleet.home}
-        for site, layer, names in zip(sites, manifest["layers"], tensors_of_layers(manifest), strict=True):
+        tensors = tensors_of_layers(manifest)
+        for site, layer, names in zip(sites, manifest["layers"], tensors, strict=True):
             self.first_sites.setdefault(site.link, site)
             self.reads[site.link] = dict.fromkeys(names, site) | self.reads[site.link]
             self.inputs[site.link].update(*map(inputs_read, graphs_of(layer)))
@@ -73,6 +81,8 @@ class PlacedProgram:
                 | {"differentiated": differentiated, "ranks": [site.rank for site in sites]}
                 | {"tensors": sorted(self.reads[link]), "schedule": plan["schedule"]}
                 | {"microbatches": plan["microbatches"], "recompute": plan["recompute"]}
+                | {"streamed": sorted(streamed & self.reads[link].keys())}
+                | {"streamed_layers": [index for index, names in enumerate(tensors) if names & streamed]}
             )
 
         _forget_with(self, self.links, self.number)
@@ -98,6 +108,13 @@ class PlacedProgram:
         return PlacedCall(self, tensors, inputs, seed, max_filled)
 
 
+def _for_stage(tensor: Tensor, name: str, program: PlacedProgram) -> Tensor:
+    """Returns the tensor where the script's ranks read it."""
+    if name in program.streamed:
+        return tensor.cpu()
+    return tensor if tensor.device in program.fleet.gpus else tensor.to(program.reads[None][name].device)
+
+
 class PlacedCall:
     """A ``PendingCall`` on the sites of a program's layers."""
 
@@ -112,10 +129,7 @@ class PlacedCall:
         self._program, self._tensors, fleet = program, tensors, program.fleet
         names = list(program.reads[None])
         own = zip(names, current_values([tensors[name] for name in names]), strict=True)
-        here = {
-            name: each if each.device in fleet.gpus else each.to(program.reads[None][name].device)
-            for name, each in own
-        }
+        here = {name: _for_stage(each, name, program) for name, each in own}
         inputs = [_in_reach(each, fleet) for each in inputs]
         self._native = _native.Call(program.native, here, inputs, [], seed, max_filled)
         self.sizes, self._number = self._native.sizes, next(fleet.numbers)

@@ -284,7 +284,7 @@ def without_numbers(reason: str) -> str:
 
 
 def _layout(plan: CallPlan) -> tuple[int, int, int]:
-    return len(plan.fields["stages"]), plan.replicas, plan.fields["microbatches"]
+    return plan.stages, plan.replicas, plan.fields["microbatches"]
 
 
 def _pattern(path: str) -> str:
@@ -313,7 +313,7 @@ def _describe_copies(copies: int) -> str:
 def _summary(plan: CallPlan) -> str:
     fields = plan.fields
     text = (
-        f"{counted(len(fields['stages']), 'stage')} x {counted(plan.replicas, 'replica')} x "
+        f"{counted(plan.stages, 'stage')} x {counted(plan.replicas, 'replica')} x "
         f"{counted(fields.get('threads', 1), 'thread')}, "
         f"{counted(fields['microbatches'], 'microbatch')}, "
         f"schedule {fields['schedule']}"

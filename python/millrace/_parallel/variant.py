@@ -28,6 +28,7 @@ from .workers import LoadedProgram, Workers
 _Outputs = tuple[frozenset[Value], tuple[Value, ...]]  # those that are seeded, and those that are deferred
 _MAX_CHAINS, _RECENT_CALLS = 128, 32
 _FIRST_PYTHON_CALLS = 256
+_AVERAGING = {"div", "mean", "neg", "sum"}
 _MAX_CHANGES, _RECENT_SCALES = 8, 64
 
 
@@ -131,7 +132,7 @@ class Variant:
             value: [other for other in self.reached(self.differentiable, [value]) if other is not value]
             for value in self.differentiable
         }
-        self.seeded = frozenset(sorted(self.differentiable, key=lambda value: value.shape != ())[:1])
+        self.seeded = frozenset(self._likely_seeded())
         self.expects_backward = True
         self.loss_scale = LossScale() if half.has_float16(trace) else None
         self.is_guessing = len(self.differentiable) > 1  # until the first backward pass
@@ -141,6 +142,18 @@ class Variant:
         self._repeated_for, self._python_calls, self._pause = "", 0, _FIRST_PYTHON_CALLS
         self._graphs: dict[_Outputs, CallGraphs | Error] = {}
         self._programs: dict[_Outputs, PlannedProgram] = {}
+
+    def _likely_seeded(self) -> list[Value]:
+        """Guesses the output that the script differentiates: a loss, or else the first.
+
+        A model that returns its loss's terms too does so for a script that weights them, as TRL's do.
+        """
+        first = sorted(self.differentiable, key=lambda value: value.shape != ())[:1]
+        for terms in self.upstream[first[0]] if first else ():
+            nodes = needed(self.computation.trace.nodes, first, {terms}.__contains__)
+            if terms.shape and all(n.name in _AVERAGING for n in nodes if n.results[0] in self._bits):
+                return [terms]
+        return first
 
     def note_repetition(self, reason: str) -> None:
         """Sends the next calls straight to Python after one was repeated there, twice as many each time."""
@@ -254,6 +267,11 @@ class Variant:
             try:
                 with rejecting_failures():
                     plan = runtime.workers.plan(graphs, order, computation, inputs, weights)
+                    tensors |= {  # the plan may have moved them, and the aliases would be a second copy
+                        name: each.detach().contiguous()
+                        for name, each in weights.items()
+                        if each.device != tensors[name].device and name not in computation.trace.updates
+                    }
                     _native.return_freed_memory()  # of converting and profiling
                     loaded = runtime.workers.load(graphs, tensors, plan)
             except Error as error:

@@ -111,7 +111,12 @@ class Workers:
             return "it is called in a forked process, which has no workers"
         return "the model was released" if self.is_closed else ""
 
-    # The next eight matter only where weights are placed.
+    # The next nine matter only where weights are placed.
+    @property
+    def streams(self) -> bool:
+        """Whether some frozen weights are loaded a layer at a time."""
+        return False
+
     @property
     def has_gpus(self) -> bool:
         """Whether any stage may run on a GPU that the call's tensors do not show."""

@@ -49,7 +49,7 @@ def _row_ranges(rows: int, columns: int, *sources: Tensor) -> Iterator[tuple[int
     for first in range(0, rows, step):
         yield first, min(rows, first + step)
         for each in sources:
-            _mapped.page_out(each)
+            _native.release_pages(each)
         _native.return_freed_memory()  # or the chunks' temporaries would fragment the heap
 
 

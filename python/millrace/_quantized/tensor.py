@@ -70,7 +70,7 @@ class QuantizedTensor(Tensor):
             self._assign(self.with_codes(self.codes))
 
     def release_pages(self) -> None:
-        """Takes its codes out of resident memory, if they are in a ``MappedFile`` of this process."""
+        """Takes its codes out of resident memory, if a file backs them in this process."""
         if type(self.codes) in (Tensor, Parameter) and self.codes.is_cpu:
             _native.release_pages(self.codes)
 

@@ -78,7 +78,9 @@ class _Alignment(TorchFunctionMode):
             return (outputs or tensors)[0]
         if name in _UPDATE_STATISTICS:
             return tensors[-1]
-        if weights := list(filter(is_parameter_or_view, tensors)):
+        # A frozen weight in host memory is streamed. It comes to the GPU, unless only rows of it are read.
+        weights = [each for each in tensors if each.requires_grad or not each.is_cpu or name == "embedding"]
+        if weights := list(filter(is_parameter_or_view, weights)):
             return max(weights, key=size_of)
         tensors = [each for each in tensors if not each.is_cpu]
         most = max(map(size_of, tensors))

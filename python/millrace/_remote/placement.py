@@ -3,7 +3,7 @@
 The first placement comes from the model's structure, so that a copy or a cast of the model never fills the
 script's memory. The first training call replaces it from a profile, usually before anything has been sent.
 With several GPUs in the script's process it does so only if memory is short, because the script may have made
-tensors beside the weights.
+tensors beside the weights. Frozen weights that their site has no room for are streamed.
 """
 
 import weakref
@@ -29,12 +29,14 @@ from .operands import forget_copies
 from .planning import SitePlan, SitePlanner
 from .sites import copied_weights, size_of
 from .storage import Progress, storages_of, upload
+from .streaming import StreamedWeights
 from .structure import LayerCosts, estimated_costs, own_weights, weights_of
 
 _TRAINING_COPIES = 4  # of a trained weight: itself, its gradient and two moments
 _COPYING_SHARE = 0.1  # of a step, that sending trained weights and their gradients may take
 _WORTH_MOVING = 0.9  # of the step's time, after weights that were sent have moved
 _LARGE_SHARE = 0.25  # of the script's memory
+_HOST = torch.device("cpu")
 
 ChooseSites = Callable[[LayerCosts, list[Site]], list[Site]]
 
@@ -66,6 +68,7 @@ class Placement:
         self._origins = weakref.WeakKeyDictionary({each: device_of(each) for each in model.modules()})
         self.fleet, self.planner, self._model = fleet, planner, weakref.ref(model)
         self.layer_names: list[tuple[Site, str]] = []
+        self.streamed = StreamedWeights(fleet, planner)
         self.keeps_trained = False  # whether the script holds the trained weights of the workers' layers
         self.is_copying_slow = False
         self._mode, self._sites = trained_weights, dict[int, Move]()
@@ -119,9 +122,12 @@ class Placement:
             self._known_trained = self._trained()
 
     def footprint(self, weights: Iterable[Tensor], trains: bool = True) -> Counter[Site]:
-        """Returns the bytes of these weights at their sites, with the state of training if it ``trains``."""
+        """Returns the bytes of these weights at their sites, with the state of training if it ``trains``.
+
+        Streamed weights take memory only during their own calls, and do not count.
+        """
         found = Counter[Site]()
-        for each in {id(each): each for each in weights}.values():
+        for each in {id(each): each for each in weights if each not in self.streamed}.values():
             site = self._sites[id(each)].site if id(each) in self._sites else self.fleet.home
             found[site] += size_of(each) * (_TRAINING_COPIES if trains and each.requires_grad else 1)
         return found
@@ -147,22 +153,35 @@ class Placement:
             Counter({site: int(size) for site, size in plan.needed_bytes.items()}) - self._taken_by_others()
         )
 
-    def _place_by_structure(self, model: Module) -> None:
-        costs = estimated_costs(model, len(self.fleet.live_sites), self.fleet.home.flops_per_s)
-        if costs is None:
+    def _place_by_structure(self, model: Module, trains: bool = False) -> None:
+        """Until a call ``trains``, only the weights must fit, since the script may yet freeze them."""
+        sizes = len(self.fleet.live_sites), self.fleet.home.flops_per_s
+        if (costs := estimated_costs(model, *sizes)) is None:
             return
         self._sites, self._needed = {}, Counter()
-        taken = self._taken_by_others()
-        plan = self.planner.plan(costs, taken, {"microbatches": costs.batch, "recompute": "none"})
+        self.streamed.keep(())
+        taken, weights = self._taken_by_others(), weights_of(model)
+        given = {"microbatches": costs.batch, "recompute": "none"}
+        plan = self.planner.plan(costs, taken, given)
         if self._overrule is not None:
             plan.sites = self._overrule(costs, plan.sites)
         self._assign(costs, plan)
-        weights = self.footprint(weights_of(model), trains=False) + taken
-        if error := self.planner.shortage({site: weights[site] for site in plan.needed_bytes}, "the weights"):
-            raise error
+        held = self.footprint(weights, trains) + taken
+        if self.planner.shortage({site: held[site] for site in plan.needed_bytes}, ""):
+            costs = estimated_costs(model, *sizes, trains) or costs
+            limits = dict.fromkeys(self.streamed.resident_limits(weights), 0.0)  # activations are unknown
+            plan = self.planner.plan(costs, taken, given, self._overrule and plan.sites, (), limits)
+            self._require_room(plan, "training" if trains else "the weights")
+            self._assign(costs, plan, trains)
         self._apply(model)
 
-    def _assign(self, costs: LayerCosts, plan: SitePlan) -> None:
+    def _require_room(self, plan: SitePlan, what: str) -> None:
+        if error := self.planner.shortage(
+            plan.needed_bytes, what + ", even with streaming" * any(plan.streamed)
+        ):
+            raise error
+
+    def _assign(self, costs: LayerCosts, plan: SitePlan, trains: bool = True) -> None:
         """A tied weight goes to the script if one of its layers is there, and else to the first one."""
         chosen: dict[int, Move] = {}
         for weights, site in zip(costs.weights, plan.sites, strict=True):
@@ -171,6 +190,9 @@ class Placement:
                     chosen[id(each)] = Move(each, site)
         self._sites |= chosen
         self.layer_names = list(zip(plan.sites, costs.names, strict=True))
+        frozen = {key for key, (tensor, _) in chosen.items() if not self._is_trained(tensor)}
+        # A model without any frozen weight is yet to get its adapters.
+        self.streamed.choose(costs.weights, plan.streamed, frozen if frozen or trains else set(chosen))
 
     def refresh(self) -> None:
         """Places new weights, and those that the script has replaced or that a lost worker held."""
@@ -180,11 +202,19 @@ class Placement:
         fleet.notice_losses()
         if self._live != fleet.live_sites:
             self._place_after_loss(model)
+        if torch.is_grad_enabled() and self._cannot_train():
+            self._place_by_structure(model, trains=True)
         moves.move_accumulators(fleet)
         self._apply(model)
         if torch.is_grad_enabled():
             trained = (tensor for tensor, _ in self._sites.values() if tensor.requires_grad)
             self._versions = {id(each): _torch.version(each) for each in trained}
+
+    def _cannot_train(self) -> bool:
+        """Whether a streamed weight is trained, or the sites lack even the room for the gradients."""
+        trained = [tensor for tensor, _ in self._sites.values() if tensor.requires_grad]
+        is_too_large = 2 * sum(map(size_of, trained)) > sum(self.planner.memory_bytes.values())
+        return is_too_large or any(each in self.streamed for each in trained)
 
     def _place_after_loss(self, model: Module) -> None:
         for tensor, _ in self._sites.values():
@@ -199,25 +229,33 @@ class Placement:
             self._assign(costs, self._best_plan(costs))
         self._live = self.fleet.live_sites
 
+    def _plan_for(self, costs: LayerCosts, sites: list[Site] | None = None) -> SitePlan:
+        weights = [each for layer in costs.weights for each in layer]
+        limits = self.streamed.resident_limits([each for each in weights if not each.requires_grad])
+        return self.planner.plan(costs, self.taken_beside(weights), self._given, sites, (), limits)
+
     def _best_plan(self, costs: LayerCosts) -> SitePlan:
-        taken = self.taken_beside(each for layer in costs.weights for each in layer)
-        plan = self.planner.plan(costs, taken, self._given)
-        if error := self.planner.shortage(plan.needed_bytes, "training"):
-            raise error
+        self._require_room(plan := self._plan_for(costs), "training")
         return plan
 
     def _apply(self, model: Module) -> None:
         fleet, sites = self.fleet, dict[int, Move]()
         self._inherit(model, fleet.home, sites)
         self._sites = sites
+        self.streamed.keep(each.tensor for each in sites.values())
         self._note_training()
         self.keeps_trained = self._should_keep_trained()
         wanted = [
             Move(t, fleet.home if self.keeps_trained and self._is_trained(t) and s.link else s)
             for t, s in sites.values()
+            if s.link or t not in self.streamed
         ]
         if fleet.gpus:
             self._move_small_buffers(model)
+        behind = (t for t, s in sites.values() if t in self.streamed and not s.link)
+        if leaving := [(each, _HOST) for each in behind if isinstance(each, Handle) or not each.is_cpu]:
+            moves.move_to_devices(leaving)
+            _follow_codes(model)
         changes = [each for each in wanted if not self._is_at(*each)]
         if changes:
             for tensor in moves.move(fleet, changes):
@@ -293,12 +331,14 @@ class Placement:
     def site_of_module(self, module: Module) -> Site | None:
         return next(filter(None, map(self.site_of_weight, module.parameters())), None)
 
-    def wants_review(self, weights: Iterable[Tensor]) -> bool:
-        """Whether to plan again for a training call that reads these weights: most of the model's."""
-        if self._overrule is not None or (self._reviewed is not None and self._reviewed >= self._trained()):
-            return False
+    def may_review(self, weights: Iterable[Tensor]) -> bool:
+        """Whether a training call that reads these weights may decide the placement: they are most."""
         total = sum(size_of(each.tensor) for each in self._sites.values())
-        return 2 * sum(size_of(each) for each in weights if id(each) in self._sites) > total
+        is_most = 2 * sum(size_of(each) for each in weights if id(each) in self._sites) > total
+        return is_most and self._overrule is None
+
+    def wants_review(self, weights: Iterable[Tensor]) -> bool:
+        return (self._reviewed is None or not self._reviewed >= self._trained()) and self.may_review(weights)
 
     def review(self, costs: LayerCosts, sites: list[Site], given: Mapping[str, object]) -> None:
         """Plans for a profiled training call whose layers are at ``sites``, and moves what is worth it."""
@@ -310,9 +350,8 @@ class Placement:
         plan = self._best_plan(self._costs)
         stays = len(self.fleet.gpus) > 1
         if stays or any(isinstance(each, Handle) and each.held.number for each, _ in self._sites.values()):
-            taken = self.taken_beside(each for layer in own for each in layer)
-            now = self.planner.plan(costs, taken, given, sites)
-            fits = self.planner.shortage(now.needed_bytes, "") is None
+            now = self._plan_for(self._costs, sites)
+            fits = not self.planner.shortage(now.needed_bytes, "") and any(now.streamed) <= any(plan.streamed)
             plan = now if fits and (stays or plan.step_s >= _WORTH_MOVING * now.step_s) else plan
         self._assign(self._costs, plan)
         self.is_copying_slow = False
@@ -388,6 +427,7 @@ class Placement:
         """Returns whether this was the fleet's last placement."""
         _placements.discard(self)
         self._sites, self._costs = {}, None
+        self.streamed.keep(())
         if is_last := not self._others():
             forget_copies(self.fleet)
         return is_last

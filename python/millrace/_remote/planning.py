@@ -13,7 +13,7 @@ from .._wording import byte_count
 from .fleet import Fleet, Site
 from .structure import LayerCosts
 
-_USABLE_MEMORY = 0.9  # of what was free
+USABLE_MEMORY = 0.9  # of what was free
 _RATHER_FULL = 1 / 3  # of a site's memory
 _LEAST_RELIEF, _MOST_RELIEFS = 0.03, 6  # of the fullest site's bytes, and how often
 _PRICE_OF_RELIEF = 1.05  # of the fastest plan's time
@@ -22,13 +22,14 @@ _WITHIN_PROCESS = {"bandwidth_bytes_per_s": 1e10, "latency_s": 1e-5}  # assumed 
 
 @dataclass
 class SitePlan:
-    """``sites`` are those of the layers. The dicts have an entry for each site that is not lost."""
+    """``sites`` and ``streamed`` are by layer. The dicts have an entry for each site that is not lost."""
 
     fields: PlanFile
     sites: list[Site]
     step_s: float
     needed_bytes: dict[Site, float]
     sent_bytes: dict[Site, float]
+    streamed: list[bool]
 
 
 class SitePlanner:
@@ -44,12 +45,12 @@ class SitePlanner:
         if "memory_bytes" in parallel:
             memory = [float(parallel["memory_bytes"])] * len(fleet.sites)
         self._speeds = dict(zip(fleet.sites, speeds, strict=True))
-        self._given_memory = memory
+        self._given_memory, self.is_memory_given = memory, memory is not None
 
     @property
     def memory_bytes(self) -> dict[Site, float]:
         sites = self._fleet.sites
-        memory = self._given_memory or [_USABLE_MEMORY * site.memory_bytes for site in sites]
+        memory = self._given_memory or [USABLE_MEMORY * site.memory_bytes for site in sites]
         return dict(zip(sites, memory, strict=True))
 
     def link(self, one: Site, other: Site) -> dict[str, float]:
@@ -61,14 +62,28 @@ class SitePlanner:
         taken: Mapping[Site, float],
         given: Mapping[str, object],
         sites: Sequence[Site] | None = None,
+        streamed: Sequence[bool] = (),
+        resident_limits: Mapping[Site, float] | None = None,
     ) -> SitePlan:
         """Chooses the layers' sites unless they are given. ``taken`` is the memory that others use.
+
+        Either the ``streamed`` layers are given, or the sites of ``resident_limits`` stream if they must.
 
         A plan does not count the optimizer's temporaries, or copies of weights. So while a site is rather
         full, layers leave it if that costs little time.
         """
-        fastest = plan = self._fastest(costs, taken, given, sites, 1.0)
-        for _ in range(0 if sites else _MOST_RELIEFS):
+        streaming: dict[str, object] = {"streamed": list(map(int, streamed))} if any(streamed) else {}
+        if resident_limits:
+            live = self._fleet.live_sites
+            streaming["can_stream"] = [int(site in resident_limits) for site in live]
+            streaming["resident_limits"] = [resident_limits.get(s, 0) - taken.get(s, 0) for s in live]
+        fastest = plan = self._fastest(costs, taken, {**given, **streaming}, sites, 1.0)
+        if any(
+            flag and site.device.type != "cpu" for flag, site in zip(plan.streamed, plan.sites, strict=True)
+        ):
+            # Saved activations include views of the weights, which would keep their copies on the GPU.
+            return self._fastest(costs, taken, {**given, **streaming, "recompute": "layer"}, sites, 1.0)
+        for _ in range(0 if sites or any(plan.streamed) else _MOST_RELIEFS):
             if not _RATHER_FULL < (share := self._largest_share(plan)) <= 1:
                 break
             limit = share * (1 - _LEAST_RELIEF)
@@ -111,10 +126,12 @@ class SitePlanner:
         request = {"profile": costs.profile, "cluster": cluster, "config": self._config, **given}
         request |= {key: getattr(costs, key) for key in ("batch", "schedule", "first_layers", "last_layers")}
         request |= {"devices": list(map(live.index, sites))} if sites else {}
-        plan, devices, step_s, memory, sent = _native.plan_placement(json.dumps(request))
+        plan, devices, step_s, memory, sent, streamed = _native.plan_placement(json.dumps(request))
         needed = {site: own + taken.get(site, 0) for site, own in zip(live, memory, strict=True)}
         chosen = [live[device] for device in devices]
-        return SitePlan(json.loads(plan), chosen, step_s, needed, dict(zip(live, sent, strict=True)))
+        return SitePlan(
+            json.loads(plan), chosen, step_s, needed, dict(zip(live, sent, strict=True)), streamed
+        )
 
     def shortage(self, needed: Mapping[Site, float], what: str) -> Error | None:
         """Returns the error that says which site lacks the most memory, if any does."""
@@ -122,11 +139,11 @@ class SitePlanner:
         if needed[site] <= self.memory_bytes[site]:
             return None
         available = sum(self.memory_bytes[each] for each in needed)
+        together = f" (all together: {byte_count(sum(needed.values()))} of {byte_count(available)})"
         return Error(
             f"{site.name} would need {byte_count(needed[site])} for {what}, and has "
-            f"{byte_count(self.memory_bytes[site])} free (all together: "
-            f"{byte_count(sum(needed.values()))} of {byte_count(available)}); add a host, train fewer "
-            'weights or use a smaller batch, or set parallel["memory_bytes"] if there is more',
+            f"{byte_count(self.memory_bytes[site])} free{together * (len(needed) > 1)}; add a host, train "
+            'fewer weights or use a smaller batch, or set parallel["memory_bytes"] if there is more',
             code="out-of-memory",
         )
 

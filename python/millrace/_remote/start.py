@@ -48,17 +48,23 @@ def device_names(devices: Devices | None) -> list[str]:
 
 
 def fleet_for(
-    hosts: Hosts | None, devices: list[str], held: list[str], config: str, timeout_s: float | None
+    hosts: Hosts | None,
+    devices: list[str],
+    held: list[str],
+    config: str,
+    timeout_s: float | None,
+    may_stream: bool = False,
 ) -> Fleet | None:
     """Returns None if there is nothing to place. The workers of ``millrace run`` take the place of ``hosts``.
 
     The script uses ``devices``, else those of the host file, else the GPUs that have ``held`` the model so
-    far. Beside workers it otherwise takes its share of its host's GPUs, as they do.
+    far. Beside workers it otherwise takes its share of its host's GPUs, as they do. If it ``may_stream``, one
+    CPU is a fleet too.
     """
     wants_gpus = devices not in ([], ["cpu"])
 
     def if_useful(fleet: Fleet) -> Fleet | None:
-        return fleet if len(fleet.sites) > 1 or wants_gpus else None
+        return fleet if len(fleet.sites) > 1 or wants_gpus or may_stream else None
 
     if (launched := _hosts.launched()) is not None:
         if not _launched:
@@ -68,8 +74,9 @@ def fleet_for(
             raise invalid(f"under `millrace run` all models share the devices of the first, which are {own}")
         return if_useful(_launched[0])
     if hosts is None:
-        if not wants_gpus and (devices or len(held) < 2):
+        if not (wants_gpus or may_stream) and (devices or len(held) < 2):
             return None
+        devices = ["cpu"] if may_stream else devices
         key: Hashable = tuple(devices or held)
         if (fleet := _fleets.get(key)) is None or not fleet.close.alive:
             fleet = _fleets[key] = Fleet(None, devices or held, config, timeout_s)

@@ -8,6 +8,7 @@ from torch import Tensor
 from torch.nn import Module
 
 from .. import _torch
+from .._convert.weights.unread import UnreadTensor
 from .._quantized import codes_of
 from .moves import can_move
 from .sites import size_of
@@ -39,7 +40,7 @@ def own_weights(module: Module) -> list[Tensor]:
     """
     # Module's own iterators take many times as long, and every call of the model comes here for each module.
     found = [codes_of(each) for each in _torch.parameters(module).values() if each is not None]
-    found = list(filter(can_move, found))
+    found = [each for each in found if isinstance(each, UnreadTensor) or can_move(each)]
     for each in _torch.buffers(module).values():
         if each is not None and can_move(each) and size_of(each) >= _LEAST_BUFFER_BYTES:
             found.append(each)
@@ -80,8 +81,13 @@ def _own_elements(module: Module) -> int:
     return sum(values.get(id(each), each.numel()) for each in own_weights(module))
 
 
-def estimated_costs(model: Module, num_sites: int, flops_per_s: float) -> LayerCosts | None:
-    """Assumes that a layer's work follows the size of its matrices. Returns None without weights."""
+def estimated_costs(
+    model: Module, num_sites: int, flops_per_s: float, trains: bool = True
+) -> LayerCosts | None:
+    """Assumes that a layer's work follows the size of its matrices. Returns None without weights.
+
+    Unless it ``trains``, all weights count as frozen.
+    """
     total = sum(map(size_of, weights_of(model)))
     units = list(_units(model, "", total / (2 * num_sites)))
     if not units:
@@ -94,11 +100,11 @@ def estimated_costs(model: Module, num_sites: int, flops_per_s: float) -> LayerC
         multiplying = (module for module in modules if not isinstance(module, torch.nn.Embedding))
         elements = sum(map(_own_elements, multiplying))
         seconds = 2 * _TOKENS * (elements + 1) / flops_per_s
+        trained = sum(size_of(each) for each in new if trains and each.requires_grad)
         layers.append(
             {"name": name, "output_bytes": 0, "stash_bytes": 0}
             | dict.fromkeys(("forward_s", "input_gradient_s", "weight_gradient_s"), seconds)
-            | {"parameter_bytes": sum(size_of(each) for each in new if each.requires_grad)}
-            | {"frozen_bytes": sum(size_of(each) for each in new if not each.requires_grad)}
+            | {"parameter_bytes": trained, "frozen_bytes": sum(map(size_of, new)) - trained}
         )
     blocks = [index for index, (*_, is_block) in enumerate(units) if is_block] or [1, len(units) - 2]
     profile = {

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from ... import _native, _torch
-from ..check import check, eager, reference
+from ..check import check, eager, equal_blocks, reference
 from ..check.check import Mismatch
 from ..check.layer_runner import LayerRunner
 from ..check.outcome import Outcome
@@ -39,13 +39,14 @@ class _Reference:
         divides: bool,
         in_float32: bool = False,
         at: dict[str, int] | None = None,
+        sketched: bool = False,
     ) -> None:
         """With ``in_float32``, the example and the trained tensors have been widened from 16 bits.
 
         ``at`` are the sizes of a repeated check.
         """
         self._factor = check.REPEAT_FACTOR if at else 1
-        self._in_float32 = in_float32
+        self._in_float32, self._sketched = in_float32, sketched
         self._trace, self._outputs = trace, outputs
         self._seeded = [value for value in outputs if value in seeded]
         with stand_ins.loading(tensors[name] for name in trace.sources):
@@ -89,7 +90,12 @@ class _Reference:
         given |= {value: given[value].detach().requires_grad_() for value in self.leaves}
         precision = half.InFloat32() if self._in_float32 else _float32_sums(self._trace)
         weights = [*self.tensors.values(), *(each for value, each in given.items() if value.encoding)]
-        with torch.enable_grad(), stand_ins.loading(weights), precision, eager.jittered(jitter):
+        with (
+            torch.enable_grad(),
+            stand_ins.loading(weights, self._sketched),
+            precision,
+            eager.jittered(jitter),
+        ):
             found = reference.evaluate(self._trace, self._outputs, given, self.symbols, self.parts)
             found = list(map(half.widened, found)) if self._in_float32 else found
             return self.with_gradients(dict(zip(self._outputs, found, strict=True)), given)
@@ -118,18 +124,25 @@ def _float32_sums(trace: Trace) -> contextlib.AbstractContextManager[object]:
 def check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None = None) -> None:
     """Compares a trace with the module, whose state and hooks notice nothing. Raises ``Mismatch``.
 
-    The trace runs on the CPU. The module runs where ``trace.tensors`` and ``task.example`` are.
+    The trace runs on the CPU. The module runs where ``trace.tensors`` and ``task.example`` are. Both
+    call the same operators, so for a large model on the CPU it is enough if they agree with sketched products.
     """
-    _native.call_with_pool(lambda: _check_trace(task, trace, at))
+    if equal_blocks.is_large(trace) and not any(map(host.is_on_device, trace.tensors.values())):
+        with contextlib.suppress(Mismatch):
+            _native.call_with_pool(lambda: _check_trace(task, trace, at, sketched=True))
+            return
+    _native.call_with_pool(lambda: _check_trace(task, trace, at, sketched=False))
 
 
-def _check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None) -> None:
+def _check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None, sketched: bool) -> None:
     model, structure = task.model, trace.structure
     seeded = [value for value, flag in zip(trace.outputs, structure.differentiable, strict=True) if flag]
     updates = trace.updates
     outputs = [v for v in dict.fromkeys([*trace.outputs, *updates.values()]) if v not in structure.violations]
     example, tensors = host.to_host(task.example), _on_host(trace, trace.tensors)
-    expected = _Reference(trace, example, tensors, task.trained, outputs, seeded, divides=False, at=at)
+    expected = _Reference(
+        trace, example, tensors, task.trained, outputs, seeded, divides=False, at=at, sketched=sketched
+    )
     inputs = [
         tensor.to(own.device, copy=True).requires_grad_(value in trace.differentiated)
         for tensor, own, value in zip(expected.inputs, task.example, trace.inputs, strict=True)
@@ -145,7 +158,7 @@ def _check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None) -> Non
 
     with (
         host.users_default_device(),
-        stand_ins.lending(model.parameters()),
+        stand_ins.lending(model.parameters(), sketched),
         state.isolated(model, task.training),
         without_hooks(trace.tensors.values()),
         _float32_sums(trace),
@@ -212,8 +225,13 @@ def check_graphs(
 ) -> None:
     """Compares the graphs, run on two unequal microbatches, with the trace. Raises ``Mismatch``.
 
-    Both run on the CPU, wherever the tensors are.
+    Both run on the CPU, wherever the tensors are. Of a large model's equal blocks, one is enough.
     """
+    bypassed, skipped = dict[Value, Value](), set[int]()
+    if equal_blocks.is_large(graphs.trace):
+        bypassed, skipped = equal_blocks.without_equal_blocks(
+            graphs.trace, graphs.manifest, graphs.outputs, trained
+        )
     divides, own = can_divide(graphs.manifest), _on_host(graphs.trace, tensors)
     example = list(_varied(host.to_host(example)))
     own = dict(zip(own, _varied(own.values()), strict=True))
@@ -224,22 +242,26 @@ def check_graphs(
         example = list(map(half.widened, example))
     layers = parameter_layers(graphs.manifest)
 
-    def compare() -> None:
-        expected = _Reference(
-            graphs.trace, example, own, trained, graphs.outputs, seeded, divides, in_float32, at
-        )
+    def compare(trace: Trace, skipped: Collection[int]) -> None:
+        expected = _Reference(trace, example, own, trained, graphs.outputs, seeded, divides, in_float32, at)
         with check.running_graphs(also=RuntimeError):
-            actual = _run_graphs(graphs, expected, bool(seeded))
+            actual = _run_graphs(graphs, expected, bool(seeded), skipped)
         expected.compare(actual, lambda name: f"layer {layers.get(name, name)}")
 
-    _native.call_with_pool(compare)
+    if skipped:
+        with contextlib.suppress(Mismatch):  # a layer may hold more than its block
+            _native.call_with_pool(lambda: compare(equal_blocks.shortened(graphs.trace, bypassed), skipped))
+            return
+    _native.call_with_pool(lambda: compare(graphs.trace, ()))
 
 
-def _run_graphs(graphs: CallGraphs, expected: _Reference, differentiates: bool) -> Outcome:
+def _run_graphs(
+    graphs: CallGraphs, expected: _Reference, differentiates: bool, skipped: Collection[int]
+) -> Outcome:
     """Runs the graphs on the inputs, microbatches and output gradients of the reference."""
     parts, symbols = list(filter(None, expected.parts)), expected.symbols
     native = _native.Model.for_calls(graphs.native, expected.tensors)
-    runner = LayerRunner(native, graphs.manifest, expected.tensors)
+    runner = LayerRunner(native, graphs.manifest, expected.tensors, skipped=skipped)
     native.check(expected.inputs)
     found = runner.forward(runner.microbatches(expected.inputs, parts), {})
     outputs = graphs.join(dict(enumerate(found)), parts, symbols)

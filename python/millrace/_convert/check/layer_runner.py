@@ -2,14 +2,14 @@
 
 import contextlib
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor
 
 from ... import _native
-from ..ir.model_format import GraphEntry, Manifest, encoded_tensors, graphs_of, tensors_read
+from ..ir.model_format import GraphEntry, Manifest, graphs_of, tensors_read
 from ..module import stand_ins
 from ..weights.weights import Weights
 from .outcome import Outcome
@@ -30,6 +30,7 @@ class LayerRunner:
     """``native`` was made of ``manifest`` and ``tensors``, which may be stand-ins or mapped from files.
 
     The backward pass repeats each layer's forward pass, because what that saves may be copies of weights.
+    The ``skipped`` layers pass their inputs on.
     """
 
     def __init__(
@@ -39,23 +40,24 @@ class LayerRunner:
         tensors: Mapping[str, Tensor],
         in_files: bool = False,
         device: torch.device | str = "cpu",
+        skipped: Collection[int] = (),
     ) -> None:
         self.native, self._manifest, self._in_files, self._device = native, manifest, in_files, str(device)
         self._stand_ins = {name: each for name, each in tensors.items() if stand_ins.is_stand_in(each)}
-        self._codes = {name: tensors[name] for name in encoded_tensors(manifest)}
+        self._tensors, self._skipped = tensors, skipped
         self._passes: list[list[_Pass]] = []  # by layer and microbatch
 
     @contextlib.contextmanager
     def _loaded(self, graphs: Iterable[GraphEntry], parameters: Iterable[str] = ()) -> Iterator[None]:
-        names = set(parameters).union(*map(tensors_read, graphs)) if self._stand_ins or self._codes else set()
+        names = set(parameters).union(*map(tensors_read, graphs))
         own = {name: self._stand_ins[name] for name in names & self._stand_ins.keys()}
         self.native.rebind({name: stand_ins.load(each) for name, each in own.items()})
         try:
             yield
         finally:
             self.native.rebind(own)
-            for name in names & self._codes.keys():
-                _native.release_pages(self._codes[name])
+            for name in names & self._tensors.keys():
+                stand_ins.release_pages(self._tensors[name])
             if self._in_files:
                 stand_ins.release_files()
 
@@ -77,6 +79,8 @@ class LayerRunner:
         self._passes = []
         for index, entry in enumerate(self._manifest["layers"]):
             self._passes.append([])
+            if index in self._skipped:
+                continue
             with self.layer(index):
                 for k, microbatch in enumerate(microbatches):
                     before = {name: buffers[name].clone() for name in entry["buffers"]}
@@ -94,6 +98,8 @@ class LayerRunner:
         flowing, of_inputs = list(seeds), [dict[str, Tensor]() for _ in seeds]
         while self._passes:
             passes, index = self._passes.pop(), len(self._passes)
+            if index in self._skipped:
+                continue
             sums: dict[str, Tensor] = {}
             with self.layer(index):
                 for k, each in enumerate(passes):

@@ -25,6 +25,7 @@ from torch.overrides import TorchFunctionMode
 from ... import _native, _torch
 from ..._quantized import QuantizedTensor
 from ..rejection import clear_frames
+from . import sketches
 
 _LEAST_ELEMENTS = 1 << 14  # a smaller tensor is simply copied
 _BLOCK_ELEMENTS = 1 << 20
@@ -169,35 +170,46 @@ def load(tensor: Tensor) -> Tensor:
     return tensor if source is None else source.load(tensor)
 
 
+def release_pages(tensor: Tensor) -> None:
+    """Takes what a weight or a stand-in has read from a file out of resident memory."""
+    with _unobserved():
+        if isinstance(tensor, QuantizedTensor):
+            tensor.release_pages()
+        elif (source := _source_of(tensor)) is not None:
+            _native.release_pages(source.flat)
+        elif _storage(tensor) is not None:
+            _native.release_pages(tensor)
+
+
 def retire(installed: Tensor, original: Tensor) -> None:
     """Makes a stand-in that has been in a module an alias of the tensor whose place it took."""
     with _unobserved(), torch.inference_mode(False):
         _torch.swap_tensor_impl(installed, original.detach().requires_grad_(installed.requires_grad))
 
 
-def loading(weights: Iterable[Tensor]) -> contextlib.AbstractContextManager[object]:
+def loading(weights: Iterable[Tensor], sketched: bool = False) -> contextlib.AbstractContextManager[object]:
     """Lets operators read stand-ins, and makes stand-ins of the casts of ``weights``, as under autocast.
 
     ``weights`` must include a stand-in if any is read. Enter this before a dispatch mode that changes the
-    dtypes of operators. The user's code needs ``lending`` instead. The mapped codes of a quantized weight
-    stay resident for one operator only.
+    dtypes of operators. The user's code needs ``lending`` instead. The pages of a mapped weight stay
+    resident for one operator only. If ``sketched``, products with large weights are replaced by ``sketches``.
     """
     large = [
         each
         for each in weights
         if each.is_cpu and (_is_large(each) or is_stand_in(each) or isinstance(each, QuantizedTensor))
     ]
-    return _Loader(large) if large else contextlib.nullcontext()
+    return _Loader(large, sketched) if large else contextlib.nullcontext()
 
 
 @contextlib.contextmanager
-def lending(weights: Iterable[Tensor]) -> Iterator[None]:
+def lending(weights: Iterable[Tensor], sketched: bool = False) -> Iterator[None]:
     """Like ``loading``, for code that may keep any tensor, or read its memory directly.
 
     At the end, the stand-ins of which a new alias is left get their values. That takes memory, so the caller
     drops its own outputs and their autograd graph first.
     """
-    loader = loading(weights)
+    loader = loading(weights, sketched)
     if not isinstance(loader, _Loader):
         yield
         return
@@ -237,8 +249,9 @@ class _RawReads(TorchFunctionMode):
 
 
 class _Loader(_torch.DispatchMode):
-    def __init__(self, weights: list[Tensor]) -> None:
+    def __init__(self, weights: list[Tensor], sketched: bool) -> None:
         super().__init__()
+        self._sketched = sketched
         self.storages = {each for each in map(_storage, weights) if each is not None}
         self.casts = weakref.WeakSet[torch.UntypedStorage]()
 
@@ -246,12 +259,16 @@ class _Loader(_torch.DispatchMode):
         try:
             return self._call(func, args, kwargs or {})
         finally:
-            for each in args:
-                if isinstance(each, QuantizedTensor) and not getattr(func, "is_view", False):
-                    with _unobserved():
-                        each.release_pages()
+            for each in () if getattr(func, "is_view", False) else filter(self._is_weight, args):
+                release_pages(each)
+
+    def _is_weight(self, part: object) -> bool:
+        return isinstance(part, QuantizedTensor) or is_stand_in(part) or _storage(part) in self.storages
 
     def _call(self, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+        if self._sketched and self._is_weight(sketches.weight_among(func, args, kwargs)):
+            with _unobserved():
+                return sketches.sketch(func, args, kwargs, load)
         if (source := self._cast_of_weight(func, args, kwargs)) is not None:
             result = _create(source, args[0])
             with _unobserved():

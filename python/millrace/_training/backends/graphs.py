@@ -19,7 +19,6 @@ from ..._convert.module.batch import copy_batch, without_targets
 from ..._convert.rejection import unsupported
 from ..._convert.weights.weights import Weights
 from ..._errors import Error, warn
-from ..._mapped import page_out
 from ..._plan import Plan
 from ..data.columns import Columns
 from ..engine import Engine
@@ -211,7 +210,7 @@ class Graphs:
             yield
         finally:
             for name in () if self.training.weights.in_files else self.trained:
-                page_out(self.training.tensors[name])
+                _native.release_pages(self.training.tensors[name])
 
     def _check_operators(self, conversion: Conversion) -> None:
         if self._engine.processes > 1 and not self._engine.launched:

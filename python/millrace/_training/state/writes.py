@@ -6,7 +6,6 @@ import torch
 from torch import Tensor
 
 from ... import _native, _torch
-from ..._mapped import page_out
 
 _BLOCK = 8 << 20
 
@@ -49,7 +48,7 @@ def _checksum(tensor: Tensor, idle: bool) -> int:
             block = torch.empty(len(block), dtype=torch.uint8, device="cpu").copy_(block)
         hashes.append(_native.hash_contents(block))
         if idle:
-            page_out(block)
+            _native.release_pages(block)
     if idle:
-        page_out(tensor)  # a page fault also maps its neighbours
+        _native.release_pages(tensor)  # a page fault also maps its neighbours
     return hash(tuple(hashes))

@@ -1,0 +1,151 @@
+"""Frozen weights that exceed a site's memory, and that calls load one layer at a time.
+
+On a CPU they stay in their files, whose pages are read and dropped. For a GPU of the script's process they
+stay in host memory, and are copied. millrace/planner/weight_streaming.h chooses the layers.
+"""
+
+import itertools
+import mmap
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+from torch.nn import Module
+
+from .. import _native
+from .._convert.weights.unread import UnreadTensor
+from .._errors import Error
+from .._mapped import in_files
+from .._wording import byte_count
+from .fleet import Fleet, Site
+from .handle import Handle
+from .planning import USABLE_MEMORY, SitePlanner
+from .sites import size_of
+from .structure import estimated_costs, own_weights, weights_of
+
+LAYOUT_KEYS = ("workers", "stages", "replicas", "chunks", "schedule", "plan")
+_BITS = {"int8": 8.5, "nf4": 4.5}
+_FILLED_SHARE = 0.95  # of a site's memory, up to which layers stay resident
+
+
+def resident_bytes() -> tuple[int, int]:
+    """Returns this process's resident memory, and the part of it that files back."""
+    _, total, of_files, *_ = map(int, Path("/proc/self/statm").read_text().split())
+    return total * mmap.PAGESIZE, of_files * mmap.PAGESIZE
+
+
+def _are_in_files(weights: Sequence[Tensor]) -> bool:
+    """Whether files back nearly all of their bytes. That is so for those of a worker, which has a cache."""
+    plain = [each for each in weights if not isinstance(each, Handle | UnreadTensor)]
+    anonymous = (each for each, is_backed in zip(plain, in_files(plain), strict=True) if not is_backed)
+    return 10 * sum(map(size_of, anonymous)) <= sum(map(size_of, weights))
+
+
+def needs_placement(
+    model: Module, parallel: Mapping[str, Any], workers: int, quantize: str | None, is_alone: bool
+) -> bool:
+    """Whether this host's CPU may have to stream the model's weights, which only a placement can.
+
+    It reads no weight. If the host ``is_alone``, it raises where even streaming would not do.
+    """
+
+    def size(weight: Tensor) -> float:
+        is_quantized = weight.is_floating_point() and weight.dim() > 1 and not weight.requires_grad
+        return weight.numel() * _BITS[quantize] / 8 if quantize and is_quantized else size_of(weight)
+
+    weights, given = weights_of(model), parallel.get("memory_bytes")
+    memory = given or USABLE_MEMORY * _native.free_memory_bytes()
+    total, of_workers = sum(map(size, weights)), memory * (workers if given else 1)
+    if any(key in parallel for key in LAYOUT_KEYS):
+        is_large = total > of_workers
+    else:  # the other half is for activations
+        frozen = sum(size(each) for each in weights if not each.requires_grad)
+        is_large = 2 * frozen > memory or 2 * total > of_workers
+    if not is_large or not (quantize or _are_in_files(weights)):
+        return False
+    costs = estimated_costs(model, 1, 1.0)
+    pairs = itertools.pairwise([[], *costs.weights] if costs else [])
+    least = max(sum(map(size, {id(each): each for each in (*one, *other)}.values())) for one, other in pairs)
+    if is_alone and least > memory:
+        raise Error(
+            f"the model needs {byte_count(least)} for the weights of two layers at a time, and more for "
+            f"activations, but {byte_count(memory)} are free; add a host, pass quantize=, or set "
+            'parallel["memory_bytes"] if there is more',
+            code="out-of-memory",
+        )
+    return True
+
+
+class StreamedWeights:
+    """The weights that are streamed, in all of a model's calls."""
+
+    def __init__(self, fleet: Fleet, planner: SitePlanner) -> None:
+        self._fleet, self._planner = fleet, planner
+        self._weights: dict[int, Tensor] = {}
+        self._last_read: list[Tensor] | None = None  # by code that runs in Python
+
+    def __contains__(self, weight: Tensor) -> bool:
+        return id(weight) in self._weights
+
+    def __bool__(self) -> bool:
+        return bool(self._weights)
+
+    @property
+    def bytes(self) -> int:
+        return sum(map(size_of, self._weights.values()))
+
+    def keep(self, weights: Iterable[Tensor]) -> None:
+        """Forgets all others, which have left the model."""
+        self._weights = {id(each): each for each in weights if each in self}
+
+    def resident_limits(self, weights: Sequence[Tensor]) -> dict[Site, float]:
+        """Returns the sites that could stream these weights, with the memory up to which layers may stay.
+
+        A plan counts only tensors. But keeping layers is optional, so the process's own memory comes first.
+        """
+        _native.return_freed_memory()
+        total, of_files = resident_bytes()
+        own = total if self._planner.is_memory_given else of_files  # free memory leaves out the rest
+        limits = {}
+        for site, memory in self._planner.memory_bytes.items():
+            if site.device.type == "cpu" and (site.link or _are_in_files(weights)):
+                limits[site] = _FILLED_SHARE * memory - own
+            elif site.device in self._fleet.gpus and not site.link:
+                limits[site] = _FILLED_SHARE * memory
+        return limits
+
+    def choose(self, layers: Sequence[Sequence[Tensor]], streamed: Sequence[bool], frozen: set[int]) -> None:
+        """Streams the ``frozen`` weights of these layers, unless a layer that is not streamed reads them."""
+        before = set(self._weights)
+        for own, is_streamed in sorted(zip(layers, streamed, strict=True), key=lambda pair: not pair[1]):
+            for each in own:
+                if is_streamed and id(each) in frozen:
+                    self._weights[id(each)] = each
+                else:
+                    self._weights.pop(id(each), None)
+        self._fleet.epoch += before != set(self._weights)
+
+    def of_layers(self, layers: Sequence[Sequence[Tensor]]) -> list[bool]:
+        return [any(each in self for each in own) for own in layers]
+
+    def enter(self, module: Module) -> None:
+        """Drops the pages of the last module that ran in Python, as in ``generate``."""
+        if self._weights and (own := [each for each in own_weights(module) if each in self]):
+            _release(self._last_read or ())
+            self._last_read = own
+
+    def before_python(self) -> None:
+        self._last_read = self._last_read or []
+
+    def after_python(self) -> None:
+        """Drops all pages that code in Python may have read since the last time."""
+        if self._last_read is not None:
+            _release(self._weights.values())
+            self._last_read = None
+
+
+def _release(weights: Iterable[Tensor]) -> None:
+    for each in weights:
+        if not isinstance(each, Handle):
+            _native.release_pages(each)
