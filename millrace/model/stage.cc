@@ -105,8 +105,12 @@ void accumulate(at::Tensor& sum, bool& owned, at::Tensor part) {
   }
 }
 
-// Images are channels-last only inside a stage.
+// Images are channels-last only inside a stage. Messages and DLPack have no flags for conjugate and
+// negative views.
 at::Tensor at_border(const at::Tensor& tensor) {
+  if (tensor.defined() && (tensor.is_conj() || tensor.is_neg())) {
+    return tensor.resolve_conj().resolve_neg();
+  }
   return internal::is_channels_last(tensor) || internal::is_device_image(tensor)
              ? internal::to_channels_first(tensor)
              : tensor;

@@ -49,13 +49,17 @@ void keep_layers(PlacementRequest& request, const std::vector<int>& devices, int
   }
 }
 
+bool lacks_memory(const PlacementRequest& request, const LayerPlacement& placed, int device) {
+  return static_cast<double>(placed.plan.memory[device].total()) >
+         request.cluster.memory_of(device);
+}
+
 // Streams all layers of the devices that lack memory. Returns whether any of them is new.
 bool stream_where_lacking(PlacementRequest& request, const LayerPlacement& placed) {
   const std::vector<bool> before = request.streamed;
   for (std::size_t layer = 0; layer < placed.devices.size(); ++layer) {
     const int device = placed.devices[layer];
-    const auto needed = static_cast<double>(placed.plan.memory[device].total());
-    if (request.can_stream[device] && needed > request.cluster.memory_of(device) &&
+    if (request.can_stream[device] && lacks_memory(request, placed, device) &&
         request.profile.layers[layer].frozen_bytes > 0) {
       request.streamed[layer] = true;
     }
@@ -87,11 +91,11 @@ int64_t held_frozen_bytes(const Profile& profile, const std::vector<int>& device
   return most;
 }
 
-LayerPlacement stream_layers(PlacementRequest request, LayerPlacement placed,
+LayerPlacement stream_layers(PlacementRequest request, const std::vector<int>& devices,
                              const std::vector<double>& resident_limits) {
   MILLRACE_CHECK(std::ssize(resident_limits) == request.cluster.num_devices() &&
                  request.can_stream.size() == resident_limits.size());
-  const std::vector<int> devices = placed.devices;
+  LayerPlacement placed = schedule_placed_layers(request, devices);
   request.streamed.resize(devices.size());
   // The breadth-first order keeps more activations, so that further devices may come to lack
   // memory.
@@ -109,6 +113,26 @@ LayerPlacement stream_layers(PlacementRequest request, LayerPlacement placed,
   request.microbatches = placed.plan.microbatches;
   request.recompute = placed.plan.recompute;
   return schedule_placed_layers(request, devices);
+}
+
+// A device that cannot stream was filled without the breadth-first order in mind. It gives layers
+// to one that can.
+LayerPlacement place_streamed_layers(const PlacementRequest& request,
+                                     const std::vector<double>& resident_limits) {
+  LayerPlacement placed = place_layers(request);
+  const auto taker = std::ranges::find(request.can_stream, true);
+  if (placed.missing_bytes == 0 || taker == request.can_stream.end()) {
+    return placed;
+  }
+  std::vector<int> devices = placed.devices;
+  placed = stream_layers(request, devices, resident_limits);
+  for (std::size_t layer = devices.size(); !placed.streamed.empty() && layer-- > 0;) {
+    if (!request.can_stream[devices[layer]] && lacks_memory(request, placed, devices[layer])) {
+      devices[layer] = static_cast<int>(taker - request.can_stream.begin());
+      placed = stream_layers(request, devices, resident_limits);
+    }
+  }
+  return placed;
 }
 
 }  // namespace millrace

@@ -15,10 +15,14 @@ namespace millrace {
 int64_t held_frozen_bytes(const Profile& profile, const std::vector<int>& devices,
                           const std::vector<bool>& streamed, int device);
 
-// Streams on the devices that lack memory under `placed` and that can stream, and chooses the
-// microbatches and the recomputation again. As many layers then stay resident as keep a device
-// within its `resident_limits`, in bytes. The result may still lack memory.
-LayerPlacement stream_layers(PlacementRequest request, LayerPlacement placed,
+// Streams on the devices that lack memory and that can stream, and chooses the microbatches and the
+// recomputation. As many layers then stay resident as keep a device within its `resident_limits`,
+// in bytes. The result may still lack memory.
+LayerPlacement stream_layers(PlacementRequest request, const std::vector<int>& devices,
                              const std::vector<double>& resident_limits);
+
+// Chooses the devices too.
+LayerPlacement place_streamed_layers(const PlacementRequest& request,
+                                     const std::vector<double>& resident_limits);
 
 }  // namespace millrace

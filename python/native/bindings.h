@@ -67,7 +67,7 @@ struct pybind11::detail::type_caster<at::Tensor> {
     if (!tensor.defined()) {
       return none().release();
     }
-    const capsule shared(at::toDLPack(tensor), "dltensor");
+    const capsule shared(at::toDLPack(tensor.resolve_conj().resolve_neg()), "dltensor");
     return module_::import("torch").attr("from_dlpack")(shared).release();
   }
 };

@@ -95,11 +95,14 @@ auto plan_placement(const std::string& json) {
   };
   request.streamed = flags("streamed");
   request.can_stream = flags("can_stream");
-  LayerPlacement found = given.empty()
-                             ? place_layers(request)
-                             : schedule_placed_layers(request, {given.begin(), given.end()});
-  if (!request.can_stream.empty()) {
-    found = stream_layers(request, found, reader.numbers("resident_limits"));
+  const std::vector<int> devices(given.begin(), given.end());
+  LayerPlacement found;
+  if (request.can_stream.empty()) {
+    found = given.empty() ? place_layers(request) : schedule_placed_layers(request, devices);
+  } else {
+    const std::vector<double> limits = reader.numbers("resident_limits");
+    found = given.empty() ? place_streamed_layers(request, limits)
+                          : stream_layers(request, devices, limits);
   }
   found.streamed.resize(found.devices.size());
   std::vector<int64_t> memory;

@@ -4,9 +4,12 @@
 
 #include <algorithm>
 #include <limits>
+#include <utility>
 #include <vector>
 
+#include "millrace/planner/weight_streaming.h"
 #include "millrace/schedule/placed_schedules.h"
+#include "millrace/schedule/registry.h"
 #include "tests/planner/planner_testing.h"
 
 namespace millrace {
@@ -89,6 +92,79 @@ TEST(LayerPlacement, AShortChainStillUsesAnotherDevice) {
   const Profile profile = testing::chain({{}, {}});
   EXPECT_THAT(place_layers({profile, testing::flat(3, 1e9), 4, kPlacedOneFOneB}).devices,
               ::testing::ElementsAre(1, 0));
+}
+
+Profile frozen_transformer() {
+  Profile profile = placed_transformer();
+  for (LayerProfile& layer : profile.layers) {
+    layer.frozen_bytes = std::exchange(layer.parameter_bytes, 0);
+    layer.stash_bytes = kPlacedBlockBytes / 100;
+  }
+  return profile;
+}
+
+// `memory` and `limit` are in blocks.
+LayerPlacement streamed_plan(const std::vector<double>& memory, double limit, int64_t batch = 4,
+                             std::vector<bool> can_stream = {}) {
+  const Profile profile = frozen_transformer();
+  Cluster cluster = testing::flat(static_cast<int>(memory.size()), 1e9);
+  std::vector<double> bytes = memory;
+  for (double& each : bytes) {
+    each *= kPlacedBlockBytes;
+  }
+  cluster.set_memory(bytes);
+  PlacementRequest request{profile, cluster, batch, kPlacedOneFOneB, 4};
+  can_stream.resize(memory.size(), true);
+  request.can_stream = can_stream;
+  return place_streamed_layers(request, std::vector(memory.size(), limit * kPlacedBlockBytes));
+}
+
+TEST(WeightStreaming, NothingIsStreamedIfRecomputationIsEnough) {
+  EXPECT_THAT(streamed_plan({30}, 30).streamed, ::testing::IsEmpty());
+  const LayerPlacement tight = streamed_plan({23}, 23, 40);
+  EXPECT_THAT(tight.streamed, ::testing::IsEmpty());
+  EXPECT_EQ(tight.plan.recompute, Recompute::kLayer);
+}
+
+TEST(WeightStreaming, HoldsTwoStreamedLayersAndAsManyOthersAsFit) {
+  const LayerPlacement all = streamed_plan({10}, 0);
+  EXPECT_THAT(all.streamed, ::testing::Each(true));
+  EXPECT_EQ(all.plan.memory[0].weight_bytes, 2 * kPlacedBlockBytes);
+  EXPECT_EQ(all.plan.recompute, Recompute::kNothing);
+
+  const LayerPlacement some = streamed_plan({10}, 10);
+  EXPECT_EQ(some.missing_bytes, 0);
+  EXPECT_EQ(some.plan.memory[0].weight_bytes, 9 * kPlacedBlockBytes);
+  EXPECT_EQ(std::ranges::count(some.streamed, false), 7);
+  EXPECT_EQ(std::ranges::search_n(some.streamed, 4, true).size(), 0U) << "the gaps are uneven";
+}
+
+TEST(WeightStreaming, RecomputesOnlyIfItMustAndKnowsWhatIsMissing) {
+  EXPECT_EQ(streamed_plan({2.5}, 0).plan.recompute, Recompute::kLayer);
+  EXPECT_EQ(streamed_plan({2.5}, 0).missing_bytes, 0);
+  EXPECT_GT(streamed_plan({1.5}, 0).missing_bytes, 0.5 * kPlacedBlockBytes);
+}
+
+TEST(WeightStreaming, ADeviceThatCannotStreamGetsOnlyWhatFits) {
+  const LayerPlacement found = streamed_plan({5, 5}, 0, 4, {true, false});
+  EXPECT_EQ(found.missing_bytes, 0);
+  for (std::size_t layer = 0; layer < found.devices.size(); ++layer) {
+    EXPECT_EQ(found.streamed[layer], found.devices[layer] == 0) << layer;
+  }
+}
+
+TEST(WeightStreaming, EveryStageRunsAllMicrobatchesBeforeTheNext) {
+  const Plan plan = streamed_plan({5, 5}, 0).plan;
+  ASSERT_EQ(plan.num_stages(), kPlacedBlocks + 2);
+  std::vector<int> visits(plan.stages.size());
+  const Schedule schedule = make_schedule(plan.schedule, schedule_config(plan));
+  for (const ActionList& actions : schedule.period) {
+    for (std::size_t i = 0; i < actions.size(); ++i) {
+      visits[actions[i].stage] += i == 0 || actions[i - 1].stage != actions[i].stage ? 1 : 0;
+    }
+  }
+  EXPECT_THAT(visits, ::testing::Each(::testing::Le(2)));
+  EXPECT_EQ(visits.back(), 1);
 }
 
 }  // namespace

@@ -263,6 +263,37 @@ def short_memory_moves_weights():
         assert [each.device for each in model.parameters()] != placed
 
 
+def streamed_behind(gpus, kind, blocks):
+    plain = with_adapters(kind(blocks=blocks, width=64))
+    frozen = sum(each.nbytes for each in plain.blocks.parameters() if not each.requires_grad)
+    layout = {"memory_bytes": 0.8 * frozen / len(gpus), "microbatches": 4}
+    with pair(plain, devices=gpus, parallel=layout, **(STRICT if kind is LanguageModel else {})) as model:
+        train_both(model, plain, device=GPUS[0])
+        assert {str(each.device) for each in model.parameters() if each.requires_grad} == set(gpus)
+        behind = sum(each.nbytes for each in model.parameters() if each.is_cpu)
+        assert frozen / 5 < behind
+        mock_device.take_counts()
+        train_both(model, plain, steps=1, device=GPUS[0])
+        counts, batch = mock_device.take_counts(), tokens()
+        with torch.no_grad():
+            assert_close(model(batch)[1], plain(batch)[1])
+            assert_close(model.forward(batch)[1].cpu(), plain(batch)[1])
+        return counts, behind, frozen, str(millrace.explain(model))
+
+
+@scenario(IN_ONE_PROCESS)
+def streaming_from_host_memory():
+    counts, behind, frozen, plan = streamed_behind(GPUS[:1], LanguageModel, 12)
+    print(counts, behind, frozen, plan)
+    assert "streamed from host memory" in plan and behind < frozen
+
+
+@scenario(SLOW)
+def streaming_with_stages_and_python():
+    streamed_behind(GPUS, LanguageModel, 24)
+    streamed_behind(GPUS[:1], Branching, 12)
+
+
 @scenario(IN_ONE_PROCESS)
 def bad_devices():
     model = nn.Linear(1, 1)

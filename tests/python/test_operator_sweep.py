@@ -9,7 +9,16 @@ import pytest
 
 SWEEP = [sys.executable, Path(__file__).with_name("operator_sweep.py")]
 # Each has a case by size, a check of values, or an unusual result.
-SLICE = ["_segment_reduce.offsets", "cumprod", "linalg.inv", "linalg.qr", "nn.Conv2d", "sgn", "squeeze"]
+SLICE = [
+    "_segment_reduce.offsets",
+    "cumprod",
+    "fft.ifft",
+    "linalg.inv",
+    "linalg.qr",
+    "nn.Conv2d",
+    "sgn",
+    "squeeze",
+]
 
 
 def test_some_operators_match_pytorch_on_later_batches():

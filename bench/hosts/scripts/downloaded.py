@@ -27,6 +27,7 @@ def fine_tune(setup: Setup, report: Report) -> None:
     torch.manual_seed(0)
     model = peft.get_peft_model(factory.from_pretrained(setup["folder"]), lora_config())
     sending_s, read_before, send = 0.0, _read_bytes(), Placement.upload
+    start = time.perf_counter()
 
     def timed_upload(*args: Any) -> None:
         nonlocal sending_s
@@ -40,7 +41,6 @@ def fine_tune(setup: Setup, report: Report) -> None:
         report(phase=phase, seconds=seconds, sending_s=sending_s, read_bytes=read, **fields)
         start, read_before = time.perf_counter(), _read_bytes()
 
-    start = time.perf_counter()
     model = millrace.parallelize(model, quantize=setup["quantize"])
     end_phase("line")
     trainer = sft_trainer(

@@ -93,7 +93,7 @@ class Runtime:
 
 def is_fatal(error: Error) -> bool:
     """Whether to raise the error, because running the call in Python would only hide it."""
-    return error.key is not None or error.code in ("peer-lost", "timeout", "out-of-memory")
+    return error.key is not None or error.code in ("peer-lost", "timeout", "out-of-memory", "bad-file")
 
 
 @dataclass

@@ -125,7 +125,7 @@ def check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None = None) 
     """Compares a trace with the module, whose state and hooks notice nothing. Raises ``Mismatch``.
 
     The trace runs on the CPU. The module runs where ``trace.tensors`` and ``task.example`` are. Both
-    call the same operators, so for a large model on the CPU it is enough if they agree with sketched products.
+    call the same operators, so for a large model on the CPU, sketched products are enough.
     """
     if equal_blocks.is_large(trace) and not any(map(host.is_on_device, trace.tensors.values())):
         with contextlib.suppress(Mismatch):
