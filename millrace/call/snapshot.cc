@@ -20,7 +20,7 @@ namespace millrace {
 // Apart from the constructor and destructor, its functions need the lock of the watches.
 class Snapshot::Entry {
  public:
-  explicit Entry(at::Tensor tensor);
+  Entry(at::Tensor tensor, bool is_sampled);
   ~Entry();
   Entry(const Entry&) = delete;
   Entry& operator=(const Entry&) = delete;
@@ -37,6 +37,7 @@ class Snapshot::Entry {
   Sample sample() const;
 
   at::Tensor tensor_;
+  bool is_sampled_;
   Sample sample_{};
   c10::Storage copy_;
 };
@@ -80,7 +81,8 @@ void set_hook(c10::StorageImpl& /*storage*/, bool /*is_wanted*/) {}
 
 }  // namespace
 
-Snapshot::Entry::Entry(at::Tensor tensor) : tensor_(std::move(tensor)) {
+Snapshot::Entry::Entry(at::Tensor tensor, bool is_sampled)
+    : tensor_(std::move(tensor)), is_sampled_(is_sampled) {
   MILLRACE_CHECK(tensor_.is_cpu() && tensor_.is_contiguous() && data() != nullptr);
   sample_ = sample();
   const std::lock_guard lock(storage_watches().mutex);
@@ -118,7 +120,7 @@ Snapshot::Entry::Sample Snapshot::Entry::sample() const {
   const char* source = data();
   const std::size_t bytes = tensor_.nbytes();
   const std::size_t width = std::min(bytes, sizeof(uint64_t));
-  for (std::size_t i = 0; i < words.size(); ++i) {
+  for (std::size_t i = 0; is_sampled_ && i < words.size(); ++i) {
     std::memcpy(&words[i], source + (bytes - width) * i / (words.size() - 1), width);
   }
   return words;
@@ -138,9 +140,9 @@ void Snapshot::Entry::make_copy() {
   });
 }
 
-Snapshot::Snapshot(const StateDict& tensors) {
+Snapshot::Snapshot(const StateDict& tensors, const std::set<std::string>& unread) {
   for (const auto& [name, tensor] : tensors) {
-    entries_[name] = std::make_unique<Entry>(tensor);
+    entries_[name] = std::make_unique<Entry>(tensor, !unread.contains(name));
   }
 }
 

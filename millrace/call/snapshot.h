@@ -6,6 +6,7 @@
 #include <cstddef>
 #include <map>
 #include <memory>
+#include <set>
 #include <string>
 
 #include "millrace/call/program.h"
@@ -16,7 +17,9 @@ class Snapshot {
  public:
   class Entry;
 
-  explicit Snapshot(const StateDict& tensors);  // contiguous, on the CPU
+  // Of the `unread` ones it takes no samples, which would load their pages.
+  explicit Snapshot(const StateDict& tensors,
+                    const std::set<std::string>& unread = {});  // contiguous, on the CPU
   ~Snapshot();
   Snapshot(const Snapshot&) = delete;
   Snapshot& operator=(const Snapshot&) = delete;

@@ -187,7 +187,8 @@ Command read_other_command(const std::string& kind, Reader& reader, std::string_
                       read_checksum(reader)};
   }
   if (kind == "cache") {
-    return AddToCache{reader.integer("storage"), read_checksum(reader)};
+    return AddToCache{reader.integer("storage"), read_checksum(reader),
+                      reader.boolean("required", false)};
   }
   if (kind == "load") {
     return read_load(reader, payload);

@@ -71,6 +71,7 @@ struct OpenCached {
 struct AddToCache {
   int64_t storage = 0;
   std::string checksum{};
+  bool is_required = false;  // it is streamed, and must not stay in memory
 };
 
 // "op": calls a tensor operator. Its arguments are written as in a model folder, where the value

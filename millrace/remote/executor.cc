@@ -142,6 +142,12 @@ void Executor::run(const OpenCached& command) {
 void Executor::run(const AddToCache& command) {
   const at::Tensor bytes = store_.bytes(command.storage);
   const at::Tensor mapped = cache_.add(command.checksum, bytes.cpu());
+  if (!mapped.defined() && command.is_required) {
+    store_.forget(command.storage);
+    throw Error(ErrorCode::kNoSpace,
+                "its weights do not fit in memory, and its cache cannot take them either; set "
+                "MILLRACE_CACHE there to a folder with more room");
+  }
   if (mapped.defined() && bytes.is_cpu()) {
     store_.put_bytes(command.storage, mapped);
   }

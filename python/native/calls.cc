@@ -6,6 +6,7 @@
 #include <algorithm>
 #include <memory>
 #include <optional>
+#include <set>
 #include <string>
 #include <tuple>
 #include <utility>
@@ -176,8 +177,9 @@ void bind_calls(py::module_& module) {
           [](ResultFields fields) { return std::make_from_tuple<CallResult>(std::move(fields)); }));
   module.def("join_results", &join_processes, without_gil);
   py::class_<Snapshot>(module, "Snapshot")
-      .def(py::init(
-          [](const py::dict& tensors) { return std::make_unique<Snapshot>(originals(tensors)); }))
+      .def(py::init([](const py::dict& tensors, const std::set<std::string>& unread) {
+        return std::make_unique<Snapshot>(originals(tensors), unread);
+      }))
       .def("copies", &Snapshot::copies)
       .def_static("unwatchable_bytes", [](const py::dict& tensors) {
         return Snapshot::unwatchable_bytes(originals(tensors));

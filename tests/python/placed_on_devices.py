@@ -267,31 +267,40 @@ def streamed_behind(gpus, kind, blocks):
     plain = with_adapters(kind(blocks=blocks, width=64))
     frozen = sum(each.nbytes for each in plain.blocks.parameters() if not each.requires_grad)
     layout = {"memory_bytes": 0.8 * frozen / len(gpus), "microbatches": 4}
-    with pair(plain, devices=gpus, parallel=layout, **(STRICT if kind is LanguageModel else {})) as model:
+    with pair(plain, devices=gpus, parallel=layout) as model:
+        model.to(GPUS[0])
         train_both(model, plain, device=GPUS[0])
         assert {str(each.device) for each in model.parameters() if each.requires_grad} == set(gpus)
         behind = sum(each.nbytes for each in model.parameters() if each.is_cpu)
         assert frozen / 5 < behind
         mock_device.take_counts()
         train_both(model, plain, steps=1, device=GPUS[0])
+        plan = millrace.explain(model)
         counts, batch = mock_device.take_counts(), tokens()
         with torch.no_grad():
             assert_close(model(batch)[1], plain(batch)[1])
-            assert_close(model.forward(batch)[1].cpu(), plain(batch)[1])
-        return counts, behind, frozen, str(millrace.explain(model))
+            with nn.modules.module.register_module_forward_hook(lambda *_: None):  # runs it in Python
+                assert_close(model(batch.to(GPUS[0]))[1].cpu(), plain(batch)[1])
+        return counts["bytes_to_device"] / behind, plan
 
 
 @scenario(IN_ONE_PROCESS)
 def streaming_from_host_memory():
-    counts, behind, frozen, plan = streamed_behind(GPUS[:1], LanguageModel, 12)
-    print(counts, behind, frozen, plan)
-    assert "streamed from host memory" in plan and behind < frozen
+    copies, plan = streamed_behind(GPUS[:1], LanguageModel, 12)
+    assert 1 < copies <= 2  # for four microbatches
+    assert "streamed from host memory" in str(plan) and plan.native_share == 1
 
 
 @scenario(SLOW)
 def streaming_with_stages_and_python():
     streamed_behind(GPUS, LanguageModel, 24)
     streamed_behind(GPUS[:1], Branching, 12)
+    plain = LanguageModel(blocks=12, width=64)  # the adapters follow the line and the move
+    with pair(plain, devices=GPUS[:1], parallel={"memory_bytes": 1.3e6}) as model:
+        for each in (model.to(GPUS[0]), plain):
+            torch.manual_seed(0)
+            with_adapters(each)
+        train_both(model, plain)
 
 
 @scenario(IN_ONE_PROCESS)

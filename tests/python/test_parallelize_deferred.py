@@ -120,7 +120,7 @@ def test_only_written_weights_are_copied_and_none_moves():
     model[0].requires_grad_(False)
     tensors, before = dict(model.state_dict()), copy.deepcopy(model.state_dict())
     addresses = [tensor.data_ptr() for tensor in tensors.values()]
-    snapshot = _native.Snapshot(tensors)
+    snapshot = _native.Snapshot(tensors, set())
     descend(model, millrace.parallelize(model, parallel=REPLICAS, train=STRICT)(torch.randn(64, 64)).sum())
     torch.testing.assert_close(
         snapshot.copies(), {name: before[name] for name in ("1.weight", "1.bias")}, atol=0, rtol=0

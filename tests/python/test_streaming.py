@@ -15,6 +15,7 @@ from torch import nn
 import millrace
 from millrace import _native
 from millrace._convert.weights.unread import UnreadTensor
+from millrace._parallel import deferred
 from millrace._remote import streaming
 
 WIDTH, BLOCKS = 256, 8
@@ -89,7 +90,7 @@ def test_adapters_may_follow_the_line_and_written_weights_keep_their_values():
             block.down.weight[100:130].mul_(2)
             yield train_step(model, optimizer, tokens(2))
 
-    (explanation,) = assert_same_script(script, LAYOUT | {"workers": 1})
+    (explanation,) = assert_same_script(script, LAYOUT | {"memory_bytes": 3 * BLOCK_BYTES})
     assert "streamed" in str(explanation)
 
 
@@ -105,9 +106,32 @@ def test_a_model_that_converts_only_in_blocks():
         optimizer = adamw(model)
         for _ in range(2):
             yield train_step(model, optimizer, tokens(4))
-        assert model.__dict__.get("_compiled_call_impl") is None or resident_blocks(model) < 1
+        kept.append(resident_blocks(model))
 
+    kept = []
     assert_same_script(script, LAYOUT, train=None)
+    assert kept[0] > BLOCKS and kept[1] < 1
+
+
+def test_longer_sequences_make_more_layers_stream(monkeypatch):
+    monkeypatch.setattr(streaming, "resident_bytes", lambda: (0, 0))
+    model = with_adapters(from_files())
+    millrace.parallelize(model, parallel={"memory_bytes": 7 * BLOCK_BYTES}, verbose=False)
+    kept = []
+    for length in (4, 5, 60):
+        train_step(model, adamw(model), tokens(2, length))
+        kept.append(resident_blocks(model))
+    assert kept[2] < kept[1] - 0.9
+    millrace.release(model)
+
+
+def test_deferred_outputs_leave_no_weight_resident(monkeypatch):
+    monkeypatch.setattr(deferred, "LEAST_FLOPS", 0)
+    model = millrace.parallelize(with_adapters(from_files()), parallel=LAYOUT, verbose=False)
+    logits = model(tokens(2))[1]
+    assert isinstance(logits, deferred.DeferredTensor) and resident_blocks(model) < 1
+    assert logits.isfinite().all() and resident_blocks(model) < 1
+    millrace.release(model)
 
 
 def test_code_in_python_drops_the_pages_that_it_has_read():
@@ -125,7 +149,7 @@ def test_a_run_that_cannot_fit_says_so_before_loading():
         millrace.parallelize(model, parallel={"memory_bytes": BLOCK_BYTES})
     assert raised.value.code == "out-of-memory"
     before = resident_blocks(model)
-    millrace.parallelize(model, parallel={"memory_bytes": 4 * BLOCK_BYTES, "workers": 1}, verbose=False)
+    millrace.parallelize(model, parallel={"memory_bytes": 3 * BLOCK_BYTES}, verbose=False)
     with pytest.raises(millrace.Error, match=r"would need 6\d.* MB for training"):
         model(tokens())
     assert resident_blocks(model) == before

@@ -116,7 +116,8 @@ def parallelize(
     if any(parameter.is_meta for parameter in model.parameters()):
         raise invalid("a model on the meta device needs millrace.Trainer, with weights=")
     release(model)
-    is_on_cpu = names in ([], ["cpu"]) and processes == 1 and not gpus_of(model)
+    # Processes that share or broadcast the weights write them, which takes them out of their files.
+    is_on_cpu = names in ([], ["cpu"]) and processes == 1 and world.size() <= 1 and not gpus_of(model)
     may_stream = is_on_cpu and streaming.needs_placement(
         model, layout.parallel, layout.workers, quantize, is_alone=hosts is None and not is_launched()
     )

@@ -97,7 +97,10 @@ class ConvertedCall:
         if variant.is_guessing:
             self._sums = self._checksums()
         if deferred:
-            values |= variant.deferral.defer(deferred, self._symbols, self._tensors, self._forward(deferred))
+            forward = self._forward(deferred)
+            values |= variant.deferral.defer(
+                deferred, self._symbols, self._tensors, forward, self.plan.streamed
+            )
         values = finish(values)
         if variant.differentiable:
             values |= nodes.connect(self, values)
@@ -136,8 +139,9 @@ class ConvertedCall:
             self._symbols,
             self._normalized,
         )
+        streams = bool(self.plan.streamed)
         return lambda tensors: reference.evaluate(
-            trace, wanted, reference.given_values(trace, inputs, tensors, seed), symbols, parts
+            trace, wanted, reference.given_values(trace, inputs, tensors, seed), symbols, parts, streams
         )
 
     def _start(

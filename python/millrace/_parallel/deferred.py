@@ -84,8 +84,9 @@ class Deferral:
         symbols: Mapping[str, int],
         tensors: dict[str, Tensor],
         forward: Forward,
+        streamed: set[str],
     ) -> dict[Value, Tensor]:
-        repetition = _Repetition(tensors, forward, self._workers, self._evaluates)
+        repetition = _Repetition(tensors, forward, self._workers, self._evaluates, streamed)
         self._pending.add(repetition)
 
         def deferred(index: int, value: Value) -> Tensor:
@@ -136,14 +137,19 @@ class _Repetition:
     """
 
     def __init__(
-        self, tensors: dict[str, Tensor], forward: Forward, workers: Workers, precedes_writes: bool
+        self,
+        tensors: dict[str, Tensor],
+        forward: Forward,
+        workers: Workers,
+        precedes_writes: bool,
+        streamed: set[str],
     ) -> None:
         tensors, handles = _split(tensors)
         self._preserved, self._has_tried = Preserved(handles, self if precedes_writes else None), False
         self._tensors = tensors = tensors | {
             name: tensors[name].clone() for name in in_foreign_memory(tensors)
         }
-        self._snapshot: _native.Snapshot | None = _native.Snapshot(tensors)
+        self._snapshot: _native.Snapshot | None = _native.Snapshot(tensors, streamed)
         self._forward, self._outputs, self._workers = forward, list[Tensor](), workers
         self._lock = workers.lock if handles else threading.RLock()  # handles would take the former anyway
 

@@ -18,10 +18,11 @@ from .._remote import alignment
 from . import compilation, distributed, timing
 from .conversions import Conversions, InPython, has_blocks, has_matrices
 from .invocation import Args, Invocation, Kwargs
+from .layout import elements
 from .placeholders import Placeholder
 from .python_call import PythonCall
 from .recomputation import Choice, cannot_repeat, is_in_function
-from .report import FASTER_IN_PYTHON, elements
+from .report import FASTER_IN_PYTHON
 from .variant import Runtime, is_fatal
 
 _RETIMED_GROWTH = 4  # a call is timed again once its input has grown by this factor

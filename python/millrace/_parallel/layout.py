@@ -1,6 +1,7 @@
 """Keeps the keys that apply to a module's calls, and the plans that the native library makes of them."""
 
 import json
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -23,13 +24,16 @@ _REPLANNED_GROWTH = 4  # a call is planned again once its batch has grown by thi
 class CallPlan:
     """``fields`` are those of a plan file. ``note`` says why it is not the layout that was asked for.
 
-    ``details`` are further rows of its description.
+    ``details`` are further rows of its description, and ``streamed`` names the tensors that it streams.
+    Where memory is short, it holds only for inputs of at most ``most_elements``.
     """
 
     fields: PlanFile
     samples: int
     note: str
     details: list[tuple[str, str]] = field(default_factory=list)
+    streamed: set[str] = field(default_factory=set)
+    most_elements: float = math.inf
 
     @property
     def document(self) -> str:
@@ -47,8 +51,12 @@ class CallPlan:
     def normalizes_parts(self) -> bool:
         return normalizes_parts(self.fields)
 
-    def suits(self, samples: int) -> bool:
-        return samples < _REPLANNED_GROWTH * self.samples
+    def suits(self, inputs: Sequence[Tensor]) -> bool:
+        return len(inputs[0]) < _REPLANNED_GROWTH * self.samples and elements(inputs) <= self.most_elements
+
+
+def elements(inputs: Sequence[Tensor]) -> int:
+    return max([1, *(tensor.numel() for tensor in inputs if isinstance(tensor.numel(), int))])
 
 
 class Layout:
@@ -116,7 +124,7 @@ class Layout:
         on_gpu = not all(tensor.is_cpu for tensor in tensors.values())
         plans = {} if on_gpu else self._plans.setdefault(key, {})  # a GPU's plan needs no profile
         for planned_order, plan in plans.items():
-            if order in (None, planned_order) and plan.suits(samples):
+            if order in (None, planned_order) and plan.suits(inputs):
                 return plan
         limits = _native.ModelLimits(
             samples,

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
+import torch
 from torch import Tensor
 from torch.nn import Module
 
@@ -32,20 +33,21 @@ from .._remote.structure import LayerCosts
 from .._remote.tensor import fetched
 from .._wording import byte_count, counted
 from .device_map import DeviceMap, remove_device_map
-from .layout import CallPlan, Layout
+from .layout import CallPlan, Layout, elements
 from .placed_calls import PlacedProgram, tensors_of_layers
 from .report import Report, span
 from .workers import Workers
 
 _R = TypeVar("_R")
 _LONG_TRANSFER_BYTES = 32 << 20
+_SHORT_OF_MEMORY = 0.75  # the share of a site's memory from which longer inputs are planned again
+_GROWTH_IN_SHORT_MEMORY = 1.2
 _FULL_PIPELINE = 0.75  # the share of the time in which equal stages compute
 
 
 @dataclass(eq=False, kw_only=True)
 class PlacedPlan(CallPlan):
     sites: list[Site]  # by layer
-    streamed: set[str]  # the names of tensors
 
     @property
     def stages(self) -> int:
@@ -71,7 +73,9 @@ class PlacedWorkers(Workers):
     def __init__(self, layout: Layout, model: Module, fleet: Fleet, report: Report) -> None:
         super().__init__(layout, model)
         self.lock, self._fleet, self._report = fleet.lock, fleet, report
-        self._profiles: dict[object, tuple[int, dict[str, object]]] = {}  # with the samples of their batch
+        self._profiles: dict[
+            object, tuple[CallPlan, dict[str, object]]
+        ] = {}  # with a plan that each has led to
         self._plans: dict[object, PlacedPlan] = {}
         self._spare_bytes, self._described, self._warned = 0, list[object](), False
         self._console = Console(int(report.verbose))
@@ -87,7 +91,7 @@ class PlacedWorkers(Workers):
         self._device_map = DeviceMap.install(model, fleet.gpus) if fleet.gpus else None
         self._update_device_map()
         if fleet.gpus:
-            hooks.models_on_gpus[model] = self.before_call
+            hooks.models_on_gpus[model] = lambda: self.before_call(is_call=False)
 
     def _update_device_map(self) -> None:
         def name_of_site(weight: Tensor) -> str | None:
@@ -109,10 +113,11 @@ class PlacedWorkers(Workers):
     def spare_bytes(self) -> int:
         return self._spare_bytes
 
-    def before_call(self) -> None:
+    def before_call(self, is_call: bool = True) -> None:
+        """Also follows ``Module.to``, which is no sign that the weights will be trained."""
         if not self.why_unavailable():
             with self.lock:
-                self.placement.refresh()
+                self.placement.refresh(trains=is_call and torch.is_grad_enabled())
                 self.placement.streamed.after_python()
 
     def before_python(self) -> None:
@@ -175,7 +180,9 @@ class PlacedWorkers(Workers):
                 sites=sites,
                 streamed=streamed(),
             )
-        profile = self._profile(kind, graphs, inputs, weights, given.get("microbatches") == 1)
+        earlier, profile = self._profiles.get(kind, (None, {}))
+        if is_new := earlier is None or not earlier.suits(inputs):
+            profile = self._profile(graphs, inputs, weights, given.get("microbatches") == 1)
         costs = LayerCosts(profile, names, layers, samples, f"{order}-placed")
 
         def review() -> None:
@@ -189,7 +196,7 @@ class PlacedWorkers(Workers):
         if placement.wants_review(own):
             review()
         key = (kind, order, json.dumps(given), frozenset(streamed()), *self._sites_of(layers))
-        if key in self._plans and self._plans[key].suits(samples):
+        if not is_new and key in self._plans and self._plans[key].suits(inputs):
             return self._plans[key]
         plan = scheduled()
         if placement.planner.shortage(plan.needed_bytes, "") and placement.may_review(own):
@@ -203,6 +210,10 @@ class PlacedWorkers(Workers):
         )
         key = (*key[:3], frozenset(streamed()), *plan.sites)
         self._plans[key] = PlacedPlan(fields, samples, note, rows, sites=plan.sites, streamed=streamed())
+        if placement.planner.largest_share(plan) > _SHORT_OF_MEMORY or any(plan.streamed):
+            self._plans[key].most_elements = _GROWTH_IN_SHORT_MEMORY * elements(inputs)
+        if is_new:
+            self._profiles[kind] = self._plans[key], profile
         return self._plans[key]
 
     def _given_keys(
@@ -239,28 +250,17 @@ class PlacedWorkers(Workers):
         return sites[1:]
 
     def _profile(
-        self,
-        kind: str,
-        graphs: CallGraphs,
-        inputs: Sequence[Tensor],
-        weights: Mapping[str, Tensor],
-        is_whole: bool,
+        self, graphs: CallGraphs, inputs: Sequence[Tensor], weights: Mapping[str, Tensor], is_whole: bool
     ) -> dict[str, object]:
         batch = len(inputs[0])
-        if kind not in self._profiles or batch >= 4 * self._profiles[kind][0]:
-            samples = batch if is_whole else min(batch, max(2, batch // (4 * len(self._fleet.sites))))
-            tensors = {
-                name: each.detach().contiguous() for name, each in with_examples(dict(weights)).items()
-            }
-            threads = self._layout.parallel.get("threads", self._fleet.home.threads)
-            config, example = json.loads(self._layout.runner_config), moved(list(inputs), "cpu")
-            home = self._fleet.home.device
-            config["train"]["device"] = str(home) if home.type == "cuda" else home.type
-            profile = _native.profile_call(
-                graphs.native, tensors, example, samples, threads, json.dumps(config)
-            )
-            self._profiles[kind] = batch, json.loads(profile)
-        return self._profiles[kind][1]
+        samples = batch if is_whole else min(batch, max(2, batch // (4 * len(self._fleet.sites))))
+        tensors = {name: each.detach().contiguous() for name, each in with_examples(dict(weights)).items()}
+        threads = self._layout.parallel.get("threads", self._fleet.home.threads)
+        config, example = json.loads(self._layout.runner_config), moved(list(inputs), "cpu")
+        home = self._fleet.home.device
+        config["train"]["device"] = str(home) if home.type == "cuda" else home.type
+        profile = _native.profile_call(graphs.native, tensors, example, samples, threads, json.dumps(config))
+        return dict(json.loads(profile))
 
     def _forward_plan(
         self, names: list[str], sites: list[Site], samples: int, given: Mapping[str, object]

@@ -12,7 +12,7 @@ from .._convert.calls.graphs import CallGraphs
 from .._convert.rejection import module_name, without_advice
 from .._errors import Error, warn
 from .._wording import counted
-from .layout import CallPlan
+from .layout import CallPlan, elements
 
 FASTER_IN_PYTHON = "that is faster on this machine; give a layout to use the workers"
 TOO_SLOW_TO_CONVERT = "converting its many small operators would not pay; give a layout to use the workers"
@@ -272,10 +272,6 @@ def table(rows: Sequence[tuple[str, str]]) -> str:
 
 def stage_row(index: int, layers: Sequence[str], ranks: Sequence[int]) -> tuple[str, str]:
     return f"stage {index}", f"{span(layers)} on worker {', '.join(map(str, ranks))}"
-
-
-def elements(inputs: Sequence[Tensor]) -> int:
-    return max([1, *(tensor.numel() for tensor in inputs if isinstance(tensor.numel(), int))])
 
 
 def without_numbers(reason: str) -> str:

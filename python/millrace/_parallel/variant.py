@@ -28,6 +28,7 @@ from .workers import LoadedProgram, Workers
 _Outputs = tuple[frozenset[Value], tuple[Value, ...]]  # those that are seeded, and those that are deferred
 _MAX_CHAINS, _RECENT_CALLS = 128, 32
 _FIRST_PYTHON_CALLS = 256
+_FATAL_CODES = ("peer-lost", "timeout", "out-of-memory", "no-space", "bad-file")
 _AVERAGING = {"div", "mean", "neg", "sum"}
 _MAX_CHANGES, _RECENT_SCALES = 8, 64
 
@@ -93,7 +94,7 @@ class Runtime:
 
 def is_fatal(error: Error) -> bool:
     """Whether to raise the error, because running the call in Python would only hide it."""
-    return error.key is not None or error.code in ("peer-lost", "timeout", "out-of-memory", "bad-file")
+    return error.key is not None or error.code in _FATAL_CODES
 
 
 @dataclass
@@ -262,7 +263,7 @@ class Variant:
         computation, runtime, key = self.computation, self.runtime, (seeded, deferred)
         graphs = self._checked(seeded, deferred, inputs, tensors)
         program = self._programs.get(key)
-        if program is None or not program.plan.suits(len(inputs[0])) or not program.loaded.is_usable:
+        if program is None or not program.plan.suits(inputs) or not program.loaded.is_usable:
             order = "1f1b" if self.is_loss(seeded) else "gpipe" if seeded else None
             try:
                 with rejecting_failures():

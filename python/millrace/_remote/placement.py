@@ -6,6 +6,7 @@ With several GPUs in the script's process it does so only if memory is short, be
 tensors beside the weights. Frozen weights that their site has no room for are streamed.
 """
 
+import copy
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -17,7 +18,7 @@ from torch.nn import Module
 
 from .. import _torch
 from .._devices import device_of
-from .._errors import warn
+from .._errors import Error, warn
 from .._mapped import is_in_file
 from .._quantized import QuantizedTensor, codes_of
 from .._wording import byte_count
@@ -191,10 +192,11 @@ class Placement:
         self._sites |= chosen
         self.layer_names = list(zip(plan.sites, costs.names, strict=True))
         frozen = {key for key, (tensor, _) in chosen.items() if not self._is_trained(tensor)}
-        # A model without any frozen weight is yet to get its adapters.
-        self.streamed.choose(costs.weights, plan.streamed, frozen if frozen or trains else set(chosen))
+        sizes = {key: size_of(tensor) for key, (tensor, _) in chosen.items()}
+        awaits_adapters = not trains and 2 * sum(map(sizes.__getitem__, frozen)) < sum(sizes.values())
+        self.streamed.choose(costs.weights, plan.streamed, set(chosen) if awaits_adapters else frozen)
 
-    def refresh(self) -> None:
+    def refresh(self, trains: bool = False) -> None:
         """Places new weights, and those that the script has replaced or that a lost worker held."""
         fleet, model = self.fleet, self._model()
         if model is None:
@@ -202,8 +204,13 @@ class Placement:
         fleet.notice_losses()
         if self._live != fleet.live_sites:
             self._place_after_loss(model)
-        if torch.is_grad_enabled() and self._cannot_train():
-            self._place_by_structure(model, trains=True)
+        if trains and self._cannot_train():
+            before = self._sites, self._needed, self.layer_names, copy.copy(self.streamed)
+            try:
+                self._place_by_structure(model, trains=True)
+            except Error:  # the script may go on with fewer trained weights
+                self._sites, self._needed, self.layer_names, self.streamed = before
+                raise
         moves.move_accumulators(fleet)
         self._apply(model)
         if torch.is_grad_enabled():
@@ -248,14 +255,15 @@ class Placement:
         wanted = [
             Move(t, fleet.home if self.keeps_trained and self._is_trained(t) and s.link else s)
             for t, s in sites.values()
-            if s.link or t not in self.streamed
+            if s.link or not fleet.gpus or t not in self.streamed
         ]
         if fleet.gpus:
             self._move_small_buffers(model)
-        behind = (t for t, s in sites.values() if t in self.streamed and not s.link)
+        behind = (t for t, s in sites.values() if fleet.gpus and t in self.streamed and not s.link)
         if leaving := [(each, _HOST) for each in behind if isinstance(each, Handle) or not each.is_cpu]:
             moves.move_to_devices(leaving)
             _follow_codes(model)
+            fleet.epoch += 1
         changes = [each for each in wanted if not self._is_at(*each)]
         if changes:
             for tensor in moves.move(fleet, changes):
@@ -270,7 +278,8 @@ class Placement:
         for tensor, site in sites.values():
             if isinstance(tensor, Handle):
                 held = tensor.held
-                held.is_weight, held.is_frozen, held.leader = True, not self._is_trained(tensor), None
+                held.is_weight, held.is_streamed, held.leader = True, tensor in self.streamed, None
+                held.is_frozen = held.is_streamed or not self._is_trained(tensor)
             elif site.link is not None:
                 copied_weights[tensor.untyped_storage()] = site
             elif copied_weights:

@@ -84,16 +84,16 @@ class SitePlanner:
             # Saved activations include views of the weights, which would keep their copies on the GPU.
             return self._fastest(costs, taken, {**given, **streaming, "recompute": "layer"}, sites, 1.0)
         for _ in range(0 if sites or any(plan.streamed) else _MOST_RELIEFS):
-            if not _RATHER_FULL < (share := self._largest_share(plan)) <= 1:
+            if not _RATHER_FULL < (share := self.largest_share(plan)) <= 1:
                 break
             limit = share * (1 - _LEAST_RELIEF)
             other = self._fastest(costs, taken, {**given, "recompute": plan.fields["recompute"]}, None, limit)
-            if self._largest_share(other) > limit or other.step_s > _PRICE_OF_RELIEF * fastest.step_s:
+            if self.largest_share(other) > limit or other.step_s > _PRICE_OF_RELIEF * fastest.step_s:
                 break
             plan = other
         return plan
 
-    def _largest_share(self, plan: SitePlan) -> float:
+    def largest_share(self, plan: SitePlan) -> float:
         return max(needed / self.memory_bytes[site] for site, needed in plan.needed_bytes.items())
 
     def _fastest(

@@ -47,7 +47,7 @@ class RemoteStorage:
     example: Tensor | None = None
     leader: "RemoteStorage | None" = None
     number = writes = 0
-    is_weight = is_frozen = False
+    is_weight = is_frozen = is_streamed = False
     is_copy_shared = False  # with a clone
     was_cloned = is_read_only = False
     lent_checksum = ""  # of the copy when the script got its address
@@ -218,7 +218,8 @@ def upload(storages: Iterable[RemoteStorage], progress: Progress | None = None) 
                 if progress is not None and sent + cached < total:
                     progress(storage.site, sent, cached, total)
             if storage in checksums:
-                fleet.send(link, {"do": "cache", "storage": number, "checksum": checksums[storage]})
+                command = {"do": "cache", "storage": number, "checksum": checksums[storage]}
+                fleet.send(link, command | {"required": storage.is_streamed})
             storage.number = number
             _release_copy(storage)
         for storage in checksums:

@@ -16,6 +16,7 @@ from ..._quantized import QuantizedTensor
 from ..ir import sizes
 from ..ir.graph import Operator, Value, invoke, needed, readers, replay
 from ..ir.trace import Trace
+from ..module import stand_ins
 from ..passes.shares import mixes_samples
 
 
@@ -37,8 +38,12 @@ def evaluate(
     given: Mapping[Value, Tensor],
     symbols: Mapping[str, int],
     parts: Sequence[int],
+    releases_pages: bool = False,
 ) -> list[Tensor]:
-    """Computes the ``wanted`` values. Batch norm in training mode sees each of ``parts`` by itself."""
+    """Computes the ``wanted`` values. Batch norm in training mode sees each of ``parts`` by itself.
+
+    If it ``releases_pages``, weights in files are resident for one operator only.
+    """
     values = dict(given)
     nodes = needed(trace.nodes, wanted, given.__contains__)
     uses, kept = readers(nodes), set(wanted)
@@ -50,6 +55,8 @@ def evaluate(
             call = functools.partial(_normalize_parts, [part for part in parts if part])
         replay([step], values, lambda expr: sizes.evaluate(expr, symbols), call)
         for value in node.inputs:
+            if releases_pages and value in values:
+                stand_ins.release_pages(values[value])
             if uses[value][-1] is node and value not in kept:
                 values.pop(value, None)
     return [values[value] for value in wanted]

@@ -48,15 +48,14 @@ def sketch(func: object, args: Any, kwargs: dict[str, Any], load: Callable[[Tens
 @functools.lru_cache(maxsize=16)
 def _signs(count: int, seed: int) -> Tensor:
     with torch.inference_mode(False):
-        return (
-            torch.randint(2, (count,), generator=torch.Generator().manual_seed(seed), device="cpu") * 2.0 - 1
-        )
+        return torch.randint(2, (count,), generator=torch.Generator().manual_seed(seed), device="cpu") * 2 - 1
 
 
 def _product(left: Tensor, weight: Tensor, load: Callable[[Tensor], Tensor]) -> Tensor:
     (depth, columns), dtype = weight.shape, torch.promote_types(left.dtype, torch.float32)
     strip = weight[:_RANK] if weight.stride(0) > weight.stride(1) else weight[:, :_RANK]  # stored rows
     corner = (load(strip) * 1)[:_RANK, :_RANK].to(dtype)  # the product decodes a quantized strip
+    corner = corner if corner.any() else torch.eye(_RANK, dtype=dtype, device="cpu")
     padded = torch.nn.functional.pad(left.to(dtype) * _signs(depth, 0), (0, -depth % _RANK))
     folded = padded.reshape(len(left), -(-depth // _RANK), _RANK).sum(1) @ corner
     return torch.mul(folded.repeat(1, -(-columns // _RANK))[:, :columns], _signs(columns, 1))
