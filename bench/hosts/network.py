@@ -29,9 +29,11 @@ class Network:
         (folder := self.folder / f"host{host}").mkdir(exist_ok=True)
         return folder
 
-    def _on(self, host: int, command: list[str]) -> list[str]:
-        words = ["ip", "netns", "exec", self.spaces[host], "unshare", "--uts", "--ipc", "--mount"]
-        words += ["sh", "-c", _PREPARE, f"host{host}"]
+    def _on(self, host: int, command: list[str], limits: Limits | None = None) -> list[str]:
+        words = ["ip", "netns", "exec", self.spaces[host]]
+        if limits:  # ip would hide /sys/fs/cgroup
+            words = limits.command(["nsenter", f"--net=/run/netns/{self.spaces[host]}"])
+        words += ["unshare", "--uts", "--ipc", "--mount", "sh", "-c", _PREPARE, f"host{host}"]
         return [*words, "taskset", "--cpu-list", str(self._cores[host % len(self._cores)]), *command]
 
     def job(self, hosts: int, is_millrace: bool, limits: Sequence[Limits] = ()) -> ResidentJob:
@@ -47,8 +49,7 @@ class Network:
             own = self.folder_of(host)
             variables = {"MILLRACE_CACHE": str(own / "cache"), "TMPDIR": str(own), "PYTHONUNBUFFERED": "1"}
             variables |= world | {"RANK": str(host)} if hosts > 1 else {}
-            words = self._on(host, command)
-            launches.append(Launch(limits[host].command(words) if limits else words, own, variables))
+            launches.append(Launch(self._on(host, command, limits[host] if limits else None), own, variables))
         return ResidentJob(launches, 1 if is_millrace else hosts, folder, tcmalloc=not is_millrace)
 
     @contextmanager

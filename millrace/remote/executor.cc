@@ -2,6 +2,7 @@
 
 #include <utility>
 
+#include "millrace/base/heap.h"
 #include "millrace/model/convert/signature.h"
 #include "millrace/remote/eager_operator.h"
 #include "millrace/runtime/failure.h"
@@ -140,6 +141,7 @@ void Executor::run(const OpenCached& command) {
 
 // On the CPU the mapped file takes the storage's place, because the system can reclaim its pages.
 void Executor::run(const AddToCache& command) {
+  const TransientMemory transient;  // or the heap would keep as much as all weights took
   const at::Tensor bytes = store_.bytes(command.storage);
   const at::Tensor mapped = cache_.add(command.checksum, bytes.cpu());
   if (!mapped.defined() && command.is_required) {
