@@ -83,6 +83,7 @@ class PlacedWorkers(Workers):
         if ignored := [key for key in LAYOUT_KEYS if key in layout.parallel]:
             warn(f"millrace: parallel[{ignored[0]!r}] has no effect, because each host or GPU runs one stage")
         self._model = weakref.ref(model)
+        self._threads: int = layout.parallel.get("threads", fleet.home.threads)
         with self.lock:
             planner = SitePlanner(fleet, layout.parallel, layout.runner_config)
             self.placement = Placement(
@@ -205,7 +206,7 @@ class PlacedWorkers(Workers):
             plan = scheduled()
         placement.reserve(plan)
         fields, rows = (
-            plan.fields | {"threads": self._fleet.home.threads},
+            plan.fields | {"threads": self._threads},
             self._describe(plan, samples, given),
         )
         key = (*key[:3], frozenset(streamed()), *plan.sites)
@@ -255,11 +256,12 @@ class PlacedWorkers(Workers):
         batch = len(inputs[0])
         samples = batch if is_whole else min(batch, max(2, batch // (4 * len(self._fleet.sites))))
         tensors = {name: each.detach().contiguous() for name, each in with_examples(dict(weights)).items()}
-        threads = self._layout.parallel.get("threads", self._fleet.home.threads)
         config, example = json.loads(self._layout.runner_config), moved(list(inputs), "cpu")
         home = self._fleet.home.device
         config["train"]["device"] = str(home) if home.type == "cuda" else home.type
-        profile = _native.profile_call(graphs.native, tensors, example, samples, threads, json.dumps(config))
+        profile = _native.profile_call(
+            graphs.native, tensors, example, samples, self._threads, json.dumps(config)
+        )
         return dict(json.loads(profile))
 
     def _forward_plan(
@@ -277,7 +279,7 @@ class PlacedWorkers(Workers):
             "schedule": "gpipe-placed",
             "microbatches": count,
             "recompute": "none",
-            "threads": self._fleet.home.threads,
+            "threads": self._threads,
         }
 
     def _describe(self, plan: SitePlan, samples: int, given: Mapping[str, object]) -> list[tuple[str, str]]:

@@ -26,13 +26,15 @@ from .structure import estimated_costs, own_weights, weights_of
 
 LAYOUT_KEYS = ("workers", "stages", "replicas", "chunks", "schedule", "plan")
 _BITS = {"int8": 8.5, "nf4": 4.5}
+# What a step adds to a plan's tensors: gaps in the heap, and the code and buffers of libtorch's kernels.
+_SLACK_BYTES = 200_000_000
 _FILLED_SHARE = 0.95  # of a site's memory, up to which layers stay resident
 
 
 def resident_bytes() -> tuple[int, int]:
-    """Returns this process's resident memory, and the part of it that files back."""
+    """Returns what this process holds beside a plan's tensors, and the part that free memory includes."""
     _, total, of_files, *_ = map(int, Path("/proc/self/statm").read_text().split())
-    return total * mmap.PAGESIZE, of_files * mmap.PAGESIZE
+    return total * mmap.PAGESIZE + _SLACK_BYTES, of_files * mmap.PAGESIZE + _SLACK_BYTES
 
 
 def _are_in_files(weights: Sequence[Tensor]) -> bool:
@@ -105,8 +107,8 @@ class StreamedWeights:
         A plan counts only tensors. But keeping layers is optional, so the process's own memory comes first.
         """
         _native.return_freed_memory()
-        total, of_files = resident_bytes()
-        own = total if self._planner.is_memory_given else of_files  # free memory leaves out the rest
+        total, within_free = resident_bytes()
+        own = total if self._planner.is_memory_given else within_free
         limits = {}
         for site, memory in self._planner.memory_bytes.items():
             if site.device.type == "cpu" and (site.link or _are_in_files(weights)):
