@@ -29,13 +29,13 @@ pytestmark = [
     pytest.mark.usefixtures("fleet"),
     pytest.mark.filterwarnings("ignore:millrace.*runs in Python"),  # generation does
 ]
-WIDTH = 64
+WIDTH, BLOCKS = 64, 4
 
 
 def pretrained(**options):
     """Loads a tied Llama from files, which it writes first."""
     sizes = {"vocab_size": VOCABULARY, "hidden_size": WIDTH, "intermediate_size": 2 * WIDTH}
-    sizes |= {"num_hidden_layers": 4, "num_attention_heads": 2, "tie_word_embeddings": True}
+    sizes |= {"num_hidden_layers": BLOCKS, "num_attention_heads": 2, "tie_word_embeddings": True}
     config = transformers.LlamaConfig(**sizes | options, pad_token_id=0, bos_token_id=2, eos_token_id=1)
     transformers.LlamaForCausalLM(config).save_pretrained(folder := tempfile.mkdtemp(dir="."))
     return transformers.AutoModelForCausalLM.from_pretrained(folder).train()
