@@ -16,8 +16,9 @@ LAYOUT, STRICT = {"stages": 2}, {"fallback": "error"}
 
 
 @pytest.fixture
-def runs(monkeypatch, empty_cache):
+def runs(monkeypatch, tmp_path):
     """Makes every model count as large. Lists whether each trace check sketched, and the skipped layers."""
+    monkeypatch.setenv("MILLRACE_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr(equal_blocks, "_LARGE_ELEMENTS", 0)
     monkeypatch.setattr(sketches, "_LEAST_ELEMENTS", 0)
     found, check_trace, run_graphs = [], checks._check_trace, checks._run_graphs

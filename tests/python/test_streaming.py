@@ -82,6 +82,21 @@ def test_only_the_layers_that_have_room_stay_resident(monkeypatch):
     assert kept[0] < 1 and 3 <= kept[1] < 4
 
 
+def test_resident_layers_give_way_to_a_second_model(monkeypatch):
+    monkeypatch.setattr(streaming, "resident_bytes", lambda: (0, 0))
+
+    def script(wrap):
+        model = wrap(with_adapters(from_files()))
+        optimizer = adamw(model)
+        yield train_step(model, optimizer, tokens(2))
+        reference = wrap(from_files())
+        with torch.no_grad():
+            yield reference(tokens(2))[0]
+        yield train_step(model, optimizer, tokens(2))
+
+    assert_same_script(script, {"memory_bytes": 3.9 * BLOCK_BYTES})
+
+
 def test_adapters_may_follow_the_line_and_written_weights_keep_their_values():
     def script(wrap):
         model = with_adapters(wrap(from_files()))
@@ -125,10 +140,11 @@ def test_longer_sequences_make_more_layers_stream(monkeypatch):
     millrace.release(model)
 
 
-def test_deferred_outputs_leave_no_weight_resident(monkeypatch):
+@pytest.mark.parametrize("samples", [1, 2])
+def test_deferred_outputs_leave_no_weight_resident(monkeypatch, samples):
     monkeypatch.setattr(deferred, "LEAST_FLOPS", 0)
     model = millrace.parallelize(with_adapters(from_files()), parallel=LAYOUT, verbose=False)
-    logits = model(tokens(2))[1]
+    logits = model(tokens(samples))[1]
     assert isinstance(logits, deferred.DeferredTensor) and resident_blocks(model) < 1
     assert logits.isfinite().all() and resident_blocks(model) < 1
     millrace.release(model)
@@ -152,7 +168,7 @@ def test_a_run_that_cannot_fit_says_so_before_loading():
     millrace.parallelize(model, parallel={"memory_bytes": 3 * BLOCK_BYTES}, verbose=False)
     with pytest.raises(millrace.Error, match=r"would need 6\d.* MB for training"):
         model(tokens())
-    assert resident_blocks(model) == before
+    assert resident_blocks(model) <= before
     assert with_adapters(model)(tokens(2))[0].isfinite()
     millrace.release(model)
 

@@ -16,6 +16,7 @@ from torch import Tensor
 from .. import _native, _torch
 from .._convert.calls.arguments import StandIn
 from .._convert.calls.computation import Computation
+from .._convert.calls.conversion import ONE_SAMPLE
 from .._convert.calls.graphs import bytes_at
 from .._convert.check.repeats import activation_bytes
 from .._convert.ir import sizes
@@ -44,10 +45,14 @@ class Deferral:
         self._computation, trace = computation, computation.trace
         self._workers, self._is_placed = workers, is_placed
         stored = set(trace.updates.values())
+        # A single sample has no open size, but its key-value cache would pass through every later layer.
+        is_single = is_placed and computation.why_undivided == ONE_SAMPLE
         self._unread = [
             value
             for value in trace.outputs
-            if sizes.has_batch(value.shape) and value.dtype.is_floating_point and value not in stored
+            if (sizes.has_batch(value.shape) or (is_single and len(value.shape) > 2))
+            and value.dtype.is_floating_point
+            and value not in stored
         ]
         self._evaluates = evaluates
         if evaluates and self._unread:  # a call without gradients is made for its first result, the logits

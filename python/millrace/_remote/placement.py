@@ -169,12 +169,26 @@ class Placement:
         self._assign(costs, plan)
         held = self.footprint(weights, trains) + taken
         if self.planner.shortage({site: held[site] for site in plan.needed_bytes}, ""):
-            costs = estimated_costs(model, *sizes, trains) or costs
+            for other in self._others():
+                other._give_way()
+            costs, taken = estimated_costs(model, *sizes, trains) or costs, self._taken_by_others()
             limits = dict.fromkeys(self.streamed.resident_limits(weights), 0.0)  # activations are unknown
             plan = self.planner.plan(costs, taken, given, self._overrule and plan.sites, (), limits)
             self._require_room(plan, "training" if trains else "the weights")
             self._assign(costs, plan, trains)
         self._apply(model)
+
+    def _give_way(self) -> None:
+        """Streams all layers of the sites that stream any, until the next training call plans again."""
+        if (model := self._model()) is None or self._costs is None or not self.streamed:
+            return
+        sites = {site for tensor, site in self._sites.values() if tensor in self.streamed}
+        layers = self._costs.weights
+        flags = [not sites.isdisjoint(map(self.site_of_weight, own)) for own in layers]
+        self.streamed.choose(layers, flags, self._sites.keys() - self._trained())
+        self._needed, self._reviewed = Counter(), None
+        self._apply(model)
+        self.fleet.epoch += 1
 
     def _require_room(self, plan: SitePlan, what: str) -> None:
         if error := self.planner.shortage(

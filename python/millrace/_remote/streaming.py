@@ -126,6 +126,7 @@ class StreamedWeights:
                     self._weights[id(each)] = each
                 else:
                     self._weights.pop(id(each), None)
+        _release(each for key, each in self._weights.items() if key not in before)
         self._fleet.epoch += before != set(self._weights)
 
     def of_layers(self, layers: Sequence[Sequence[Tensor]]) -> list[bool]:
