@@ -1,8 +1,11 @@
 // Spares recurrent layers the second forward pass in millrace::rnn_backward.
+#include <algorithm>
 #include <utility>
 
 #include "millrace/model/ir/operator_table.h"
 #include "millrace/model/ir/use_def.h"
+#include "millrace/model/ops/cpu/recurrent.h"
+#include "millrace/model/ops/cpu/tensors.h"
 #include "millrace/model/ops/operators.h"
 #include "millrace/model/ops/tape.h"
 #include "millrace/model/passes/lowered_layer.h"
@@ -17,8 +20,11 @@ RecurrentCall read_recurrent_call(const KernelCall& call) {
 }
 
 Tensors taped_rnn_kernel(const KernelCall& given) {
+  if (runs_own_kernels(given.context) && accepts_rnn(given)) {
+    return cpu_rnn_with_activations(given);
+  }
   const RecurrentCall call = read_recurrent_call(given);
-  if (!given.context.backward_follows) {
+  if (!given.context.backward_follows || given.context.device().is_cpu()) {
     Tensors results = call.forward();
     results.emplace_back();
     return results;
@@ -30,6 +36,9 @@ Tensors taped_rnn_kernel(const KernelCall& given) {
 }
 
 Tensors taped_rnn_backward_kernel(const KernelCall& given) {
+  if (runs_own_kernels(given.context) && accepts_rnn_backward(given)) {
+    return cpu_rnn_backward(given, tensor_or_undefined(given.arguments[7]));
+  }
   const RecurrentCall call = read_recurrent_call(given);
   const Tensors gradients = given.arguments[6].toTensorVector();
   Tape* tape = tape_in(given.tensor(7));
@@ -51,9 +60,15 @@ const InternalOperator kTapedRnnBackwardOperator(
     "bool has_biases, bool bidirectional, Tensor[] gradients, Tensor tape) -> Tensor[]",
     &taped_rnn_backward_kernel);
 
+bool has_same_operands(const GraphNode& forward, const GraphNode& backward) {
+  return std::ranges::equal(forward.arguments,
+                            c10::ArrayRef(backward.arguments).slice(0, forward.arguments.size()));
+}
+
 }  // namespace
 
-// Makes the forward operator save a Tape, if the backward pass follows with the same weights.
+// Makes the forward operator save its activations on the CPU. On a device it saves a Tape, if the
+// backward pass follows with the same weights; a tape knows the operands that it was recorded on.
 void use_taped_recurrence(LoweredLayer& layer) {
   const UseDefIndex index(layer, Casts::kTransparent);
   for (GraphNode& node : layer.forward.nodes) {
@@ -62,7 +77,8 @@ void use_taped_recurrence(LoweredLayer& layer) {
     }
     GraphNode* backward = nullptr;  // the last: backward operators come in reverse order
     for (const ValueUse& use : index.uses(index.source(node.arguments[1]))) {
-      if (use.is("millrace::rnn_backward", 1) && use.node->arguments[0] == node.arguments[0]) {
+      if (use.is("millrace::rnn_backward", 1) && use.node->arguments[0] == node.arguments[0] &&
+          (layer.target == Target::kDevice || has_same_operands(node, *use.node))) {
         backward = use.node;
       }
     }

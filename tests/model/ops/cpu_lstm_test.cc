@@ -78,6 +78,7 @@ TEST(CpuLstm, TheBuiltinLayerMatchesLibtorch) {
 struct ConvertedLstm {
   bool has_biases;
   bool bidirectional;
+  bool is_gru = false;  // then the second state and its gradient are not used
 
   // The input, two states, three gradients and the weights.
   Tensors arguments(at::ScalarType dtype) const {
@@ -87,9 +88,10 @@ struct ConvertedLstm {
     shapes[0] = {kLstmBatch, kLstmSteps, kLstmInputs};
     shapes[3] = {kLstmSteps, kLstmBatch, directions * kLstmHidden};
     for (int64_t direction = 0; direction < directions; ++direction) {
-      shapes.push_back({4 * kLstmHidden, kLstmInputs});
-      shapes.push_back({4 * kLstmHidden, kLstmHidden});
-      shapes.insert(shapes.end(), has_biases ? 2U : 0U, std::vector<int64_t>{4 * kLstmHidden});
+      const int64_t gates = (is_gru ? 3 : 4) * kLstmHidden;
+      shapes.push_back({gates, kLstmInputs});
+      shapes.push_back({gates, kLstmHidden});
+      shapes.insert(shapes.end(), has_biases ? 2U : 0U, std::vector<int64_t>{gates});
     }
     Tensors tensors = lstm_tensors(shapes, dtype);
     tensors[0] = tensors[0].transpose(0, 1);  // as batch_first leaves it
@@ -102,12 +104,16 @@ struct ConvertedLstm {
     const GraphValues v = graphs.new_values(values.size());
     values.insert(values.begin(), v.front().index, at::Tensor());
     const GraphBuilder op(graphs, graphs.forward);
-    GraphList given = {
-        "lstm",     v[0],         GraphList{v[1], v[2]}, GraphList(v.begin() + 6, v.end()),
-        has_biases, bidirectional};
-    GraphValues outputs = op.call("millrace::rnn", given, 3);
-    given.emplace_back(GraphList{v[3], v[4], v[5]});
-    const GraphValues gradients = op.call("millrace::rnn_backward", given, v.size() - 3);
+    const std::ptrdiff_t states = is_gru ? 1 : 2;
+    GraphList given = {is_gru ? "gru" : "lstm",
+                       v[0],
+                       GraphList(v.begin() + 1, v.begin() + 1 + states),
+                       GraphList(v.begin() + 6, v.end()),
+                       has_biases,
+                       bidirectional};
+    GraphValues outputs = op.call("millrace::rnn", given, 1 + states);
+    given.emplace_back(GraphList(v.begin() + 3, v.begin() + 4 + states));
+    const GraphValues gradients = op.call("millrace::rnn_backward", given, v.size() - 5 + states);
     outputs.insert(outputs.end(), gradients.begin(), gradients.end());
     graphs.forward.outputs = outputs;
     values.resize(graphs.num_values);
@@ -116,9 +122,10 @@ struct ConvertedLstm {
 };
 
 TEST(CpuLstm, AConvertedLayerMatchesLibtorch) {
-  for (int variant = 0; variant < 4; ++variant) {
+  for (int variant = 0; variant < 8; ++variant) {
     SCOPED_TRACE(variant);
-    const ConvertedLstm layer{.has_biases = variant % 2 == 1, .bidirectional = variant >= 2};
+    const ConvertedLstm layer{
+        .has_biases = variant % 2 == 1, .bidirectional = variant % 4 >= 2, .is_gru = variant >= 4};
     expect_both_kernels_near(layer.run(layer.arguments(at::kDouble), {}),
                              [&layer](const LayerContext& context) {
                                return layer.run(layer.arguments(at::kFloat), context);
