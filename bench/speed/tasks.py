@@ -1,6 +1,7 @@
 """A workload in PyTorch: its model, loss, optimizer and batches."""
 
 import importlib
+import math
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -80,6 +81,34 @@ class TorchvisionClassifier(AdamWTask):
         name, classes = workload.name.replace("-", "_"), 1000
         model = importlib.import_module(workload.library).get_model(name, num_classes=classes)
         super().__init__(workload, model, classes)
+
+
+class SmallMlp(AdamWTask):
+    def __init__(self, workload: Workload) -> None:
+        width = workload.options["width"]
+        first, second = nn.Linear(math.prod(workload.shape), width), nn.Linear(width, width)
+        layers = nn.Flatten(), first, nn.ReLU(), second, nn.ReLU(), nn.Linear(width, IMAGE_CLASSES)
+        super().__init__(workload, nn.Sequential(*layers), IMAGE_CLASSES)
+
+
+class GruTagger(nn.Module):
+    def __init__(self, options: dict[str, Any]) -> None:
+        super().__init__()
+        width = options["hidden_size"]
+        self.embedding = nn.Embedding(BYTE_VALUES, width)
+        self.gru = nn.GRU(width, batch_first=True, **options)
+        self.head = nn.Linear(2 * width, BYTE_VALUES)
+
+    def forward(self, ids: Tensor) -> Any:
+        return self.head(self.gru(self.embedding(ids))[0])
+
+
+class Gru(AdamWTask):
+    def __init__(self, workload: Workload) -> None:
+        super().__init__(workload, GruTagger(workload.options), BYTE_VALUES)
+
+    def trainer_loss(self) -> Callable[[Tensor, Tensor], Tensor]:
+        return self.loss
 
 
 class TransformersTask(AdamWTask):
@@ -165,6 +194,10 @@ class Llama(TransformersTask):
         return ids, ids.clone()
 
 
+class Qwen3Moe(Llama):
+    architecture = "Qwen3MoeForCausalLM"
+
+
 class LoraLlama(Llama):
     """PEFT's default adapters: rank 8, on queries and values. The first half of a sample has no labels."""
 
@@ -220,6 +253,10 @@ CONVERTED: dict[str, Callable[[Workload], Task]] = {
     "efficientnet-b0": TorchvisionClassifier,
     "mobilenet-v3-large": TorchvisionClassifier,
     "convnext-tiny": TorchvisionClassifier,
+    "swin-t": TorchvisionClassifier,
+    "small-mlp": SmallMlp,
+    "gru": Gru,
+    "qwen3-moe": Qwen3Moe,
     "llama": Llama,
     "llama-lora": LoraLlama,
     "llama-lora-full": LoraLlama,

@@ -45,7 +45,7 @@ class Workload:
 
     @property
     def has_convolutions(self) -> bool:
-        return self.has_images and self.name not in ("mlp", "vit")
+        return self.has_images and self.name not in ("mlp", "small-mlp", "swin-t", "vit")
 
 
 def _transformers(family: str) -> str:
@@ -71,6 +71,13 @@ def _smollm2(layers: int) -> dict[str, Any]:
     }
 
 
+_SMALL_MIXTURE = _encoder(3, 512, 8) | {
+    "num_experts": 16,
+    "num_experts_per_tok": 4,
+    "moe_intermediate_size": 256,
+    "vocab_size": 8000,
+}
+
 # A process keeps the libraries that it has imported, so workloads that need fewer come first.
 WORKLOADS = {
     workload.name: workload
@@ -80,6 +87,8 @@ WORKLOADS = {
         Workload("resnet18", 32, [1, 28, 28], {"width": 64}),
         Workload("gpt", 16, [128], {"layers": 6, "width": 256, "heads": 4, "length": 128, "dropout": 0.1}),
         Workload("lstm-lm", 32, [64], {"layers": 3, "width": 512, "dropout": 0.1}),
+        Workload("small-mlp", 64, [1, 28, 28], {"width": 512}, "torch.nn"),
+        Workload("gru", 32, [64], {"hidden_size": 256, "num_layers": 2, "bidirectional": True}, "torch.nn"),
         Workload(
             "torchvision-resnet18",
             32,
@@ -92,6 +101,7 @@ WORKLOADS = {
         Workload("efficientnet-b0", 16, [3, 160, 160], {}, "torchvision.models"),
         Workload("mobilenet-v3-large", 32, [3, 160, 160], {}, "torchvision.models"),
         Workload("convnext-tiny", 4, [3, 160, 160], {}, "torchvision.models"),
+        Workload("swin-t", 2, [3, 224, 224], {}, "torchvision.models"),
         Workload("bert", 16, [128], _encoder(4, 256, 4), _transformers("bert"), pipelined=True),
         Workload(
             "distilgpt2", 8, [128], {"path": "distilbert/distilgpt2"}, _transformers("gpt2"), pipelined=True
@@ -99,6 +109,7 @@ WORKLOADS = {
         Workload("llama", 2, [256], _smollm2(4), _transformers("llama")),
         Workload("llama-lora", 4, [160], _smollm2(10), _transformers("llama"), {"input_ids": [40, 160]}),
         Workload("llama-lora-full", 4, [160], _smollm2(30), _transformers("llama"), {"input_ids": [40, 160]}),
+        Workload("qwen3-moe", 4, [128], _SMALL_MIXTURE, _transformers("qwen3_moe")),
         Workload(
             "bert-classifier", 16, [96], _encoder(6, 384, 12), _transformers("bert"), {"input_ids": [24, 96]}
         ),

@@ -341,6 +341,20 @@ def test_without_a_layout_the_faster_side_runs(speedup, monkeypatch, tmp_path, m
     assert ("faster" in ran.fallbacks.get("blocks.2", "")) == (speedup < 1)
 
 
+@pytest.mark.parametrize(("free_bytes", "native_calls"), [(1e12, 2), (1, 5)])
+def test_a_large_model_is_timed_later_if_python_has_room(free_bytes, native_calls, monkeypatch, tmp_path):
+    monkeypatch.setenv("MILLRACE_CACHE", str(tmp_path))
+    monkeypatch.setattr(timing, "_LARGE_FLOPS", 0)
+    monkeypatch.setattr(timing, "_LARGE_AFTER_CALLS", 3)
+    monkeypatch.setattr(timing, "_speedup", lambda *args: 0.5)
+    monkeypatch.setattr(timing._native, "free_memory_bytes", lambda: free_bytes)
+    model = millrace.parallelize(Net(lambda net, x: net.b(net.a(x))), verbose=False)
+    for _ in range(5):
+        model(randn(6, 4)).sum().backward()
+    assert millrace.explain(model).native_share == pytest.approx(native_calls / 5)
+    millrace.release(model)
+
+
 @pytest.mark.parametrize("is_bad", [lambda x: not x.isfinite().all(), lambda x: x.isinf().any()])
 def test_a_branch_for_overflows_converts_and_is_still_taken(is_bad):
     def script(wrap):

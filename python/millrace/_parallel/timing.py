@@ -1,4 +1,4 @@
-"""Times a block or a small call on the workers and in Python, for a model without a given layout."""
+"""Times a block or a call on the workers and in Python, for a model without a given layout."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -10,17 +10,39 @@ from .. import _native
 from .._convert import cache
 from .._convert.calls import arguments, checks, tracing
 from .._convert.calls.computation import converting
+from .._convert.calls.graphs import bytes_at
+from .._convert.ir import sizes
 from .._convert.module import state
 from .._devices import device_of, idle_time
 from .call import ConvertedCall, Values
 from .invocation import Invocation
 
-# From here on, the fixed cost of a call is negligible, and timing it would take long and much memory.
-_LARGE_FLOPS = 2e9
+# Timing takes at least four steps. A call with this many forward FLOPs starts on the workers, and is timed
+# once that costs 2% of the calls so far.
+_LARGE_FLOPS = 2e10
+_LARGE_AFTER_CALLS = 200
+_GPU_BYTES = 256 << 20
 _MAX_ROUNDS = 4
 _CLEAR_RATIO = 1.25
 _FIXED_BREAK_EVEN_FLOPS = 1e8  # under the fixed costs of tests, larger calls are faster on the workers
 _BLOCK_MARGIN = 1.05  # a block also pays for the cores changing hands
+
+
+def is_due(invocation: Invocation, calls: int) -> bool:
+    """Whether to time this call, which is the module's ``calls``-th. Every run switches at the same one."""
+    return invocation.variant.is_block or invocation.flops < _LARGE_FLOPS or calls >= _LARGE_AFTER_CALLS
+
+
+def _fits_python(module: Module, invocation: Invocation) -> bool:
+    """Whether all activations and gradients take at most half of the free memory, or little of a GPU's."""
+    trace = invocation.conversion.trace
+    trained = sum(bytes_at(trace.sources[name], {}) for name in invocation.variant.computation.trained)
+    results = (value for node in trace.nodes if not node.op.is_view for value in node.results)
+    known = (
+        each for each in results if all(sizes.symbols(s) <= invocation.symbols.keys() for s in each.shape)
+    )
+    needed = trained + sum(bytes_at(each, invocation.symbols) for each in known)
+    return needed <= (_native.free_memory_bytes() / 2 if device_of(module).type == "cpu" else _GPU_BYTES)
 
 
 def workers_are_faster(module: Module, invocation: Invocation) -> bool:
@@ -28,13 +50,13 @@ def workers_are_faster(module: Module, invocation: Invocation) -> bool:
     variant = invocation.variant
     if variant.computation.checkpoints:  # Python would be timed without them, and might run out of memory
         return True
-    if not variant.is_block and invocation.flops >= _LARGE_FLOPS:
-        return True
     machine: list[object] = [_native.share_of_cores([]), torch.get_num_threads(), _native.uses_fixed_costs()]
     if (device := device_of(module)).type == "cuda":
         machine.append(torch.cuda.get_device_name(device))
     key = cache.digest([variant.computation.key, variant.is_block, invocation.flops.bit_length(), machine])
     if (stored := cache.load(key)) is None:
+        if not variant.is_block and not _fits_python(module, invocation):
+            return True
         stored = {"speedup": _speedup(module, invocation)}
         cache.store(key, stored)
     return bool(stored["speedup"] >= (_BLOCK_MARGIN if variant.is_block else 1))
@@ -83,4 +105,5 @@ def _speedup(module: Module, invocation: Invocation) -> float:
                 return invocation.flops / _FIXED_BREAK_EVEN_FLOPS
             if done and not 1 / _CLEAR_RATIO < min(theirs) / min(ours) < _CLEAR_RATIO:
                 break
+    _native.return_freed_memory()  # of the side that will not run again
     return min(theirs) / min(ours)
