@@ -43,7 +43,8 @@ void RankPass::run(CallPhase phase, const std::vector<Tensors>& gradients) {
   phase_ = phase;
   gradients_ = &gradients;
   const WeightCasts::Scope scope(casts_);
-  for_stages([this](LocalStage& own) { prepare_stage(own); });
+  UnwrittenSums unwritten;
+  for_stages([&](LocalStage& own) { prepare_stage(own, unwritten); });
   if (std::vector<const CallStage*> visits = streamed_visits(); !visits.empty()) {
     stream_.emplace(std::move(visits), call_.program->loading_stream_of(rank_));
   }
@@ -54,6 +55,7 @@ void RankPass::run(CallPhase phase, const std::vector<Tensors>& gradients) {
     throw;
   }
   stream_.reset();
+  unwritten.finish();
   for (auto& [index, own] : stages_) {
     own.passes.drain();
     own.weights.clear();
@@ -105,7 +107,7 @@ bool RankPass::is_reused_weight(const at::Tensor& tensor) const {
 }
 
 // Finds the stage's weights among the call's tensors, and allocates their gradient sums.
-void RankPass::prepare_stage(LocalStage& own) {
+void RankPass::prepare_stage(LocalStage& own, UnwrittenSums& unwritten) {
   const Stage& stage = own.planned.stage;
   const int64_t microbatches = std::ranges::count_if(
       own.planned.microbatches, [this](int64_t m) { return call_.microbatches[m].samples > 0; });
@@ -126,7 +128,7 @@ void RankPass::prepare_stage(LocalStage& own) {
       const at::ScalarType dtype = microbatches > kMaxNarrowTerms
                                        ? c10::promoteTypes(weight.scalar_type(), at::kFloat)
                                        : weight.scalar_type();
-      own.sums[layer].push_back(weight.new_zeros(weight.sizes(), dtype));
+      own.sums[layer].push_back(unwritten.new_sum(weight, dtype));
       own.result.weight_gradients[slot.name] = own.sums[layer].back();
     }
   }

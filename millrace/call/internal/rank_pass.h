@@ -13,6 +13,7 @@
 
 #include "millrace/call/call.h"
 #include "millrace/call/internal/weight_stream.h"
+#include "millrace/model/unwritten_sums.h"
 #include "millrace/model/weight_casts.h"
 #include "millrace/runtime/stage_passes.h"
 #include "millrace/schedule/interpret.h"
@@ -67,7 +68,7 @@ class RankPass final : public ActionHandler, public RankMicrobatches {
   bool is_in_phase(const Action& action) const;
   bool is_reused_weight(const at::Tensor& tensor) const;          // or a view of one
   void for_stages(const std::function<void(LocalStage&)>& work);  // unless the rank has stopped
-  void prepare_stage(LocalStage& own);
+  void prepare_stage(LocalStage& own, UnwrittenSums& unwritten);
   bool reads_weights(const Action& action) const;
   std::vector<const CallStage*> streamed_visits() const;
   void await_weights(const Action& action);

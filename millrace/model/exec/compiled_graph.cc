@@ -16,6 +16,7 @@
 #include "millrace/model/ir/arguments.h"
 #include "millrace/model/ir/operator_table.h"
 #include "millrace/model/ops/cpu/widening.h"
+#include "millrace/model/unwritten_sums.h"
 #include "millrace/model/weight_casts.h"
 
 namespace millrace {
@@ -124,6 +125,21 @@ void store_results(torch::jit::Stack& results, const GraphValues& outputs, Tenso
               outputs.size());
 }
 
+// How an operator that writes its first argument meets an unwritten sum (unwritten_sums.h).
+enum class FirstTerm {
+  kNotAdded,  // it writes none, or its kernel sees to that
+  kAfterZeros,
+  kByBeta,
+};
+
+FirstTerm first_term_of(const std::string& op, const std::vector<c10::Argument>& arguments) {
+  const c10::AliasInfo* alias = arguments.empty() ? nullptr : arguments.front().alias_info();
+  if (alias == nullptr || !alias->isWrite() || op == "millrace::accumulate_groups_") {
+    return FirstTerm::kNotAdded;
+  }
+  return op == "aten::addmm_" ? FirstTerm::kByBeta : FirstTerm::kAfterZeros;
+}
+
 }  // namespace
 
 struct CompiledGraph::Step {
@@ -134,9 +150,23 @@ struct CompiledGraph::Step {
   GraphValues last_reads{};
   std::vector<std::size_t> device_arguments{};  // a graph names the CPU there, or nothing
   std::optional<internal::PointwiseNode> pointwise{};
+  FirstTerm first_term = FirstTerm::kNotAdded;
+
+  void prepare_sum(torch::jit::Stack& stack) const {
+    if (first_term == FirstTerm::kNotAdded || !stack[0].isTensor() ||
+        !UnwrittenSums::take(stack[0].toTensor())) {
+      return;
+    }
+    if (first_term == FirstTerm::kByBeta) {
+      stack[3] = 0;
+    } else {
+      stack[0].toTensor().zero_();
+    }
+  }
 
   // Replaces the arguments on the stack by the results.
   void call(torch::jit::Stack& stack, const LayerContext& context, const std::string& layer) const {
+    prepare_sum(stack);
     Kernel kernel = op.kernel;
     if (const at::Device device = context.device(); !device.is_cpu()) {
       kernel = kernel != nullptr ? kernel : op.device_kernel;
@@ -172,6 +202,7 @@ CompiledGraph::CompiledGraph(const Graph& graph, ValueSet kept, std::string laye
       }
     }
     step.pointwise = internal::pointwise_node(*node);
+    step.first_term = first_term_of(node->op, expected);
     for (const GraphValue output : node->outputs) {
       step.outputs.push_back(live.contains(output) ? output : GraphValue());
     }

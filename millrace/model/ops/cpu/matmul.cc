@@ -19,6 +19,7 @@
 #include "millrace/model/ir/operator_table.h"
 #include "millrace/model/kernel_settings.h"
 #include "millrace/model/ops/cpu/tensors.h"
+#include "millrace/model/unwritten_sums.h"
 
 namespace millrace::internal {
 namespace {
@@ -80,6 +81,10 @@ void run_product(const LayerContext& context, const kernels::Matmul& product) {
 
 bool has_no_factors(const KernelCall& call) {
   return call.arguments[3].toScalar().equal(1) && call.arguments[4].toScalar().equal(1);
+}
+
+bool overwrites(const KernelCall& call) {
+  return call.arguments[3].toScalar().equal(0) && call.arguments[4].toScalar().equal(1);
 }
 
 kernels::Matmul product_of_tensors(const at::Tensor& left, const at::Tensor& right,
@@ -188,7 +193,7 @@ bool accepts_addmm_in_place(const KernelCall& call) {
   const at::Tensor& sum = call.tensor(0);
   return is_cpu_float(sum, 2) &&
          can_multiply(call.context, call.tensor(1), call.tensor(2), 2, &sum) &&
-         has_no_factors(call) && sum.size(0) == call.tensor(1).size(0) &&
+         (has_no_factors(call) || overwrites(call)) && sum.size(0) == call.tensor(1).size(0) &&
          sum.size(1) == call.tensor(2).size(1) && (sum.stride(1) == 1 || sum.stride(0) == 1);
 }
 
@@ -198,7 +203,9 @@ Tensors cpu_addmm_in_place(const KernelCall& call) {
   const at::Tensor& right = call.tensor(2);
   kernels::Matmul product = sum.stride(1) == 1 ? product_of_tensors(left, right, sum)
                                                : product_of_tensors(right.t(), left.t(), sum.t());
-  product.output = product.output.accumulating();
+  if (!overwrites(call)) {
+    product.output = product.output.accumulating();
+  }
   run_product(call.context, product);
   return {sum};
 }
@@ -264,6 +271,20 @@ Tensors cpu_grouped_mm(const KernelCall& call) {
   return {std::move(out)};
 }
 
+void product_into_sum(const LayerContext& context, const at::Tensor& sum, const at::Tensor& left,
+                      const at::Tensor& right, bool adds) {
+  MILLRACE_CHECK(sum.size(0) == left.size(0) && sum.size(1) == right.size(1));
+  if (runs_own_kernels(context) && can_multiply(context, left, right, 2, &sum)) {
+    kernels::Matmul product = product_of_tensors(left, right, sum);
+    if (adds) {
+      product.output = product.output.accumulating();
+    }
+    run_product(context, product);
+  } else {
+    sum.addmm_(left, right, /*beta=*/adds ? 1 : 0);
+  }
+}
+
 const CpuKernel kCpuGroupedMm("aten::_grouped_mm", &accepts_grouped_mm, &cpu_grouped_mm);
 const CpuKernel kCpuMm("aten::mm", &accepts_mm, &cpu_mm);
 const CpuKernel kCpuAddmm("aten::addmm", &accepts_addmm, &cpu_addmm);
@@ -291,14 +312,7 @@ at::Tensor compact_product(const LayerContext& context, const at::Tensor& left,
 
 void add_matrix_product(const LayerContext& context, const at::Tensor& sum, const at::Tensor& left,
                         const at::Tensor& right) {
-  MILLRACE_CHECK(sum.size(0) == left.size(0) && sum.size(1) == right.size(1));
-  if (runs_own_kernels(context) && can_multiply(context, left, right, 2, &sum)) {
-    kernels::Matmul product = product_of_tensors(left, right, sum);
-    product.output = product.output.accumulating();
-    run_product(context, product);
-  } else {
-    sum.addmm_(left, right);
-  }
+  product_into_sum(context, sum, left, right, /*adds=*/true);
 }
 
 void add_grouped_product(const LayerContext& context, const at::Tensor& sum, const at::Tensor& left,
@@ -308,14 +322,17 @@ void add_grouped_product(const LayerContext& context, const at::Tensor& sum, con
                     sum.size(2) == right.size(1) && left.size(1) == right.size(0);
   const std::vector<int64_t> bounds =
       fits ? group_bounds(ends, sum.size(0), left.size(1)) : std::vector<int64_t>();
+  const bool adds = !UnwrittenSums::take(sum);
   if (bounds.empty()) {
-    sum.add_(at::_grouped_mm(left, right, ends));
+    (adds ? sum : sum.zero_()).add_(at::_grouped_mm(left, right, ends));
   }
   for (std::size_t g = 0; g + 1 < bounds.size(); ++g) {
+    const at::Tensor own = sum.select(0, static_cast<int64_t>(g));
     if (bounds[g] < bounds[g + 1]) {
-      add_matrix_product(context, sum.select(0, static_cast<int64_t>(g)),
-                         left.slice(1, bounds[g], bounds[g + 1]),
-                         right.slice(0, bounds[g], bounds[g + 1]));
+      product_into_sum(context, own, left.slice(1, bounds[g], bounds[g + 1]),
+                       right.slice(0, bounds[g], bounds[g + 1]), adds);
+    } else if (!adds) {
+      own.zero_();
     }
   }
 }
