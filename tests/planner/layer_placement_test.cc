@@ -115,7 +115,7 @@ LayerPlacement streamed_plan(const std::vector<double>& memory, double limit, in
   cluster.set_memory(bytes);
   PlacementRequest request{profile, cluster, batch, kPlacedOneFOneB, 4};
   can_stream.resize(memory.size(), true);
-  request.can_stream = can_stream;
+  request.can_stream = std::move(can_stream);
   return place_streamed_layers(request, std::vector(memory.size(), limit * kPlacedBlockBytes));
 }
 

@@ -345,6 +345,7 @@ def test_without_a_layout_the_faster_side_runs(speedup, monkeypatch, tmp_path, m
 def test_a_large_model_is_timed_later_if_python_has_room(free_bytes, native_calls, monkeypatch, tmp_path):
     monkeypatch.setenv("MILLRACE_CACHE", str(tmp_path))
     monkeypatch.setattr(timing, "_LARGE_FLOPS", 0)
+    monkeypatch.setattr(timing, "_SMALL_FLOPS", 0)
     monkeypatch.setattr(timing, "_LARGE_AFTER_CALLS", 3)
     monkeypatch.setattr(timing, "_speedup", lambda *args: 0.5)
     monkeypatch.setattr(timing._native, "free_memory_bytes", lambda: free_bytes)

@@ -97,6 +97,16 @@ def test_resident_layers_give_way_to_a_second_model(monkeypatch):
     assert_same_script(script, {"memory_bytes": 3.9 * BLOCK_BYTES})
 
 
+def test_a_model_that_just_fits_gives_way_to_its_reference():
+    def script(wrap):
+        model, reference = wrap(with_adapters(from_files())), wrap(from_files().requires_grad_(False))
+        yield reference(tokens(2))[0]
+        yield train_step(model, adamw(model), tokens(2))
+
+    for explanation in assert_same_script(script, {"memory_bytes": (BLOCKS + 1) * BLOCK_BYTES}):
+        assert explanation.native_share == 1
+
+
 def test_adapters_may_follow_the_line_and_written_weights_keep_their_values():
     def script(wrap):
         model = with_adapters(wrap(from_files()))

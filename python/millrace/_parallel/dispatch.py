@@ -25,7 +25,6 @@ from .recomputation import Choice, cannot_repeat, is_in_function
 from .report import FASTER_IN_PYTHON
 from .variant import Runtime, is_fatal
 
-_RETIMED_GROWTH = 4  # a call is timed again once its input has grown by this factor
 _IN_FUNCTION = "an autograd.Function calls it; for checkpoints, set use_reentrant=False"
 
 
@@ -35,7 +34,9 @@ class Dispatcher:
     def __init__(self, runtime: Runtime, path: str, reach_blocks: Callable[[], None]) -> None:
         self.runtime, self._path, self._reach_blocks = runtime, path, reach_blocks
         self.conversions = Conversions(runtime, path)
-        self._slower: dict[bool, int] = {}  # the input's size when Python was faster, by gradient mode
+        self._slower: dict[
+            bool, float
+        ] = {}  # the input's size below which Python is faster, by gradient mode
         self._lacks_blocks = False
 
     def call(
@@ -195,7 +196,7 @@ class Dispatcher:
             raise InPython(f"an argument is on {device}, and its weights are not")
         size = elements(given)
         has_choice = layout.is_open and not is_in_function() and not distributed.is_in_backward()
-        if has_choice and size < _RETIMED_GROWTH * self._slower.get(trains, 0):
+        if has_choice and size < self._slower.get(trains, 0):
             raise InPython(FASTER_IN_PYTHON)
         flush = around.flush if around else lambda: None
         invocation = self.conversions.find(
@@ -216,7 +217,7 @@ class Dispatcher:
             with rejecting_failures():
                 variant.is_faster = timing.workers_are_faster(module, invocation)
             if not variant.is_faster:
-                self._slower[trains] = size
+                self._slower[trains] = size * timing.valid_growth(invocation)
                 raise InPython(FASTER_IN_PYTHON)
         return invocation
 

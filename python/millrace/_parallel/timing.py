@@ -11,9 +11,10 @@ from .._convert import cache
 from .._convert.calls import arguments, checks, tracing
 from .._convert.calls.computation import converting
 from .._convert.calls.graphs import bytes_at
-from .._convert.ir import sizes
+from .._convert.ir import half, sizes
 from .._convert.module import state
 from .._devices import device_of, idle_time
+from . import world
 from .call import ConvertedCall, Values
 from .invocation import Invocation
 
@@ -21,6 +22,7 @@ from .invocation import Invocation
 # once that costs 2% of the calls so far.
 _LARGE_FLOPS = 2e10
 _LARGE_AFTER_CALLS = 200
+_SMALL_FLOPS = 2e9  # below it, neither the time nor the memory of a step in Python matters
 _GPU_BYTES = 256 << 20
 _MAX_ROUNDS = 4
 _CLEAR_RATIO = 1.25
@@ -33,6 +35,11 @@ def is_due(invocation: Invocation, calls: int) -> bool:
     return invocation.variant.is_block or invocation.flops < _LARGE_FLOPS or calls >= _LARGE_AFTER_CALLS
 
 
+def valid_growth(invocation: Invocation) -> float:
+    """Returns the factor by which the input may grow until a choice of Python is checked again."""
+    return 4 if invocation.variant.is_block or invocation.flops < _SMALL_FLOPS else 1.25
+
+
 def _fits_python(module: Module, invocation: Invocation) -> bool:
     """Whether all activations and gradients take at most half of the free memory, or little of a GPU's."""
     trace = invocation.conversion.trace
@@ -42,7 +49,8 @@ def _fits_python(module: Module, invocation: Invocation) -> bool:
         each for each in results if all(sizes.symbols(s) <= invocation.symbols.keys() for s in each.shape)
     )
     needed = trained + sum(bytes_at(each, invocation.symbols) for each in known)
-    return needed <= (_native.free_memory_bytes() / 2 if device_of(module).type == "cpu" else _GPU_BYTES)
+    free = _native.free_memory_bytes() / max(1, world.size())
+    return needed <= (free / 2 if device_of(module).type == "cpu" else _GPU_BYTES)
 
 
 def workers_are_faster(module: Module, invocation: Invocation) -> bool:
@@ -50,14 +58,20 @@ def workers_are_faster(module: Module, invocation: Invocation) -> bool:
     variant = invocation.variant
     if variant.computation.checkpoints:  # Python would be timed without them, and might run out of memory
         return True
+    if not variant.is_block and invocation.flops >= _SMALL_FLOPS:
+        # Without instructions for 16 bits, a step in Python can take a hundred times as long.
+        is_narrow = half.compute_dtype(invocation.conversion.trace) and device_of(module).type == "cpu"
+        if is_narrow or not _fits_python(module, invocation):
+            return True
     machine: list[object] = [_native.share_of_cores([]), torch.get_num_threads(), _native.uses_fixed_costs()]
     if (device := device_of(module)).type == "cuda":
         machine.append(torch.cuda.get_device_name(device))
     key = cache.digest([variant.computation.key, variant.is_block, invocation.flops.bit_length(), machine])
     if (stored := cache.load(key)) is None:
-        if not variant.is_block and not _fits_python(module, invocation):
+        try:
+            stored = {"speedup": _speedup(module, invocation)}
+        except torch.OutOfMemoryError:
             return True
-        stored = {"speedup": _speedup(module, invocation)}
         cache.store(key, stored)
     return bool(stored["speedup"] >= (_BLOCK_MARGIN if variant.is_block else 1))
 

@@ -159,42 +159,61 @@ class Placement:
         sizes = len(self.fleet.live_sites), self.fleet.home.flops_per_s
         if (costs := estimated_costs(model, *sizes)) is None:
             return
+        earlier = [self.site_of_weight(own[0]) or self.fleet.home for own in costs.weights]
         self._sites, self._needed = {}, Counter()
         self.streamed.keep(())
         taken, weights = self._taken_by_others(), weights_of(model)
         given = {"microbatches": costs.batch, "recompute": "none"}
         plan = self.planner.plan(costs, taken, given)
-        if self._overrule is not None:
-            plan.sites = self._overrule(costs, plan.sites)
+        if self._overrule is not None:  # it may be a collective, and only some processes lack memory
+            plan.sites = earlier if trains else self._overrule(costs, plan.sites)
         self._assign(costs, plan)
         held = self.footprint(weights, trains) + taken
         if self.planner.shortage({site: held[site] for site in plan.needed_bytes}, ""):
-            for other in self._others():
-                other._give_way()
-            costs, taken = estimated_costs(model, *sizes, trains) or costs, self._taken_by_others()
+            assumed, sites = estimated_costs(model, *sizes, trains) or costs, self._overrule and plan.sites
             limits = dict.fromkeys(self.streamed.resident_limits(weights), 0.0)  # activations are unknown
-            plan = self.planner.plan(costs, taken, given, self._overrule and plan.sites, (), limits)
-            self._require_room(plan, "training" if trains else "the weights")
-            self._assign(costs, plan, trains)
+            plan = self._fitting(
+                lambda: self.planner.plan(assumed, self._taken_by_others(), given, sites, (), limits),
+                "training" if trains else "the weights",
+            )
+            self._assign(assumed, plan, trains)
         self._apply(model)
 
     def _give_way(self) -> None:
-        """Streams all layers of the sites that stream any, until the next training call plans again."""
-        if (model := self._model()) is None or self._costs is None or not self.streamed:
+        """Streams all that can be streamed, until the next training call plans again."""
+        if (model := self._model()) is None:
             return
-        sites = {site for tensor, site in self._sites.values() if tensor in self.streamed}
-        layers = self._costs.weights
-        flags = [not sites.isdisjoint(map(self.site_of_weight, own)) for own in layers]
-        self.streamed.choose(layers, flags, self._sites.keys() - self._trained())
+        weights = [each.tensor for each in self._sites.values()]
+        if not (sites := self.streamed.resident_limits(weights)):
+            return
+        flags = [each.site in sites for each in self._sites.values()]
+        self.streamed.choose([[each] for each in weights], flags, self._streamable(self._sites, False))
         self._needed, self._reviewed = Counter(), None
         self._apply(model)
         self.fleet.epoch += 1
 
-    def _require_room(self, plan: SitePlan, what: str) -> None:
-        if error := self.planner.shortage(
-            plan.needed_bytes, what + ", even with streaming" * any(plan.streamed)
-        ):
+    def _streamable(self, weights: Mapping[int, Move], trains: bool) -> set[int]:
+        """Returns the frozen ones. Until a call ``trains``, an unfrozen model may await its adapters."""
+        frozen = {key for key, (tensor, _) in weights.items() if not self._is_trained(tensor)}
+        sizes = {key: size_of(tensor) for key, (tensor, _) in weights.items()}
+        is_open = not trains and self._costs is None
+        return (
+            set(weights)
+            if is_open and 2 * sum(sizes[key] for key in frozen) < sum(sizes.values())
+            else frozen
+        )
+
+    def _fitting(self, make_plan: Callable[[], SitePlan], what: str) -> SitePlan:
+        """Returns a plan that fits, if need be after the other models have given way. Raises otherwise."""
+        plan = make_plan()
+        if self.planner.shortage(plan.needed_bytes, what) and self._others():
+            for other in self._others():
+                other._give_way()
+            plan = make_plan()
+        what += ", even with streaming" * any(plan.streamed)
+        if error := self.planner.shortage(plan.needed_bytes, what):
             raise error
+        return plan
 
     def _assign(self, costs: LayerCosts, plan: SitePlan, trains: bool = True) -> None:
         """A tied weight goes to the script if one of its layers is there, and else to the first one."""
@@ -205,10 +224,7 @@ class Placement:
                     chosen[id(each)] = Move(each, site)
         self._sites |= chosen
         self.layer_names = list(zip(plan.sites, costs.names, strict=True))
-        frozen = {key for key, (tensor, _) in chosen.items() if not self._is_trained(tensor)}
-        sizes = {key: size_of(tensor) for key, (tensor, _) in chosen.items()}
-        awaits_adapters = not trains and 2 * sum(map(sizes.__getitem__, frozen)) < sum(sizes.values())
-        self.streamed.choose(costs.weights, plan.streamed, set(chosen) if awaits_adapters else frozen)
+        self.streamed.choose(costs.weights, plan.streamed, self._streamable(chosen, trains))
 
     def refresh(self, trains: bool = False) -> None:
         """Places new weights, and those that the script has replaced or that a lost worker held."""
@@ -256,8 +272,7 @@ class Placement:
         return self.planner.plan(costs, self.taken_beside(weights), self._given, sites, (), limits)
 
     def _best_plan(self, costs: LayerCosts) -> SitePlan:
-        self._require_room(plan := self._plan_for(costs), "training")
-        return plan
+        return self._fitting(lambda: self._plan_for(costs), "training")
 
     def _apply(self, model: Module) -> None:
         fleet, sites = self.fleet, dict[int, Move]()
