@@ -433,7 +433,7 @@ def unwrapping_copies_and_release():
 def processes_divide_the_cores_that_they_share():
     def workers():
         model = parallelize(mlp(), parallel=None)
-        return millrace._parallel.attachment_of(model).runtime.layout._workers
+        return millrace._parallel.attachment_of(model).runtime.layout.workers
 
     cores = millrace._native.share_of_cores([])
     assert workers() == max(1, cores // 2)
