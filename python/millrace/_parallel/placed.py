@@ -73,9 +73,8 @@ class PlacedWorkers(Workers):
     def __init__(self, layout: Layout, model: Module, fleet: Fleet, report: Report) -> None:
         super().__init__(layout, model)
         self.lock, self._fleet, self._report = fleet.lock, fleet, report
-        self._profiles: dict[
-            object, tuple[CallPlan, dict[str, object]]
-        ] = {}  # with a plan that each has led to
+        # Each profile has the first plan that was made of it, which tells the inputs that it suits.
+        self._profiles: dict[object, tuple[CallPlan, dict[str, object]]] = {}
         self._plans: dict[object, PlacedPlan] = {}
         self._spare_bytes, self._described, self._warned = 0, list[object](), False
         self._console = Console(int(report.verbose))

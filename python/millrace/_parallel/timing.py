@@ -59,7 +59,7 @@ def workers_are_faster(module: Module, invocation: Invocation) -> bool:
     if variant.computation.checkpoints:  # Python would be timed without them, and might run out of memory
         return True
     if not variant.is_block and invocation.flops >= _SMALL_FLOPS:
-        # Without instructions for 16 bits, a step in Python can take a hundred times as long.
+        # Without instructions for 16 bits, a step in Python can take many times as long.
         is_narrow = half.compute_dtype(invocation.conversion.trace) and device_of(module).type == "cpu"
         if is_narrow or not _fits_python(module, invocation):
             return True
