@@ -121,14 +121,13 @@ class MillraceRun:
     def _run_own_loop(self, folder: Path, channel: Channel) -> None:
         import millrace
 
-        task, batches, tables = self._prepare()
-        optimizer, loss = task.optimizer(trained_parameters(task), fused=True), task.trainer_loss()
+        task, _, tables = self._prepare()
+        optimizer, batches = task.optimizer(trained_parameters(task), fused=True), task.batches()
         channel.send("start")
         model = millrace.parallelize(task.model, **tables)
         for step, batch in enumerate(itertools.cycle(batches)):
             optimizer.zero_grad()
-            output = model(batch[0]) if loss else model(**batch)
-            (loss(output, batch[1]) if loss else output.loss).backward()
+            task(*batch).backward()
             optimizer.step()
             if step == 0:
                 ran = millrace.explain(model)

@@ -3,6 +3,8 @@
 import importlib
 import math
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -27,6 +29,10 @@ class Task(nn.Module):
     def forward(self, *batch: Tensor) -> Tensor:
         inputs, target = batch
         return self.loss(self.model(inputs), target)
+
+    def casting(self) -> AbstractContextManager[Any]:
+        """The context in which a script calls the model."""
+        return nullcontext()
 
     def blocks(self) -> list[nn.Module]:
         """The model as a chain with one tensor between blocks, for a pipeline."""
@@ -91,21 +97,59 @@ class SmallMlp(AdamWTask):
         super().__init__(workload, nn.Sequential(*layers), IMAGE_CLASSES)
 
 
-class GruTagger(nn.Module):
-    def __init__(self, options: dict[str, Any]) -> None:
+class TimmClassifier(AdamWTask):
+    def __init__(self, workload: Workload) -> None:
+        model = importlib.import_module(workload.library).create_model(**workload.options)
+        super().__init__(workload, model, model.num_classes)
+
+
+class RecurrentTagger(nn.Module):
+    def __init__(self, workload: Workload) -> None:
         super().__init__()
-        width = options["hidden_size"]
+        width, kind = workload.options["hidden_size"], getattr(nn, workload.name.upper())
         self.embedding = nn.Embedding(BYTE_VALUES, width)
-        self.gru = nn.GRU(width, batch_first=True, **options)
+        self.layers = kind(width, batch_first=True, **workload.options)
         self.head = nn.Linear(2 * width, BYTE_VALUES)
 
     def forward(self, ids: Tensor) -> Any:
-        return self.head(self.gru(self.embedding(ids))[0])
+        return self.head(self.layers(self.embedding(ids))[0])
 
 
-class Gru(AdamWTask):
+def transformer_tagger(workload: Workload) -> nn.Module:
+    width, layer = workload.options["d_model"], nn.TransformerEncoderLayer(**workload.options, batch_first=True)
+    return nn.Sequential(
+        nn.Embedding(BYTE_VALUES, width), nn.TransformerEncoder(layer, 4), nn.Linear(width, BYTE_VALUES)
+    )
+
+
+class Tagger(AdamWTask):
+    def __init__(self, build: Callable[[Workload], nn.Module], workload: Workload) -> None:
+        super().__init__(workload, build(workload), BYTE_VALUES)
+
+    def trainer_loss(self) -> Callable[[Tensor, Tensor], Tensor]:
+        return self.loss
+
+
+class Denoiser(nn.Module):
+    """Every sample has the same noise level."""
+
     def __init__(self, workload: Workload) -> None:
-        super().__init__(workload, GruTagger(workload.options), BYTE_VALUES)
+        super().__init__()
+        self.unet = importlib.import_module(workload.library).UNet2DModel(**workload.options)
+
+    def forward(self, images: Tensor) -> Any:
+        return self.unet(images, images.new_full(images.shape[:1], 500)).sample
+
+
+class Diffusion(AdamWTask):
+    def __init__(self, workload: Workload) -> None:
+        super().__init__(workload, Denoiser(workload), 0)
+
+    def loss(self, scores: Tensor, target: Tensor) -> Tensor:
+        return F.mse_loss(scores, target)
+
+    def batch(self, samples: int) -> Batch:
+        return torch.randn(samples, *self.workload.shape), torch.randn(samples, *self.workload.shape)
 
     def trainer_loss(self) -> Callable[[Tensor, Tensor], Tensor]:
         return self.loss
@@ -127,7 +171,8 @@ class TransformersTask(AdamWTask):
         return kind(kind.config_class(**options))
 
     def forward(self, *batch: Tensor) -> Tensor:
-        loss: Tensor = self.model(**self.trainer_batch(batch)).loss
+        with self.casting():
+            loss: Tensor = self.model(**self.trainer_batch(batch)).loss
         return loss
 
     def trainer_loss(self) -> None:
@@ -198,6 +243,18 @@ class Qwen3Moe(Llama):
     architecture = "Qwen3MoeForCausalLM"
 
 
+class GptNeoX(Llama):
+    architecture = "GPTNeoXForCausalLM"
+
+
+class Bloom(Llama):
+    architecture = "BloomForCausalLM"
+
+
+class Gemma3(Llama):
+    architecture = "Gemma3ForCausalLM"
+
+
 class LoraLlama(Llama):
     """PEFT's default adapters: rank 8, on queries and values. The first half of a sample has no labels."""
 
@@ -214,6 +271,16 @@ class LoraLlama(Llama):
         return ids, mask, ids.where(answer & mask.bool(), IGNORED)
 
 
+class NarrowLoraLlama(LoraLlama):
+    """Its frozen weights are in bfloat16, and it runs under autocast."""
+
+    def make_model(self, kind: Any, options: dict[str, Any]) -> Any:
+        return super().make_model(kind, options).bfloat16()
+
+    def casting(self) -> AbstractContextManager[Any]:
+        return torch.autocast("cpu", torch.bfloat16)
+
+
 class BertClassifier(TransformersTask):
     architecture = "BertForSequenceClassification"
     classes_key = "num_labels"
@@ -227,6 +294,28 @@ class Vit(TransformersTask):
     architecture = "ViTForImageClassification"
     classes_key = "num_labels"
     columns = ("pixel_values", "labels")
+
+
+class Segformer(Vit):
+    architecture = "SegformerForImageClassification"
+
+
+class MobileVit(Vit):
+    architecture = "MobileViTForImageClassification"
+
+
+class Deberta(TransformersTask):
+    architecture = "DebertaV2ForTokenClassification"
+    classes_key = "num_labels"
+
+
+class Wav2Vec2(TransformersTask):
+    architecture = "Wav2Vec2ForSequenceClassification"
+    classes_key = "num_labels"
+    columns = ("input_values", "labels")
+
+    def batch(self, samples: int) -> Batch:
+        return torch.randn(samples, *self.workload.shape), torch.randint(self.classes, [samples])
 
 
 class T5(TransformersTask):
@@ -255,7 +344,22 @@ CONVERTED: dict[str, Callable[[Workload], Task]] = {
     "convnext-tiny": TorchvisionClassifier,
     "swin-t": TorchvisionClassifier,
     "small-mlp": SmallMlp,
-    "gru": Gru,
+    "densenet121": TorchvisionClassifier,
+    "regnet-y-800mf": TorchvisionClassifier,
+    "shufflenet-v2-x1-0": TorchvisionClassifier,
+    "mlp-mixer": TimmClassifier,
+    "gru": partial(Tagger, RecurrentTagger),
+    "lstm": partial(Tagger, RecurrentTagger),
+    "transformer": partial(Tagger, transformer_tagger),
+    "unet": Diffusion,
+    "gpt-neox": GptNeoX,
+    "bloom": Bloom,
+    "gemma3": Gemma3,
+    "deberta": Deberta,
+    "wav2vec2": Wav2Vec2,
+    "segformer": Segformer,
+    "mobilevit": MobileVit,
+    "llama-lora-bf16": NarrowLoraLlama,
     "qwen3-moe": Qwen3Moe,
     "llama": Llama,
     "llama-lora": LoraLlama,

@@ -45,7 +45,7 @@ class Workload:
 
     @property
     def has_convolutions(self) -> bool:
-        return self.has_images and self.name not in ("mlp", "small-mlp", "swin-t", "vit")
+        return self.has_images and self.name not in ("mlp", "small-mlp", "swin-t", "vit", "mlp-mixer")
 
 
 def _transformers(family: str) -> str:
@@ -78,6 +78,19 @@ _SMALL_MIXTURE = _encoder(3, 512, 8) | {
     "vocab_size": 8000,
 }
 
+_SMALL_DECODER = _encoder(4, 512, 8) | {"vocab_size": 8000}
+_LIBRARY_CLASSES = {"num_labels": 100}
+_BLOOM = {"n_layer": 4, "hidden_size": 512, "n_head": 8, "vocab_size": 8000}
+_GEMMA = {"num_key_value_heads": 2, "head_dim": 64, "sliding_window": 64}
+_DEBERTA = {"vocab_size": 8000, "relative_attention": True, "pos_att_type": ["p2c", "c2p"], "pooler_hidden_size": 384}
+_WAV2VEC2 = {"conv_dim": [256] * 7, "layerdrop": 0.0, "mask_time_prob": 0.0}
+_UNET = {
+    "block_out_channels": [64, 128, 128],
+    "layers_per_block": 1,
+    "down_block_types": ["DownBlock2D", "AttnDownBlock2D", "DownBlock2D"],
+    "up_block_types": ["UpBlock2D", "AttnUpBlock2D", "UpBlock2D"],
+}
+
 # A process keeps the libraries that it has imported, so workloads that need fewer come first.
 WORKLOADS = {
     workload.name: workload
@@ -89,6 +102,8 @@ WORKLOADS = {
         Workload("lstm-lm", 32, [64], {"layers": 3, "width": 512, "dropout": 0.1}),
         Workload("small-mlp", 64, [1, 28, 28], {"width": 512}, "torch.nn"),
         Workload("gru", 32, [64], {"hidden_size": 256, "num_layers": 2, "bidirectional": True}, "torch.nn"),
+        Workload("lstm", 32, [64], {"hidden_size": 256, "num_layers": 2, "bidirectional": True}, "torch.nn"),
+        Workload("transformer", 8, [128], {"d_model": 256, "nhead": 8, "dim_feedforward": 1024}, "torch.nn"),
         Workload(
             "torchvision-resnet18",
             32,
@@ -102,6 +117,10 @@ WORKLOADS = {
         Workload("mobilenet-v3-large", 32, [3, 160, 160], {}, "torchvision.models"),
         Workload("convnext-tiny", 4, [3, 160, 160], {}, "torchvision.models"),
         Workload("swin-t", 2, [3, 224, 224], {}, "torchvision.models"),
+        Workload("densenet121", 4, [3, 128, 128], {}, "torchvision.models"),
+        Workload("regnet-y-800mf", 8, [3, 160, 160], {}, "torchvision.models"),
+        Workload("shufflenet-v2-x1-0", 16, [3, 160, 160], {}, "torchvision.models"),
+        Workload("mlp-mixer", 4, [3, 224, 224], {"model_name": "mixer_s16_224"}, "timm"),
         Workload("bert", 16, [128], _encoder(4, 256, 4), _transformers("bert"), pipelined=True),
         Workload(
             "distilgpt2", 8, [128], {"path": "distilbert/distilgpt2"}, _transformers("gpt2"), pipelined=True
@@ -109,6 +128,7 @@ WORKLOADS = {
         Workload("llama", 2, [256], _smollm2(4), _transformers("llama")),
         Workload("llama-lora", 4, [160], _smollm2(10), _transformers("llama"), {"input_ids": [40, 160]}),
         Workload("llama-lora-full", 4, [160], _smollm2(30), _transformers("llama"), {"input_ids": [40, 160]}),
+        Workload("llama-lora-bf16", 2, [48], _smollm2(4), _transformers("llama"), {"input_ids": [24, 48]}),
         Workload("qwen3-moe", 4, [128], _SMALL_MIXTURE, _transformers("qwen3_moe")),
         Workload(
             "bert-classifier", 16, [96], _encoder(6, 384, 12), _transformers("bert"), {"input_ids": [24, 96]}
@@ -131,8 +151,22 @@ WORKLOADS = {
             _transformers("whisper"),
             {"labels": [8, 32]},
         ),
+        Workload("gpt-neox", 4, [128], _SMALL_DECODER, _transformers("gpt_neox")),
+        Workload("bloom", 4, [128], _BLOOM, _transformers("bloom")),
+        Workload("gemma3", 4, [128], _SMALL_DECODER | _GEMMA, _transformers("gemma3")),
+        Workload("deberta", 8, [128], _encoder(4, 384, 6) | _DEBERTA, _transformers("deberta_v2")),
+        Workload("wav2vec2", 2, [16000], _encoder(4, 384, 6) | _WAV2VEC2, _transformers("wav2vec2")),
+        Workload("segformer", 4, [3, 224, 224], _LIBRARY_CLASSES, _transformers("segformer")),
+        Workload("mobilevit", 4, [3, 128, 128], _LIBRARY_CLASSES, _transformers("mobilevit")),
+        Workload("unet", 4, [3, 32, 32], _UNET, "diffusers.models.unets.unet_2d"),
     ]
 }
+# One float32 workload of each architecture.
+SWEEP = [
+    name
+    for name, each in WORKLOADS.items()
+    if not each.builtin and not each.pipelined and name not in ("llama-lora-full", "llama-lora-bf16")
+]
 
 
 def two_stage_settings(microbatches: int) -> list[str]:

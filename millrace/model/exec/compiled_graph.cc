@@ -175,6 +175,11 @@ struct CompiledGraph::Step {
       }
     }
     const KernelCall own{context, layer, stack, outputs};
+    // PyTorch's profiler then names Millrace's operators. Millrace's own looks inside them.
+    at::RecordFunction record(at::RecordScope::USER_SCOPE);
+    if (record.isActive() && kernel != nullptr) {
+      record.before(op.schema().name());
+    }
     if (kernel != nullptr || (op.cpu_kernel != nullptr &&
                               context.kernels != CpuKernels::kLibtorch && op.cpu_accepts(own))) {
       Tensors results = kernel != nullptr ? kernel(own) : op.run_cpu_kernel(own);
