@@ -26,6 +26,17 @@ c10::Stream current_stream_on(at::Device device) {
   return c10::impl::VirtualGuardImpl(device.type()).getStream(device);
 }
 
+// The replicas that add their weight gradients during the backward pass. With several stages, a
+// tied weight's terms would be added in an order that depends on their timing.
+std::vector<int> sharing_ranks(const Call& call) {
+  std::vector<int> ranks;
+  if (call.program->gpus().empty() && call.program->plan().num_stages() == 1) {
+    std::ranges::copy_if(call.program->ranks(), std::back_inserter(ranks),
+                         [&call](int rank) { return call.ranks.at(rank)->num_filled(0) > 0; });
+  }
+  return ranks.size() > 1 ? ranks : std::vector<int>();
+}
+
 }  // namespace
 
 CallRunner::CallRunner(World& world) : world_(world) {
@@ -98,9 +109,14 @@ CallResult CallRunner::run(Call& call, CallPhase phase, const std::vector<Tensor
   }
   at::get_num_threads();  // settles the caller's count before the ranks change the default
   team_.set_threads(program.plan().threads, {});
+  const std::vector<int> sharing = sharing_ranks(call);
+  internal::ReplicaGradients shared(static_cast<int>(sharing.size()));
   const auto run_pass = [&](int rank) {
     const PooledTensors pooled(pool_of_rank());
-    call.ranks.at(rank)->run(phase, gradients);
+    const auto place = std::ranges::find(sharing, rank);
+    call.ranks.at(rank)->run(
+        phase, gradients,
+        {place == sharing.end() ? nullptr : &shared, static_cast<int>(place - sharing.begin())});
   };
   program.gpus().empty() ? run_on(ranks, run_pass) : run_on_gpus(program, run_pass);
 
@@ -108,6 +124,7 @@ CallResult CallRunner::run(Call& call, CallPhase phase, const std::vector<Tensor
   for (const auto& [rank, pass] : call.ranks) {
     pass->take_results(parts);
   }
+  shared.take_results(parts);
   if (!program.gpus().empty()) {
     CallResult joined = join_results(std::move(parts));
     for (auto& [name, gradient] : joined.weight_gradients) {

@@ -92,6 +92,11 @@ const char* to_string(TunedOperator op) {
   return kNames.at(static_cast<std::size_t>(op));
 }
 
+const char* to_string(ProductKernel kernel) {
+  constexpr std::array kNames = {"library", "vector", "amx"};
+  return kNames.at(static_cast<std::size_t>(kernel));
+}
+
 const KernelKnobs* KernelTuning::find(const KernelTask& task) const {
   if (on_lookup) {
     on_lookup(task);
@@ -130,8 +135,14 @@ Value to_value(const KernelKnobs& knobs, TunedOperator op) {
 KernelChoices kernel_choices_from(Reader reader) {
   KernelChoices choices;
   choices.setting = read_kernel_enum(
-      reader, "setting", {CpuKernels::kAuto, CpuKernels::kDirect, CpuKernels::kLibtorch});
+      reader, "setting",
+      {CpuKernels::kAuto, CpuKernels::kDirect, CpuKernels::kLibtorch, CpuKernels::kInt8});
   choices.instruction_set = reader.text("instruction_set");
+  if (reader.raw("products") != nullptr) {
+    choices.products = read_kernel_enum(
+        reader, "products",
+        {ProductKernel::kLibrary, ProductKernel::kVector, ProductKernel::kMatrixUnit});
+  }
   if (reader.raw("schedules") != nullptr) {
     for (Reader& item : reader.objects("schedules")) {
       const KernelTask task = kernel_task_from(item);
@@ -150,6 +161,9 @@ Value to_value(const KernelChoices& choices) {
   Value object = Value::map();
   object.set("setting", Value::of(to_string(choices.setting)));
   object.set("instruction_set", Value::of(choices.instruction_set));
+  if (choices.products) {
+    object.set("products", Value::of(to_string(*choices.products)));
+  }
   if (!choices.schedules.empty()) {
     Value& list = object.set("schedules", Value::list());
     for (const auto& [task, knobs] : choices.schedules) {

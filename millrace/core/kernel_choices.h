@@ -7,6 +7,7 @@
 #include <cstdint>
 #include <functional>
 #include <map>
+#include <optional>
 #include <string>
 
 #include "millrace/base/document.h"
@@ -28,10 +29,19 @@ struct KernelTask {
 using KernelKnobs = std::array<int64_t, 8>;
 using KernelSchedules = std::map<KernelTask, KernelKnobs>;
 
+// What runs the float32 matrix products that have no tuned schedule.
+enum class ProductKernel {
+  kLibrary,     // libtorch's BLAS
+  kVector,      // Millrace's kernel
+  kMatrixUnit,  // the same, and large products on AMX
+};
+const char* to_string(ProductKernel kernel);  // "library", "vector", "amx"
+
 struct KernelChoices {
   CpuKernels setting = CpuKernels::kAuto;
   std::string instruction_set{};
   KernelSchedules schedules{};
+  std::optional<ProductKernel> products{};  // plans of earlier releases have none
   bool operator==(const KernelChoices&) const = default;
 };
 
@@ -39,8 +49,9 @@ struct KernelChoices {
 struct KernelTuning {
   KernelSchedules schedules{};
   std::function<void(const KernelTask&)> on_lookup{};  // called from every rank's thread
+  std::optional<ProductKernel> products{};             // none: the fastest on this machine
 
-  bool is_active() const { return !schedules.empty() || on_lookup != nullptr; }
+  bool is_active() const { return !schedules.empty() || on_lookup != nullptr || products; }
   const KernelKnobs* find(const KernelTask& task) const;  // null: the default schedule
 };
 

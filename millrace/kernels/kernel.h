@@ -4,7 +4,8 @@
 //
 // Equal arguments give equal bits on one instruction set.
 //
-// - All multiplications run in one register tile (simd/tile.h).
+// - All multiplications run in one register tile (simd/tile.h), or are encoded for narrower
+//   instructions (simd/encoded_product.h).
 // - train/prepare/kernel_choice puts tuned schedules into the Model before it is profiled, and into
 //   the plan. Operators look them up by shape and layout (kernels/tuned). `millrace tune` finds its
 //   tasks by watching these lookups during a step.

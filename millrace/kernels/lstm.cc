@@ -37,19 +37,23 @@ const float* used_input(const LstmLayer& layer) {
   return layer.input_mask == nullptr ? layer.input : layer.masked_input;
 }
 
+void run_lstm_product(const Lstm& lstm, Matmul product) {
+  product.on_matrix_unit = lstm.uses_matrix_unit && pays_for_encoding(product.size);
+  parallel_matmul(lstm.threads, product, lstm.set);
+}
+
 // The products of one pass with one [4 hidden, width] weight.
 class GateProducts {
  public:
   GateProducts(const Lstm& lstm, const float* weight, int64_t hidden, int64_t width, int64_t uses)
-      : set_(lstm.set),
-        threads_(lstm.threads),
-        batch_(lstm.batch),
+      : lstm_(lstm),
         weight_{weight, width},
         width_(width),
         gates_(4 * hidden),
         group_(gates_ / gate_groups(lstm)),
         // A single product needs no packed copy, since matmul() also packs each block once.
-        packed_(lstm.options.pack_weights && uses > 1 ? gate_groups(lstm) * threads_.count : 0) {}
+        packed_(lstm.options.pack_weights && uses > 1 ? gate_groups(lstm) * lstm_.threads.count
+                                                      : 0) {}
 
   int64_t count() const { return count_; }
 
@@ -76,25 +80,23 @@ class GateProducts {
   void multiply(int64_t first_gate, const Matmul& product) {
     ++count_;
     if (packed_.empty()) {
-      parallel_matmul(threads_, product, set_);
+      run_lstm_product(lstm_, product);
       return;
     }
     // A thread packs its own columns, so every product is divided like that of one step.
-    const Work work = product_columns({batch_, product.size.columns, product.size.depth});
-    for_ranges(threads_, work, [&](WorkRange columns) {
-      PrepackedMatrix& packed = packed_[first_gate / group_ * threads_.count + columns.index];
+    const Work work = product_columns({lstm_.batch, product.size.columns, product.size.depth});
+    for_ranges(lstm_.threads, work, [&](WorkRange columns) {
+      PrepackedMatrix& packed = packed_[first_gate / group_ * lstm_.threads.count + columns.index];
       if (packed.panels == nullptr) {
-        packed = prepack.on(set_)(product.right.from(0, columns.first), product.size.depth,
-                                  columns.count);
+        packed = prepack.on(lstm_.set)(product.right.from(0, columns.first), product.size.depth,
+                                       columns.count);
       }
-      multiply_prepacked.on(set_)(product.size.rows, product.left, packed,
-                                  product.output.from(0, columns.first));
+      multiply_prepacked.on(lstm_.set)(product.size.rows, product.left, packed,
+                                       product.output.from(0, columns.first));
     });
   }
 
-  InstructionSet set_;
-  Threads threads_;
-  int64_t batch_;
+  const Lstm& lstm_;
   MatrixView weight_;
   int64_t width_;
   int64_t gates_;
@@ -282,12 +284,10 @@ int64_t add_lstm_products(const Lstm& lstm, const LstmLayer& layer, StepRange st
   int64_t products = 0;
   for (int64_t row = 0; row < rows; row += depth) {
     for (int64_t g = 0; g < gates; g += group, ++products) {
-      parallel_matmul(lstm.threads,
-                      {{group, width, depth},
-                       dgates.from(row, g).transposed(),
-                       {x + row * width, width},
-                       ProductOutput{sum + g * width, width}.accumulating()},
-                      lstm.set);
+      run_lstm_product(lstm, {{group, width, depth},
+                              dgates.from(row, g).transposed(),
+                              {x + row * width, width},
+                              ProductOutput{sum + g * width, width}.accumulating()});
     }
   }
   return products;

@@ -76,6 +76,7 @@ struct Lstm {
   LstmOptions options = {};
   InstructionSet set = instruction_sets().back();
   Threads threads = {};  // those that the options ask for, or else they divide each product
+  bool uses_matrix_unit = false;  // for large products with weights that are not kept packed
 };
 
 // Each needs the results of the one before, and returns the number of its matrix products.

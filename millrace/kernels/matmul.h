@@ -4,6 +4,7 @@
 #include <cstdint>
 
 #include "millrace/kernels/kernel.h"
+#include "millrace/kernels/pointwise.h"
 
 namespace millrace::kernels {
 
@@ -52,13 +53,36 @@ struct MatmulSchedule {
   bool prefetches = true;    // the right matrix's next block
 };
 
+// An operation on each element of the output, while that is in the cache: result = op(out, other).
+// Both arrays have the output's stride. `other` is null for one operand, and `result` may be `out`.
+struct ProductEpilogue {
+  PointwiseOp op = PointwiseOp::kCopy;
+  const float* other = nullptr;
+  float* result = nullptr;  // null: no epilogue
+
+  ProductEpilogue from(int64_t offset) const {
+    return {op, other == nullptr ? nullptr : other + offset,
+            result == nullptr ? nullptr : result + offset};
+  }
+};
+
 struct Matmul {
   ProductSize size;  // all positive
   MatrixView left;
   MatrixView right;
   ProductOutput output;
   MatmulSchedule schedule = {};
+  ProductEpilogue epilogue = {};
+  // Needs has_matrix_unit(). It has float32's accuracy, but other bits, and ignores the schedule.
+  bool on_matrix_unit = false;
+  // Only for compact_matmul: rounds both operands to 8 bits, with a scale per 128 of the depth.
+  bool in_integers = false;
 };
+
+// Whether the processor has AMX, and the system lets this process use it.
+bool has_matrix_unit();
+// Whether a product is large enough to pay for encoding its operands for that, or in integers.
+bool pays_for_encoding(const ProductSize& size);
 
 MILLRACE_KERNEL(matmul, void(const Matmul&));
 

@@ -17,8 +17,10 @@ template <typename Visit>
 void for_product_parts(const Threads& threads, const Matmul& product, const Visit& visit) {
   const ProductSize& size = product.size;
   const bool by_rows = size.rows > size.columns;
-  const Work rows{size.rows, multiply_add_flops(size.columns, size.depth)};
-  const Work columns{size.columns, multiply_add_flops(size.rows, size.depth), kCompactAlignment};
+  const int64_t tile = product.on_matrix_unit || product.in_integers ? 2 * kCompactAlignment : 1;
+  const Work rows{size.rows, multiply_add_flops(size.columns, size.depth), tile};
+  const Work columns{size.columns, multiply_add_flops(size.rows, size.depth),
+                     std::max(tile, kCompactAlignment)};
   for_balanced_ranges(threads, by_rows ? rows : columns, [&](WorkRange range) {
     const int64_t row = by_rows ? range.first : 0;
     const int64_t column = by_rows ? 0 : range.first;
@@ -26,6 +28,7 @@ void for_product_parts(const Threads& threads, const Matmul& product, const Visi
     (by_rows ? part.size.rows : part.size.columns) = range.count;
     part.left = product.left.from(row, 0);
     part.output = product.output.from(row, column);
+    part.epilogue = product.epilogue.from(row * product.output.stride + column);
     visit(part, column);
   });
 }

@@ -71,4 +71,9 @@ struct PointwiseValue {
 MILLRACE_KERNEL(pointwise_range,
                 void(std::span<const PointwiseValue> program, int64_t begin, int64_t end));
 
+// result = op(a, b) for a block of matrices with one stride, with the bits of pointwise_range. `b`
+// is null for one operand.
+MILLRACE_KERNEL(pointwise_block, void(PointwiseOp op, const float* a, const float* b, float* result,
+                                      int64_t rows, int64_t columns, int64_t stride));
+
 }  // namespace millrace::kernels

@@ -56,6 +56,7 @@ Matmul with_schedule(Matmul product, const KernelTuning* tuning) {
                         product.output.addend == product.output.out};
   if (const KernelKnobs* knobs = tuning->find(kernel_task(task))) {
     product.schedule = matmul_schedule(*knobs);
+    product.on_matrix_unit = false;  // whole steps were faster with the schedule
   }
   return product;
 }

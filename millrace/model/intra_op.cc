@@ -7,6 +7,7 @@
 
 #include <atomic>
 #include <exception>
+#include <future>
 
 #include "millrace/base/error.h"
 
@@ -77,6 +78,15 @@ void set_intra_op_threads(int count) {
 }
 
 kernels::Threads intra_op_threads() { return {at::get_num_threads(), &run_intra_op_region}; }
+
+void run_on_one_thread(const std::function<void()>& work) {
+  std::async(std::launch::async, [&work] {
+    at::get_num_threads();  // as in set_intra_op_threads()
+    call_thread_setter<void>("omp_set_num_threads", 1);
+    call_thread_setter<int>("MKL_Set_Num_Threads_Local", 1);
+    work();
+  }).get();
+}
 
 void parallel_ranges(int64_t items, int64_t item_elements,
                      const std::function<void(int64_t begin, int64_t end)>& visit) {

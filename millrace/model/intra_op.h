@@ -15,6 +15,9 @@ void set_intra_op_threads(int count);
 
 kernels::Threads intra_op_threads();
 
+// Calls `work` on a new thread that has no team, and waits for it. No other thread is affected.
+void run_on_one_thread(const std::function<void()>& work);
+
 // Calls `visit` on ranges that cover the items, each of which is a pass over `item_elements`
 // elements. `visit` may use data pointers, but no tensor operators. Rethrows its first exception.
 void parallel_ranges(int64_t items, int64_t item_elements,

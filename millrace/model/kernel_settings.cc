@@ -25,7 +25,9 @@ void set_kernel_settings(Model& model, const Model& from) {
 void set_kernel_settings(LayerContext& context, const Model& model) {
   context.kernels = model.kernels;
   context.out_of_core = context.training && model.out_of_core ? &*model.out_of_core : nullptr;
-  context.tuning = context.training && model.tuning.is_active() ? &model.tuning : nullptr;
+  const KernelTuning& tuning = model.tuning;
+  const bool has_tasks = !tuning.schedules.empty() || tuning.on_lookup != nullptr;
+  context.tuning = tuning.is_active() && (context.training || !has_tasks) ? &tuning : nullptr;
 }
 
 const MatrixProductHook* find_matrix_product_hook(const LayerContext& context) {

@@ -14,7 +14,8 @@ struct Matmul;
 // Leaves the tuned schedules, which come from the plan.
 void set_kernel_settings(Model& model, const TrainConfig& config);
 void set_kernel_settings(Model& model, const Model& from);
-// Outside training, only `kernels` applies. `model` must outlive `context`.
+// Outside training, neither tuned schedules nor `out_of_core` apply. `model` must outlive
+// `context`.
 void set_kernel_settings(LayerContext& context, const Model& model);
 
 // Replaces Millrace's and libtorch's kernels in all unbatched float32 matrix products of a pass. A

@@ -24,8 +24,8 @@ at::Tensor UnwrittenSums::new_sum(const at::Tensor& like, at::ScalarType dtype) 
   return sum;
 }
 
-void UnwrittenSums::finish() {
-  for (const auto& [storage, sum] : std::exchange(sums_, {})) {
+void UnwrittenSums::write_zeros(const at::Tensor& sum) {
+  if (take(sum)) {
     sum.zero_();
   }
 }

@@ -89,6 +89,10 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
   if (shares) {
     shared_update = std::make_unique<SharedUpdate>(communicator.group(setup.replicas, setup.stage),
                                                    gradient, *optimizer);
+    shares_weights = worker.has_one_version;
+  }
+  if (shares_weights) {
+    versions = WeightVersions(stage, shared_update->first_of(versions.newest()));
   }
 }
 
@@ -126,6 +130,7 @@ MemoryUse HeldStage::memory() const {
   }
   if (shared_update != nullptr) {
     use.optimizer_bytes /= shared_update->num_replicas();
+    use.weight_bytes /= shares_weights ? shared_update->num_replicas() : 1;
   }
   return use;
 }

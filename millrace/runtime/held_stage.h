@@ -79,7 +79,8 @@ struct HeldStage {
   std::unique_ptr<BatchNormRounds> batch_norm_rounds;  // may be null
   // Takes the place of `exchange` in every update, for replicas that share memory; else null.
   std::unique_ptr<SharedUpdate> shared_update;
-  std::unique_ptr<Halo> halo;  // of a halo stage; else null
+  bool shares_weights = false;  // all those replicas have the same buffer
+  std::unique_ptr<Halo> halo;   // of a halo stage; else null
 
   // The weights that the replicas agree on; undefined where these are their own newest. Collective
   // over the replicas.
@@ -91,8 +92,8 @@ struct HeldStage {
   // Collective over the replicas.
   void average_buffers();
 
-  // Bytes that are here now of weights (all versions), gradient sums and optimizer state. State
-  // that replicas share counts for each of them.
+  // Bytes that are here now of weights (all versions), gradient sums and optimizer state. What
+  // replicas share is divided among them.
   MemoryUse memory() const;
 };
 

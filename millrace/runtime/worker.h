@@ -18,7 +18,7 @@
 //   forwards.
 // - Without buckets, `bsp` replicas that are threads of one process on the CPU bypass the rule. In
 //   runtime/update/shared_update each sums, checks and updates its share, in one copy of the
-//   optimizer state, and writes the result into the others' weights.
+//   optimizer state. Without a flush, it writes the result into the others' weights.
 // - A tied weight has one place in the flat buffer of each stage that uses it, so optimizers and
 //   versions need no special case. After the reductions, runtime/update/tied_gradients adds the
 //   stages' gradients in stage order, so the copies stay bitwise equal. The clipping norm and
@@ -91,6 +91,7 @@ struct WorkerSetup {
   LinkCodecs link_codecs{};  // in training; evaluation sends uncompressed tensors
   // Whether `bsp` may fuse its update with the reduction. Requires the CPU and no emulation.
   bool fuses_updates = false;
+  bool has_one_version = false;   // of the weights: the policy is `flush`
   std::vector<int> node_of_rank;  // of every rank of the run; empty: all on one
   TrainConfig train;              // its optimizer, clip_norm and on_nonfinite
   // Replaces train.clip_norm where each replica clips its own gradient (rule/local_clipping.h).

@@ -39,12 +39,22 @@ RankPass::RankPass(const Call& call, Communicator& communicator)
   }
 }
 
-void RankPass::run(CallPhase phase, const std::vector<Tensors>& gradients) {
+void RankPass::run(CallPhase phase, const std::vector<Tensors>& gradients,
+                   CallParameters::Sharing sharing) {
   phase_ = phase;
   gradients_ = &gradients;
   const WeightCasts::Scope scope(casts_);
   UnwrittenSums unwritten;
-  for_stages([&](LocalStage& own) { prepare_stage(own, unwritten); });
+  for (auto& [index, own] : stages_) {
+    own.unfinished = num_filled(index);
+  }
+  for_stages([&](LocalStage& own) {
+    if (own.unfinished > 0) {
+      repeats_weights_ = repeats_weights_ || own.unfinished > 1 || phase_ == CallPhase::kBoth;
+      own.parameters.emplace(own.planned.stage, call_.tensors, own.unfinished > kMaxNarrowTerms,
+                             unwritten, sharing);
+    }
+  });
   if (std::vector<const CallStage*> visits = streamed_visits(); !visits.empty()) {
     stream_.emplace(std::move(visits), call_.program->loading_stream_of(rank_));
   }
@@ -55,18 +65,23 @@ void RankPass::run(CallPhase phase, const std::vector<Tensors>& gradients) {
     throw;
   }
   stream_.reset();
-  unwritten.finish();
   for (auto& [index, own] : stages_) {
     own.passes.drain();
-    own.weights.clear();
-    own.sums.clear();
   }
   casts_.clear();
   for_stages([this](LocalStage& own) {
-    for (auto& [name, sum] : own.result.weight_gradients) {
-      sum = sum.to(call_.tensors.at(name).scalar_type());
+    if (own.parameters && phase_ != CallPhase::kForward) {
+      own.result.weight_gradients = own.parameters->take_sums();
     }
   });
+  for (auto& [index, own] : stages_) {
+    own.parameters.reset();
+  }
+}
+
+int64_t RankPass::num_filled(int stage) const {
+  return std::ranges::count_if(stages_.at(stage).planned.microbatches,
+                               [this](int64_t m) { return call_.microbatches[m].samples > 0; });
 }
 
 void RankPass::take_results(std::vector<CallResult>& results) {
@@ -106,31 +121,9 @@ bool RankPass::is_reused_weight(const at::Tensor& tensor) const {
   return repeats_weights_ && tensor.has_storage() && std::ranges::any_of(call_.tensors, holds_it);
 }
 
-// Finds the stage's weights among the call's tensors, and allocates their gradient sums.
-void RankPass::prepare_stage(LocalStage& own, UnwrittenSums& unwritten) {
-  const Stage& stage = own.planned.stage;
-  const int64_t microbatches = std::ranges::count_if(
-      own.planned.microbatches, [this](int64_t m) { return call_.microbatches[m].samples > 0; });
-  if (microbatches == 0) {
-    return;
-  }
-  repeats_weights_ = repeats_weights_ || microbatches > 1 || phase_ == CallPhase::kBoth;
-  own.weights.resize(stage.num_layers());
-  own.sums.resize(stage.num_layers());
-  int layer = 0;
-  for (const ParameterSlot& slot : stage.slots()) {
-    while (stage.layer(layer).name() != slot.layer) {
-      ++layer;
-    }
-    const at::Tensor weight = on_device(call_.tensors.at(slot.name), stage.store().device());
-    own.weights[layer].push_back(weight);
-    if (phase_ != CallPhase::kForward) {
-      const at::ScalarType dtype = microbatches > kMaxNarrowTerms
-                                       ? c10::promoteTypes(weight.scalar_type(), at::kFloat)
-                                       : weight.scalar_type();
-      own.sums[layer].push_back(unwritten.new_sum(weight, dtype));
-      own.result.weight_gradients[slot.name] = own.sums[layer].back();
-    }
+void RankPass::before_weight_gradient(LocalStage& own, int64_t microbatch) const {
+  if (own.parameters && call_.microbatches[microbatch].samples > 0 && --own.unfinished == 0) {
+    own.parameters->expect_last_pass();
   }
 }
 
@@ -183,7 +176,7 @@ Batch RankPass::load(int64_t microbatch, bool backward_follows, LayerContext& co
 void RankPass::forward(const Action& action) {
   await_weights(action);
   LocalStage& own = stages_.at(action.stage);
-  WholeParameters parameters(&own.weights, &own.sums);
+  PassParameters& parameters = own.pass_parameters();
   const bool follows = phase_ == CallPhase::kBoth && own.planned.backward_follows;
   for (int64_t m = action.first; is_in_phase(action) && m <= action.last; ++m) {
     StagePasses::Slot& slot = own.passes.begin(action.kind, m);
@@ -204,10 +197,13 @@ void RankPass::backward(const Action& action) {
   await_weights(action);
   LocalStage& own = stages_.at(action.stage);
   const Stage& stage = own.planned.stage;
-  WholeParameters parameters(&own.weights, &own.sums);
+  PassParameters& parameters = own.pass_parameters();
   const bool is_whole = action.kind == ActionKind::kBackward;
   for (int64_t m = action.first; is_in_phase(action) && m <= action.last; ++m) {
     StagePasses::Slot& slot = own.passes.begin(action.kind, m);
+    if (is_whole) {
+      before_weight_gradient(own, m);
+    }
     const auto reload = [&](LayerContext& context) { return load(m, is_whole, context); };
     own.passes.backward(action.kind, slot, parameters, reload, [&] {
       if (stage.is_last()) {
@@ -228,9 +224,10 @@ void RankPass::backward(const Action& action) {
 
 void RankPass::weight_gradient(const Action& action) {
   LocalStage& own = stages_.at(action.stage);
-  WholeParameters parameters(nullptr, &own.sums);
+  PassParameters& parameters = own.pass_parameters();
   for (int64_t m = action.first; is_in_phase(action) && m <= action.last; ++m) {
     StagePasses::Slot& slot = own.passes.begin(action.kind, m);
+    before_weight_gradient(own, m);
     own.passes.weight_gradient({&slot}, parameters, [] { return LayerDone(); });
     own.passes.end(action.kind, slot);
   }

@@ -12,8 +12,8 @@
 #include <vector>
 
 #include "millrace/call/call.h"
+#include "millrace/call/internal/call_gradients.h"
 #include "millrace/call/internal/weight_stream.h"
-#include "millrace/model/unwritten_sums.h"
 #include "millrace/model/weight_casts.h"
 #include "millrace/runtime/stage_passes.h"
 #include "millrace/schedule/interpret.h"
@@ -26,7 +26,10 @@ class RankPass final : public ActionHandler, public RankMicrobatches {
   RankPass(const Call& call, Communicator& communicator);
 
   // As CallRunner::run(), on the rank's thread. Throws only if communication fails.
-  void run(CallPhase phase, const std::vector<Tensors>& gradients);
+  // With `sharing`, the weight gradients of its only stage go there, and not into its results.
+  void run(CallPhase phase, const std::vector<Tensors>& gradients, CallParameters::Sharing sharing);
+  // The microbatches with samples that this rank runs on a stage.
+  int64_t num_filled(int stage) const;
   // Appends the result of each stage, ascending. Throws instead what a failed computation threw.
   void take_results(std::vector<CallResult>& results);
 
@@ -59,16 +62,21 @@ class RankPass final : public ActionHandler, public RankMicrobatches {
   struct LocalStage {
     const CallStage& planned;
     StagePasses passes;
-    // These three are filled during a phase. `sums` are the result's weight gradients, by layer.
-    WeightViews weights{};
-    WeightViews sums{};
+    // These three are filled during a phase.
+    std::optional<CallParameters> parameters{};
+    int64_t unfinished = 0;  // microbatches with samples whose weight gradients are not added yet
     CallResult result{};
+    WholeParameters none{nullptr, nullptr};  // for passes that compute nothing
+
+    PassParameters& pass_parameters() {
+      return parameters ? static_cast<PassParameters&>(*parameters) : none;
+    }
   };
 
   bool is_in_phase(const Action& action) const;
   bool is_reused_weight(const at::Tensor& tensor) const;          // or a view of one
   void for_stages(const std::function<void(LocalStage&)>& work);  // unless the rank has stopped
-  void prepare_stage(LocalStage& own, UnwrittenSums& unwritten);
+  void before_weight_gradient(LocalStage& own, int64_t microbatch) const;
   bool reads_weights(const Action& action) const;
   std::vector<const CallStage*> streamed_visits() const;
   void await_weights(const Action& action);

@@ -169,9 +169,11 @@ void read_precision(Reader& reader, TrainConfig& config) {
 }
 
 CpuKernels read_kernels(Reader& reader) {
-  const std::string name = choice(reader, "kernels", {"auto", "direct", "libtorch"}, "auto");
+  const std::string name =
+      choice(reader, "kernels", {"auto", "direct", "libtorch", "int8"}, "auto");
   return name == "auto"     ? CpuKernels::kAuto
          : name == "direct" ? CpuKernels::kDirect
+         : name == "int8"   ? CpuKernels::kInt8
                             : CpuKernels::kLibtorch;
 }
 

@@ -4,16 +4,12 @@
 #include "millrace/kernels/matmul.h"
 
 #include "millrace/kernels/compact.h"
+#include "millrace/kernels/simd/encoded_product.h"
 #include "millrace/kernels/simd/tile.h"
 #include "millrace/kernels/simd/transpose.h"
 
 namespace millrace::kernels::MILLRACE_TARGET {
 namespace {
-
-// The size of equal blocks, of at most about `most`, that cover `count`.
-int64_t even_block(int64_t count, int64_t most, int64_t unit) {
-  return round_up(divide_up(count, divide_up(count, most)), unit);
-}
 
 // Up to this many rows or columns, the other matrix is read too few times to pay for packing it.
 constexpr int64_t kNarrowProduct = 16;
@@ -64,18 +60,6 @@ Panels right_panels(const CompactMatrix& right, const ProductSize& size, float* 
     }
   }
   return {to, width, size.depth * width, width};
-}
-
-Prefetcher prefetcher_of(const MatrixView& right, const ProductSize& size) {
-  return {right, size.depth, size.columns};
-}
-
-Prefetcher prefetcher_of(const CompactMatrix& right, const ProductSize& size) {
-  const int64_t count = right.transposed ? size.depth : size.columns;
-  const CompactBlock block = compact_block(right.format, right.block_elements);
-  return {right.data + right.offset / block.elements * block.bytes,
-          divide_up(right.offset % block.elements + count, block.elements) * block.bytes,
-          right.stride_bytes, right.transposed ? size.columns : size.depth};
 }
 
 // `Right` is MatrixView or CompactMatrix.
@@ -189,6 +173,9 @@ class BlockedProduct {
       const MatrixView left =
           packs_left_ ? MatrixView{packed_tile(i), 1, rows} : call_.left.from(first_row + i, k);
       multiply_block({rows, size.columns, size.depth}, left, right, output.from(i, 0), &prefetcher);
+      if (k + size.depth == call_.size.depth) {
+        finish_block(call_, first_row + i, j, {rows, size.columns});
+      }
     }
   }
 
@@ -203,10 +190,44 @@ class BlockedProduct {
 
 }  // namespace
 
-void matmul(const Matmul& call) { BlockedProduct(call, call.right).run(); }
+Prefetcher prefetcher_of(const MatrixView& right, const ProductSize& size) {
+  return {right, size.depth, size.columns};
+}
+
+Prefetcher prefetcher_of(const CompactMatrix& right, const ProductSize& size) {
+  const int64_t count = right.transposed ? size.depth : size.columns;
+  const CompactBlock block = compact_block(right.format, right.block_elements);
+  return {right.data + right.offset / block.elements * block.bytes,
+          divide_up(right.offset % block.elements + count, block.elements) * block.bytes,
+          right.stride_bytes, right.transposed ? size.columns : size.depth};
+}
+
+void finish_block(const Matmul& call, int64_t row, int64_t column, const ProductSize& size) {
+  const int64_t offset = row * call.output.stride + column;
+  if (const ProductEpilogue own = call.epilogue.from(offset); own.result != nullptr) {
+    pointwise_block(own.op, call.output.out + offset, own.other, own.result, size.rows,
+                    size.columns, call.output.stride);
+  }
+}
+
+void float_matmul(const Matmul& call, const MatrixView& right) {
+  BlockedProduct(call, right).run();
+}
+
+void float_matmul(const Matmul& call, const CompactMatrix& right) {
+  BlockedProduct(call, right).run();
+}
+
+void matmul(const Matmul& call) {
+  call.on_matrix_unit ? split_matmul(call, call.right) : float_matmul(call, call.right);
+}
 
 void compact_matmul(const Matmul& call, const CompactMatrix& right) {
-  BlockedProduct(call, right).run();
+  if (call.in_integers) {
+    integer_matmul(call, right);
+  } else {
+    call.on_matrix_unit ? split_matmul(call, right) : float_matmul(call, right);
+  }
 }
 
 }  // namespace millrace::kernels::MILLRACE_TARGET

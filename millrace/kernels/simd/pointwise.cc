@@ -199,6 +199,22 @@ class PointwiseRun {
 
 }  // namespace
 
+void pointwise_block(PointwiseOp op, const float* a, const float* b, float* result, int64_t rows,
+                     int64_t columns, int64_t stride) {
+  const int64_t whole = columns / kLanes * kLanes;
+  b = b == nullptr ? a : b;
+  for (int64_t i = 0; i < rows; ++i, a += stride, b += stride, result += stride) {
+    compute_chunk(op, {a, b, b, result, whole});
+    if (whole < columns) {
+      float rest[2 * kLanes];
+      store(rest, load(a + whole, columns - whole));
+      store(rest + kLanes, load(b + whole, columns - whole));
+      compute_chunk(op, {rest, rest + kLanes, rest + kLanes, rest, kLanes});
+      store(result + whole, load(rest), columns - whole);
+    }
+  }
+}
+
 void pointwise_range(std::span<const PointwiseValue> program, int64_t begin, int64_t end) {
   PointwiseRun run(program, end - begin);
   for (int64_t first = begin; first < end; first += kPointwiseChunk) {

@@ -33,6 +33,10 @@ using IntVector = int32_t __attribute__((vector_size(4 * kLanes)));
 
 constexpr int64_t divide_up(int64_t count, int64_t unit) { return (count + unit - 1) / unit; }
 constexpr int64_t round_up(int64_t count, int64_t unit) { return divide_up(count, unit) * unit; }
+// The size of equal blocks, of at most about `most`, that cover `count`.
+constexpr int64_t even_block(int64_t count, int64_t most, int64_t unit) {
+  return round_up(divide_up(count, divide_up(count, most)), unit);
+}
 
 inline Vector broadcast(float value) { return value - Vector{}; }
 
@@ -82,6 +86,14 @@ inline float sum_of_lanes(Vector value) {
     sum += value[i];
   }
   return sum;
+}
+
+inline bool has_nan_lane(Vector value) {
+#if defined(__AVX512F__)
+  return _mm512_cmp_ps_mask(value, value, _CMP_UNORD_Q) != 0;
+#else
+  return __builtin_isnan(sum_of_lanes(value)) != 0;  // or two infinities of opposite signs
+#endif
 }
 
 inline Vector maximum(Vector a, Vector b) { return a > b ? a : b; }  // b if either is NaN

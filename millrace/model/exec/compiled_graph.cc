@@ -12,6 +12,7 @@
 #include "millrace/base/text.h"
 #include "millrace/model/compact_tensor.h"
 #include "millrace/model/exec/pointwise_chain.h"
+#include "millrace/model/exec/product_epilogue.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/ir/arguments.h"
 #include "millrace/model/ir/operator_table.h"
@@ -134,7 +135,8 @@ enum class FirstTerm {
 
 FirstTerm first_term_of(const std::string& op, const std::vector<c10::Argument>& arguments) {
   const c10::AliasInfo* alias = arguments.empty() ? nullptr : arguments.front().alias_info();
-  if (alias == nullptr || !alias->isWrite() || op == "millrace::accumulate_groups_") {
+  if (alias == nullptr || !alias->isWrite() || op == "millrace::accumulate_groups_" ||
+      op == "millrace::accumulate_convolution_" || op == "millrace::accumulate_") {
     return FirstTerm::kNotAdded;
   }
   return op == "aten::addmm_" ? FirstTerm::kByBeta : FirstTerm::kAfterZeros;
@@ -150,7 +152,23 @@ struct CompiledGraph::Step {
   GraphValues last_reads{};
   std::vector<std::size_t> device_arguments{};  // a graph names the CPU there, or nothing
   std::optional<internal::PointwiseNode> pointwise{};
+  std::optional<internal::FusedEpilogue> epilogue{};
   FirstTerm first_term = FirstTerm::kNotAdded;
+
+  // Pushes the arguments, and gives up the values that no later step reads.
+  void take_arguments(torch::jit::Stack& stack, Tensors& values, SymbolValues symbols) const {
+    stack.reserve(arguments.size());
+    for (const internal::CompiledArgument& argument : arguments) {
+      stack.push_back(argument(values, symbols));
+    }
+    release(values);
+  }
+
+  void release(Tensors& values) const {
+    for (const GraphValue value : last_reads) {
+      values[value.index].reset();
+    }
+  }
 
   void prepare_sum(torch::jit::Stack& stack) const {
     if (first_term == FirstTerm::kNotAdded || !stack[0].isTensor() ||
@@ -197,6 +215,10 @@ CompiledGraph::CompiledGraph(const Graph& graph, ValueSet kept, std::string laye
     : outputs_(graph.outputs), layer_(std::move(layer)) {
   ValueSet live = std::move(kept);
   live.insert(outputs_.begin(), outputs_.end());
+  std::map<int64_t, std::size_t> last_readers;  // by value: the node, or the number of nodes
+  for (const GraphValue value : live) {
+    last_readers[value.index] = graph.nodes.size();
+  }
   for (auto node = graph.nodes.rbegin(); node != graph.nodes.rend(); ++node) {
     Step step{find_graph_operator(node->op), find_shortcut(node->op)};
     const std::vector<c10::Argument>& expected = step.op.schema().arguments();
@@ -208,12 +230,15 @@ CompiledGraph::CompiledGraph(const Graph& graph, ValueSet kept, std::string laye
     }
     step.pointwise = internal::pointwise_node(*node);
     step.first_term = first_term_of(node->op, expected);
+    const auto place = static_cast<std::size_t>(graph.nodes.rend() - node) - 1;
+    step.epilogue = internal::FusedEpilogue::find(graph, place, last_readers);
     for (const GraphValue output : node->outputs) {
       step.outputs.push_back(live.contains(output) ? output : GraphValue());
     }
     for (const GraphValue read : reads_of(*node)) {
       if (live.insert(read).second) {
         step.last_reads.push_back(read);
+        last_readers[read.index] = place;
       }
     }
     steps_.push_back(std::move(step));
@@ -292,6 +317,38 @@ std::size_t CompiledGraph::run_chain(std::size_t first, Tensors& values,
   return end - first;
 }
 
+// Runs the product at `first`, whose arguments are on the stack, with its epilogue. Returns the
+// number of steps, or 0 if it cannot.
+std::size_t CompiledGraph::run_with_epilogue(std::size_t first, torch::jit::Stack& stack,
+                                             Tensors& values, SymbolValues symbols,
+                                             const LayerContext& context) const {
+  const Step& product = steps_[first];
+  KernelCall own{context, layer_, stack, product.outputs};
+  if (!product.epilogue || !runs_own_kernels(context) || !product.op.cpu_accepts(own)) {
+    return 0;
+  }
+  const std::size_t last_reshape = first + product.epilogue->num_reshapes();
+  const std::size_t left = stack.size() == 2 ? 0 : 1;  // after aten::addmm's addend
+  const auto run = product.epilogue->start(
+      {own.tensor(left).size(0), own.tensor(left + 1).size(1)},
+      last_reshape == first ? c10::IValue() : steps_[last_reshape].arguments[1](values, symbols),
+      values);
+  if (!run) {
+    return 0;
+  }
+  own.epilogue = &run->epilogue;
+  values[product.outputs.front().index] = product.op.run_cpu_kernel(own).front();
+  for (std::size_t s = first + 1; s <= last_reshape; ++s) {
+    stack.clear();
+    steps_[s].take_arguments(stack, values, symbols);
+    steps_[s].call(stack, context, layer_);
+    store_results(stack, steps_[s].outputs, values);
+  }
+  product.epilogue->finish(*run, values);
+  steps_[last_reshape + 1].release(values);
+  return last_reshape + 2 - first;
+}
+
 Tensors CompiledGraph::run(Tensors& values, SymbolValues symbols,
                            const LayerContext& context) const {
   const internal::NativeGuard guard;
@@ -304,15 +361,13 @@ Tensors CompiledGraph::run(Tensors& values, SymbolValues symbols,
         s += fused - 1;
         continue;
       }
-      stack.reserve(step.arguments.size());
-      for (const internal::CompiledArgument& argument : step.arguments) {
-        stack.push_back(argument(values, symbols));
+      step.take_arguments(stack, values, symbols);
+      if (const std::size_t fused = run_with_epilogue(s, stack, values, symbols, context)) {
+        s += fused - 1;
+      } else {
+        step.call(stack, context, layer_);
+        store_results(stack, step.outputs, values);
       }
-      for (const GraphValue value : step.last_reads) {
-        values[value.index].reset();
-      }
-      step.call(stack, context, layer_);
-      store_results(stack, step.outputs, values);
     } catch (const c10::NotImplementedError& error) {
       if (!context.device().is_cpu()) {
         reject_on_device(step, context.device(), error.msg());

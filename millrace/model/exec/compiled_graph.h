@@ -29,6 +29,8 @@ class CompiledGraph {
  private:
   struct Step;
   std::size_t run_chain(std::size_t first, Tensors& values, SymbolValues symbols) const;
+  std::size_t run_with_epilogue(std::size_t first, std::vector<c10::IValue>& stack, Tensors& values,
+                                SymbolValues symbols, const LayerContext& context) const;
   [[noreturn]] void fail(const Step& step, const std::string& reason) const;
   [[noreturn]] void reject_on_device(const Step& step, at::Device device,
                                      const std::string& reason) const;

@@ -23,6 +23,10 @@ class OperatorHandle;
 
 namespace millrace {
 
+namespace kernels {
+struct ProductEpilogue;
+}
+
 // One call of an internal operator.
 struct KernelCall {
   const LayerContext& context;
@@ -32,6 +36,8 @@ struct KernelCall {
   // Only for aten::convolution_backward: the weight gradient is added to this contiguous tensor.
   // It is not returned, since the profiler counts results as new memory.
   const at::Tensor* weight_sum = nullptr;
+  // Only for the CpuKernel of aten::mm and aten::addmm. A null `result` stands for the product.
+  const kernels::ProductEpilogue* epilogue = nullptr;
 
   const at::Tensor& tensor(std::size_t i) const { return arguments[i].toTensor(); }
   int64_t integer(std::size_t i) const { return arguments[i].toInt(); }

@@ -112,7 +112,8 @@ at::Tensor quantized_product(const LayerContext& context, const at::Tensor& left
     const at::Tensor values = right.decode(dtype);
     return addend.defined() ? at::addmm(addend, left, values) : at::mm(left, values);
   }
-  const at::ScalarType inner = multiplies_in_own_dtype(left, right) ? dtype : at::kFloat;
+  const bool widens = is_16_bit_float(dtype) && multiplies_in_integers(context, right.compact());
+  const at::ScalarType inner = !widens && multiplies_in_own_dtype(left, right) ? dtype : at::kFloat;
   at::Tensor terms = addend.defined() ? addend.to(inner) : addend;
   if (terms.defined()) {
     const bool is_bias = terms.sizes().equals({right.columns()});

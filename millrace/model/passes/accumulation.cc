@@ -15,6 +15,7 @@
 #include "millrace/model/ops/cpu/tensors.h"
 #include "millrace/model/ops/cpu/widening.h"
 #include "millrace/model/passes/lowered_layer.h"
+#include "millrace/model/unwritten_sums.h"
 
 namespace millrace::internal {
 namespace {
@@ -37,9 +38,11 @@ Tensors accumulate_kernel(const KernelCall& call) {
   if (!gradient.defined()) {
     return {};
   }
-  if (gradient.scalar_type() == at::kBFloat16 && gradient.is_cpu() && !gradient.is_neg() &&
-      is_cpu_float(sum) && sum.is_non_overlapping_and_dense() && sum.is_same_size(gradient) &&
-      sum.strides() == gradient.strides()) {
+  if (UnwrittenSums::take(sum)) {
+    sum.copy_(gradient);
+  } else if (gradient.scalar_type() == at::kBFloat16 && gradient.is_cpu() && !gradient.is_neg() &&
+             is_cpu_float(sum) && sum.is_non_overlapping_and_dense() &&
+             sum.is_same_size(gradient) && sum.strides() == gradient.strides()) {
     add_bfloat16(sum, gradient);
   } else {
     sum.add_(gradient);
@@ -105,7 +108,7 @@ Tensors accumulate_convolution_kernel(const KernelCall& call) {
     backward.dispatch(stack);
   }
   if (const at::Tensor gradient = tensor_or_undefined(stack[1]); gradient.defined()) {
-    sum.add_(gradient);
+    UnwrittenSums::take(sum) ? sum.copy_(gradient) : sum.add_(gradient);
   }
   return {tensor_or_undefined(stack[0]), at::Tensor(), tensor_or_undefined(stack[2])};
 }

@@ -38,14 +38,18 @@ SharedUpdate::SharedUpdate(std::unique_ptr<Group> group, const at::Tensor& gradi
 }
 
 void SharedUpdate::share_state() {
-  Transfer ignored;
   while (num_shared_ < optimizer_.state().size()) {
     const OptimizerBuffer& buffer = optimizer_.state()[num_shared_++];
-    const at::Tensor first = group_->all_gather_views(buffer.tensor, ignored).front();
+    const at::Tensor first = first_of(buffer.tensor);
     if (member_ != 0) {
       buffer.tensor.set_(first);  // the optimizer's other handles follow
     }
   }
+}
+
+at::Tensor SharedUpdate::first_of(const at::Tensor& own) {
+  Transfer ignored;
+  return group_->all_gather_views(own, ignored).front();
 }
 
 ShardRange SharedUpdate::own_share() const {
@@ -85,8 +89,10 @@ int64_t SharedUpdate::update_share(const at::Tensor& current, std::vector<at::Te
     optimizer_.update_range(current, targets[member_], gradients_[member_], chunk);
     for (std::size_t other = 0; other < weights.size(); ++other) {
       if (other != member_) {
-        std::copy_n(weights[member_] + begin, chunk.size(), weights[other] + begin);
         std::fill_n(gradients[other] + begin, chunk.size(), T{0});
+      }
+      if (weights[other] != weights[member_]) {
+        std::copy_n(weights[member_] + begin, chunk.size(), weights[other] + begin);
       }
     }
   }

@@ -2,7 +2,8 @@
 // replica works through its share of the flat buffer in cache-sized chunks: it sums the replicas'
 // gradients, checks the sum, runs the optimizer, writes the new weights to all replicas and zeroes
 // their gradients. Each buffer so passes through memory once. The replicas use one copy of the
-// optimizer state. The result has the bits of an all-reduce and a whole update on every replica.
+// optimizer state, and under the policy `flush` one copy of the weights. The result has the bits of
+// an all-reduce and a whole update on every replica.
 //
 // One object per replica, used from its rank's thread. Every call is collective.
 #pragma once
@@ -33,6 +34,8 @@ class SharedUpdate {
 
   // The same for the buffers that the optimizers have added since.
   void share_state();
+  // Returns the first replica's tensor of this shape.
+  at::Tensor first_of(const at::Tensor& own);
 
   int64_t num_replicas() const { return std::ssize(gradients_); }
 

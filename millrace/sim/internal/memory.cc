@@ -103,12 +103,16 @@ class Ledger {
     return run_.layerwise ? largest_units_bytes(stage, 2) : costs_[stage].parameter_bytes;
   }
 
-  int64_t optimizer_bytes(int stage) const {
-    const int64_t bytes =
-        optimizer_buffers_ * (costs_[stage].parameter_bytes - sharded_bytes(stage, Shard::kZero1));
+  // This rank's part of what replicas with a shared update hold once.
+  int64_t share_of_bytes(int stage, int64_t bytes) const {
     return std::ranges::count(run_.shared_update_stages, stage) > 0
                ? bytes / std::ssize(lowered_.stage_ranks[stage])
                : bytes;
+  }
+
+  int64_t optimizer_bytes(int stage) const {
+    return share_of_bytes(stage, optimizer_buffers_ * (costs_[stage].parameter_bytes -
+                                                       sharded_bytes(stage, Shard::kZero1)));
   }
 
   // A layer's temporaries, and the other replicas' shards of two units for each collective that is
@@ -155,8 +159,10 @@ class Ledger {
       if (!stages_.contains(action.stage)) {
         const int64_t parameters = costs_[action.stage].parameter_bytes;
         Change change{start_s(0), -1, {}, 0, action.stage, 1};
-        change.bytes.weight_bytes = parameters - sharded_bytes(action.stage, Shard::kZero3) +
-                                    costs_[action.stage].frozen_bytes;
+        const int64_t held =
+            lowered_.policy == "flush" ? share_of_bytes(action.stage, parameters) : parameters;
+        change.bytes.weight_bytes =
+            held - sharded_bytes(action.stage, Shard::kZero3) + costs_[action.stage].frozen_bytes;
         if (extrapolated_updates(lowered_, action.stage) > 0) {
           change.bytes.weight_bytes += parameters;  // the weights from which it extrapolates
         }

@@ -31,7 +31,7 @@ namespace millrace::internal {
 namespace {
 
 // Bumped when what is measured, or how, changes: old cache entries are then ignored.
-constexpr int kCacheVersion = 11;
+constexpr int kCacheVersion = 12;
 
 // What an update reads and writes: the optimizer and the buffers of its state.
 std::string optimizer_key(const TrainConfig& config) {
@@ -257,6 +257,9 @@ std::string Measurements::profile_file(int64_t samples, int busy_ranks,
   }
   if (config.train.kernels != CpuKernels::kAuto) {
     others += " kernels " + to_string(config.train.kernels);
+  }
+  if (const std::optional<ProductKernel> products = job_.model().tuning.products) {
+    others += fmt::format(" on {}", to_string(*products));
   }
   if (const std::set<std::string> off = read_pass_switches().disabled; !off.empty()) {
     others += fmt::format(" without passes {:08x}",

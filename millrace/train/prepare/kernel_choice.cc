@@ -6,6 +6,7 @@
 
 #include "millrace/comm/world_collectives.h"
 #include "millrace/kernels/kernel.h"
+#include "millrace/model/ops/cpu/product_choice.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/train/coordination.h"
 
@@ -34,6 +35,14 @@ KernelChoices kernels_of_process_0(ResolvedRun& job, const Model& model,
   }
   if (choices.setting == CpuKernels::kLibtorch) {
     choices.schedules.clear();
+  } else {
+    const KernelTuning wanted{.products = recorded ? recorded->products : std::nullopt};
+    choices.products = product_kernel_of(&wanted);
+    if (wanted.products && wanted.products != choices.products) {
+      job.add_important_note(fmt::format(
+          "the plan's products ran on \"{}\" and now run on \"{}\", which rounds differently",
+          to_string(*wanted.products), to_string(*choices.products)));
+    }
   }
   if (recorded && !recorded->instruction_set.empty() &&
       recorded->instruction_set != choices.instruction_set) {
@@ -89,6 +98,7 @@ std::optional<KernelChoices> choose_kernels(ResolvedRun& job, Model& model,
     model.kernels = choices.setting;
   }
   model.tuning.schedules = choices.schedules;
+  model.tuning.products = choices.products;
   return choices;
 }
 

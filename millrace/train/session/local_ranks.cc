@@ -91,7 +91,8 @@ void LocalRanks::start(const DataMode& mode) {
                                     .device = streams_[r].device(),
                                     .emulation = emulation_.get(),
                                     .recovers = recovers_,
-                                    .trace_origin_s = origin_s});
+                                    .trace_origin_s = origin_s,
+                                    .policy = schedule().policy});
     for (StageSetup& stage : own.stages) {
       mode.set_up(stage);
     }

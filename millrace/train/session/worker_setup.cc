@@ -77,6 +77,7 @@ WorkerSetup worker_setup(const SessionSetup& setup, int rank, const RankEnvironm
   worker.computes_on = environment.device;
   worker.fuses_updates = worker.computes_on.is_cpu() && environment.emulation == nullptr &&
                          !updates_whole_matrices(setup.train);
+  worker.has_one_version = environment.policy == "flush";
   worker.trace_origin_s = environment.trace_origin_s;
   worker.max_trace_events = trace_events_per_rank(plan.num_used_ranks());
   worker.divide_twice = setup.divide_twice;

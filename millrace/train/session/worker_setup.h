@@ -16,6 +16,7 @@ struct RankEnvironment {
   const Emulation* emulation = nullptr;  // null: real devices
   bool recovers = false;
   double trace_origin_s = 0;
+  std::string policy{};  // of the lowered schedule
 };
 
 // A pure function. The rank holds a stage, and `setup` outlives the result.

@@ -17,6 +17,7 @@
 #include "millrace/model/ops/cpu/images.h"
 #include "millrace/model/ops/cpu/matmul.h"
 #include "millrace/model/ops/cpu/tensors.h"
+#include "millrace/model/unwritten_sums.h"
 
 namespace millrace::internal {
 namespace {
@@ -93,6 +94,7 @@ class CpuConvolution {
                          as_matrix(sampled(input)));
       return;
     }
+    UnwrittenSums::write_zeros(sum);
     const kernels::ConvShape pass = scheduled(TunedOperator::kConvWeightGradient);
     kernels::parallel_conv_weight_gradient(
         intra_op_threads(),
@@ -185,7 +187,9 @@ class CpuConvolution {
 
   kernels::ConvShape scheduled(TunedOperator pass) const {
     const LayerContext& context = call_.context;
-    return kernels::with_schedule(kernels::ConvTask{pass, s_, context.kernels == CpuKernels::kAuto},
+    const bool allows_winograd =
+        context.kernels == CpuKernels::kAuto || context.kernels == CpuKernels::kInt8;
+    return kernels::with_schedule(kernels::ConvTask{pass, s_, allows_winograd},
                                   s_.groups == 1 ? context.tuning : nullptr);
   }
   template <typename Function>

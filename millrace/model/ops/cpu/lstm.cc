@@ -6,6 +6,7 @@
 
 #include "millrace/kernels/lstm.h"
 #include "millrace/model/intra_op.h"
+#include "millrace/model/ops/cpu/product_choice.h"
 #include "millrace/model/ops/cpu/recurrent.h"
 #include "millrace/model/ops/cpu/tensors.h"
 
@@ -49,6 +50,7 @@ class LstmDirection {
         .states = states_.data_ptr<float>()};
     lstm_ = {input_.size(0), input_.size(1), {layer}};
     lstm_.threads = intra_op_threads();
+    lstm_.uses_matrix_unit = product_kernel_of(rnn.context.tuning) == ProductKernel::kMatrixUnit;
   }
 
   RnnDirection forward() const {

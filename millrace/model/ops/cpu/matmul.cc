@@ -1,7 +1,6 @@
 // libtorch's matrix multiplications on Millrace's kernel.
 #include "millrace/model/ops/cpu/matmul.h"
 
-#include <ATen/Context.h>
 #include <ATen/ops/_grouped_mm.h>
 #include <ATen/ops/addmm.h>
 #include <ATen/ops/empty.h>
@@ -18,22 +17,12 @@
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ir/operator_table.h"
 #include "millrace/model/kernel_settings.h"
+#include "millrace/model/ops/cpu/product_choice.h"
 #include "millrace/model/ops/cpu/tensors.h"
 #include "millrace/model/unwritten_sums.h"
 
 namespace millrace::internal {
 namespace {
-
-// MKL is tuned for Intel's processors.
-bool own_matmul_is_faster() {
-#if defined(__x86_64__)
-  static const bool faster =
-      kernels::has_wide_vectors() && !(at::hasMKL() && __builtin_cpu_is("intel"));
-  return faster;
-#else
-  return false;
-#endif
-}
 
 // A product with a few vectors is bound by memory, and BLAS streams the matrix faster. In a small
 // product, libtorch's overhead per call outweighs that.
@@ -49,7 +38,8 @@ bool suits_own_matmul(const at::Tensor& left, const at::Tensor& right) {
 // A tuned schedule was measured to beat the library. `sum`: what the product is added to, if any.
 bool has_tuned_schedule(const LayerContext& context, const at::Tensor& left,
                         const at::Tensor& right, const at::Tensor* sum) {
-  if (context.tuning == nullptr) {
+  if (context.tuning == nullptr ||
+      (context.tuning->schedules.empty() && !context.tuning->on_lookup)) {
     return false;
   }
   const bool flipped = sum != nullptr && sum->stride(1) != 1;  // as in cpu_addmm_in_place
@@ -67,15 +57,36 @@ bool can_multiply(const LayerContext& context, const at::Tensor& left, const at:
                   int64_t dims, const at::Tensor* sum = nullptr) {
   const bool has_hook = dims == 2 && find_matrix_product_hook(context) != nullptr;
   return is_cpu_float(left, dims) && is_cpu_float(right, dims) && left.size(-1) == right.size(-2) &&
-         (has_hook || (own_matmul_is_faster() && suits_own_matmul(left, right)) ||
+         (has_hook ||
+          (product_kernel_of(context.tuning) != ProductKernel::kLibrary &&
+           suits_own_matmul(left, right)) ||
           has_tuned_schedule(context, left, right, sum));
+}
+
+bool suits_matrix_unit(const LayerContext& context, const kernels::ProductSize& size) {
+  return kernels::pays_for_encoding(size) &&
+         product_kernel_of(context.tuning) == ProductKernel::kMatrixUnit;
+}
+
+kernels::Matmul scheduled(const LayerContext& context, kernels::Matmul product) {
+  product.on_matrix_unit = suits_matrix_unit(context, product.size);
+  return kernels::with_schedule(product, context.tuning);
+}
+
+// For a product that has run without it.
+void apply_epilogue(const kernels::Matmul& product) {
+  if (const auto& [op, other, result] = product.epilogue; result != nullptr) {
+    kernels::pointwise_block(op, product.output.out, other, result, product.size.rows,
+                             product.size.columns, product.output.stride);
+  }
 }
 
 void run_product(const LayerContext& context, const kernels::Matmul& product) {
   if (const MatrixProductHook* hook = find_matrix_product_hook(context)) {
-    hook->multiply(context, product);
+    hook->multiply(context, {product.size, product.left, product.right, product.output});
+    apply_epilogue(product);
   } else {
-    kernels::parallel_matmul(intra_op_threads(), kernels::with_schedule(product, context.tuning));
+    kernels::parallel_matmul(intra_op_threads(), scheduled(context, product));
   }
 }
 
@@ -117,43 +128,64 @@ void multiply_in_decoded_blocks(const LayerContext& context, const at::Tensor& l
   }
 }
 
+// What a product is combined with. `addend` is undefined, a bias, or a matrix with contiguous rows,
+// which may be the output. `epilogue` is as in KernelCall.
+struct ProductTerms {
+  const at::Tensor& addend;
+  const kernels::ProductEpilogue* epilogue = nullptr;
+};
+
 // Describes the product without its right factor.
-kernels::Matmul product_into(const at::Tensor& left, const at::Tensor& addend,
+kernels::Matmul product_into(const at::Tensor& left, const ProductTerms& terms,
                              const at::Tensor& out) {
+  const at::Tensor& addend = terms.addend;
   const int64_t addend_stride = addend.defined() && addend.dim() == 2 ? addend.stride(0) : 0;
-  return {{left.size(0), out.size(1), left.size(1)},
-          matrix_of(left),
-          {},
-          {out.data_ptr<float>(), out.stride(0), floats_or_null(addend), addend_stride}};
+  kernels::Matmul product{
+      {left.size(0), out.size(1), left.size(1)},
+      matrix_of(left),
+      {},
+      {out.data_ptr<float>(), out.stride(0), floats_or_null(addend), addend_stride}};
+  if (terms.epilogue != nullptr) {
+    product.epilogue = *terms.epilogue;
+    if (product.epilogue.result == nullptr) {
+      product.epilogue.result = product.output.out;
+    }
+  }
+  return product;
 }
 
 void multiply_compact_into(const LayerContext& context, const at::Tensor& left,
-                           const kernels::CompactMatrix& right, const at::Tensor& addend,
+                           const kernels::CompactMatrix& right, const ProductTerms& terms,
                            const at::Tensor& out) {
   if (left.scalar_type() == at::kFloat && kernels::has_wide_vectors() &&
       find_matrix_product_hook(context) == nullptr) {
-    kernels::parallel_compact_matmul(intra_op_threads(), product_into(left, addend, out), right);
-  } else {
-    multiply_in_decoded_blocks(context, left, right, addend, out);
+    kernels::Matmul product = product_into(left, terms, out);
+    product.on_matrix_unit = suits_matrix_unit(context, product.size);
+    product.in_integers = multiplies_in_integers(context, right);
+    kernels::parallel_compact_matmul(intra_op_threads(), product, right);
+    return;
+  }
+  multiply_in_decoded_blocks(context, left, right, terms.addend, out);
+  if (terms.epilogue != nullptr) {
+    apply_epilogue(product_into(left, terms, out));
   }
 }
 
-// `addend` is undefined, a bias, or a matrix with contiguous rows, which may be `out`.
 void multiply_into(const LayerContext& context, const at::Tensor& left, const at::Tensor& right,
-                   const at::Tensor& addend, const at::Tensor& out) {
+                   const ProductTerms& terms, const at::Tensor& out) {
   if (const std::optional<kernels::CompactMatrix> compact = compact_matrix_of(right)) {
-    multiply_compact_into(context, left, *compact, addend, out);
+    multiply_compact_into(context, left, *compact, terms, out);
     return;
   }
-  kernels::Matmul product = product_into(left, addend, out);
+  kernels::Matmul product = product_into(left, terms, out);
   product.right = matrix_of(right);
   run_product(context, product);
 }
 
 at::Tensor new_product(const LayerContext& context, const at::Tensor& left, const at::Tensor& right,
-                       const at::Tensor& addend) {
+                       const ProductTerms& terms) {
   at::Tensor out = new_matrix(left.size(0), right.size(1), left);
-  multiply_into(context, left, right, addend, out);
+  multiply_into(context, left, right, terms, out);
   return out;
 }
 
@@ -166,7 +198,7 @@ bool accepts_mm(const KernelCall& call) {
 }
 
 Tensors cpu_mm(const KernelCall& call) {
-  return {new_product(call.context, call.tensor(0), call.tensor(1), {})};
+  return {new_product(call.context, call.tensor(0), call.tensor(1), {{}, call.epilogue})};
 }
 
 bool accepts_addmm(const KernelCall& call) {
@@ -183,10 +215,10 @@ bool accepts_addmm(const KernelCall& call) {
 Tensors cpu_addmm(const KernelCall& call) {
   const at::Tensor& addend = call.tensor(0);
   if (addend.dim() == 2 && is_exclusive(addend)) {
-    multiply_into(call.context, call.tensor(1), call.tensor(2), addend, addend);
+    multiply_into(call.context, call.tensor(1), call.tensor(2), {addend, call.epilogue}, addend);
     return {addend};
   }
-  return {new_product(call.context, call.tensor(1), call.tensor(2), addend)};
+  return {new_product(call.context, call.tensor(1), call.tensor(2), {addend, call.epilogue})};
 }
 
 bool accepts_addmm_in_place(const KernelCall& call) {
@@ -219,8 +251,7 @@ Tensors cpu_bmm(const KernelCall& call) {
   const at::Tensor& left = call.tensor(0);
   const at::Tensor& right = call.tensor(1);
   at::Tensor out = at::empty({left.size(0), left.size(1), right.size(2)}, left.options());
-  const kernels::Matmul first =
-      kernels::with_schedule(product_of_tensors(left, right, out), call.context.tuning);
+  const kernels::Matmul first = scheduled(call.context, product_of_tensors(left, right, out));
   const kernels::Work work{left.size(0), 2 * static_cast<double>(out.stride(0) * first.size.depth)};
   kernels::for_ranges(intra_op_threads(), work, [&](kernels::WorkRange range) {
     for (int64_t n = range.first; n < range.end(); ++n) {
@@ -296,7 +327,7 @@ const CpuKernel kCpuBmm("aten::bmm", &accepts_bmm, &cpu_bmm);
 at::Tensor matrix_product(const LayerContext& context, const at::Tensor& left,
                           const at::Tensor& right, const at::Tensor& bias) {
   if (runs_own_kernels(context) && accepts_factors(context, left, right)) {
-    return new_product(context, left, right, bias);
+    return new_product(context, left, right, {bias});
   }
   const at::Tensor widened = right.to(left.scalar_type());
   return bias.defined() ? at::addmm(bias, left, widened) : at::mm(left, widened);
@@ -306,13 +337,19 @@ at::Tensor compact_product(const LayerContext& context, const at::Tensor& left,
                            const kernels::CompactMatrix& right, int64_t columns,
                            const at::Tensor& addend) {
   at::Tensor out = new_matrix(left.size(0), columns, left);
-  multiply_compact_into(context, left, right, addend, out);
+  multiply_compact_into(context, left, right, {addend}, out);
   return out;
+}
+
+bool multiplies_in_integers(const LayerContext& context, const kernels::CompactMatrix& right) {
+  return context.kernels == CpuKernels::kInt8 &&
+         right.format != kernels::CompactFormat::kBfloat16 &&
+         right.format != kernels::CompactFormat::kFloat16;
 }
 
 void add_matrix_product(const LayerContext& context, const at::Tensor& sum, const at::Tensor& left,
                         const at::Tensor& right) {
-  product_into_sum(context, sum, left, right, /*adds=*/true);
+  product_into_sum(context, sum, left, right, /*adds=*/!UnwrittenSums::take(sum));
 }
 
 void add_grouped_product(const LayerContext& context, const at::Tensor& sum, const at::Tensor& left,

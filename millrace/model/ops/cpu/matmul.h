@@ -18,7 +18,9 @@ at::Tensor matrix_product(const LayerContext& context, const at::Tensor& left,
 at::Tensor compact_product(const LayerContext& context, const at::Tensor& left,
                            const kernels::CompactMatrix& right, int64_t columns,
                            const at::Tensor& addend);
-// sum += left x right. The rows of `sum` are contiguous.
+// Whether compact_product() with a float32 `left` rounds both factors to 8 bits.
+bool multiplies_in_integers(const LayerContext& context, const kernels::CompactMatrix& right);
+// sum += left x right. The rows of `sum` are contiguous. It may be unwritten (unwritten_sums.h).
 void add_matrix_product(const LayerContext& context, const at::Tensor& sum, const at::Tensor& left,
                         const at::Tensor& right);
 

@@ -1,0 +1,71 @@
+// The weight gradients of a call. A layer's sums are made when its backward pass first needs them,
+// in memory that activations have freed. Replicas in one process add theirs as they finish them, so
+// that together they hold about one copy.
+#pragma once
+
+#include <map>
+#include <mutex>
+#include <optional>
+#include <vector>
+
+#include "millrace/call/call.h"
+#include "millrace/model/pass_parameters.h"
+#include "millrace/model/unwritten_sums.h"
+
+namespace millrace::internal {
+
+// Collects the finished sums of a stage's replicas, which are numbered from 0. Thread-safe.
+class ReplicaGradients {
+ public:
+  explicit ReplicaGradients(int replicas) : replicas_(replicas) {}
+
+  // A replica that is ahead of another also adds up, in replica order, the layers that all have
+  // finished. The slowest never does.
+  void add(int replica, int layer, StateDict sums);
+  // Appends what each replica's terms have become. Their sum in this order is the gradient.
+  void take_results(std::vector<CallResult>& results);
+
+ private:
+  using Terms = std::map<int, StateDict>;  // by replica
+
+  const int replicas_;
+  std::mutex mutex_;
+  std::map<int, Terms> waiting_;  // by layer
+  std::vector<Terms> complete_;
+  StateDict added_;
+};
+
+// One stage's weights and sums, on one rank during one phase.
+class CallParameters final : public PassParameters {
+ public:
+  struct Sharing {
+    ReplicaGradients* gradients = nullptr;
+    int replica = 0;
+  };
+
+  // With `widens`, the sums of 16-bit weights are in float32.
+  CallParameters(const Stage& stage, const StateDict& tensors, bool widens,
+                 UnwrittenSums& unwritten, Sharing sharing);
+
+  const Tensors& weights(int layer) override { return weights_.at(layer); }
+  const Tensors& sums(int layer) override;
+  void leave(Pass pass, int layer) override;
+
+  // The next backward or weight-gradient pass is the last.
+  void expect_last_pass() { is_last_pass_ = true; }
+  // Returns the sums that it has not shared, in the dtypes of their weights.
+  StateDict take_sums();
+
+ private:
+  StateDict take_sums(int layer);
+
+  WeightViews weights_;
+  std::vector<std::vector<std::string>> names_;  // of the sums that have not been taken
+  WeightViews sums_;
+  bool widens_;
+  bool is_last_pass_ = false;
+  UnwrittenSums& unwritten_;
+  Sharing sharing_;
+};
+
+}  // namespace millrace::internal
