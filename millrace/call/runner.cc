@@ -1,15 +1,18 @@
 #include "millrace/call/runner.h"
 
 #include <ATen/Parallel.h>
+#include <ATen/ThreadLocalState.h>
 #include <c10/core/DeviceGuard.h>
 #include <c10/core/StreamGuard.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
 
 #include <algorithm>
+#include <future>
 #include <utility>
 
 #include "millrace/call/internal/rank_pass.h"
 #include "millrace/model/device.h"
+#include "millrace/runtime/failure.h"
 #include "millrace/runtime/pooled_tensors.h"
 
 namespace millrace {
@@ -52,6 +55,24 @@ void CallRunner::run_on(const std::vector<int>& ranks, const std::function<void(
         const WorkScope working(world_.activity());
         work(rank);
       });
+}
+
+bool runs_on_caller(const CallProgram& program) {
+  return program.gpus().empty() && program.plan().num_used_ranks() == 1 &&
+         program.ranks().size() == 1 && program.plan().threads == at::get_num_threads();
+}
+
+// The rank sees none of the caller's modes, as on a thread of its own.
+void CallRunner::run_here(int rank, const std::function<void(int)>& work) {
+  static const at::ThreadLocalState* const kOfNewThread =
+      std::async(std::launch::async, [] { return new at::ThreadLocalState; }).get();
+  const at::ThreadLocalStateGuard guard(*kOfNewThread);
+  const WorkScope working(world_.activity());
+  try {
+    work(rank);
+  } catch (...) {
+    throw error_of(std::current_exception());
+  }
 }
 
 c10::Stream CallRunner::copy_stream(int rank, at::Device source) {
@@ -103,6 +124,7 @@ CallResult CallRunner::run(Call& call, CallPhase phase, const std::vector<Tensor
   const std::vector<int>& ranks = program.ranks();
   const CallProgram::Binding binding(program, call.tensors);
   for (const int rank : ranks) {
+    pools_.try_emplace(rank);
     if (std::unique_ptr<internal::RankPass>& pass = call.ranks[rank]; pass == nullptr) {
       pass = std::make_unique<internal::RankPass>(call, *communicators_.at(rank));
     }
@@ -112,13 +134,17 @@ CallResult CallRunner::run(Call& call, CallPhase phase, const std::vector<Tensor
   const std::vector<int> sharing = sharing_ranks(call);
   internal::ReplicaGradients shared(static_cast<int>(sharing.size()));
   const auto run_pass = [&](int rank) {
-    const PooledTensors pooled(pool_of_rank());
+    const PooledTensors pooled(BlockPool::is_wanted() ? &pools_.at(rank) : nullptr);
     const auto place = std::ranges::find(sharing, rank);
     call.ranks.at(rank)->run(
         phase, gradients,
         {place == sharing.end() ? nullptr : &shared, static_cast<int>(place - sharing.begin())});
   };
-  program.gpus().empty() ? run_on(ranks, run_pass) : run_on_gpus(program, run_pass);
+  if (runs_on_caller(program)) {
+    run_here(ranks.front(), run_pass);
+  } else {
+    program.gpus().empty() ? run_on(ranks, run_pass) : run_on_gpus(program, run_pass);
+  }
 
   std::vector<CallResult> parts;
   for (const auto& [rank, pass] : call.ranks) {
@@ -131,6 +157,9 @@ CallResult CallRunner::run(Call& call, CallPhase phase, const std::vector<Tensor
       move_to(gradient, call.tensors.at(name).device());
     }
     return joined;
+  }
+  if (ranks.size() == 1) {
+    return join_results(std::move(parts));
   }
   return join_results(std::move(parts), [&](const ShareWork& work) {
     run_on(ranks, [&](int rank) {

@@ -14,11 +14,16 @@
 #include <unordered_map>
 #include <vector>
 
+#include "millrace/base/block_pool.h"
 #include "millrace/call/call.h"
 #include "millrace/comm/world.h"
 #include "millrace/runtime/team.h"
 
 namespace millrace {
+
+// Whether the program's only rank would use as many threads as the calling thread has. It then runs
+// on that thread and its team, whose caches hold the weights that the optimizer has just written.
+bool runs_on_caller(const CallProgram& program);
 
 class CallRunner {
  public:
@@ -35,12 +40,14 @@ class CallRunner {
 
  private:
   void run_on(const std::vector<int>& ranks, const std::function<void(int)>& work);
+  void run_here(int rank, const std::function<void(int)>& work);
   void run_on_gpus(const CallProgram& program, const std::function<void(int)>& work);
   c10::Stream copy_stream(int rank, at::Device source);
 
   World& world_;
   std::map<int, std::unique_ptr<Communicator>> communicators_;               // by rank
   std::map<int, std::unordered_map<at::Device, c10::Stream>> copy_streams_;  // by rank
+  std::map<int, BlockPool> pools_;                                           // by rank
   Team team_;
 };
 

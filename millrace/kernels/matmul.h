@@ -86,4 +86,8 @@ bool pays_for_encoding(const ProductSize& size);
 
 MILLRACE_KERNEL(matmul, void(const Matmul&));
 
+// Copies a matrix in any layout into contiguous rows that are `to_stride` apart.
+MILLRACE_KERNEL(copy_into_rows, void(const MatrixView& from, int64_t rows, int64_t columns,
+                                     float* to, int64_t to_stride));
+
 }  // namespace millrace::kernels

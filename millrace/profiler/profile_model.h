@@ -52,12 +52,12 @@ struct ProfileRequest {
 // an earlier group: one of the same kind and shapes that calls the same operators with the same
 // arguments. A user's own layers are never identical.
 //
-// Times are those of the quickest quarter of repeated passes through a group, so that a layer meets
-// the caches as its neighbours leave them, and no other program's work counts as the model's. The
-// last layer's forward includes the loss; fetching samples is left out. The peak of matrix products
-// is measured afterwards, in a fifth of the time.
-// Times are those of a rank with a core of its own: where ranks outnumber cores, processor time is
-// taken, since the clock would tell how lucky a pass was (see sim/shared_cores.h).
+// Times are those of the middle half of repeated passes through a group, so that a layer meets the
+// caches as its neighbours leave them, and the machine's usual load counts, but no single stall.
+// The last layer's forward includes the loss; fetching samples is left out. The peak of matrix
+// products is measured afterwards, in a fifth of the time. Times are those of a rank with a core of
+// its own: where ranks outnumber cores, processor time is taken, since the clock would tell how
+// lucky a pass was (see sim/shared_cores.h).
 Profile profile_model(const ProfileRequest& request);
 
 }  // namespace millrace

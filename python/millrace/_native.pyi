@@ -103,7 +103,8 @@ class Phase:
     BOTH: Phase
     def __int__(self) -> int: ...
 
-class Program: ...
+class Program:
+    def runs_on_caller(self) -> bool: ...
 
 class Call:
     def __init__(

@@ -152,7 +152,8 @@ void bind_calls(py::module_& module) {
       .value("FORWARD", CallPhase::kForward)
       .value("BACKWARD", CallPhase::kBackward)
       .value("BOTH", CallPhase::kBoth);
-  const py::class_<CallProgram, std::shared_ptr<CallProgram>> program_class(module, "Program");
+  py::class_<CallProgram, std::shared_ptr<CallProgram>>(module, "Program")
+      .def("runs_on_caller", &runs_on_caller);
   py::class_<Call>(module, "Call")
       .def(py::init([](std::shared_ptr<CallProgram> program, const py::dict& tensors,
                        const Batch& batch, std::vector<int64_t> sizes, uint64_t seed,

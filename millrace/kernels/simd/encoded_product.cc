@@ -39,18 +39,7 @@ MatrixView piece_of(const MatrixView& matrix, int64_t rows, int64_t columns,
   if (matrix.column_stride == 1 && !is_partial) {
     return matrix;
   }
-  if (matrix.column_stride == 1) {
-    copy_rows(matrix.data, matrix.row_stride, rows, columns, room.data, room.columns);
-  } else if (matrix.row_stride == 1) {
-    transpose(matrix.data, matrix.column_stride, columns, rows, room.data, room.columns,
-              Write::kExact);
-  } else {
-    for (int64_t i = 0; i < rows; ++i) {
-      for (int64_t j = 0; j < columns; ++j) {
-        room.data[i * room.columns + j] = *matrix.from(i, j).data;
-      }
-    }
-  }
+  MILLRACE_TARGET::copy_into_rows(matrix, rows, columns, room.data, room.columns);
   return {room.data, room.columns};
 }
 

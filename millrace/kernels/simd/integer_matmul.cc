@@ -25,20 +25,6 @@ IntVector larger_magnitude(IntVector most, Vector values) {
   return most > magnitudes ? most : magnitudes;
 }
 
-// Gives every lane the combination of all lanes.
-template <int64_t kDistance = kLanes / 2, typename Combine>
-IntVector across_lanes(IntVector values, const Combine& combine) {
-  const IntVector others = [&]<int... kLane>(std::integer_sequence<int, kLane...>) {
-    return __builtin_shufflevector(values, values, (kLane ^ kDistance)...);
-  }
-  (std::make_integer_sequence<int, kLanes>());
-  if constexpr (kDistance == 1) {
-    return combine(values, others);
-  } else {
-    return across_lanes<kDistance / 2>(combine(values, others), combine);
-  }
-}
-
 // The smallest is one whose inverse is finite.
 Vector scale_for(IntVector most) { return Vector(larger_magnitude(most, broadcast(1e-35F))) / 127; }
 

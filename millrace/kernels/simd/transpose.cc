@@ -126,6 +126,21 @@ void copy_rows(const float* from, int64_t from_stride, int64_t rows, int64_t col
   }
 }
 
+void copy_into_rows(const MatrixView& from, int64_t rows, int64_t columns, float* to,
+                    int64_t to_stride) {
+  if (from.column_stride == 1) {
+    copy_rows(from.data, from.row_stride, rows, columns, to, to_stride);
+  } else if (from.row_stride == 1) {
+    transpose(from.data, from.column_stride, columns, rows, to, to_stride, Write::kExact);
+  } else {
+    for (int64_t i = 0; i < rows; ++i) {
+      for (int64_t j = 0; j < columns; ++j) {
+        to[i * to_stride + j] = *from.from(i, j).data;
+      }
+    }
+  }
+}
+
 void copy_matrix(const MatrixView& from, int64_t rows, int64_t columns, float* to,
                  int64_t to_stride) {
   if (from.column_stride != 1 && from.row_stride == 1) {

@@ -80,12 +80,22 @@ inline void store(float* to, Vector value, int64_t count) {
 #endif
 }
 
-inline float sum_of_lanes(Vector value) {
-  float sum = 0;
-  for (int64_t i = 0; i < kLanes; ++i) {
-    sum += value[i];
+// Gives every lane the combination of all lanes, in pairs.
+template <int64_t kDistance = kLanes / 2, typename Lanes, typename Combine>
+Lanes across_lanes(Lanes values, const Combine& combine) {
+  const Lanes others = [&]<int... kLane>(std::integer_sequence<int, kLane...>) {
+    return __builtin_shufflevector(values, values, (kLane ^ kDistance)...);
   }
-  return sum;
+  (std::make_integer_sequence<int, kLanes>());
+  if constexpr (kDistance == 1) {
+    return combine(values, others);
+  } else {
+    return across_lanes<kDistance / 2>(combine(values, others), combine);
+  }
+}
+
+inline float sum_of_lanes(Vector value) {
+  return across_lanes(value, [](Vector a, Vector b) { return a + b; })[0];
 }
 
 inline bool has_nan_lane(Vector value) {

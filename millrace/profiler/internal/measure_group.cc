@@ -22,7 +22,6 @@ constexpr int kMostPasses = 400;
 // undisturbed within this factor of the quickest; without so many of them measuring goes on.
 constexpr double kUndisturbed = 1.05;
 constexpr std::size_t kLeastUndisturbed = 3;
-constexpr double kQuickUpdates = 0.25;
 // On the CPU, warming up changes little of a pass that takes this long.
 constexpr double kLongPassS = 0.25;
 
@@ -52,16 +51,16 @@ bool has_undisturbed(const std::vector<LayerTimes>& times) {
   return static_cast<std::size_t>(count) >= kLeastUndisturbed;
 }
 
-// The quickest quarter of the passes, at least kLeastUndisturbed: whole passes, so that no layer is
-// taken from better times than another.
-std::vector<std::size_t> quickest_passes(const std::vector<LayerTimes>& times) {
+// The middle half of the passes by their time, or the quickest of a few: whole passes, so that no
+// layer is taken from better times than another.
+std::vector<std::size_t> typical_passes(const std::vector<LayerTimes>& times) {
   const std::vector<double> seconds = pass_seconds(times);
   std::vector<std::size_t> passes(seconds.size());
   std::iota(passes.begin(), passes.end(), 0);
   std::sort(passes.begin(), passes.end(),
             [&seconds](std::size_t a, std::size_t b) { return seconds[a] < seconds[b]; });
-  passes.resize(std::min(passes.size(), std::max(kLeastUndisturbed, passes.size() / 4)));
-  return passes;
+  const auto quarter = std::ssize(passes) / 4;
+  return {passes.begin() + quarter, quarter == 0 ? passes.begin() + 1 : passes.end() - quarter};
 }
 
 // Means, unlike medians, add up to the mean of the whole.
@@ -78,7 +77,7 @@ void note_times(const LayerTimes& times, const std::vector<std::size_t>& passes,
   layer.forward_s = mean_of(times.forward, passes);
   layer.weight_gradient_s = mean_of(times.weight_gradient, passes);
   if (!times.update.empty()) {
-    layer.update_s = quantile(times.update, kQuickUpdates);  // passes are not chosen by these
+    layer.update_s = median(times.update);  // passes are not chosen by these
   }
   layer.forward_spread_s = spread(times.forward);
   layer.weight_gradient_spread_s = spread(times.weight_gradient);
@@ -129,7 +128,7 @@ void measure_passes(GroupRun& run, Passes& passes, std::span<LayerProfile> layer
   const double begin_s = monotonic_s();
   std::vector<LayerTimes> times = passes.count_bytes(run.inputs, run.meeting, layers);
   if (run.request.timed && !run.done) {
-    if (monotonic_s() - begin_s < run.request.limit_s / 2) {
+    if (monotonic_s() - begin_s < run.request.limit_s / kLeastPasses) {
       passes.run(run.inputs, run.meeting, nullptr);  // a second pass to warm up
     }
     if (run.request.train.device != "cpu" ||
@@ -137,9 +136,9 @@ void measure_passes(GroupRun& run, Passes& passes, std::span<LayerProfile> layer
       times = time_passes(run, passes);
     }
     if (!run.done) {
-      const std::vector<std::size_t> quickest = quickest_passes(times);
+      const std::vector<std::size_t> typical = typical_passes(times);
       for (std::size_t l = 0; l < layers.size(); ++l) {
-        note_times(times[l], quickest, layers[l]);
+        note_times(times[l], typical, layers[l]);
       }
     }
   }

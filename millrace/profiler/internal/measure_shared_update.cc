@@ -22,15 +22,14 @@ namespace {
 double time_shared_updates(const ProfileRequest& request, std::unique_ptr<Group> group,
                            int64_t elements) {
   constexpr int kRounds = 8;
-  constexpr double kQuickShare = 0.25;
   constexpr double kGradientValue = 1e-3;
   const ParameterStore store(request.model->dtype());
   FlatLayout layout{.elements = elements, .offsets = {0}, .store = store};
   layout.borrows_state = group->member() != 0;
   const std::unique_ptr<Optimizer> optimizer = make_optimizer(request.train, std::move(layout));
-  const at::Tensor weights = store.zeros(elements);
   const at::Tensor gradient = store.zeros(elements);
   SharedUpdate update(std::move(group), gradient, *optimizer);
+  const at::Tensor weights = update.first_of(store.zeros(elements));
   std::vector<double> seconds;
   for (int round = 0; round < kRounds; ++round) {
     gradient.fill_(kGradientValue);  // each replica writes its own, as a backward pass does
@@ -40,7 +39,7 @@ double time_shared_updates(const ProfileRequest& request, std::unique_ptr<Group>
                  SharedUpdate::Prologue::kSumAndCheck, transfer);
     seconds.push_back(monotonic_s() - begin_s - transfer.wait_s);
   }
-  return quantile(std::move(seconds), kQuickShare);
+  return median(std::move(seconds));
 }
 
 // Of the slowest replica.

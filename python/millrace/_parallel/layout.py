@@ -15,6 +15,7 @@ from .._convert.calls.conversion import ONE_SAMPLE
 from .._convert.calls.graphs import CallGraphs
 from .._errors import invalid
 from .._formats import PlanFile
+from .._openmp import end_own_team
 from . import world
 
 _REPLANNED_GROWTH = 4  # a call is planned again once its batch has grown by this factor
@@ -137,6 +138,7 @@ class Layout:
             whole_batch == ONE_SAMPLE,
         )
         example = [] if on_gpu else list(inputs)
+        end_own_team()
         document, note = _native.plan_calls(
             self._request, limits, json.dumps(self._train), graphs.native, tensors, example
         )

@@ -133,6 +133,7 @@ class PlacedCall:
         inputs = [_in_reach(each, fleet) for each in inputs]
         self._native = _native.Call(program.native, here, inputs, [], seed, max_filled)
         self.sizes, self._number = self._native.sizes, next(fleet.numbers)
+        self.runs_on_caller = program.native.runs_on_caller()
         _forget_with(self, program.links, self._number)
         for link in program.links:
             operands: dict[str, StoredView] = {}

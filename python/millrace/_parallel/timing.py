@@ -11,15 +11,16 @@ from .._convert import cache
 from .._convert.calls import arguments, checks, tracing
 from .._convert.calls.computation import converting
 from .._convert.calls.graphs import bytes_at
-from .._convert.ir import half, sizes
+from .._convert.check.repeats import activation_bytes
+from .._convert.ir import half
 from .._convert.module import state
 from .._devices import device_of, idle_time
 from . import world
 from .call import ConvertedCall, Values
 from .invocation import Invocation
 
-# Timing takes at least four steps. A call with this many forward FLOPs starts on the workers, and is timed
-# once that costs 2% of the calls so far.
+# Timing takes up to eight steps. A call with this many forward FLOPs is timed once that costs 2% of the
+# calls so far. Any other that is not small is timed in the second call, which finds the workers warm.
 _LARGE_FLOPS = 2e10
 _LARGE_AFTER_CALLS = 200
 _SMALL_FLOPS = 2e9  # below it, neither the time nor the memory of a step in Python matters
@@ -32,7 +33,9 @@ _BLOCK_MARGIN = 1.05  # a block also pays for the cores changing hands
 
 def is_due(invocation: Invocation, calls: int) -> bool:
     """Whether to time this call, which is the module's ``calls``-th. Every run switches at the same one."""
-    return invocation.variant.is_block or invocation.flops < _LARGE_FLOPS or calls >= _LARGE_AFTER_CALLS
+    if invocation.variant.is_block or invocation.flops < _SMALL_FLOPS:
+        return True
+    return calls >= (2 if invocation.flops < _LARGE_FLOPS else _LARGE_AFTER_CALLS)
 
 
 def valid_growth(invocation: Invocation) -> float:
@@ -44,11 +47,7 @@ def _fits_python(module: Module, invocation: Invocation) -> bool:
     """Whether all activations and gradients take at most half of the free memory, or little of a GPU's."""
     trace = invocation.conversion.trace
     trained = sum(bytes_at(trace.sources[name], {}) for name in invocation.variant.computation.trained)
-    results = (value for node in trace.nodes if not node.op.is_view for value in node.results)
-    known = (
-        each for each in results if all(sizes.symbols(s) <= invocation.symbols.keys() for s in each.shape)
-    )
-    needed = trained + sum(bytes_at(each, invocation.symbols) for each in known)
+    needed = trained + activation_bytes(trace, invocation.symbols)
     free = _native.free_memory_bytes() / max(1, world.size())
     return needed <= (free / 2 if device_of(module).type == "cpu" else _GPU_BYTES)
 

@@ -183,7 +183,7 @@ class Variant:
             with converting():
                 check_graphs(graphs, with_examples(inputs), with_examples(tensors), trained, self.seeded, at)
 
-        if at := self._repeats.count_call(symbols, device_among(tensors.values()).type == "cpu"):
+        if at := self._repeats.count_call(symbols, lambda: device_among(tensors.values()).type == "cpu"):
             self.runtime.repeat_check(self.path, compare)
 
     def reached(self, values: Iterable[Value], outputs: Iterable[Value]) -> list[Value]:

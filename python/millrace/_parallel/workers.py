@@ -34,6 +34,7 @@ class PendingCall(Protocol):
     """A call on the workers, which keep its activations while this lives."""
 
     sizes: list[int]  # the samples of each microbatch
+    runs_on_caller: bool  # on its thread and OpenMP team
 
     def run(self, phase: _native.Phase, gradients: list[list[Tensor | None]]) -> CallResult: ...
 
@@ -260,7 +261,7 @@ class Pending:
         seed: int,
         max_filled: int | None,
     ) -> None:
-        self._workers = program.workers
+        self._workers, self.runs_on_caller = program.workers, program.native.runs_on_caller()
         self._native = _native.Call(program.native, tensors, inputs, [], seed, max_filled)
         self.sizes, self._number = self._native.sizes, self._workers.number_for(self)
         self._start: _Start | None = (program.number, tensors, inputs, self.sizes, seed)

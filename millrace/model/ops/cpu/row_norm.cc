@@ -3,11 +3,13 @@
 #include "millrace/kernels/row_norm.h"
 
 #include <ATen/ops/empty.h>
+#include <ATen/ops/empty_permuted.h>
 #include <c10/util/accumulate.h>
 #include <torch/library.h>
 
 #include <algorithm>
 #include <optional>
+#include <ranges>
 #include <tuple>
 #include <vector>
 
@@ -196,31 +198,55 @@ Tensors cpu_layer_norm_backward(const KernelCall& call) {
   return results;
 }
 
-// A sum over the leading dimensions of a contiguous tensor.
-bool accepts_row_sum(const KernelCall& call) {
+// The dimensions in the order of memory, if the tensor is dense and the summed ones come first.
+std::vector<int64_t> summed_first(const KernelCall& call) {
   constexpr int64_t kMinWidth = 32;
   const at::Tensor& x = call.tensor(0);
-  if (!is_cpu_float(x) || !x.is_contiguous() || !call.arguments[1].isList() ||
+  if (!is_cpu_float(x) || !x.is_non_overlapping_and_dense() || !call.arguments[1].isList() ||
       !call.arguments[3].isNone()) {
-    return false;
+    return {};
   }
-  int64_t count = 0;
-  for (const c10::IValue& dim : call.arguments[1].toListRef()) {
-    if (dim.toInt() != count++) {
-      return false;
+  std::vector<int64_t> order = call.arguments[1].toIntVector();
+  const auto count = std::ssize(order);
+  for (int64_t& dim : order) {
+    dim += dim < 0 ? x.dim() : 0;
+  }
+  int64_t width = 1;
+  for (int64_t dim = 0; dim < x.dim(); ++dim) {
+    if (std::ranges::count(order, dim) == 0) {
+      order.push_back(dim);
+      width *= x.size(dim);
     }
   }
-  return count > 0 && count < x.dim() && x.size(-1) >= kMinWidth;
+  if (count == 0 || std::ssize(order) != x.dim() || width < kMinWidth) {
+    return {};  // also for a dimension that is repeated or out of range
+  }
+  const auto is_outer = [&x](int64_t a, int64_t b) { return x.stride(a) > x.stride(b); };
+  std::stable_sort(order.begin(), order.begin() + count, is_outer);
+  std::stable_sort(order.begin() + count, order.end(), is_outer);
+  int64_t stride = 1;
+  for (const int64_t dim : std::views::reverse(order)) {
+    if (x.size(dim) > 1 && x.stride(dim) != stride) {
+      return {};
+    }
+    stride *= x.size(dim);
+  }
+  return order;
 }
+
+bool accepts_row_sum(const KernelCall& call) { return !summed_first(call).empty(); }
 
 Tensors cpu_row_sum(const KernelCall& call) {
   const at::Tensor& x = call.tensor(0);
-  const std::size_t count = call.arguments[1].toListRef().size();
-  std::vector<int64_t> sizes = x.sizes().slice(count).vec();
-  sizes.insert(sizes.begin(), call.arguments[2].toBool() ? count : 0, 1);
-  const at::Tensor sum = at::empty(sizes, at::kFloat);
+  const std::vector<int64_t> order = summed_first(call);
+  const at::IntArrayRef summed(order.data(), call.arguments[1].toListRef().size());
+  std::vector<int64_t> sizes = x.sizes().vec();
+  for (const int64_t dim : summed) {
+    sizes[dim] = 1;
+  }
+  const at::Tensor sum = at::empty_permuted(sizes, order, at::kFloat);
   sum_over_rows({x.numel() / sum.numel(), sum.numel()}, x, {}, sum);
-  return {sum};
+  return {(call.arguments[2].toBool() ? sum : sum.squeeze(summed)).contiguous()};
 }
 
 const CpuKernel kCpuRmsNorm("millrace::rms_norm", &accepts_rms_norm, &cpu_rms_norm);

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import gc
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -77,6 +78,9 @@ class Computation:
 def converting() -> Iterator[None]:
     """Suspends the caller's modes, and its hooks for saved tensors, which count what is saved."""
     with _torch.without_saved_tensors_hooks(), contextlib.ExitStack() as stack:
+        # A full collection visits every object of PyTorch and the model's libraries.
+        stack.callback(gc.set_threshold, *(thresholds := gc.get_threshold()))
+        gc.set_threshold(*thresholds[:2], 1 << 30)
         stack.enter_context(torch.inference_mode(False))
         stack.enter_context(autocast.suspended())
         stack.enter_context(torch.autograd.set_detect_anomaly(False))

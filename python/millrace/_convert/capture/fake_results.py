@@ -10,28 +10,17 @@ import torch
 from torch import Tensor
 
 from ... import _torch
-from ..ir.graph import Operator, aten, invoke, is_extension, leaves
+from ..ir.graph import Operator, invoke, is_extension, leaves
+from . import shape_rules
+from .shape_rules import expressions
 
 SYMBOLIC = (torch.SymInt, torch.SymFloat, torch.SymBool)
 _CPU = torch.device("cpu")
-# Pointwise operators that accept every floating-point dtype, and keep it.
-_ARITHMETIC = {
-    *("add", "sub", "mul", "div", "neg", "pow", "rsqrt", "relu", "threshold_backward"),
-    *(
-        name + suffix
-        for name in ("gelu", "hardsigmoid", "hardswish", "hardtanh", "sigmoid", "silu", "tanh")
-        for suffix in ("", "_backward")
-    ),
-}
-
-
-def _sizes(sizes: Sequence[object]) -> tuple[object, ...]:
-    return tuple([size.node.expr if isinstance(size, torch.SymInt) else size for size in sizes])
 
 
 def _key(argument: object) -> tuple[object, ...]:
     if isinstance(argument, Tensor):
-        return argument.dtype, _sizes([*argument.shape, *argument.stride(), argument.storage_offset()])
+        return argument.dtype, expressions([*argument.shape, *argument.stride(), argument.storage_offset()])
     if isinstance(argument, list):
         return tuple(map(_key, argument))
     return type(argument), argument.node.expr if isinstance(argument, SYMBOLIC) else argument
@@ -89,7 +78,7 @@ class FakeResults:
             return _map_results(metas, lambda meta: _torch.FakeTensor(self._mode, meta, _CPU))
 
     def _meta(self, shape: Sequence[int], dtype: torch.dtype, strides: Sequence[int] | None = None) -> Tensor:
-        key = (dtype, _sizes(shape), strides, torch.is_inference_mode_enabled())
+        key = (dtype, expressions(shape), strides, torch.is_inference_mode_enabled())
         if key not in self._metas:
             with _torch.in_kernel_invocation_manager(self._mode):
                 self._metas[key] = (
@@ -100,30 +89,20 @@ class FakeResults:
         return self._metas[key]
 
     def _by_rule(self, op: Any, args: list[Any], tensors: list[Tensor]) -> Any:
-        """Infers the result of a common operator that PyTorch would decompose; None if that needs a guard."""
-        normalizes = op is aten._native_batch_norm_legit_functional.default and args[5]
-        differentiates = op is aten.native_batch_norm_backward.default and all(args[-1])
-        if not tensors or not (normalizes or differentiates or _torch.opname(op) in _ARITHMETIC):
+        """Returns the result by one of ``shape_rules``, or None."""
+        rule = shape_rules.rule_for(op) if tensors else None
+        if rule is None or any(isinstance(arg, complex) for arg in args):
             return None
         dtype = tensors[0].dtype
-        if dtype not in (torch.float32, torch.float64) or any(isinstance(arg, complex) for arg in args):
+        if dtype not in (torch.float32, torch.float64) or any(each.dtype != dtype for each in tensors):
             return None
-        metas = [self._meta(tensor.shape, dtype) for tensor in tensors]
-        if _key(metas) != _key(tensors):  # another dtype, or not contiguous
-            return None
-        shapes = [_sizes(tensor.shape) for tensor in tensors]
-        if normalizes or differentiates:
-            fits = all(shape == shapes[0][1:2] for shape in shapes[1 if normalizes else 2 :])
-            return (metas[0], *[metas[-1]] * (4 if normalizes else 2)) if fits else None
-        for meta, whole in zip(metas, shapes, strict=True):
-            if all(_broadcasts(shape, whole) for shape in shapes):
-                return meta
-        return None
-
-
-def _broadcasts(shape: Sequence[object], whole: Sequence[object]) -> bool:
-    pairs = zip(reversed(shape), reversed(whole), strict=False)
-    return len(shape) <= len(whole) and all(size in (1, other) for size, other in pairs)
+        for each in () if shape_rules.takes_any_strides(op) else tensors:
+            if _key(self._meta(each.shape, dtype)) != _key(each):  # it is not contiguous
+                return None
+        shapes = rule(*(arg.shape if isinstance(arg, Tensor) else arg for arg in args))
+        if isinstance(shapes, torch.Size):
+            return self._meta(shapes, dtype)
+        return shapes and tuple(self._meta(shape, dtype) for shape in shapes)
 
 
 def _map_results(result: object, function: Callable[..., Tensor]) -> object:

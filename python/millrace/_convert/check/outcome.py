@@ -47,7 +47,7 @@ class Outcome:
             else:
                 term, counts, largest = _summarize(term)
                 self.magnitudes[name] = max(self.magnitudes.get(name, 0.0), largest)
-                if counts.any():
+                if counts is not None:
                     self.non_finite[name] = counts + self.non_finite.get(name, 0)
             if name in self.gradients:
                 self.summed.add(name)
@@ -94,23 +94,31 @@ def _autograd_nodes(roots: Sequence[Tensor]) -> Iterator[Any]:
             yield node
 
 
-def _summarize(gradient: Tensor) -> tuple[Tensor, Tensor, float]:
-    """Returns the summary, in at least float32, its counts of non-finite elements, and the ``magnitude``."""
+def _summarize(gradient: Tensor) -> tuple[Tensor, Tensor | None, float]:
+    """Returns the summary, in at least float32, its counts of non-finite elements if any, and the ``magnitude``."""
     sums = torch.zeros(_SUMMARY_ELEMENTS, dtype=half.widened(gradient.dtype), device="cpu")
-    counts = torch.zeros_like(sums, dtype=torch.int64)
-    generator, largest = torch.Generator().manual_seed(0), 0.0
-    for stored in torch.split(gradient.reshape(-1), _ROWS_AT_ONCE * _SUMMARY_ELEMENTS):
+    counts, largest = None, 0.0
+    for index, stored in enumerate(torch.split(gradient.reshape(-1), _ROWS_AT_ONCE * _SUMMARY_ELEMENTS)):
         piece = half.widened(stored.cpu())
-        if not piece.sum().isfinite():
+        low, high = map(float, piece.aminmax())
+        if not math.isfinite(high - low):
             places = piece.isfinite().logical_not_().nonzero()[:, 0]
-            counts += torch.bincount(places % _SUMMARY_ELEMENTS, minlength=_SUMMARY_ELEMENTS)
+            found = torch.bincount(places % _SUMMARY_ELEMENTS, minlength=_SUMMARY_ELEMENTS)
+            counts = found if counts is None else counts + found
             piece = piece.nan_to_num(0, 0, 0)
+            low, high = map(float, piece.aminmax())
         rows, rest = divmod(len(piece), _SUMMARY_ELEMENTS)
-        signs = torch.randint(2, (rows,), generator=generator, dtype=sums.dtype, device="cpu") * 2 - 1
-        sums += signs @ piece[: len(piece) - rest].view(rows, _SUMMARY_ELEMENTS)
+        sums.addmv_(piece[: len(piece) - rest].view(rows, _SUMMARY_ELEMENTS).t(), _signs(index, sums.dtype)[:rows])
         sums[:rest] += piece[len(piece) - rest :]
-        largest = max(largest, magnitude(piece))
+        largest = max(largest, -low, high)
     return sums, counts, largest
+
+
+@functools.cache
+def _signs(seed: int, dtype: torch.dtype) -> Tensor:
+    generator = torch.Generator().manual_seed(seed)
+    with torch.inference_mode(False):
+        return torch.randint(2, (_ROWS_AT_ONCE,), generator=generator, dtype=dtype, device="cpu") * 2 - 1
 
 
 def pieces(tensor: Tensor) -> Sequence[Tensor]:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from ... import _native
 from ..ir import sizes
-from ..ir.graph import Value, flops
+from ..ir.graph import Value, dependents, flops
 from ..ir.trace import Trace
 from ..passes.shares import mixes_samples
 from . import check
@@ -29,16 +29,16 @@ class Repeats:
         self._flops = sizes.total(map(flops, trace.nodes))
         self._calls, self._next, self._allowance = 0, FIRST_CALL, 0.0
 
-    def count_call(self, symbols: Mapping[str, int], on_cpu: bool = True) -> dict[str, int] | None:
+    def count_call(self, symbols: Mapping[str, int], is_on_cpu: Callable[[], bool] = lambda: True) -> dict[str, int] | None:
         """If a comparison is due, returns the largest sizes that its FLOPs and the free memory allow.
 
-        Comparisons run on the CPU, so calls that do not run ``on_cpu`` get the smallest sizes.
+        Comparisons run on the CPU, so calls that run elsewhere get the smallest sizes.
         """
         self._calls += 1
         self._allowance += _SHARE * self._cost(symbols)
         if self._calls < self._next:
             return None
-        self._next *= 2
+        self._next, on_cpu = 2 * self._next, is_on_cpu()
         options = check.trials(self._trace, symbols, any(map(mixes_samples, self._trace.nodes)))
         for option in sorted(options, key=self._cost, reverse=True)[0 if on_cpu else -1 :]:
             if _SIDES * self._cost(option) <= self._allowance + 1 and self._fits_in_memory(option, on_cpu):
@@ -63,9 +63,10 @@ def _layer_bytes(weights: Iterable[Value]) -> int:
 
 
 def activation_bytes(trace: Trace, symbols: Mapping[str, int]) -> int:
-    """Sums the bytes of all results that have samples, except those whose size depends on the data."""
+    """Sums the bytes of all results that depend on the inputs, except those whose size depends on data."""
+    varying = dependents(trace.nodes, trace.inputs)
     nodes = (node for node in trace.nodes if not node.op.is_view)
-    values = (value for node in nodes for value in node.results if sizes.has_batch(value.shape))
+    values = (value for node in nodes for value in node.results if value in varying)
     return sum(
         math.prod(value.shape_at(symbols)) * value.dtype.itemsize
         for value in values

@@ -16,6 +16,7 @@ from .model_format import GraphEntry, NodeEntry
 from .sizes import Expr, Shape
 
 aten: Any = torch.ops.aten
+_SEQUENCES = (list, tuple)
 
 
 class Operator(Protocol):
@@ -109,8 +110,7 @@ class Node:
 
     @property
     def inputs(self) -> list[Value]:
-        read = (leaf.value if isinstance(leaf, SizeOf) else leaf for leaf in leaves(self.args))
-        return [leaf for leaf in read if isinstance(leaf, Value)]
+        return _values_in(self.args)
 
     @property
     def results(self) -> list[Value]:
@@ -155,25 +155,37 @@ class Node:
         return replace(self, args=args, outputs=[output and values[output] for output in self.outputs])
 
 
+def _values_in(args: Iterable[object]) -> list[Value]:
+    found = []
+    for arg in args:
+        if isinstance(arg, Value):
+            found.append(arg)
+        elif isinstance(arg, _SEQUENCES):
+            found += _values_in(arg)
+        elif isinstance(arg, SizeOf):
+            found.append(arg.value)
+    return found
+
+
 def is_extension(op: Operator) -> bool:
     return op.namespace not in ("aten", "millrace")
 
 
 def operator_name(op: Operator) -> str:
     """Returns the name without overload. An extension keeps its namespace, to differ from PyTorch's."""
-    return str(_torch.schema(op).name if is_extension(op) else _torch.opname(op))
+    return _torch.opname(op) if op.namespace in ("aten", "millrace") else _torch.schema(op).name
 
 
 def leaves(tree: object) -> Iterator[Any]:
-    if isinstance(tree, list | tuple):
-        for branch in tree:
+    for branch in tree if isinstance(tree, _SEQUENCES) else (tree,):
+        if isinstance(branch, _SEQUENCES):
             yield from leaves(branch)
-    else:
-        yield tree
+        else:
+            yield branch
 
 
 def map_leaves(tree: object, function: Callable[[Any], object]) -> Any:
-    if isinstance(tree, list | tuple):
+    if isinstance(tree, _SEQUENCES):
         return [map_leaves(branch, function) for branch in tree]
     return function(tree)
 

@@ -29,6 +29,7 @@ from . import sketches
 
 _LEAST_ELEMENTS = 1 << 14  # a smaller tensor is simply copied
 _BLOCK_ELEMENTS = 1 << 20
+_SMALL_MODEL_BYTES = 1 << 28  # its casts take too little memory to be worth watching every operator
 # The methods of a tensor that reach its memory without an operator.
 _RAW_READERS = {
     *("__array__", "__deepcopy__", "__dlpack__", "__format__", "__reduce_ex__", "__repr__"),
@@ -199,6 +200,9 @@ def loading(weights: Iterable[Tensor], sketched: bool = False) -> contextlib.Abs
         for each in weights
         if each.is_cpu and (_is_large(each) or is_stand_in(each) or isinstance(each, QuantizedTensor))
     ]
+    is_plain = all(each.dtype.itemsize >= 4 and _storage(each) and not is_stand_in(each) for each in large)
+    if is_plain and not sketched and sum(each.nbytes for each in large) < _SMALL_MODEL_BYTES:
+        return contextlib.nullcontext()
     return _Loader(large, sketched) if large else contextlib.nullcontext()
 
 
