@@ -22,7 +22,7 @@ from speed.processes import RunError
 from speed.report import SIDES, render
 from speed.results import Results
 from speed.setups import SETUPS
-from speed.workloads import WORKLOADS
+from speed.workloads import SWEEP, WORKLOADS
 
 COMPARISONS = ["best", "pipeline"]
 
@@ -37,6 +37,8 @@ def make_parser() -> argparse.ArgumentParser:
         metavar="NAME",
         help="default: those whose batch --cores divides, of: %(choices)s",
     )
+    add("--sweep", action="store_true", help="use the sweep's workloads, and publish into its own table")
+    add("--rivals", type=int, choices=[1, 2], default=2, help="set-ups in the rounds; default: %(default)s")
     add("--setups", nargs="+", choices=SETUPS, metavar="NAME", help="use only these of: %(choices)s")
     add("--comparisons", nargs="+", choices=COMPARISONS, default=COMPARISONS, help="default: both")
     add("--rounds", type=int, default=5, help="paired rounds; 0 only screens; default: %(default)s")
@@ -74,7 +76,7 @@ def make_parser() -> argparse.ArgumentParser:
         default=Path(__file__).parents[1] / "build/against-pytorch",
         help="for caches and logs; default: build/against-pytorch",
     )
-    add("--results", type=Path, help="default: results.json in that folder")
+    add("--results", type=Path, help="default: results.json or sweep.json in that folder")
     return parser
 
 
@@ -82,9 +84,10 @@ def parse_arguments() -> argparse.Namespace:
     parser = make_parser()
     args = parser.parse_args()
     divisible = [name for name, each in WORKLOADS.items() if each.batch % max(args.cores, 1) == 0]
-    args.workloads = [name for name in WORKLOADS if name in (args.workloads or divisible or WORKLOADS)]
+    wanted = args.workloads or (SWEEP if args.sweep else divisible or WORKLOADS)
+    args.workloads = [name for name in WORKLOADS if name in wanted]
     args.folder = args.folder.absolute()
-    args.results = args.results or args.folder / "results.json"
+    args.results = args.results or args.folder / ("sweep.json" if args.sweep else "results.json")
     if (
         args.rounds < 0
         or min(args.steps, args.screenings, args.seconds, args.screening_seconds, args.timeout) <= 0
@@ -149,7 +152,7 @@ def main() -> None:
         sys.exit(f"interrupted; --report prints the results that {args.results} holds")
     print(render(results, args.workloads))
     if args.publish and complete:
-        publish(results)
+        publish(results, args.sweep)
     sys.exit(0 if complete else 1)
 
 

@@ -27,7 +27,18 @@ from speed.workloads import SWEEP, WORKLOADS
 
 import millrace
 
-PRODUCTS = ("mm", "linear", "conv", "attention", "lstm", "gru", "rnn", "product", "accumulate_groups", "chunked")
+PRODUCTS = (
+    "mm",
+    "linear",
+    "conv",
+    "attention",
+    "lstm",
+    "gru",
+    "rnn",
+    "product",
+    "accumulate_groups",
+    "chunked",
+)
 NOT_OPERATORS = "(between operators)"
 TIMEOUT_S = 600
 
@@ -54,7 +65,10 @@ def operator_seconds(step: Callable[[], float], workers: int) -> dict[str, float
     seconds: Any = Counter()
     ends_us: Any = Counter()  # of each thread's last operator
     for event in sorted(profile.events() or [], key=lambda event: event.time_range.start):
-        if event.name.startswith(("aten::", "millrace::")) and event.time_range.start >= ends_us[event.thread]:
+        if (
+            event.name.startswith(("aten::", "millrace::"))
+            and event.time_range.start >= ends_us[event.thread]
+        ):
             ends_us[event.thread] = event.time_range.end
             share = 1 if "fused_" in event.name and "adam" in event.name else workers
             seconds[event.name] += event.time_range.elapsed_us() / 1e6 / share

@@ -31,6 +31,7 @@ class Options:
     sides: list[str]
     setups: list[str] | None
     comparisons: list[str]
+    rivals: int
     rounds: int
     add_rounds: bool
     steps: int
@@ -137,7 +138,7 @@ class WorkloadBenchmark:
         candidates = [setup.name for setup in self._setups if kind == "best" or setup.strategy == "pipeline"]
         if not candidates:
             return True
-        if not (setups := self._results.fastest_setups(candidates)):
+        if not (setups := self._results.fastest_setups(candidates, options.rivals)):
             self._say(f"{kind}: not compared, because no such PyTorch set-up has run successfully")
             return False
         comparison = self._comparison(kind, setups)

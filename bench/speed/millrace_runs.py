@@ -86,6 +86,8 @@ class MillraceRun:
                     layout = describe_layout(json.loads(Path(folder, "run/plan.json").read_text()))
                 else:
                     layout = Path(folder, "layout").read_text()
+                if (predicted := Path(folder, "predicted")).exists():
+                    run = replace(run, predicted_step_s=float(predicted.read_text()))
                 return replace(run, layout=layout, empty_cache=empty_cache)
 
             yield measure
@@ -112,8 +114,13 @@ class MillraceRun:
         task, batches, tables = self._prepare()
         optimizer = task.optimizer(trained_parameters(task))
         channel.send("start")
-        with millrace.Trainer(task.model, optimizer, loss=task.trainer_loss(), **tables) as trainer:
-            (folder / "layout").write_text(describe_layout(trainer.plan(batches[0]).to_dict()))
+        with (
+            task.casting(),
+            millrace.Trainer(task.model, optimizer, loss=task.trainer_loss(), **tables) as trainer,
+        ):
+            plan = trainer.plan(batches[0])
+            (folder / "layout").write_text(describe_layout(plan.to_dict()))
+            (folder / "predicted").write_text(f"{plan.step_s:.4g}")
             for batch in itertools.cycle(batches):
                 trainer.step(batch)
                 channel.send("step")

@@ -6,8 +6,10 @@ import statistics
 from .program import ROOT
 from .report import Row, first_loss_row, speed_row, table
 from .results import Results, WorkloadResults
+from .sweep_table import sweep_table
 
 RESULTS = ROOT / "bench/speed/results.json"
+SWEEP_RESULTS = ROOT / "bench/speed/sweep.json"
 PAGE = ROOT / "docs/performance.md"
 
 POPULAR = {
@@ -66,8 +68,9 @@ def page_table(results: Results, labels: dict[str, str], kind: str) -> str:
     return table(title, rows, "Workload (batch)", pad=False)
 
 
-def generate_page(page: str, results: Results) -> str:
+def generate_page(page: str, results: Results, sweep: Results) -> str:
     tables = {
+        "sweep": sweep_table(sweep),
         "popular": page_table(results, POPULAR, "best"),
         "others": page_table(results, OTHERS, "best"),
         "pipelines": page_table(results, OTHERS, "pipeline"),
@@ -79,7 +82,6 @@ def generate_page(page: str, results: Results) -> str:
     )
 
 
-def publish(results: Results) -> None:
-    page = generate_page(PAGE.read_text(), results)
-    results.save(RESULTS)
-    PAGE.write_text(page)
+def publish(results: Results, is_sweep: bool) -> None:
+    results.save(SWEEP_RESULTS if is_sweep else RESULTS)
+    PAGE.write_text(generate_page(PAGE.read_text(), Results.load(RESULTS), Results.load(SWEEP_RESULTS)))

@@ -23,6 +23,7 @@ class Run:
     error: str = ""  # why the run failed
     process_peak_bytes: list[int] = field(default_factory=list)
     training_peak_bytes: int = 0  # during the timed steps
+    predicted_step_s: float = 0  # by Trainer's plan
 
 
 @dataclass(frozen=True)
@@ -77,9 +78,9 @@ class WorkloadResults:
         """Of the fastest run, because a disturbance only slows a run. 0 if none succeeded."""
         return max((run.samples_per_s for run in self.screening.get(setup, [])), default=0)
 
-    def fastest_setups(self, names: list[str]) -> list[str]:
-        """At most two, the faster first."""
-        return sorted(filter(self.screened_speed, names), key=self.screened_speed, reverse=True)[:2]
+    def fastest_setups(self, names: list[str], count: int = 2) -> list[str]:
+        """At most ``count``, the fastest first."""
+        return sorted(filter(self.screened_speed, names), key=self.screened_speed, reverse=True)[:count]
 
     def leanest_eager_run(self, strategy: str) -> Run | None:
         names = [name for name, setup in SETUPS.items() if setup.strategy == strategy and not setup.compiled]

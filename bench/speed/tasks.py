@@ -116,7 +116,10 @@ class RecurrentTagger(nn.Module):
 
 
 def transformer_tagger(workload: Workload) -> nn.Module:
-    width, layer = workload.options["d_model"], nn.TransformerEncoderLayer(**workload.options, batch_first=True)
+    width, layer = (
+        workload.options["d_model"],
+        nn.TransformerEncoderLayer(**workload.options, batch_first=True),
+    )
     return nn.Sequential(
         nn.Embedding(BYTE_VALUES, width), nn.TransformerEncoder(layer, 4), nn.Linear(width, BYTE_VALUES)
     )

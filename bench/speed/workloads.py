@@ -82,7 +82,12 @@ _SMALL_DECODER = _encoder(4, 512, 8) | {"vocab_size": 8000}
 _LIBRARY_CLASSES = {"num_labels": 100}
 _BLOOM = {"n_layer": 4, "hidden_size": 512, "n_head": 8, "vocab_size": 8000}
 _GEMMA = {"num_key_value_heads": 2, "head_dim": 64, "sliding_window": 64}
-_DEBERTA = {"vocab_size": 8000, "relative_attention": True, "pos_att_type": ["p2c", "c2p"], "pooler_hidden_size": 384}
+_DEBERTA = {
+    "vocab_size": 8000,
+    "relative_attention": True,
+    "pos_att_type": ["p2c", "c2p"],
+    "pooler_hidden_size": 384,
+}
 _WAV2VEC2 = {"conv_dim": [256] * 7, "layerdrop": 0.0, "mask_time_prob": 0.0}
 _UNET = {
     "block_out_channels": [64, 128, 128],

@@ -104,12 +104,16 @@ TEST(CompactKernels, ProductsHaveTheBitsOfTheDecodedMatrix) {
     const std::vector<float> left = draws.floats(size.rows * size.depth);
     const std::vector<float> values = decoded_rows(InstructionSet::kPortable, right, rows, count);
     const MatrixView view{values.data(), count};
+    const bool on_matrix_unit = has_matrix_unit() && draws.flag();
     const auto result_of = [&](const auto& multiply) {
       std::vector<float> out(size.rows * size.columns);
       multiply(Matmul{size,
                       {left.data(), size.depth},
                       transposed ? view.transposed() : view,
-                      {out.data(), size.columns}});
+                      {out.data(), size.columns},
+                      {},
+                      {},
+                      on_matrix_unit});
       return out;
     };
     for (const InstructionSet set : instruction_sets()) {
@@ -118,6 +122,68 @@ TEST(CompactKernels, ProductsHaveTheBitsOfTheDecodedMatrix) {
     }
     EXPECT_EQ(result_of([&](const Matmul& call) { parallel_compact_matmul(three, call, right); }),
               result_of(matmul));
+  }
+}
+
+// Each factor is off by at most half a step, which is 1/254 of its block's largest element.
+TEST(CompactKernels, IntegerProductsStayWithinTheirRoundingOfFloat64) {
+  constexpr int64_t kBlock = 128;
+  for (uint64_t trial = 0; trial < 12; ++trial) {
+    SCOPED_TRACE(trial);
+    Draws draws(trial);
+    const ProductSize size{draws.between(1, 40), draws.between(1, 70), draws.between(1, 1200)};
+    const bool transposed = trial % 2 == 0;
+    const int64_t rows = transposed ? size.columns : size.depth;
+    const int64_t count = transposed ? size.depth : size.columns;
+    std::vector<uint8_t> codes;
+    for (int64_t row = 0; row < rows; ++row) {
+      const auto own =
+          quantized_row(InstructionSet::kPortable, CompactFormat::kNf4, draws.floats(count));
+      codes.insert(codes.end(), own.begin(), own.end());
+    }
+    const CompactMatrix right{CompactFormat::kNf4, codes.data(), std::ssize(codes) / rows,
+                              transposed};
+    const std::vector<float> values = decoded_rows(InstructionSet::kPortable, right, rows, count);
+    const MatrixView decoded =
+        transposed ? MatrixView{values.data(), 1, count} : MatrixView{values.data(), count};
+    // Every row and block has its own magnitude.
+    const auto magnitude = [](int64_t i, int64_t k) {
+      return std::ldexp(1.0F, static_cast<int>(i - k / kBlock));
+    };
+    std::vector<float> left = draws.floats(size.rows * size.depth);
+    for (int64_t e = 0; e < std::ssize(left); ++e) {
+      left[e] *= magnitude(e / size.depth, e % size.depth);
+    }
+    const auto result_of = [&](InstructionSet set, bool on_matrix_unit) {
+      std::vector<float> out(size.rows * size.columns);
+      compact_matmul.on(set)({size,
+                              {left.data(), size.depth},
+                              {},
+                              {out.data(), size.columns},
+                              {},
+                              {},
+                              on_matrix_unit,
+                              true},
+                             right);
+      return out;
+    };
+    EXPECT_EQ(result_of(instruction_sets().back(), has_matrix_unit()),
+              result_of(instruction_sets().back(), false));
+    for (const InstructionSet set : instruction_sets()) {
+      const std::vector<float> found = result_of(set, false);
+      for (int64_t e = 0; e < std::ssize(found); ++e) {
+        const int64_t i = e / size.columns;
+        double expected = 0;
+        double variance = 0;  // of the sum, if every term had its largest error
+        for (int64_t k = 0; k < size.depth; ++k) {
+          expected += double{left[i * size.depth + k]} * *decoded.from(k, e % size.columns).data;
+          variance += std::pow(magnitude(i, k) * 2.0 / 254, 2);
+        }
+        ASSERT_LE(std::abs(found[e] - expected), 1.5 * std::sqrt(variance)) << name_of(set);
+      }
+    }
+    left.back() = NAN;
+    EXPECT_TRUE(std::isnan(result_of(instruction_sets().back(), has_matrix_unit()).back()));
   }
 }
 

@@ -2,6 +2,9 @@
 
 #include <gtest/gtest.h>
 
+#include <limits>
+
+#include "millrace/kernels/parallel.h"
 #include "tests/kernels/reference.h"
 
 namespace millrace::kernels {
@@ -30,7 +33,7 @@ MatmulSchedule random_schedule(Draws& draws) {
 }
 
 void expect_product_like_float64(Draws& draws, const ProductSize& size,
-                                 const MatmulSchedule& schedule) {
+                                 const MatmulSchedule& schedule, bool on_matrix_unit = false) {
   const RandomMatrix left(draws, size.rows, size.depth);
   const RandomMatrix right(draws, size.depth, size.columns);
   const int64_t stride = size.columns + draws.between(0, 3);
@@ -50,8 +53,13 @@ void expect_product_like_float64(Draws& draws, const ProductSize& size,
   for (const InstructionSet set : instruction_sets()) {
     std::vector<float> found = before;
     const ProductOutput output{found.data(), stride, addend == 1 ? bias.data() : nullptr, 0};
-    matmul.on(set)(
-        {size, left.view, right.view, addend == 2 ? output.accumulating() : output, schedule});
+    matmul.on(set)({size,
+                    left.view,
+                    right.view,
+                    addend == 2 ? output.accumulating() : output,
+                    schedule,
+                    {},
+                    on_matrix_unit});
     EXPECT_LE(relative_error(found, expected), 2e-6) << name_of(set);
   }
 }
@@ -75,6 +83,84 @@ TEST(MatmulKernel, AgreesWithFloat64AcrossItsDefaultBlocks) {
                                  {13, 400, 530},
                                  {8, 200, 530}}) {
     expect_product_like_float64(draws, size, {});
+  }
+}
+
+TEST(MatmulKernel, KeepsItsErrorBoundOnAMatrixUnitIfThereIsOne) {
+  for (uint64_t trial = 0; trial < 100; ++trial) {
+    SCOPED_TRACE(trial);
+    Draws draws(trial);
+    expect_product_like_float64(
+        draws, {draws.between(1, 80), draws.between(1, 140), draws.between(1, 100)}, {},
+        has_matrix_unit());
+  }
+  Draws draws(0);
+  for (const ProductSize size : {ProductSize{5600, 3, 5}, {7, 600, 3}, {300, 70, 700}}) {
+    expect_product_like_float64(draws, size, {}, has_matrix_unit());
+  }
+}
+
+// A product with the identity needs every part of each number.
+TEST(MatmulKernel, KeepsAllBitsAndInfinities) {
+  constexpr int64_t kSize = 70;
+  std::vector<float> values = Draws(2).floats(kSize * kSize);
+  std::vector<float> identity(values.size());
+  for (int64_t i = 0; i < kSize; ++i) {
+    identity[i * kSize + i] = 1;
+    values[i] = std::ldexp(values[i], static_cast<int>(2 * i - kSize));
+  }
+  values[40 * kSize] = std::numeric_limits<float>::max();
+  std::vector<float> found(values.size());
+  const auto multiply = [&](const std::vector<float>& left, const std::vector<float>& right) {
+    matmul({.size = {kSize, kSize, kSize},
+            .left = {left.data(), kSize},
+            .right = {right.data(), kSize},
+            .output = {found.data(), kSize},
+            .on_matrix_unit = has_matrix_unit()});
+    return found;
+  };
+  EXPECT_EQ(multiply(values, identity), values);
+  EXPECT_EQ(multiply(identity, values), values);
+  std::vector<float> ones(values.size(), 1);
+  identity[0] = -INFINITY;
+  std::vector<float> expected = ones;
+  std::fill_n(expected.begin(), kSize, -INFINITY);
+  EXPECT_EQ(multiply(identity, ones), expected);
+}
+
+TEST(MatmulKernel, AnEpilogueHasTheBitsOfASeparatePass) {
+  for (uint64_t trial = 0; trial < 24; ++trial) {
+    SCOPED_TRACE(trial);
+    Draws draws(trial);
+    const ProductSize size{draws.between(1, 90), draws.between(1, 200), draws.between(1, 800)};
+    const std::vector<float> left = draws.floats(size.rows * size.depth);
+    const std::vector<float> right = draws.floats(size.depth * size.columns);
+    const std::vector<float> other = draws.floats(size.rows * size.columns);
+    std::vector<float> out(other.size());
+    Matmul product{.size = size,
+                   .left = {left.data(), size.depth},
+                   .right = {right.data(), size.columns},
+                   .output = {out.data(), size.columns},
+                   .on_matrix_unit = has_matrix_unit() && draws.flag()};
+    matmul(product);
+    std::vector<float> expected(out.size());
+    const auto count = std::ssize(out);
+    const std::vector<PointwiseValue> program = {
+        {StridedArray{out.data(), {{count, 1}}}},
+        {StridedArray{other.data(), {{count, 1}}}},
+        {PointwiseOperation{PointwiseOp::kGeluBackward, {0, 1}}, expected.data()}};
+    pointwise_range(program, 0, count);
+    std::vector<float> separate(out.size());
+    std::vector<float>& result = draws.flag() ? out : separate;
+    product.epilogue = {PointwiseOp::kGeluBackward, other.data(), result.data()};
+    parallel_matmul({3,
+                     [](int64_t parts, const Threads::Part& part) {
+                       for (int64_t index = 0; index < parts; ++index) {
+                         part(index);
+                       }
+                     }},
+                    product);
+    EXPECT_EQ(result, expected);
   }
 }
 

@@ -18,7 +18,7 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "bench"))
 from speed.allocator import find_tcmalloc
 from speed.costs import balanced_cut
 from speed.millrace_runs import check_parameters, describe_layout, trainer_tables
-from speed.page import PAGE, RESULTS, generate_page
+from speed.page import PAGE, RESULTS, SWEEP_RESULTS, generate_page
 from speed.processes import Processes, RunError, call
 from speed.report import render
 from speed.results import Comparison, ModelCosts, Results, Run, WorkloadResults, without_folders
@@ -185,6 +185,6 @@ def test_saved_results_keep_the_fastest_setup(results, tmp_path):
 
 def test_the_page_shows_the_published_results():
     page = PAGE.read_text()
-    empty = generate_page(page, Results("another machine"))
+    empty = generate_page(page, Results("another machine"), Results("another machine"))
     assert empty.count("Not measured.") == 3
-    assert generate_page(empty, Results.load(RESULTS)) == page
+    assert generate_page(empty, Results.load(RESULTS), Results.load(SWEEP_RESULTS)) == page

@@ -16,7 +16,42 @@ def test_first_and_repeated_results_equal_pytorchs():
     symbols = Symbols({"B": 3, "T": 7})
     x, channels = symbols.empty(["B", 4, "T"], torch.float32), symbols.empty([4], torch.float32)
     integers, transposed = symbols.empty(["T"], torch.int64), symbols.empty(["B", "T", 4], torch.float32).mT
+    batch, length = symbols.size("B"), symbols.size("T")
+    rows, square = symbols.empty(["B", 4], torch.float32), symbols.empty([4, 4], torch.float32)
+    moments, by_group = symbols.empty(["B", 1], torch.float32), symbols.empty(["B", 2], torch.float32)
     for op, *args in [
+        (aten.view.default, x, [batch * 2, 2, length]),
+        (aten._unsafe_view.default, x, [-1, length]),
+        (aten.view.default, transposed, [batch, 2, 2, length]),
+        (aten.mm.default, rows.t(), rows),
+        (aten.addmm.default, channels, rows, square.t()),
+        (aten.addmm.default, rows, rows, square),
+        (aten.native_layer_norm.default, rows, [4], channels, None, 1e-5),
+        (
+            aten.native_layer_norm_backward.default,
+            rows,
+            rows,
+            [4],
+            moments,
+            moments,
+            channels,
+            channels,
+            [True] * 3,
+        ),
+        (aten.native_group_norm.default, x, channels, channels, batch, 4, length, 2, 1e-5),
+        (
+            aten.native_group_norm_backward.default,
+            x,
+            x,
+            by_group,
+            by_group,
+            channels,
+            batch,
+            4,
+            length,
+            2,
+            [True] * 3,
+        ),
         (aten.mul.Tensor, symbols.empty([4, 1], torch.float32), x),
         (aten.mul.Tensor, symbols.empty([4, 1], torch.float64), x),
         (aten.mul.Tensor, integers, 2),

@@ -128,7 +128,7 @@ void measure_passes(GroupRun& run, Passes& passes, std::span<LayerProfile> layer
   const double begin_s = monotonic_s();
   std::vector<LayerTimes> times = passes.count_bytes(run.inputs, run.meeting, layers);
   if (run.request.timed && !run.done) {
-    if (monotonic_s() - begin_s < run.request.limit_s / kLeastPasses) {
+    if (monotonic_s() - begin_s < run.request.limit_s / 2) {
       passes.run(run.inputs, run.meeting, nullptr);  // a second pass to warm up
     }
     if (run.request.train.device != "cpu" ||

@@ -404,8 +404,10 @@ Value Measurements::measure_profile(const std::string& file, int64_t samples, in
   constexpr double kProbeShare = 0.2;  // several probes make one profile
   request.seconds = options_.profile_s * (indices.empty() ? 1 : kProbeShare);
   if (job_.model().converted != nullptr) {
-    constexpr double kLeastLimitS = 0.5;
-    request.limit_s = std::max(kLeastLimitS, request.seconds);
+    constexpr double kLimitShare = 2.5;
+    constexpr double kMostLimitS = 1;
+    request.limit_s =
+        std::max(request.seconds, std::min(kMostLimitS, kLimitShare * request.seconds));
   }
   if (spans_processes()) {
     request.patience = 1;  // who goes on alone measures a machine that is no longer busy

@@ -77,6 +77,7 @@ class Layout:
         self._path, self._parallel, self._train = path, json.dumps(keys["parallel"]), keys["train"]
         self.loop_keys = list[str](keys["loop"])  # those of ``train`` that Trainer's loop applies
         self.parallel: dict[str, Any] = keys["parallel"]
+        self.wants_integers = self._train.get("kernels") == "int8"
         self.processes, self.forbids_fallback = processes, forbids_fallback
         self.is_placed, self.trained_weights = False, "auto"
         self.gpus: list[torch.device] = []  # of this process, if weights are placed on them

@@ -115,6 +115,8 @@ def _recomputing_checkpoint() -> object | None:
 
 def _pack_hooks() -> list[Callable[..., object]]:
     """Returns the active hooks that pack saved tensors, the innermost first."""
+    if not _torch.top_saved_tensors_hooks(True):  # the usual case, and much faster
+        return []
     with _torch.without_saved_tensors_hooks() as hooks:
         return hooks
 

@@ -132,6 +132,9 @@ class Report:
                 "this layout divides the batch, so batch norm uses each part's statistics and the results "
                 "differ from PyTorch's; equal replicas with one microbatch each keep them"
             )
+        self.warn_once(path, note)
+
+    def warn_once(self, path: str, note: str) -> None:
         if note and (note := f"{self._title(path)}: {note}") not in self._notes:
             self._notes.append(note)
             warn(f"millrace: {note}")

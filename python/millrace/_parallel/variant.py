@@ -30,6 +30,7 @@ _MAX_CHAINS, _RECENT_CALLS = 128, 32
 _FIRST_PYTHON_CALLS = 256
 _FATAL_CODES = ("peer-lost", "timeout", "out-of-memory", "no-space", "bad-file")
 _AVERAGING = {"div", "mean", "neg", "sum"}
+_NO_INTEGERS = 'kernels="int8" has no effect, because it has no quantized weights; pass quantize="nf4"'
 _MAX_CHANGES, _RECENT_SCALES = 8, 64
 
 
@@ -280,6 +281,11 @@ class Variant:
                     self._graphs[key] = Error(error.message, code=error.code)
                 raise
             program = self._programs[key] = PlannedProgram(graphs, plan, loaded)
+            is_plain = not self.is_block and not any(
+                each.encoding for each in computation.trace.weight_values
+            )
+            if runtime.layout.wants_integers and is_plain:
+                runtime.report.warn_once(self.path, _NO_INTEGERS)
             runtime.report.planned(self.path, graphs, plan, self.is_block)
         return program
 

@@ -95,7 +95,7 @@ def _autograd_nodes(roots: Sequence[Tensor]) -> Iterator[Any]:
 
 
 def _summarize(gradient: Tensor) -> tuple[Tensor, Tensor | None, float]:
-    """Returns the summary, in at least float32, its counts of non-finite elements if any, and the ``magnitude``."""
+    """Returns the summary in at least float32, any counts of non-finite elements, and the ``magnitude``."""
     sums = torch.zeros(_SUMMARY_ELEMENTS, dtype=half.widened(gradient.dtype), device="cpu")
     counts, largest = None, 0.0
     for index, stored in enumerate(torch.split(gradient.reshape(-1), _ROWS_AT_ONCE * _SUMMARY_ELEMENTS)):
@@ -108,7 +108,9 @@ def _summarize(gradient: Tensor) -> tuple[Tensor, Tensor | None, float]:
             piece = piece.nan_to_num(0, 0, 0)
             low, high = map(float, piece.aminmax())
         rows, rest = divmod(len(piece), _SUMMARY_ELEMENTS)
-        sums.addmv_(piece[: len(piece) - rest].view(rows, _SUMMARY_ELEMENTS).t(), _signs(index, sums.dtype)[:rows])
+        sums.addmv_(
+            piece[: len(piece) - rest].view(rows, _SUMMARY_ELEMENTS).t(), _signs(index, sums.dtype)[:rows]
+        )
         sums[:rest] += piece[len(piece) - rest :]
         largest = max(largest, -low, high)
     return sums, counts, largest

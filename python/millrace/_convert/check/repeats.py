@@ -29,7 +29,9 @@ class Repeats:
         self._flops = sizes.total(map(flops, trace.nodes))
         self._calls, self._next, self._allowance = 0, FIRST_CALL, 0.0
 
-    def count_call(self, symbols: Mapping[str, int], is_on_cpu: Callable[[], bool] = lambda: True) -> dict[str, int] | None:
+    def count_call(
+        self, symbols: Mapping[str, int], is_on_cpu: Callable[[], bool] = lambda: True
+    ) -> dict[str, int] | None:
         """If a comparison is due, returns the largest sizes that its FLOPs and the free memory allow.
 
         Comparisons run on the CPU, so calls that run elsewhere get the smallest sizes.

@@ -1,0 +1,120 @@
+#!/usr/bin/env python3
+"""Compares `kernels = "int8"` with float32 products, in LoRA training on the same NF4 weights.
+
+speed: alternating steps of Llama-3.2-1B's shape, with random weights.
+loss: the test loss of a pretrained model after training on some software licences.
+"""
+
+import argparse
+import json
+import os
+import tempfile
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import peft
+import torch
+import transformers
+from frozen_weights import write_random_weights
+from hosts.shapes import LLAMA_1B
+from speed.machine import describe_machine
+from speed.report import spread
+from speed.timing import alternate
+from torch import Tensor
+
+import millrace
+
+KERNELS = ("auto", "int8")
+LICENCES = Path("/usr/share/common-licenses")
+TRAINING_TEXTS = ("GPL-2", "GPL-3", "GFDL-1.3", "LGPL-2.1", "MPL-1.1", "Artistic")
+TEST_TEXTS = ("Apache-2.0", "MPL-2.0")
+PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"
+
+
+def lora_model(name: str, kernels: str) -> tuple[Any, Callable[[Tensor], float]]:
+    """Returns the model, and a function that trains on a batch and returns the seconds."""
+    factory: Any = transformers.AutoModelForCausalLM
+    torch.manual_seed(0)
+    adapters = peft.LoraConfig(r=8, target_modules="all-linear")
+    model = peft.get_peft_model(factory.from_pretrained(name, dtype=torch.float32), adapters).train()
+    millrace.parallelize(model, quantize="nf4", train={"kernels": kernels, "fallback": "error"})
+    optimizer = torch.optim.AdamW([each for each in model.parameters() if each.requires_grad], 2e-4)
+
+    def step(tokens: Tensor) -> float:
+        start = time.perf_counter()
+        optimizer.zero_grad()
+        model(input_ids=tokens, labels=tokens, use_cache=False).loss.backward()
+        optimizer.step()
+        return time.perf_counter() - start
+
+    return model, step
+
+
+def measure_speed(options: argparse.Namespace) -> dict[str, Any]:
+    shape = LLAMA_1B
+    config = transformers.AutoConfig.for_model(
+        "llama",
+        vocab_size=shape.vocabulary,
+        hidden_size=shape.width,
+        intermediate_size=shape.inner_width,
+        num_hidden_layers=shape.blocks,
+        num_attention_heads=shape.heads,
+        num_key_value_heads=shape.key_heads,
+        tie_word_embeddings=True,
+    )
+    with tempfile.TemporaryDirectory() as folder:
+        write_random_weights(config, Path(folder))
+        tokens = torch.randint(shape.vocabulary, (2, shape.length))
+        steps = {kernels: partial(lora_model(folder, kernels)[1], tokens) for kernels in KERNELS}
+        alternate(steps, 1)
+        seconds = alternate(steps, options.pairs)
+    print("speedup:", spread((plain / own for plain, own in zip(*seconds.values(), strict=True)), ".2f"))
+    return {"step_s": seconds}
+
+
+def measure_loss(options: argparse.Namespace) -> dict[str, Any]:
+    tokenizer: Any = transformers.AutoTokenizer.from_pretrained(PRETRAINED)
+
+    def batches(names: tuple[str, ...]) -> Any:
+        text = "\n".join(" ".join((LICENCES / name).read_text().split()) for name in names)
+        tokens = tokenizer(text, return_tensors="pt").input_ids[0]
+        return tokens[: len(tokens) // 256 * 256].view(-1, 2, 128)
+
+    training, test = batches(TRAINING_TEXTS), batches(TEST_TEXTS)
+    order = torch.randint(len(training), (options.steps,), generator=torch.Generator().manual_seed(0))
+
+    def test_loss(model: Any) -> float:
+        with torch.no_grad():
+            losses = [model(input_ids=each, labels=each, use_cache=False).loss for each in test]
+        return float(torch.stack(losses).mean())
+
+    results = {}
+    for kernels in KERNELS:
+        model, step = lora_model(PRETRAINED, kernels)
+        before = test_loss(model)
+        for index in order:
+            step(training[index])
+        results[kernels] = {"before": before, "after": test_loss(model)}
+        print(f"{kernels}: test loss from {before:.4f} to {results[kernels]['after']:.4f}", flush=True)
+    return {"steps": options.steps, "test_loss": results}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("measure", choices=["speed", "loss"])
+    parser.add_argument("--pairs", type=int, default=5, help="for speed")
+    parser.add_argument("--steps", type=int, default=200, help="for loss")
+    parser.add_argument("--results", type=Path, help="a JSON file to which the raw results are added")
+    options = parser.parse_args()
+    found = (measure_speed if options.measure == "speed" else measure_loss)(options)
+    if options.results:
+        known = json.loads(options.results.read_text()) if options.results.exists() else {}
+        known[options.measure] = {"machine": describe_machine(len(os.sched_getaffinity(0))), **found}
+        options.results.write_text(json.dumps(known, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    main()

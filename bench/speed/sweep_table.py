@@ -1,0 +1,73 @@
+"""The sweep's table in docs/performance.md: the one line's speed, memory and start-up, and predictions."""
+
+import statistics
+from dataclasses import dataclass
+
+from .report import MISSING, Row, spread, table
+from .results import Results, WorkloadResults
+from .workloads import SWEEP, WORKLOADS
+
+
+@dataclass(frozen=True)
+class SweepFigures:
+    baseline: str
+    ratios: list[float]
+    memory: float  # over one eager process
+    first_loss_s: float
+    prediction_error: float | None  # of Trainer's step, over its prediction
+
+    def row(self) -> Row:
+        return {
+            "Against": self.baseline,
+            "Speedup": spread(self.ratios, ".2f"),
+            "Memory": f"{self.memory:.2f}",
+            "First loss, s": f"{self.first_loss_s:.1f}",
+            "Step over prediction": MISSING
+            if self.prediction_error is None
+            else f"{self.prediction_error:+.0%}",
+        }
+
+
+def figures_of(workload: WorkloadResults) -> SweepFigures:
+    comparison, eager = workload.comparisons["best"], workload.leanest_eager_run("threads")
+    assert eager is not None
+    errors = [
+        workload.definition["batch"] / run.samples_per_s / run.predicted_step_s - 1
+        for run in comparison.millrace
+    ]
+    return SweepFigures(
+        comparison.baseline(),
+        comparison.ratios("parallelize"),
+        max(run.training_peak_bytes for run in comparison.parallelize) / eager.training_peak_bytes,
+        comparison.parallelize[0].first_loss_s,
+        statistics.median(errors) if errors else None,
+    )
+
+
+def summary(kind: str, figures: list[SweepFigures]) -> str:
+    medians = [statistics.median(each.ratios) for each in figures]
+    return (
+        f"The {len(medians)} float32 models with {kind} batches have a geometric mean of "
+        f"{statistics.geometric_mean(medians):.2f} ({min(medians):.2f} to {max(medians):.2f})."
+    )
+
+
+def sweep_table(results: Results) -> str:
+    figures = {name: figures_of(results.workloads[name]) for name in WORKLOADS if name in results.workloads}
+    swept = {name: each for name, each in figures.items() if name in SWEEP}
+    if not swept:
+        return "Not measured."
+    kinds = {name: "padded" if WORKLOADS[name].lengths else "dense" for name in figures}
+    lines = [
+        summary(kind, [each for name, each in swept.items() if kinds[name] == kind])
+        for kind in sorted({kinds[name] for name in swept})
+    ]
+    first_loss_s = statistics.median(each.first_loss_s for each in swept.values())
+    lines.append(f"The median time to the first loss is {first_loss_s:.1f} s.")
+    if errors := [each.prediction_error for each in swept.values() if each.prediction_error is not None]:
+        lines.append(
+            f"Predictions are off by a median of {statistics.median(map(abs, errors)):.0%}, "
+            f"and {sum(error > 0 for error in errors)} of {len(errors)} are too low."
+        )
+    rows = {f"`{name}`{', padded' * (kinds[name] == 'padded')}": each.row() for name, each in figures.items()}
+    return table("\n".join(lines), rows, "Workload", pad=False)
