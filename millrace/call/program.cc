@@ -4,6 +4,7 @@
 #include <ATen/ops/zeros.h>
 
 #include <algorithm>
+#include <string_view>
 
 #include "millrace/base/text.h"
 #include "millrace/model/convert/converted.h"
@@ -25,6 +26,19 @@ std::map<int, at::Device> on_device_of_tensors(const Model& model, const std::ve
     devices.emplace(rank, device);
   }
   return devices;
+}
+
+bool names_extensions(const std::string& manifest) {
+  constexpr std::string_view kKey = R"("op":)";
+  for (std::size_t at = manifest.find(kKey); at != std::string::npos;
+       at = manifest.find(kKey, at + 1)) {
+    const std::string_view op =
+        std::string_view(manifest).substr(manifest.find('"', at + kKey.size()) + 1);
+    if (!op.starts_with("aten::") && !op.starts_with("millrace::")) {
+      return true;
+    }
+  }
+  return false;
 }
 
 std::vector<FrozenTensor> streamed_tensors(const Stage& stage, const std::set<std::string>& names) {
@@ -67,6 +81,7 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
   }
   skips_rows_ = gpus_.empty() &&
                 model_.converted->manifest.find(R"("millrace::live_rows")") != std::string::npos;
+  has_extensions_ = names_extensions(model_.converted->manifest);
   schedule_ = lower(schedule, plan_, 1);
   if (const std::shared_ptr<const Codec> codec = make_link_codec(options.boundary_codec)) {
     for (const StageLink& link : schedule_.links) {

@@ -62,6 +62,8 @@ class CallProgram {
   int64_t num_microbatches() const { return schedule_.microbatches_per_step; }  // of all replicas
   // Whether the time of a pass depends on the data, because its graphs skip dead rows on the CPU.
   bool skips_rows() const { return skips_rows_; }
+  // Whether its graphs have operators of other libraries, which may run Python.
+  bool has_extensions() const { return has_extensions_; }
   const std::vector<int>& ranks() const { return ranks_; }  // local ones that hold a stage
   const std::map<int, CallStage>& stages_of(int rank) const { return stages_.at(rank); }
 
@@ -88,6 +90,7 @@ class CallProgram {
   std::map<int, DeviceStream> loading_streams_;
   std::vector<at::Device> gpus_;
   bool skips_rows_ = false;
+  bool has_extensions_ = false;
   LoweredSchedule schedule_;
   LinkCodecs codecs_;
   std::optional<std::set<std::string>> bound_;  // CallOptions::tensors

@@ -57,9 +57,11 @@ void CallRunner::run_on(const std::vector<int>& ranks, const std::function<void(
       });
 }
 
+// On the main thread, an operator in Python would turn Ctrl-C into its own failure.
 bool runs_on_caller(const CallProgram& program) {
-  return program.gpus().empty() && program.plan().num_used_ranks() == 1 &&
-         program.ranks().size() == 1 && program.plan().threads == at::get_num_threads();
+  return !program.has_extensions() && program.gpus().empty() &&
+         program.plan().num_used_ranks() == 1 && program.ranks().size() == 1 &&
+         program.plan().threads == at::get_num_threads();
 }
 
 // The rank sees none of the caller's modes, as on a thread of its own.

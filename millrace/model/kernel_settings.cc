@@ -1,5 +1,6 @@
 #include "millrace/model/kernel_settings.h"
 
+#include <array>
 #include <initializer_list>
 
 #include "millrace/base/error.h"
@@ -25,9 +26,18 @@ void set_kernel_settings(Model& model, const Model& from) {
 void set_kernel_settings(LayerContext& context, const Model& model) {
   context.kernels = model.kernels;
   context.out_of_core = context.training && model.out_of_core ? &*model.out_of_core : nullptr;
+  static const std::array<KernelTuning, 3> kWithoutSchedules = {
+      {{.products = ProductKernel::kLibrary},
+       {.products = ProductKernel::kVector},
+       {.products = ProductKernel::kMatrixUnit}}};
   const KernelTuning& tuning = model.tuning;
-  const bool has_tasks = !tuning.schedules.empty() || tuning.on_lookup != nullptr;
-  context.tuning = tuning.is_active() && (context.training || !has_tasks) ? &tuning : nullptr;
+  if (context.training) {
+    context.tuning = tuning.is_active() ? &tuning : nullptr;
+  } else {
+    context.tuning = tuning.products
+                         ? &kWithoutSchedules.at(static_cast<std::size_t>(*tuning.products))
+                         : nullptr;
+  }
 }
 
 const MatrixProductHook* find_matrix_product_hook(const LayerContext& context) {

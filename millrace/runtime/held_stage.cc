@@ -25,6 +25,11 @@ bool shares_update(const WorkerSetup& worker, const StageSetup& setup) {
          (worker.node_of_rank.empty() || std::ranges::all_of(setup.replicas, is_local));
 }
 
+bool shares_one_buffer(const WorkerSetup& worker, const StageSetup& setup) {
+  return worker.has_one_version && setup.replicas.size() > 1 && !shards(setup, Shard::kZero1) &&
+         shares_update(worker, setup);
+}
+
 at::Tensor initial_weights(const Stage& stage, uint64_t seed) {
   at::Tensor flat = stage.new_flat();
   stage.initialize(flat, seed);
@@ -57,7 +62,10 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
             worker.computes_on, worker.train.precision),
       borders(*worker.model, stage, worker.stage_of_layer),
       versions(stage,
-               shards(setup, Shard::kZero3) ? at::Tensor() : initial_weights(stage, worker.seed)),
+               shards(setup, Shard::kZero3) || (shares_one_buffer(worker, setup) &&
+                                                communicator.rank() != setup.replicas.front())
+                   ? at::Tensor()
+                   : initial_weights(stage, worker.seed)),
       gradient(shards(setup, Shard::kZero2) ? at::Tensor() : stage.new_flat()),
       gradient_views(gradient.defined() ? stage.views(gradient) : WeightViews()),
       buffers(stage.new_buffers()) {
@@ -89,10 +97,11 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
   if (shares) {
     shared_update = std::make_unique<SharedUpdate>(communicator.group(setup.replicas, setup.stage),
                                                    gradient, *optimizer);
-    shares_weights = worker.has_one_version;
   }
-  if (shares_weights) {
-    versions = WeightVersions(stage, shared_update->first_of(versions.newest()));
+  shares_weights = shares_one_buffer(worker, setup);
+  if (shares_weights) {  // only the first replica has made weights
+    const at::Tensor& own = versions.newest();
+    versions = WeightVersions(stage, shared_update->first_of(own.defined() ? own : gradient));
   }
 }
 

@@ -182,6 +182,11 @@ TEST(CompactKernels, IntegerProductsStayWithinTheirRoundingOfFloat64) {
         ASSERT_LE(std::abs(found[e] - expected), 1.5 * std::sqrt(variance)) << name_of(set);
       }
     }
+    left.back() = INFINITY;
+    const float weight = *decoded.from(size.depth - 1, size.columns - 1).data;
+    for (const InstructionSet set : instruction_sets()) {
+      EXPECT_TRUE(weight == 0 || result_of(set, false).back() == weight * INFINITY) << name_of(set);
+    }
     left.back() = NAN;
     EXPECT_TRUE(std::isnan(result_of(instruction_sets().back(), has_matrix_unit()).back()));
   }

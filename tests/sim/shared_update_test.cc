@@ -32,7 +32,7 @@ TEST(SimulatedSharedUpdate, NeedsOneProcess) {
   EXPECT_NEAR(times.update_s, 4, 1e-9);
 }
 
-TEST(SimulatedSharedUpdate, CountsOneCopyOfTheOptimizerState) {
+TEST(SimulatedSharedUpdate, CountsOneCopyOfTheWeightsAndTheOptimizerState) {
   const LoweredSchedule lowered = testing::flat(4);
   const Cluster cluster = testing::network(4, 400, 0);
   SimulationInput input{.lowered = lowered, .costs = {testing::unit_cost(4)}, .cluster = cluster};
@@ -40,8 +40,9 @@ TEST(SimulatedSharedUpdate, CountsOneCopyOfTheOptimizerState) {
   input.shares_updates = true;
   const auto last_rank = [&input] { return simulate(input).ranks.back().memory; };
   EXPECT_EQ(last_rank().optimizer_bytes, 2 * 400 / 4);
-  EXPECT_EQ(last_rank().weight_bytes, 400);
+  EXPECT_EQ(last_rank().weight_bytes, 400 / 4);
   input.bucket_bytes = 200;
+  EXPECT_EQ(last_rank().weight_bytes, 400);
   EXPECT_EQ(last_rank().optimizer_bytes, 2 * 400);
   input.bucket_bytes = 0;
   input.node_of_rank = {0, 0, 1, 1};

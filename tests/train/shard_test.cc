@@ -242,7 +242,7 @@ TEST(ShardedTraining, HoldsTheBytesOfTheFormulas) {
         const double p = replicas;
         const double unit = n / chunks;
         const std::map<Shard, std::vector<double>> formulas = {
-            {Shard::kNothing, {n, n, o / p}},  // threads share one optimizer state
+            {Shard::kNothing, {n / p, n, o / p}},  // threads share weights and optimizer state
             {Shard::kZero1, {n, n, o / p}},
             {Shard::kZero2, {n, n / p + unit, o / p}},
             {Shard::kZero3, {n / p + unit, n / p + unit, o / p}}};
@@ -258,9 +258,15 @@ TEST(ShardedTraining, HoldsTheBytesOfTheFormulas) {
             EXPECT_NEAR(static_cast<double>(use.gradient_bytes), formula[1], 0.1 * formula[1]);
             EXPECT_NEAR(static_cast<double>(use.optimizer_bytes), formula[2], 0.1 * formula[2]);
           }
+          const auto newest = [&session](int replica) {
+            return session.ranks().held(0, replica).versions.newest();
+          };
+          EXPECT_EQ(shard != Shard::kZero3 && newest(0).is_alias_of(newest(1)),
+                    shard == Shard::kNothing);
           // Between steps, what is kept.
           const double kept = static_cast<double>(session.ranks().held(0).memory().weight_bytes);
-          EXPECT_NEAR(kept, shard == Shard::kZero3 ? unit / p : unit, 0.1 * unit / p);
+          const bool is_divided = shard == Shard::kNothing || shard == Shard::kZero3;
+          EXPECT_NEAR(kept, is_divided ? unit / p : unit, 0.1 * unit / p);
         }
       }
     }

@@ -53,6 +53,8 @@ class CallParameters final : public PassParameters {
 
   // The next backward or weight-gradient pass is the last.
   void expect_last_pass() { is_last_pass_ = true; }
+  // Passes that are skipped after a failure then allocate nothing.
+  void stop_sharing() { sharing_ = {}; }
   // Returns the sums that it has not shared, in the dtypes of their weights.
   StateDict take_sums();
 

@@ -99,6 +99,11 @@ void RankPass::log_failure(int64_t /*microbatch*/) {
     throw;
   }
   failure_ = std::current_exception();
+  for (auto& [index, own] : stages_) {
+    if (own.parameters) {
+      own.parameters->stop_sharing();
+    }
+  }
   stopped_ = true;
 }
 

@@ -25,19 +25,22 @@ IntVector larger_magnitude(IntVector most, Vector values) {
   return most > magnitudes ? most : magnitudes;
 }
 
-// The smallest is one whose inverse is finite.
-Vector scale_for(IntVector most) { return Vector(larger_magnitude(most, broadcast(1e-35F))) / 127; }
+// The smallest is one whose inverse is finite. An infinite one becomes NaN.
+Vector scale_for(IntVector most) {
+  const Vector scale = Vector(larger_magnitude(most, broadcast(1e-35F))) / 127;
+  return scale * 0 + scale;
+}
 
 // Packs the four vectors from `from` on, which are `stride` apart. Adds their codes to `total`.
 [[gnu::always_inline]] inline Vector code_words(const float* from, int64_t stride, Vector inverse,
-                                                IntVector& total) {
+                                                WordVector& total) {
   constexpr float kRounder = 0x1.8p23F;  // leaves the nearest integer in the lowest bits
   WordVector words{};
 #pragma GCC unroll 4
   for (int byte = 0; byte < 4; ++byte) {
     const auto rounded = WordVector(load(from + byte * stride) * inverse + kRounder);
     words |= (rounded & 0xff) << (8 * byte);
-    total += IntVector(rounded - WordVector(broadcast(kRounder)));
+    total += rounded - WordVector(broadcast(kRounder));
   }
   return Vector(words);
 }
@@ -45,7 +48,9 @@ Vector scale_for(IntVector most) { return Vector(larger_magnitude(most, broadcas
 #if defined(__AVX512F__)
 // VNNI multiplies unsigned by signed bytes. The right codes are raised by 128, which the sums start
 // by taking off again.
-IntVector first_sum(int32_t left_total) { return IntVector{} - 128 * left_total; }
+IntVector first_sum(int32_t left_total) {
+  return IntVector(WordVector{} - 128U * static_cast<uint32_t>(left_total));
+}
 IntVector add_products(IntVector sum, IntVector left, IntVector right) {
   const auto raised = WordVector(right) ^ 0x80808080;
   asm("vpdpbusd %2, %1, %0" : "+v"(sum) : "v"(raised), "v"(left));
@@ -139,7 +144,7 @@ struct IntegerEncoding {
       const Vector scale =
           scale_for(across_lanes(most, [](IntVector a, IntVector b) { return a > b ? a : b; }));
       const Vector inverse = 1 / scale;
-      IntVector total{};
+      WordVector total{};
       for (int64_t group = 0; group < 2; ++group) {
         for (int64_t k = 0; k < kHalfTile; k += kLanes) {
           store(to + group * kGroupWords + i * kHalfTile + k,
@@ -148,7 +153,7 @@ struct IntegerEncoding {
       }
       to[kCodeWords + i] = scale[0];
       to[kCodeWords + kEncodedTile + i] =
-          Vector(across_lanes(total, [](IntVector a, IntVector b) { return a + b; }))[0];
+          Vector(across_lanes(total, [](WordVector a, WordVector b) { return a + b; }))[0];
     }
   }
 
@@ -162,7 +167,7 @@ struct IntegerEncoding {
       const Vector scale = scale_for(most);
       const Vector inverse = 1 / scale;
       float* half = to + j / kHalfTile * kGroupWords / 2 + j % kHalfTile;
-      IntVector unused{};
+      WordVector unused{};
       for (int64_t group = 0; group < 2; ++group) {
         for (int64_t k = 0; k < kHalfTile; ++k) {
           store(half + group * kGroupWords + k * kHalfTile,

@@ -169,9 +169,7 @@ double required_speedup(const ResolvedRun& single, int workers) {
   constexpr double kPriceOfMemory = 0.5;  // 10% more memory must buy 5% of speed
   constexpr double kMostForMemory = 0.2;
   const MemoryUse& memory = single.plan.memory.at(0);
-  const int64_t shared = predicted_frozen_bytes(single, 0);
-  const double added = (workers - 1) *
-                       static_cast<double>(memory.weight_bytes - shared + memory.gradient_bytes) /
+  const double added = (workers - 1) * static_cast<double>(memory.gradient_bytes) /
                        static_cast<double>(std::max<int64_t>(1, memory.total()));
   const std::vector<int64_t> lengths =
       unmasked_lengths(single.model(), *single.data().train, single.config.train.batch);

@@ -19,7 +19,7 @@ std::vector<int> worker_counts(int most, int cores);
 
 // How many times faster than `single`, the planned run of one worker, `workers` workers must be
 // predicted to be preferred. It stands for what a converted model's short profile does not show:
-// its noise, the unequal work of padded samples, and the replicas' copies of weights and gradients.
+// its noise, the unequal work of padded samples, and the replicas' copies of the gradients.
 double required_speedup(const ResolvedRun& single, int workers);
 
 // False if `single` computes so close to the cores' peak that this speedup is out of reach.

@@ -113,7 +113,7 @@ class ConvertedCall:
         graphs, self.plan = program.graphs, program.plan
         if not is_in_backward():
             variant.repeat_check(graphs, self._inputs, self._tensors, self._symbols)
-        self._free_cores(pending)
+        self._free_cores(program.plan, pending)
         if variant.is_loss(self._seeded) and variant.expects_backward and (not scale or scale.is_predictable):
             self._assumed_scale = scale.value if scale else 1.0
             (loss,) = self._seeded
@@ -125,9 +125,9 @@ class ConvertedCall:
             self._saved = (program, pending)
         return moved(graphs.join(result.outputs, self._parts, self._symbols), self._output_device)
 
-    def _free_cores(self, pending: PendingCall) -> None:
+    def _free_cores(self, plan: CallPlan, pending: PendingCall) -> None:
         """Ends this thread's OpenMP team before a long pass, so that it does not spin beside the workers."""
-        has_team = self.plan.fields.get("threads", 1) > 1 and not pending.runs_on_caller
+        has_team = plan.fields.get("threads", 1) > 1 and not pending.runs_on_caller
         if self._native_flops > _LONG_PASS_FLOPS and has_team:
             end_own_team()
 
@@ -234,7 +234,7 @@ class ConvertedCall:
             deferred = variant.deferred(self._symbols, self._tensors) if seeded == variant.seeded else ()
             (program, pending), phase = self._start(seeded, deferred), Phase.BOTH
         variant.seeded = seeded
-        self._free_cores(pending)
+        self._free_cores(program.plan, pending)
         result = pending.run(phase, program.graphs.split(seeds, self._parts, self._symbols))
         return program.graphs.gradients(result)
 

@@ -243,8 +243,11 @@ Tensors cpu_addmm_in_place(const KernelCall& call) {
 }
 
 bool accepts_bmm(const KernelCall& call) {
-  return can_multiply(call.context, call.tensor(0), call.tensor(1), 3) &&
-         call.tensor(0).size(0) == call.tensor(1).size(0);
+  constexpr int64_t kLeastMultiplications = 400;  // below it, libtorch has a plain loop
+  const at::Tensor& left = call.tensor(0);
+  const at::Tensor& right = call.tensor(1);
+  return can_multiply(call.context, left, right, 3) && left.size(0) == right.size(0) &&
+         left.size(1) * left.size(2) * right.size(2) >= kLeastMultiplications;
 }
 
 Tensors cpu_bmm(const KernelCall& call) {

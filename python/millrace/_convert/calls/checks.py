@@ -92,7 +92,7 @@ class _Reference:
         weights = [*self.tensors.values(), *(each for value, each in given.items() if value.encoding)]
         with (
             torch.enable_grad(),
-            stand_ins.loading(weights, self._sketched),
+            stand_ins.loading(weights, self._sketched, bool(half.compute_dtype(self._trace))),
             precision,
             eager.jittered(jitter),
         ):
@@ -158,7 +158,7 @@ def _check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None, sketch
 
     with (
         host.users_default_device(),
-        stand_ins.lending(model.parameters(), sketched),
+        stand_ins.lending(model.parameters(), sketched, bool(half.compute_dtype(trace))),
         state.isolated(model, task.training),
         without_hooks(trace.tensors.values()),
         _float32_sums(trace),

@@ -23,6 +23,8 @@ from ..passes import pipeline, shares
 from . import checks
 from .graphs import CallGraphs, build
 
+_NEVER = 1 << 30
+
 
 @dataclass(eq=False)
 class Computation:
@@ -79,8 +81,9 @@ def converting() -> Iterator[None]:
     """Suspends the caller's modes, and its hooks for saved tensors, which count what is saved."""
     with _torch.without_saved_tensors_hooks(), contextlib.ExitStack() as stack:
         # A full collection visits every object of PyTorch and the model's libraries.
-        stack.callback(gc.set_threshold, *(thresholds := gc.get_threshold()))
-        gc.set_threshold(*thresholds[:2], 1 << 30)
+        if (thresholds := gc.get_threshold())[2] != _NEVER:  # or another conversion will restore them
+            stack.callback(gc.set_threshold, *thresholds)
+            gc.set_threshold(*thresholds[:2], _NEVER)
         stack.enter_context(torch.inference_mode(False))
         stack.enter_context(autocast.suspended())
         stack.enter_context(torch.autograd.set_detect_anomaly(False))

@@ -29,7 +29,7 @@ from . import sketches
 
 _LEAST_ELEMENTS = 1 << 14  # a smaller tensor is simply copied
 _BLOCK_ELEMENTS = 1 << 20
-_SMALL_MODEL_BYTES = 1 << 28  # its casts take too little memory to be worth watching every operator
+_SMALL_MODEL_BYTES = 1 << 28  # releasing its pages is not worth watching every operator
 # The methods of a tensor that reach its memory without an operator.
 _RAW_READERS = {
     *("__array__", "__deepcopy__", "__dlpack__", "__format__", "__reduce_ex__", "__repr__"),
@@ -188,7 +188,9 @@ def retire(installed: Tensor, original: Tensor) -> None:
         _torch.swap_tensor_impl(installed, original.detach().requires_grad_(installed.requires_grad))
 
 
-def loading(weights: Iterable[Tensor], sketched: bool = False) -> contextlib.AbstractContextManager[object]:
+def loading(
+    weights: Iterable[Tensor], sketched: bool = False, may_cast: bool = True
+) -> contextlib.AbstractContextManager[object]:
     """Lets operators read stand-ins, and makes stand-ins of the casts of ``weights``, as under autocast.
 
     ``weights`` must include a stand-in if any is read. Enter this before a dispatch mode that changes the
@@ -200,20 +202,20 @@ def loading(weights: Iterable[Tensor], sketched: bool = False) -> contextlib.Abs
         for each in weights
         if each.is_cpu and (_is_large(each) or is_stand_in(each) or isinstance(each, QuantizedTensor))
     ]
-    is_plain = all(each.dtype.itemsize >= 4 and _storage(each) and not is_stand_in(each) for each in large)
-    if is_plain and not sketched and sum(each.nbytes for each in large) < _SMALL_MODEL_BYTES:
+    is_plain = not (sketched or may_cast) and all(_storage(each) and not is_stand_in(each) for each in large)
+    if is_plain and sum(each.nbytes for each in large) < _SMALL_MODEL_BYTES:
         return contextlib.nullcontext()
     return _Loader(large, sketched) if large else contextlib.nullcontext()
 
 
 @contextlib.contextmanager
-def lending(weights: Iterable[Tensor], sketched: bool = False) -> Iterator[None]:
+def lending(weights: Iterable[Tensor], sketched: bool = False, may_cast: bool = True) -> Iterator[None]:
     """Like ``loading``, for code that may keep any tensor, or read its memory directly.
 
     At the end, the stand-ins of which a new alias is left get their values. That takes memory, so the caller
     drops its own outputs and their autograd graph first.
     """
-    loader = loading(weights, sketched)
+    loader = loading(weights, sketched, may_cast)
     if not isinstance(loader, _Loader):
         yield
         return

@@ -5,6 +5,8 @@
 #include <map>
 #include <string_view>
 
+#include "millrace/model/kernel_settings.h"
+
 namespace millrace::internal {
 namespace {
 
@@ -46,7 +48,8 @@ at::Tensor Denoiser::forward(const at::Tensor& input, RowRange tokens,
                              const KeyValueSource& source) const {
   static_assert(kModelInput == -1);
   std::map<int, at::Tensor> outputs = {{first_layer_ - 1, input}};  // by layer
-  const LayerContext context{.training = false, .kernels = model_->kernels};
+  LayerContext context{.training = false};
+  set_kernel_settings(context, *model_);
   int64_t block = first_block_;
   int index = first_layer_;
   for (const Tensors& weights : weights_) {
