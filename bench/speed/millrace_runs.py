@@ -136,7 +136,7 @@ class MillraceRun:
             optimizer.zero_grad()
             task(*batch).backward()
             optimizer.step()
-            if step == 0:
+            if step in (0, 2):  # the second call chooses the layout
                 ran = millrace.explain(model)
                 words = [f"{key} {getattr(ran, key)}" for key in ("stages", "replicas", "microbatches")]
                 words += [f"{ran.native_share:.0%} native"] if ran.fallbacks else []

@@ -24,6 +24,7 @@ class Run:
     process_peak_bytes: list[int] = field(default_factory=list)
     training_peak_bytes: int = 0  # during the timed steps
     predicted_step_s: float = 0  # by Trainer's plan
+    second_loss_s: float = 0  # as first_loss_s
 
 
 @dataclass(frozen=True)

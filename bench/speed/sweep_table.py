@@ -14,6 +14,7 @@ class SweepFigures:
     ratios: list[float]
     memory: float  # over one eager process
     first_loss_s: float
+    second_loss_s: float
     prediction_error: float | None  # of Trainer's step, over its prediction
 
     def row(self) -> Row:
@@ -21,7 +22,7 @@ class SweepFigures:
             "Against": self.baseline,
             "Speedup": spread(self.ratios, ".2f"),
             "Memory": f"{self.memory:.2f}",
-            "First loss, s": f"{self.first_loss_s:.1f}",
+            "First and second loss, s": f"{self.first_loss_s:.1f}, {self.second_loss_s:.1f}",
             "Step over prediction": MISSING
             if self.prediction_error is None
             else f"{self.prediction_error:+.0%}",
@@ -40,6 +41,7 @@ def figures_of(workload: WorkloadResults) -> SweepFigures:
         comparison.ratios("parallelize"),
         max(run.training_peak_bytes for run in comparison.parallelize) / eager.training_peak_bytes,
         comparison.parallelize[0].first_loss_s,
+        comparison.parallelize[0].second_loss_s,
         statistics.median(errors) if errors else None,
     )
 
@@ -63,7 +65,10 @@ def sweep_table(results: Results) -> str:
         for kind in sorted({kinds[name] for name in swept})
     ]
     first_loss_s = statistics.median(each.first_loss_s for each in swept.values())
-    lines.append(f"The median time to the first loss is {first_loss_s:.1f} s.")
+    second_loss_s = statistics.median(each.second_loss_s for each in swept.values())
+    lines.append(
+        f"The median time to the first loss is {first_loss_s:.1f} s, and to the second {second_loss_s:.1f} s."
+    )
     if errors := [each.prediction_error for each in swept.values() if each.prediction_error is not None]:
         lines.append(
             f"Predictions are off by a median of {statistics.median(map(abs, errors)):.0%}, "

@@ -45,7 +45,8 @@ class Training:
         processes, is_first = self._processes, self._steps == 0
         if not is_first:
             processes.resume()
-        begin_s = first_s = self._await_step()
+        first_s = self._await_step()
+        second_s = begin_s = self._await_step() if is_first else first_s
         while self._steps < warmup_steps or (is_first and begin_s - first_s < WARMUP_S):
             begin_s = self._await_step()
         self._note_peaks()
@@ -62,6 +63,7 @@ class Training:
             process_peak_bytes=self._process_peaks,
             training_peak_bytes=training_peak_bytes,
             first_loss_s=round(first_s - self._start_s, 3) if is_first else 0,
+            second_loss_s=round(second_s - self._start_s, 3) if is_first else 0,
         )
 
     def _await_step(self) -> float:

@@ -35,7 +35,7 @@ bool has_matrix_unit() {
 }
 
 bool pays_for_encoding(const ProductSize& size) {
-  constexpr int64_t kLeastSize = 56;
+  constexpr int64_t kLeastSize = 48;
   constexpr int64_t kLeastMultiplications = 1 << 20;
   return std::min({size.rows, size.columns, size.depth}) >= kLeastSize &&
          size.rows * size.columns * size.depth >= kLeastMultiplications;

@@ -1,5 +1,6 @@
 """Every product kernel gives PyTorch's results, and a plan keeps the one that was chosen."""
 
+import copy
 import json
 import os
 import subprocess
@@ -13,6 +14,8 @@ from torch.nn import functional as F
 from torch.testing import assert_close
 
 import millrace
+from millrace._parallel import timing
+from millrace._parallel.layout import Layout
 
 WIDTH = 136
 STRICT = {"fallback": "error"}
@@ -129,3 +132,18 @@ def test_a_plan_keeps_its_product_kernel(tmp_path):
     refused = train(tmp_path, "third", "abacus")
     assert refused.returncode != 0
     assert "MILLRACE_PRODUCTS" in refused.stdout
+
+
+def test_only_the_second_call_of_an_open_layout_profiles(monkeypatch):
+    monkeypatch.setattr(timing, "_SMALL_FLOPS", 0)
+    monkeypatch.setattr(timing, "_FIXED_BREAK_EVEN_FLOPS", 1)
+    profiled, plan = [], Layout.plan
+    monkeypatch.setattr(Layout, "plan", lambda *args: profiled.append(True) or plan(*args))
+    plain = Epilogues()
+    model = millrace.parallelize(copy.deepcopy(plain), verbose=False)
+    for expected in (0, 1, 1):
+        x = torch.randn(6, 40, WIDTH)
+        gradients = [torch.autograd.grad(each(x).sum(), each.shift) for each in (model, plain)]
+        assert_close(*gradients, rtol=1e-4, atol=1e-4)
+        assert len(profiled) == expected
+    millrace.release(model)

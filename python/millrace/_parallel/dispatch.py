@@ -212,7 +212,9 @@ class Dispatcher:
             variant.check_division(invocation.inputs(), invocation.tensors(), invocation.symbols)
         if variant.why_undivided not in ("", ONE_SAMPLE) and self.conversions.must_divide(module):
             raise InPython(f"{UNDIVIDED}: {variant.why_undivided}", opens=True)
-        if has_choice and not variant.is_faster and timing.is_due(invocation, self.conversions.cache.calls):
+        calls = self.conversions.cache.calls
+        variant.skips_profile = has_choice and timing.starts_at_once(module, invocation, calls)
+        if has_choice and not variant.is_faster and timing.is_due(invocation, calls):
             flush()
             with rejecting_failures():
                 variant.is_faster = timing.workers_are_faster(module, invocation)

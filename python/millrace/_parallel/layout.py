@@ -128,23 +128,48 @@ class Layout:
         for planned_order, plan in plans.items():
             if order in (None, planned_order) and plan.suits(inputs):
                 return plan
-        limits = _native.ModelLimits(
-            samples,
-            graphs.mixes_samples,
-            whole_batch,
-            on_gpu,
-            layers,
-            order or "gpipe",
-            checkpoints,
-            whole_batch == ONE_SAMPLE,
-        )
-        example = [] if on_gpu else list(inputs)
+        limits = _limits(graphs, order, checkpoints, samples, has_one_worker=on_gpu)
         end_own_team()
-        document, note = _native.plan_calls(
-            self._request, limits, json.dumps(self._train), graphs.native, tensors, example
-        )
-        plans[order] = CallPlan(json.loads(document), samples, note)
+        plans[order] = self._planned(graphs, limits, samples, tensors, [] if on_gpu else list(inputs))
         return plans[order]
+
+    def unprofiled_plan(
+        self, graphs: CallGraphs, order: str | None, checkpoints: bool, samples: int
+    ) -> CallPlan:
+        """Returns a plan for one call, in which one worker has PyTorch's threads."""
+        limits = _limits(graphs, order, checkpoints, samples, has_one_worker=True)
+        plan = self._planned(graphs, limits, samples, {}, [])
+        plan.fields["threads"], plan.most_elements = torch.get_num_threads(), 0
+        return plan
+
+    def _planned(
+        self,
+        graphs: CallGraphs,
+        limits: _native.ModelLimits,
+        samples: int,
+        tensors: dict[str, Tensor],
+        example: list[Tensor],
+    ) -> CallPlan:
+        train = json.dumps(self._train)
+        document, note = _native.plan_calls(self._request, limits, train, graphs.native, tensors, example)
+        return CallPlan(json.loads(document), samples, note)
+
+
+def _limits(
+    graphs: CallGraphs, order: str | None, checkpoints: bool, samples: int, has_one_worker: bool
+) -> _native.ModelLimits:
+    """``has_one_worker`` asks for the layout of a model on one GPU, which needs no profile."""
+    whole_batch = graphs.manifest["whole_batch"]
+    return _native.ModelLimits(
+        samples,
+        graphs.mixes_samples,
+        whole_batch,
+        has_one_worker,
+        [layer["name"] for layer in graphs.manifest["layers"]],
+        order or "gpipe",
+        checkpoints,
+        whole_batch == ONE_SAMPLE,
+    )
 
 
 def _is_constant(name: str) -> bool:

@@ -20,7 +20,7 @@ from .call import ConvertedCall, Values
 from .invocation import Invocation
 
 # Timing takes up to eight steps. A call with this many forward FLOPs is timed once that costs 2% of the
-# calls so far. Any other that is not small is timed in the second call, which finds the workers warm.
+# calls so far. Any other that is not small is timed in the second call, so the first ends sooner.
 _LARGE_FLOPS = 2e10
 _LARGE_AFTER_CALLS = 200
 _SMALL_FLOPS = 2e9  # below it, neither the time nor the memory of a step in Python matters
@@ -36,6 +36,12 @@ def is_due(invocation: Invocation, calls: int) -> bool:
     if invocation.variant.is_block or invocation.flops < _SMALL_FLOPS:
         return True
     return calls >= (2 if invocation.flops < _LARGE_FLOPS else _LARGE_AFTER_CALLS)
+
+
+def starts_at_once(module: Module, invocation: Invocation, calls: int) -> bool:
+    """Whether this is a first call that runs before any layout is profiled, on one worker."""
+    is_first = calls == 1 and not is_due(invocation, calls)
+    return is_first and device_of(module).type == "cpu" and _fits_python(module, invocation)
 
 
 def valid_growth(invocation: Invocation) -> float:

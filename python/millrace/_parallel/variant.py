@@ -116,6 +116,7 @@ class Variant:
         self.runtime, self.path, self.computation, self.is_block = runtime, path, computation, is_block
         self.why_undivided = computation.why_undivided or None  # "" once ``check_division`` finds none
         self.is_faster = False  # the workers were timed, and beat Python
+        self.skips_profile = False  # in the module's first call
         self.ends_chain = self.runs_at_once = False
         trace = computation.trace
         sources = [*trace.differentiated, *(trace.sources[name] for name in computation.trained)]
@@ -268,7 +269,11 @@ class Variant:
             order = "1f1b" if self.is_loss(seeded) else "gpipe" if seeded else None
             try:
                 with rejecting_failures():
-                    plan = runtime.workers.plan(graphs, order, computation, inputs, weights)
+                    plan = (
+                        runtime.layout.unprofiled_plan(graphs, order, computation.checkpoints, len(inputs[0]))
+                        if self.skips_profile
+                        else runtime.workers.plan(graphs, order, computation, inputs, weights)
+                    )
                     tensors |= {  # the plan may have moved them, and the aliases would be a second copy
                         name: each.detach().contiguous()
                         for name, each in weights.items()
