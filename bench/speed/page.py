@@ -4,7 +4,7 @@ import re
 import statistics
 
 from .program import ROOT
-from .report import Row, first_loss_row, speed_row, table
+from .report import Row, speed_row, table
 from .results import Results, WorkloadResults
 from .sweep_table import sweep_table
 
@@ -43,16 +43,7 @@ def page_row(workload: WorkloadResults, kind: str) -> Row:
     row = {"Pairs": cells["pairs"], "PyTorch, samples/s": cells["PyTorch"], "Speedup": cells["ratio"]}
     if kind == "pipeline":
         return row
-    eager = workload.leanest_eager_run("threads")
-    peak = max(run.training_peak_bytes for run in comparison.millrace)
-    replicas = " (two replicas)" if "replicas 2" in comparison.millrace[0].layout else ""
-    return row | {
-        "With `parallelize`": cells["ratio of parallelize"],
-        "Memory over one eager process": f"{peak / eager.training_peak_bytes:.2f}{replicas}"
-        if eager
-        else "-",
-        "First loss, s": first_loss_row(comparison)["Millrace, empty cache"],
-    }
+    return row | {"With `parallelize`": cells["ratio of parallelize"]}
 
 
 def page_table(results: Results, labels: dict[str, str], kind: str) -> str:

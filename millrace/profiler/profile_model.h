@@ -2,7 +2,7 @@
 // this machine.
 //
 // All ranks that will share the machine are busy while it measures, since cores share memory
-// bandwidth and caches; the numbers are those of rank 0's thread.
+// bandwidth and caches; the numbers are those of rank 0's thread, stretched to the slowest rank's.
 //
 // - Holds one group of layers at a time (model/layer_groups.h).
 // - The profiler runs every group forward once, which gives the next group real inputs and records

@@ -5,6 +5,8 @@
 
 #include <algorithm>
 #include <chrono>
+#include <optional>
+#include <thread>
 #include <utility>
 
 #include "millrace/base/clock.h"
@@ -12,6 +14,7 @@
 #include "millrace/core/optimizer_keys.h"
 #include "millrace/model/convert/converted.h"
 #include "millrace/model/device.h"
+#include "millrace/model/ops/sync_batch_norm.h"
 #include "millrace/optim/find_nonfinite.h"
 #include "millrace/profiler/internal/operator_watch.h"
 
@@ -76,10 +79,16 @@ bool takes_turns(const ProfileRequest& request, at::Device device) {
 
 bool UpdateBarrier::wait() {
   constexpr auto kLook = std::chrono::milliseconds(1);
+  constexpr double kSpinS = 5e-5;  // a run's ranks spin too, before they sleep
   std::unique_lock<std::mutex> lock(mutex_);
   const int64_t all = (come_++ / ranks_ + 1) * ranks_;
   if (come_ == all) {
     changed_.notify_all();
+  }
+  for (const double end_s = monotonic_s() + kSpinS; come_ < all && monotonic_s() < end_s;) {
+    lock.unlock();
+    std::this_thread::yield();
+    lock.lock();
   }
   while (come_ < all && !done_) {
     changed_.wait_for(lock, kLook);
@@ -162,9 +171,17 @@ void Passes::prepare_backward(Part& part, const Tensors& outputs) const {
   }
 }
 
-void Passes::step(Activations activations, UpdateBarrier& meeting, const Observer& observe) {
+double Passes::step(Activations activations, UpdateBarrier& meeting, const Observer& observe) {
   if (!meeting.wait()) {
-    return;
+    return 0;
+  }
+  const bool has_replicas = request_.busy_ranks > 1 && device_.is_cpu() && now_s_ == monotonic_s;
+  std::optional<SyncBatchNormGuard> replicas;  // which meet in every batch norm
+  if (has_replicas && request_.timed) {
+    replicas.emplace([&meeting](const at::Tensor& own) {
+      meeting.wait();
+      return Tensors{own};
+    });
   }
   for (std::size_t l = 0; l < parts_.size(); ++l) {
     Part& part = parts_[l];
@@ -177,12 +194,15 @@ void Passes::step(Activations activations, UpdateBarrier& meeting, const Observe
     activations.drop_used(part.layer, last_users_);
   }
   backward(observe);
+  const double end_s = monotonic_s();
   meeting.wait();
+  const double waited_s = has_replicas ? monotonic_s() - end_s : 0;
   for (std::size_t l = 0; l < parts_.size(); ++l) {
     if (Part& part = parts_[l]; part.optimizer != nullptr) {
       observe(l, &LayerTimes::update, [&] { update(part); });
     }
   }
+  return waited_s;
 }
 
 // A run reads the gradient once before it applies it, to check it or for its norm.
@@ -259,12 +279,22 @@ double Passes::time_phase(std::size_t l, Phase phase, const std::function<void()
 
 void Passes::run(const Activations& inputs, UpdateBarrier& meeting,
                  std::vector<LayerTimes>* times) {
-  step(inputs, meeting, [&](std::size_t l, Phase phase, const std::function<void()>& work) {
-    const double seconds = time_phase(l, phase, work);
-    if (times != nullptr) {
-      ((*times)[l].*phase).push_back(seconds);
-    }
-  });
+  std::vector<std::vector<double>*> timed;  // of the passes, each with a new last time
+  double total_s = 0;
+  const double waited_s =
+      step(inputs, meeting, [&](std::size_t l, Phase phase, const std::function<void()>& work) {
+        const double seconds = time_phase(l, phase, work);
+        if (times != nullptr) {
+          ((*times)[l].*phase).push_back(seconds);
+        }
+        if (times != nullptr && phase != &LayerTimes::update) {
+          timed.push_back(&((*times)[l].*phase));
+          total_s += seconds;
+        }
+      });
+  for (std::vector<double>* each : timed) {  // a step takes as long as its slowest rank
+    each->back() *= total_s > 0 ? 1 + waited_s / total_s : 1;
+  }
 }
 
 }  // namespace millrace::internal

@@ -85,7 +85,8 @@ class Passes {
 
   Tensors forward(Part& part, const Activations& activations) const;
   void prepare_backward(Part& part, const Tensors& outputs) const;
-  void step(Activations activations, UpdateBarrier& meeting, const Observer& observe);
+  // Returns how long it waited for other ranks before the update.
+  double step(Activations activations, UpdateBarrier& meeting, const Observer& observe);
   void backward(const Observer& observe);
   double time_phase(std::size_t l, Phase phase, const std::function<void()>& work) const;
   void update(Part& part) const;

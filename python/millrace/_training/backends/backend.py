@@ -138,6 +138,7 @@ class RunContext:
     def read_plan(self) -> Plan:
         """Fetches the plan from the native trainer, which first sets up the run if necessary."""
         self.known_plan = None
+        end_own_team()  # as for the steps, so that the profile predicts them
         document, step_s, slow_step_s, drawing = self.engine.call(_native.Trainer.plan)
         self.known_plan = Plan(document, step_s, drawing, self.listener.summary, slow_step_s)
         return self.known_plan
