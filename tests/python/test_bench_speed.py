@@ -93,7 +93,7 @@ def test_whole_cycles_are_timed_without_the_warmup_and_the_pause(monkeypatch):
     processes = mock.Mock(events=lambda: [{"event": "step"}], peak_bytes=lambda: [1])
     processes.total_peak_bytes.side_effect = [900, 400, 400, 500]
     training = Training(processes, batch=8)
-    assert training.measure(Length(2, steps=3, cycle=2)) == Run(4, 4, 900, 59, "", False, "", [1], 400)
+    assert training.measure(Length(2, steps=3, cycle=2)) == Run(4, 4, 900, 59, "", False, "", [1], 400, 0, 69)
     assert training.measure(Length(3, steps=1)) == Run(2, 2, 900, 0, "", False, "", [1], 500)
 
 
@@ -186,5 +186,5 @@ def test_saved_results_keep_the_fastest_setup(results, tmp_path):
 def test_the_page_shows_the_published_results():
     page = PAGE.read_text()
     empty = generate_page(page, Results("another machine"), Results("another machine"))
-    assert empty.count("Not measured.") == 3
+    assert empty.count("Not measured.") == 4
     assert generate_page(empty, Results.load(RESULTS), Results.load(SWEEP_RESULTS)) == page

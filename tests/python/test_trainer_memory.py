@@ -125,4 +125,4 @@ def test_the_scripts_threads_end_after_they_have_copied_the_batch(monkeypatch):
     with millrace.Trainer(model, optimizer_of(model), loss=F.cross_entropy, **ONE) as trainer:
         monkeypatch.setattr(backend, "end_own_team", lambda: events.append(run.run_of(model).position.step))
         trainer.step((torch.randn(4, 4), torch.arange(4) % 3))
-    assert events == ["copy", 0, 1]
+    assert events == [0, "copy", 0, 1]  # the first is for the profile
