@@ -36,7 +36,6 @@ EXPERIMENT = Experiment(
     paper="AccEPT",
     claim="up to 3x as fast as earlier pipeline training on edge devices",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("throughput over no compression", paper=3, condition="accuracy within 2 points"),
     differences="Both runs have the same partition, so this is the codec's gain alone; the paper's also "
     "comes from its latency predictor. The bit layout is our reconstruction.",

@@ -74,7 +74,6 @@ EXPERIMENT = Experiment(
     paper="AutoTVM",
     claim="1.2x to 3.8x the end-to-end inference speed of frameworks that use vendor libraries",
     kind="real",
-    pytorch="yes",
     criterion=Criterion(
         "throughput over libtorch", paper=1.2, condition="faster than untuned in every round"
     ),

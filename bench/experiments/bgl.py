@@ -50,7 +50,6 @@ EXPERIMENT = Experiment(
     paper="BGL",
     claim="on average 20.68x the throughput of other systems in the first preprint",
     kind="real",
-    pytorch="no",
     criterion=Criterion(
         "throughput over uncached METIS partitions", paper=20.68, condition="accuracy within 1 point"
     ),

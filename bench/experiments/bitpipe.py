@@ -24,7 +24,6 @@ EXPERIMENT = Experiment(
     claim="1.05x to 1.28x the throughput of the best synchronous schedules, for BERT and GPT on up "
     "to 32 GPUs",
     kind="simulated",
-    pytorch="yes",
     criterion=Criterion("throughput over the best baseline", paper=1.05),
     differences="Our blocks are equal, and messages cost no compute time. "
     "The paper also compares with MixPipe.",

@@ -21,7 +21,6 @@ EXPERIMENT = Experiment(
     paper="BLASX",
     claim="linear speedup on several unequal GPUs; at least 1.25x the speed of cuBLAS-XT, with less traffic",
     kind="emulated",
-    pytorch="yes",
     criterion=Criterion("speed over the faster device", paper=LINEAR_SPEEDUP),
     differences="Our devices are throttled CPU threads with private memory. The baseline for traffic is "
     "the same code without tile caches, not cuBLAS-XT.",

@@ -45,7 +45,6 @@ EXPERIMENT = Experiment(
     paper="Breadth-First",
     claim="up to 1.43x the throughput of Megatron-LM, for a 52B model at a small batch size per GPU",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("throughput over 1f1b-interleaved, each at its best", paper=1.43),
     differences="Our depth-first baseline overlaps messages with computing; the paper's does not.",
     run=run,

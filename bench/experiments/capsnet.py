@@ -56,9 +56,9 @@ EXPERIMENT = Experiment(
     claim="3x faster inference than CapsNet on an RTX 2080 Ti, with 87% fewer parameters and 83.55% accuracy "
     "on CIFAR-10",
     kind="real",
-    pytorch="no",
     criterion=Criterion("speed of the forward pass over CapsNet's", paper=3, condition="no lower accuracy"),
     chosen_after="the default sizes, to match the paper's saving in parameters",
     differences="The architecture is reconstructed from the abstract. Energy is not measured.",
     run=run,
+    two_models=True,
 )

@@ -29,7 +29,6 @@ EXPERIMENT = Experiment(
     paper="Mungoli",
     claim="no figure: a survey of distributed training and serving in the cloud",
     kind="simulated",
-    pytorch="yes",
     criterion=Criterion("cost on demand over the cheapest", paper=None),
     differences="The survey gives no method. The cost model and the autoscaler are our own.",
     run=run,

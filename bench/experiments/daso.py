@@ -36,8 +36,8 @@ EXPERIMENT = Experiment(
     paper="DASO",
     claim="up to 34% less training time than Horovod, at the same accuracy",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("throughput over tuned bsp", paper=1 / 0.66, condition="accuracy within 1 point"),
     differences="Both sides send float32, and the averaging interval stays at 4.",
     run=run,
+    two_models=True,
 )

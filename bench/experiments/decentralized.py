@@ -33,8 +33,8 @@ EXPERIMENT = Experiment(
     claim="faster steps than all-reduce at equal or better quality; about 178 ms per step for GPT-2 "
     "on 16 A100",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("throughput over tuned bsp", paper=None, condition="accuracy within 1 point"),
     differences="Our workers share cores, so waiting for a slow one costs little.",
     run=run,
+    two_models=True,
 )

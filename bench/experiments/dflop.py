@@ -80,7 +80,6 @@ EXPERIMENT = Experiment(
     paper="DFLOP",
     claim="up to 3.6x the throughput of other frameworks, for multimodal models on GPUs",
     kind="real",
-    pytorch="partly",
     criterion=Criterion("throughput over data parallelism with random microbatches", paper=3.6),
     differences="The paper's models need pipelines to fit in memory; ours does not, and random halves of "
     "its batch are nearly equal.",

@@ -28,7 +28,6 @@ EXPERIMENT = Experiment(
     paper="DiLoCo",
     claim="on 8 workers, the perplexity of synchronous training on C4 with 500 times less communication",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("speed to the loss over DDP", paper=None, condition="accuracy within 1 point"),
     differences="The paper has tau 500. Our timed runs have at most 24 steps.",
     run=run,

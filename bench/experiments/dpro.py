@@ -108,7 +108,6 @@ EXPERIMENT = Experiment(
     paper="dPRO",
     claim="predicts the step time within 5% in most settings, and its optimizations give up to 3.48x",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("throughput over one message per layer", paper=3.48, condition="replay within 5%"),
     differences="The paper compiles fused operators for GPUs.",
     run=run,

@@ -35,7 +35,6 @@ EXPERIMENT = Experiment(
     claim="on mixed GPUs it reaches a given accuracy much earlier than SSP and BSP, and about as "
     "early as ASP",
     kind="emulated",
-    pytorch="yes",
     criterion=Criterion("speed to the target over BSP", paper=None, condition="at most SSP's mean time"),
     differences="Training is real, but the straggler sleeps. Short runs favour large bounds.",
     run=run,

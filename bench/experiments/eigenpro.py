@@ -81,7 +81,6 @@ EXPERIMENT = Experiment(
     paper="EigenPro 2.0",
     claim="SGD scales linearly up to the batch that fills a GPU; ImageNet features in under an hour on one",
     kind="real",
-    pytorch="no",
     criterion=Criterion("speed over the plain kernel, with set-up", paper=None),
     differences="A CPU core is saturated by a far smaller batch than a GPU, so small batches cost less.",
     run=run,

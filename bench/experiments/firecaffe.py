@@ -43,10 +43,10 @@ EXPERIMENT = Experiment(
     claim="with reduction trees and a batch of 1,024, 128 GPUs train GoogLeNet 47x and NiN 39x as fast as "
     "one, at about the same accuracy",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("throughput over a server", paper=None, condition="the large batch within 1 point"),
     differences="We compare collectives, not scaling.",
     run=run,
+    two_models=True,
     confirmed=False,
     chosen_after="judging accuracy after three epochs, not one",
 )

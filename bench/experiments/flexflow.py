@@ -113,7 +113,6 @@ EXPERIMENT = Experiment(
     paper="FlexFlow",
     claim="up to 3.8x the throughput of earlier approaches, over six networks on up to 64 GPUs",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("throughput over data parallelism", paper=3.8),
     differences="Ours is one small network. The paper's figure is its best case.",
     run=run,

@@ -24,7 +24,6 @@ EXPERIMENT = Experiment(
     paper="FlexPipe",
     claim="up to 2.28x the throughput of Megatron-LM, and 1.49x that of the best automatic framework",
     kind="simulated",
-    pytorch="yes",
     criterion=Criterion("throughput over 1f1b", paper=2.28),
     differences="The paper's models and search were not available, so both are ours. The baselines are "
     "schedules in the same simulator, not other frameworks.",

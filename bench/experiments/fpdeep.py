@@ -24,7 +24,6 @@ EXPERIMENT = Experiment(
     paper="FPDeep",
     claim="linear scaling to 100 FPGAs with links of 250 Gbit/s",
     kind="simulated",
-    pytorch="yes",
     criterion=Criterion("throughput over one device", paper=100),
     differences="An analytic model of computation and links, which is our reconstruction. "
     "Off-chip memory takes no time, and energy is not modelled.",

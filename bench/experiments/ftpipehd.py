@@ -25,7 +25,6 @@ EXPERIMENT = Experiment(
     paper="FTPipeHD",
     claim="6.8x as fast as PipeDream when the best device is 10x as fast as the worst",
     kind="simulated",
-    pytorch="yes",
     criterion=Criterion("throughput over PipeDream's partition", paper=6.8),
     differences="Our planner is given the true speeds and equal layers. The paper measures the speeds "
     "while it trains a convolutional network on edge devices.",

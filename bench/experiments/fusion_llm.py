@@ -69,7 +69,6 @@ EXPERIMENT = Experiment(
     paper="FusionLLM",
     claim="1.45x to 9.39x as fast as the baselines on 48 GPUs with links of 8 Mbit/s to 10 Gbit/s",
     kind="real",
-    pytorch="yes",
     criterion=Criterion(
         "speed to a loss over shuffled equal stages", paper=1.45, condition="test loss within 10%"
     ),

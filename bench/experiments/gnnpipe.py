@@ -21,10 +21,10 @@ EXPERIMENT = Experiment(
     claim="up to 2.45x the throughput of graph parallelism (mean 1.58x), which sends up to 22.89x "
     "the bytes (mean 8.69x)",
     kind="real",
-    pytorch="no",
     criterion=Criterion(
         "throughput over partition parallelism", paper=1.58, condition="accuracy within 1 point"
     ),
     differences="The paper has real graphs, more partitions and initial epochs without staleness.",
     run=run,
+    sound_baseline="METIS partitions in the same runtime, which is the default for graphs",
 )

@@ -55,7 +55,6 @@ EXPERIMENT = Experiment(
     claim="a transformer with 32 microbatches has 1.8x, 3.4x, 6.3x on 2, 4 and 8 TPUs, relative to "
     "2 TPUs with one microbatch",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("throughput of 32 microbatches over one, on 2 stages", paper=1.8),
     differences="The real model is far smaller, and the microbatch size also changes its kernels' speed.",
     run=run,

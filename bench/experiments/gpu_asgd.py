@@ -57,7 +57,6 @@ EXPERIMENT = Experiment(
     paper="GPU A-SGD",
     claim="asynchronous clients need a warm start, and then train an ImageNet network up to 3.2x as fast",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("speed of warm 2/4 over one worker", paper=3.2, condition="warm faster than cold"),
     differences="Clients and server share this machine's cores.",
     run=run,

@@ -24,7 +24,6 @@ EXPERIMENT = Experiment(
     paper="Muon",
     claim="used in the training speed records for NanoGPT and CIFAR-10",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("speed to the target over AdamW", paper=None),
     differences="Our batch is small, so orthogonalizing is a large part of a step.",
     run=run,

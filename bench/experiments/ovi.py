@@ -62,7 +62,6 @@ EXPERIMENT = Experiment(
     claim="on GPU clusters, FSDP needs 4 to 6x less memory than DDP but is slower, and an asynchronous "
     "server takes up to 28% less time than a synchronous one at 4 to 17% lower accuracy",
     kind="real",
-    pytorch="yes",
     criterion=Criterion(
         "asynchronous over synchronous throughput",
         paper=1 / 0.72,

@@ -61,7 +61,6 @@ EXPERIMENT = Experiment(
     paper="Parareal Neural Networks",
     claim="less time per step on several GPUs, with a test error at or below the serial network's",
     kind="real",
-    pytorch="no",
     criterion=Criterion("throughput over the serial network", paper=None, condition="no loss of accuracy"),
     differences="The paper trains VGG-16 and ResNet-1001 on GPUs. "
     "Our preprocessing and coarse networks are a reconstruction.",

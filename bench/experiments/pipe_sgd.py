@@ -37,9 +37,9 @@ EXPERIMENT = Experiment(
     paper="Pipe-SGD",
     claim="up to 5.4x as fast as conventional training on 4 GPU hosts",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("throughput over blocking bsp", paper=None, condition="accuracy within 1 point"),
     differences="Our baselines also send 8 bits, so compression adds nothing to the gain.",
     run=run,
+    two_models=True,
     chosen_after="three epochs and each side's better momentum; 400 steps at 0.9 lost five points",
 )

@@ -23,7 +23,6 @@ EXPERIMENT = Experiment(
     claim="VGG-16 on 4 x 4 V100 at 10 Gbit/s reaches its accuracy 5.3x as fast as data parallelism, "
     "with layout 15-1",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("speed to the accuracy over DDP", paper=5.3),
     differences="No stage is replicated. The link's rate is derived from the paper's result.",
     run=run,

@@ -63,7 +63,6 @@ EXPERIMENT = Experiment(
     claim="lower latency than DistriFusion, tensor and sequence parallelism on 8 L40 GPUs over PCIe, "
     "at an FID close to serial sampling",
     kind="real",
-    pytorch="no",
     criterion=Criterion("speed over DistriFusion", paper=None, condition="no larger error"),
     differences="The paper samples PixArt, Stable Diffusion 3 and Flux.1 at 1024 pixels and more. "
     "Ours has 49 tokens per image, and its two CPU processes communicate over loopback.",

@@ -18,7 +18,6 @@ EXPERIMENT = Experiment(
     paper="PipeGCN",
     claim="1.7x to 28.5x the throughput of other full-graph methods, at the same accuracy",
     kind="real",
-    pytorch="no",
     criterion=Criterion(
         "throughput over partition parallelism", paper=1.7, condition="accuracy within 0.5 points"
     ),

@@ -43,7 +43,6 @@ EXPERIMENT = Experiment(
     paper="PipeOrgan",
     claim="1.95x the performance of earlier pipelined dataflows",
     kind="simulated",
-    pytorch="yes",
     criterion=Criterion("geometric mean of the speedups", paper=1.95),
     differences="Other networks, some of which are limited by computation. "
     "The cost model and the TANGRAM-like baseline are our reconstruction.",

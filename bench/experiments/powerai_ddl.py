@@ -22,7 +22,6 @@ EXPERIMENT = Experiment(
     paper="PowerAI DDL",
     claim="about 95% scaling efficiency for ResNet-50 on 256 GPUs in 64 hosts",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("throughput over a flat ring", paper=None),
     differences="Our link is far slower relative to computation, so we compare collectives, not scaling.",
     run=run,

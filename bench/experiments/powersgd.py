@@ -27,7 +27,6 @@ EXPERIMENT = Experiment(
     paper="PowerSGD",
     claim="at rank 2, ResNet-18 on 16 GPUs keeps its CIFAR-10 accuracy with 23% less time per batch",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("speed to the loss over DDP", paper=None, condition="accuracy within 1 point"),
     differences="Our link is far slower, so the ratios are not comparable. Timed runs have at most 24 steps.",
     run=run,

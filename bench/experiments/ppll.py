@@ -48,9 +48,9 @@ EXPERIMENT = Experiment(
     claim="on 4 GPUs, 2.62x (ViT) and 1.33x (ResNet) the throughput of serial local learning, and 1.25x "
     "and 0.85x that of an ordinary pipeline, at comparable accuracy",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("throughput over 1f1b", paper=1.25, condition="accuracy within 2 points"),
     differences="The paper's serial baseline has one GPU. Our head is pooling and one linear layer.",
     run=run,
+    sound_baseline="the stronger of the paper's two, a pipeline with the planner's cut",
     chosen_after="the block boundary, from a profile",
 )

@@ -29,9 +29,9 @@ EXPERIMENT = Experiment(
     paper="ProfileDNN",
     claim="profile-guided fixes make RetinaNet-ResNeXt50 train 2x as fast on Xeon processors",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("throughput over libtorch's kernels", paper=2),
     differences="Ours is a classifier, and the fixes are Millrace's convolution and matrix kernels. Both "
     "of our runs have the fused focal loss, which is one of the paper's fixes.",
     run=run,
+    sound_baseline="the kernels that PyTorch itself runs",
 )

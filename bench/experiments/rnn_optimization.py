@@ -34,7 +34,6 @@ EXPERIMENT = Experiment(
     paper="RNN optimization",
     claim="about 11x a naive forward pass, for 4 LSTM layers of 512 units at batch 64 on an M40",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("forward speed over the naive pass", paper=11),
     differences="Only a GPU pays for kernel launches and idles during small products.",
     run=run,

@@ -30,11 +30,11 @@ EXPERIMENT = Experiment(
     paper="Slim-DP",
     claim="about 70% less communication time than a full exchange for VGG-16, without a loss of accuracy",
     kind="real",
-    pytorch="yes",
     criterion=Criterion(
         "exchange speed over server-sync", paper=1 / 0.3, condition="accuracy within 0.5 points"
     ),
     differences="Exchange time includes the rule's own work, except refreshing the core.",
     run=run,
+    two_models=True,
     confirmed=False,
 )

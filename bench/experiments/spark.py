@@ -40,7 +40,6 @@ EXPERIMENT = Experiment(
     paper="Spark framework",
     claim="up to 11x the speed of one worker for a convolutional network",
     kind="real",
-    pytorch="partly",
     criterion=Criterion("data-parallel throughput over one worker", paper=11),
     differences="Ours has two workers, and no task scheduling or serialization. The paper's network was "
     "not available.",

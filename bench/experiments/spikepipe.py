@@ -41,7 +41,6 @@ EXPERIMENT = Experiment(
     claim="1.6x the throughput of standard pipelining on average, with under 0.5% more traffic; "
     "no loss of accuracy for small networks, and under 10% for large ones",
     kind="simulated",
-    pytorch="partly",
     criterion=Criterion("throughput within the paper's traffic", paper=1.6),
     differences="The networks, the array size and the heuristic are our reconstruction. "
     "It moves whole error and weight-gradient tasks, and sends their operands as dense float32.",

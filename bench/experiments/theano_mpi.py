@@ -21,7 +21,6 @@ EXPERIMENT = Experiment(
     paper="Theano-MPI",
     claim="on 8 GPUs, ASA communicates about 3x as fast as a host-staged all-reduce, and 6x with fp16",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("speed to the accuracy of asa with fp16 over MPI's all-reduce", paper=None),
     differences="Our times include computation, and CPUs have no copies to the host for ASA to save.",
     run=run,

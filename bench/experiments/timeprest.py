@@ -57,7 +57,7 @@ def run(context: Context) -> Outcome:
         f"throughput. Steps of I / V to loss {TARGET_LOSS}: {steps}",
         setting=f"2 stages of an MLP; steps of LeNet on Fashion-MNIST, momentum 0.9, median of {seeds} seeds",
         gains=[saving],
-        condition_met=math.isfinite(blended) and blended <= newest,
+        condition_met=blended < newest,
     )
 
 
@@ -65,11 +65,11 @@ EXPERIMENT = Experiment(
     paper="V-TiMePReSt",
     claim="no single figure: V needs the least memory, and I converges in fewer epochs than V",
     kind="real",
-    pytorch="yes",
     criterion=Criterion(
-        "pipedream's weight memory over V's", paper=None, condition="I needs no more steps than V"
+        "pipedream's weight memory over V's", paper=None, condition="I needs fewer steps than V"
     ),
     differences="The paper trains VGG-16 and ResNet-50 for many epochs. I's blending constant is ours.",
-    chosen_after="the target loss",
+    chosen_after="the target loss; that a tie fails",
     run=run,
+    two_models=True,
 )

@@ -35,7 +35,6 @@ EXPERIMENT = Experiment(
     paper="2BP",
     claim="1.70x the throughput of the same schedule without 2BP, for a 7B transformer on 4 GPUs",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("throughput over 1f1b", paper=1.7),
     differences="Two stages have a smaller bubble to fill than the paper's four.",
     run=run,

@@ -24,7 +24,6 @@ EXPERIMENT = Experiment(
     paper="Scaling Studies",
     claim="for the 13B mT5, ZeRO stage 2 takes less time per step than stage 3 at every host count",
     kind="real",
-    pytorch="yes",
     criterion=Criterion("stage 2's throughput over stage 3's", paper=None),
     differences="Our hosts share cores, so only equal host counts are comparable.",
     run=run,

@@ -14,7 +14,16 @@ import pytest
 BENCH = Path(__file__).parents[2] / "bench"
 sys.path.insert(0, str(BENCH))
 
-from experiments.harness import Context, Criterion, Paired, RunError, Training, page, profiles  # noqa: E402
+from experiments.harness import (  # noqa: E402
+    Context,
+    Criterion,
+    Experiment,
+    Paired,
+    RunError,
+    Training,
+    page,
+    profiles,
+)
 from experiments.harness.rows import Result, experiment_names, load_experiment  # noqa: E402
 from experiments.harness.simulation import Cluster, Simulation  # noqa: E402
 from speed.program import Millrace  # noqa: E402
@@ -25,7 +34,7 @@ MODULE = """
 from .harness import Criterion, Experiment, Outcome
 run = lambda context: Outcome({}, "small", [1.5])
 EXPERIMENT = Experiment(
-    "A paper", "2x", "simulated", "partly", Criterion("speed", 2), "a | b", run, chosen_after="the size"
+    "A paper", "2x", "simulated", Criterion("speed", 2), "a | b", run, chosen_after="the size"
 )
 """
 FIGURES = {
@@ -51,7 +60,7 @@ def papers():
 
 def test_rows_are_kept_and_a_failure_loses_no_other_row(papers):
     table = Path("build/papers/full/table.md")
-    row = r"| good | A paper | 2x | 15.0 | same direction | Simulated: small | a \| b |"
+    row = r"| good | A paper | 2x | 15.0 | simulated only | Simulated: small | a \| b |"
     assert papers("unparsable", "good").returncode == 1
     assert row in table.read_text()
     assert "- unparsable: SyntaxError" in table.read_text()
@@ -75,18 +84,23 @@ def test_publishing_takes_neither_failed_nor_older_results(papers):
     index = Path("docs/methods.md")
     rows = "| **A paper**: a title | works | {} |\n| **A paper II** | works | yes | - |\n"
     index.write_text(rows.format("no | -"))
+    readme, link = Path("README.md"), "experiments from the methods' papers](docs/papers.md)"
+    readme.write_text(f"- Speed.\n- Of [9 {link}, all are reproduced.\n- Memory.\n")
     papers("good", "rejected")
     assert papers("--publish", "--short").returncode == 2
     assert papers("--publish").returncode == 0
     result, text = Result.load(kept), file.read_text()
     assert text.startswith("# Title\n") and result.machine in text
-    assert "| A paper (`good`) | 2x | 15.0 | simulated | same direction | partly |" in text
+    assert "| A paper (`good`) | 2x | 15.0 | simulated | simulated only |" in text
     assert "small. Gain: speed (paper: 2x).\n  a | b Chosen after seeing results: the size." in text
     assert "## Not run yet\n\n- `rejected`\n" in text
-    assert index.read_text() == rows.format("partly | same direction")
+    assert index.read_text() == rows.format("no | simulated only")
+    assert readme.read_text() == f"- Speed.\n- The verdicts of [1 {link}: 1 simulated only.\n- Memory.\n"
 
     replace(result, date="2000-01-01").save(kept)
     file.write_text(text.replace("| 15.0 |", "| 16.0 |"))
+    stored = Path("bench/experiments/results.json")
+    stored.write_text(stored.read_text().replace("simulated only", "reproduced"))
     assert papers("--publish").returncode == 0
     assert file.read_text() == text
 
@@ -96,6 +110,9 @@ def test_the_page_is_current():
     assert text == page.generate_page(text, published), "run bench/papers --publish"
     index = page.INDEX.read_text()
     assert index == page.generate_index(index, published), "run bench/papers --publish"
+    readme = page.README.read_text()
+    assert readme == page.generate_readme(readme, published), "run bench/papers --publish"
+    assert f"The verdicts of [{len(published)} experiments" in readme
     assert list(published) == experiment_names(), "run bench/papers --missing, and publish"
 
 
@@ -103,7 +120,7 @@ def test_no_criterion_changed_after_its_run():
     for name, result in page.load_published().items():
         experiment = load_experiment(name)
         assert (result["kind"], result["criterion"]) == (experiment.kind, str(experiment.criterion)), name
-        assert result["verdict"] == experiment.criterion.judge(result["gains"], result["condition_met"]), name
+        assert result["verdict"] == experiment.judge(result["gains"], result["condition_met"]), name
 
 
 def test_every_paper_of_the_two_families_has_an_experiment_and_most_are_real():
@@ -113,6 +130,11 @@ def test_every_paper_of_the_two_families_has_an_experiment_and_most_are_real():
     ]
     assert len(kinds) == families.count("\n| **")
     assert kinds.count("real") >= 25
+
+
+def fair_experiment(paper):
+    criterion = Criterion("speed", paper, "equal accuracy")
+    return Experiment("A paper", "3x", "real", criterion, "", print, sound_baseline="it is tuned")
 
 
 @pytest.mark.parametrize(
@@ -127,7 +149,23 @@ def test_every_paper_of_the_two_families_has_an_experiment_and_most_are_real():
     ],
 )
 def test_verdicts(paper, gains, condition_met, verdict):
-    assert Criterion("speed", paper, "equal accuracy").judge(gains, condition_met) == verdict
+    assert fair_experiment(paper).judge(gains, condition_met) == verdict
+
+
+@pytest.mark.parametrize(
+    ("flaw", "verdict"),
+    [
+        ({"kind": "simulated"}, "simulated only"),
+        ({"kind": "emulated"}, "simulated only"),
+        ({"variant": "another update"}, "variant only"),
+        ({"two_models": True}, "speed only"),
+        ({"sound_baseline": ""}, "same direction"),
+    ],
+)
+def test_only_a_fair_real_run_is_reproduced_and_a_miss_stays_a_miss(flaw, verdict):
+    experiment = replace(fair_experiment(3), **flaw)
+    assert experiment.judge([100], True) == verdict
+    assert experiment.judge([100], False) == experiment.judge([1], True) == "not reproduced"
 
 
 @pytest.mark.parametrize(
@@ -135,7 +173,7 @@ def test_verdicts(paper, gains, condition_met, verdict):
 )
 def test_an_incomplete_outcome_gets_no_verdict(gains, condition_met):
     with pytest.raises(RunError):
-        Criterion("speed", 2, "equal accuracy").judge(gains, condition_met)
+        fair_experiment(2).judge(gains, condition_met)
 
 
 def test_a_kept_figure_without_a_verdict_is_run_again(papers):

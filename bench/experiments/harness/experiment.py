@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from .context import Context
-from .verdict import Criterion
+from .verdict import Criterion, Verdict
 
 
 @dataclass(frozen=True)
@@ -23,12 +23,28 @@ class Experiment:
     # The source of the gains. real: real computation and links. emulated: the real runtime sleeps to imitate
     # devices or links. simulated: a model, whose gains must be the same on every machine.
     kind: Literal["real", "emulated", "simulated"]
-    pytorch: Literal["yes", "partly", "no"]  # whether the method takes a user's PyTorch model
     criterion: Criterion
     differences: str  # between the paper's setting and ours; never a result, which only `run` can give
     run: Callable[[Context], Outcome]  # raises if it has no figure; a figure below the paper's is no error
     confirmed: bool = True  # False if the claim could not be checked against the paper or its code
     chosen_after: str = ""  # the settings that were chosen after seeing results: "three epochs, not one"
+    # Why the gain's baseline is the best alternative in the paper's setting. No row is reproduced without it.
+    sound_baseline: str = ""
+    variant: str = ""  # how the runs behind the gains or the condition change the paper's method
+    two_models: bool = False  # True if the gains come from one model, and the condition from another
+
+    def judge(self, gains: Sequence[float], condition_met: bool | None) -> Verdict:
+        if not self.criterion.shows_gain(gains, condition_met):
+            return "not reproduced"
+        if self.kind != "real":
+            return "simulated only"
+        if self.variant:
+            return "variant only"
+        if self.two_models:
+            return "speed only"
+        if self.sound_baseline and self.criterion.matches_paper(gains):
+            return "reproduced"
+        return "same direction"
 
     @property
     def marked_claim(self) -> str:

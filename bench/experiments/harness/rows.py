@@ -70,7 +70,7 @@ def run_experiment(name: str, millrace: Millrace, short: bool) -> Result:
             "criterion": str(experiment.criterion),
             "gains": [float(gain) for gain in outcome.gains],
             "condition_met": outcome.condition_met,
-            "verdict": experiment.criterion.judge(outcome.gains, outcome.condition_met),
+            "verdict": experiment.judge(outcome.gains, outcome.condition_met),
         }
         cells = {
             "paper": experiment.paper,

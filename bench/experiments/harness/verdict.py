@@ -8,31 +8,34 @@ from typing import Literal
 
 from speed.processes import RunError
 
-Verdict = Literal["reproduced", "same direction", "not reproduced"]
+# docs/papers.md defines these.
+Verdict = Literal[
+    "reproduced", "same direction", "speed only", "variant only", "simulated only", "not reproduced"
+]
 LEAST_GAIN = 1.02
 SHARE_OF_PAPER = 0.8  # of the paper's improvement, which is its gain minus 1
 
 
 @dataclass(frozen=True)
 class Criterion:
-    """What decides a row. Commit it before the run."""
+    """What the figures of a row must show. Commit it before the run."""
 
     gain: str  # a ratio that is above 1 if the method wins: "throughput over gpipe"
     # The paper's value of it: its mean, else the low end of its range, else its best. None if it has none.
     paper: float | None
     condition: str = ""  # what must also hold: "accuracy within 2 points"
 
-    def judge(self, gains: Sequence[float], condition_met: bool | None) -> Verdict:
+    def shows_gain(self, gains: Sequence[float], condition_met: bool | None) -> bool:
         if not gains or not all(math.isfinite(gain) and gain >= 0 for gain in gains):
             raise RunError(f"expected finite, non-negative gains, but got {list(gains)}")
         if bool(self.condition) != (condition_met is not None):
             raise RunError("an outcome must set condition_met if and only if its criterion has a condition")
-        median = statistics.median(gains)
-        if (self.condition and not condition_met) or min(gains) <= 1 or median < LEAST_GAIN:
-            return "not reproduced"
-        if self.paper is not None and median >= 1 + SHARE_OF_PAPER * (self.paper - 1):
-            return "reproduced"
-        return "same direction"
+        if self.condition and not condition_met:
+            return False
+        return min(gains) > 1 and statistics.median(gains) >= LEAST_GAIN
+
+    def matches_paper(self, gains: Sequence[float]) -> bool:
+        return self.paper is not None and statistics.median(gains) >= 1 + SHARE_OF_PAPER * (self.paper - 1)
 
     def __str__(self) -> str:
         paper = "" if self.paper is None else f" (paper: {self.paper:.3g}x)"
