@@ -6,13 +6,21 @@ from functools import partial
 from speed.processes import RunError
 from speed.program import Tables
 
-from .harness import Context, Criterion, Experiment, Outcome, Settings, Training
+from .harness import Context, Criterion, Experiment, Outcome, Paired, Settings, Training
+from .harness.graphs import mean_accuracies, on_cora
 
 UNCACHED_METIS: Settings = {
     "graph.partitioner": "metis",
     "graph.ordering": "random",
     "graph.cache_policy": "none",
     "graph.host_cache_share": 0,
+}
+CORA: Settings = {
+    "model.width": 16,  # the usual one
+    "train.batch": 20,  # its rows fit in the cache
+    "train.epochs": 1000,
+    "train.eval_every_epochs": 0,
+    "train.checkpoint_every_epochs": 0,
 }
 
 
@@ -21,6 +29,11 @@ def remote_rows(training: Training) -> int:
     if found is None:
         raise RunError("the run did not report on its graph store")
     return int(found[1].replace(",", ""))
+
+
+def gains(runs: Paired) -> str:
+    rows = sum(map(remote_rows, runs.ours)) / sum(map(remote_rows, runs.baseline))
+    return f"{runs.speedup()} the throughput and {rows:.2f}x the remote rows"
 
 
 def run(context: Context) -> Outcome:
@@ -33,16 +46,16 @@ def run(context: Context) -> Outcome:
         "graph": {"store": "partitioned", "fanouts": [10, 5], "cache_share": 0.1, "host_cache_share": 0.2},
         "train": {"batch": 128, "max_steps": steps},
     }
-    train = partial(context.linked("100mbit").train, tables)
-    runs = context.paired(train, partial(train, UNCACHED_METIS))
-    rows = remote_rows(runs.ours[-1]) / remote_rows(runs.baseline[-1])
+    link = context.linked("100mbit")
+    cora = on_cora(link, tables, CORA, {**CORA, **UNCACHED_METIS})
+    larger = link.paired(partial(link.train, tables), partial(link.train, tables, UNCACHED_METIS))
     return Outcome(
-        figure=f"{runs.speedup()} the throughput and {rows:.2f}x the remote rows; "
-        f"accuracy {runs.accuracies()}",
-        setting=f"GraphSAGE, {nodes:,} nodes in random communities, stored on 2 hosts at 100 Mbit/s, "
-        f"caches of 10% and 20%, {steps} steps of Adam",
-        gains=runs.ratios(),
-        condition_met=runs.within(1),
+        figure=f"on Cora, {gains(cora)}, with accuracy {mean_accuracies(cora)}; on a larger random graph, "
+        f"{gains(larger)}",
+        setting=f"GraphSAGE, stored on 2 hosts at 100 Mbit/s, caches of 10% and 20%, {steps} steps of Adam; "
+        f"Cora's public split, batch 20, {len(cora.ours)} seeds; {nodes:,} nodes in random communities",
+        gains=cora.ratios(),
+        condition_met=cora.within(1),
     )
 
 
@@ -51,7 +64,7 @@ EXPERIMENT = Experiment(
     claim="on average 20.68x the throughput of other systems in the first preprint",
     kind="real",
     criterion=Criterion(
-        "throughput over uncached METIS partitions", paper=20.68, condition="accuracy within 1 point"
+        "throughput on Cora over uncached METIS partitions", paper=20.68, condition="accuracy within 1 point"
     ),
     differences="The paper compares whole systems on GPUs. Our two sides share runtime and loader.",
     run=run,

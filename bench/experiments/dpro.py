@@ -91,8 +91,9 @@ def run(context: Context) -> Outcome:
     deep = mlp(depth, 64, 128, steps, "sgd")
     ratios = fusions(context, deep, rounds)
     return Outcome(
-        figure=f"{times(ratios['per layer'])} one message per layer, {times(ratios['bsp'])} default bsp, "
-        f"{times(ratios['buckets'])} 256 KiB buckets; operator fusion gives {times(ratios['tensors'])}. "
+        figure=f"{times(ratios['bsp'])} default bsp, {times(ratios['buckets'])} 256 KiB buckets, "
+        f"{times(ratios['per layer'])} one message per layer; "
+        f"operator fusion gives {times(ratios['tensors'])}. "
         f"Replay is off by {off(ratios['replay'])} ({off(ratios['medians'])} from medians), "
         "the tensor fusion's prediction by "
         f"{off(ratios['prediction'])}, and what-if by {bandwidths(context, deep)} the bandwidth. "
@@ -100,7 +101,8 @@ def run(context: Context) -> Outcome:
         setting=f"a {depth}-layer MLP, 2 hosts at 10 Gbit/s, {steps} steps, no momentum; what-if from "
         f"200 Mbit/s; partition of a layer of width {width} under Adam at 2 Gbit/s",
         gains=ratios["per layer"],
-        condition_met=abs(statistics.median(ratios["replay"]) - 1) <= 0.05,
+        condition_met=abs(statistics.median(ratios["replay"]) - 1) <= 0.05
+        and statistics.median(ratios["bsp"]) >= 0.95,
     )
 
 
@@ -108,9 +110,14 @@ EXPERIMENT = Experiment(
     paper="dPRO",
     claim="predicts the step time within 5% in most settings, and its optimizations give up to 3.48x",
     kind="real",
-    criterion=Criterion("throughput over one message per layer", paper=3.48, condition="replay within 5%"),
-    differences="The paper compiles fused operators for GPUs.",
+    criterion=Criterion(
+        "throughput over one message per layer",
+        paper=3.48,
+        condition="replay within 5%, and 95% of the throughput of default bsp",
+    ),
+    differences="The paper compiles fused operators for GPUs. One message per layer is a weak baseline, "
+    "because default bsp already merges them.",
     run=run,
-    chosen_after="replay of means, as in the paper, not medians; "
+    chosen_after="replay of means, as in the paper, not medians; the condition on bsp; "
     "the links of the what-if and the partition, and the wide layer",
 )

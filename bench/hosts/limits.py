@@ -1,4 +1,4 @@
-"""Limits the memory and the disk reads of a command, with Linux control groups of version 1. Needs root."""
+"""Limits a command's memory, disk reads and CPU time, with Linux control groups of version 1. Needs root."""
 
 import contextlib
 import os
@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 _ENTER = 'echo $$ > "$0/cgroup.procs" && exec "$@"'
+_CPU_PERIOD_US = 10_000  # the kernel's least quota is a tenth of this
 
 
 @dataclass
@@ -26,12 +27,28 @@ class Limits:
         (self.disks / "blkio.throttle.read_bps_device").write_text(rule)
 
 
+@dataclass
+class CpuQuota:
+    folder: Path
+
+    def enter(self) -> None:
+        """Puts the calling process, and those that it starts, under the quota."""
+        (self.folder / "cgroup.procs").write_text(str(os.getpid()))
+
+    def limit(self, cores: float) -> None:
+        (self.folder / "cpu.cfs_period_us").write_text(str(_CPU_PERIOD_US))
+        (self.folder / "cpu.cfs_quota_us").write_text(str(round(cores * _CPU_PERIOD_US)))
+
+    def lift(self) -> None:
+        (self.folder / "cpu.cfs_quota_us").write_text("-1")
+
+
 @contextlib.contextmanager
 def _group(controller: str, name: str) -> Iterator[Path]:
     """Makes a group within this process's own, so that the limits of that still hold."""
     rows = (line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines())
     try:
-        own = next(path for _, controllers, path in rows if controllers == controller)
+        own = next(path for _, controllers, path in rows if controller in controllers.split(","))
         (folder := Path(f"/sys/fs/cgroup/{controller}{own}") / f"millrace-{os.getpid()}-{name}").mkdir()
     except (StopIteration, OSError):
         print(f"skipped: cannot make a control group of version 1 for {controller}", file=sys.stderr)
@@ -51,6 +68,13 @@ def limited(name: str, memory_bytes: float) -> Iterator[Limits]:
     with _group("memory", name) as memory, _group("blkio", name) as disks:
         (memory / "memory.limit_in_bytes").write_text(str(int(memory_bytes)))
         yield Limits(memory, disks)
+
+
+@contextlib.contextmanager
+def cpu_quota(name: str) -> Iterator[CpuQuota]:
+    """It has no limit at first."""
+    with _group("cpu", name) as folder:
+        yield CpuQuota(folder)
 
 
 def evict(folder: Path) -> None:

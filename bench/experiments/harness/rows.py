@@ -22,7 +22,7 @@ import experiments
 from .context import Context
 from .experiment import Experiment
 
-NEEDS_ROOT = "cannot make network namespaces; run as root, with iproute2 installed"
+NEEDS_ROOT = "cannot make network namespaces or control groups; run as root, with iproute2 installed"
 
 
 @dataclass(frozen=True)
