@@ -31,6 +31,7 @@ EXPERIMENT = Experiment(
     criterion=Criterion("speed to the loss over DDP", paper=None, condition="accuracy within 1 point"),
     differences="The paper has tau 500. Our timed runs have at most 24 steps.",
     run=run,
+    two_models=True,
     confirmed=False,
     chosen_after="the target loss",
 )

@@ -48,8 +48,8 @@ def run(context: Context) -> Outcome:
     stale = sorted(staleness(local).elements())
     durations = ", ".join(f"{mode} {each:.2f} s" for mode, each in seconds.items())
     return Outcome(
-        figure=f"{durations}; FSDP plans {saving:.1f}x less state; accuracy: {accuracies} (median staleness "
-        f"{stale[len(stale) // 2]}, at most {stale[-1]})",
+        figure=f"{durations}; FSDP plans {saving:.1f}x less state; an MLP's accuracy: {accuracies} "
+        f"(median staleness {stale[len(stale) // 2]}, at most {stale[-1]})",
         setting=f"a small GPT, {tables['train']['max_steps']} steps of Adam, {hosts} hosts, 1 Gbit/s; "
         f"tuned MLP, momentum {MOMENTUM}, {study.steps} steps",
         gains=[seconds["synchronous server"] / seconds["asynchronous server"]],

@@ -30,6 +30,7 @@ EXPERIMENT = Experiment(
     criterion=Criterion("speed to the loss over DDP", paper=None, condition="accuracy within 1 point"),
     differences="Our link is far slower, so the ratios are not comparable. Timed runs have at most 24 steps.",
     run=run,
+    two_models=True,
     confirmed=False,
     chosen_after="the target loss",
 )

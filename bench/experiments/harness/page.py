@@ -4,6 +4,7 @@ import json
 import re
 from collections import Counter
 from collections.abc import Iterable
+from statistics import mode
 from typing import Any, get_args
 
 from speed.program import ROOT
@@ -33,12 +34,18 @@ def _counts(published: Published, key: str, order: Iterable[str]) -> str:
     return ", ".join(f"{counter[value]} {value}" for value in order if counter[value])
 
 
+def _usual_machine(published: Published) -> str:
+    return str(mode(result["machine"] for result in published.values()))
+
+
 def _summary(published: Published) -> str:
     kinds = _counts(published, "kind", ["real", "emulated", "simulated"])
-    machines = "; ".join(sorted({result["machine"] for result in published.values()}))
     dates = sorted({result["date"] for result in published.values()})
     period = " to ".join(dates[:1] + dates[1:][-1:])
-    return f"Runs: {kinds} ({period}, {machines}). Verdicts: {_counts(published, 'verdict', VERDICTS)}."
+    return (
+        f"Runs: {kinds} ({period}; unless noted, on {_usual_machine(published)}).\n"
+        f"Verdicts: {_counts(published, 'verdict', VERDICTS)}."
+    )
 
 
 def _remarks(experiment: Experiment) -> str:
@@ -63,7 +70,10 @@ def generate_page(page: str, published: Published) -> str:
             "run": result["kind"],
             "verdict": result["verdict"],
         }
-        notes.append(f"`{name}`: {result['setting']}. Gain: {result['criterion']}.\n  {_remarks(experiment)}")
+        machine = "" if result["machine"] == _usual_machine(published) else f"; on {result['machine']}"
+        notes.append(
+            f"`{name}`: {result['setting']}{machine}. Gain: {result['criterion']}.\n  {_remarks(experiment)}"
+        )
     parts = [
         table(f"## Figures\n\n{_summary(published)}", escaped(rows), "paper", pad=False),
         listing("## Settings and differences", notes),
