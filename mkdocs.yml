@@ -20,45 +20,46 @@ markdown_extensions:
   - pymdownx.highlight:
       noclasses: true
   - pymdownx.superfences:
-      relaxed_headers: true  # accepts the tested blocks, which are fenced as `sh run`
+      relaxed_headers: true  # accepts the marks of tested blocks, as in `sh run`
   - toc:
       permalink: true
       slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}  # GitHub's anchors
 
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [python]
-          options:
-            allow_inspection: false  # reads the sources, so Millrace need not be built
-            docstring_section_style: list
-            filters: ["!^_"]
-            members_order: source
-            separate_signature: true
-            show_root_heading: true
-            show_source: false
 
 nav:
   - Start:
       - index.md
       - install.md
+      - upgrading.md
       - tutorial.md
       - hosts.md
+      - large-models.md
+      - slow-runs.md
       - choosing.md
       - migrating.md
   - Guide:
-      - Interfaces: [parallelize.md, ddp.md, python.md, library.md]
-      - Models: [conversion.md, loading-models.md, large-models.md, frozen-weights.md, batch-norm.md, dead-rows.md, precision.md]
+      - Interfaces: [parallelize.md, ddp.md, python.md, output.md, library.md]
+      - Models: [loading-models.md, frozen-weights.md, batch-norm.md, dead-rows.md, precision.md]
       - Data: [data.md, tables.md, graph-data.md]
-      - Runs: [output.md, checkpoints.md, predict.md, verify.md]
+      - Runs: [checkpoints.md, predict.md, verify.md]
       - Parallelism: [schedules.md, rules.md, sharding.md, splitting.md, branches.md, planners.md]
       - Machines: [cores.md, devices.md, processes.md, networks.md, timeouts.md, recovery.md, cloud.md]
       - Speed: [kernels.md, replay.md, time-to-accuracy.md, tuning.md, emulation.md]
   - Reference:
       - python-api.md
       - keys.md
+      - In detail:
+          - conversion.md
+          - reference/parallelize.md
+          - reference/trainer.md
+          - reference/weights.md
+          - reference/datasets.md
+          - reference/checkpoints.md
+          - reference/parallelism.md
+          - reference/machines.md
+          - reference/gpus.md
       - formats.md
       - model-folder.md
       - schedule-language.md

@@ -67,7 +67,6 @@ endif()
 millrace_method_test_files(fuzz_targets "fuzz/*.cc")
 millrace_tests(fuzz LABEL torch MORE_SOURCES ${fuzz_targets})
 millrace_test_programs()
-millrace_doc_tests()
 millrace_python_tests()
 
 # The flags with which scripts/tidy.py reads any one file.

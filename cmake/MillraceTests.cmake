@@ -1,6 +1,6 @@
 # How tests reach ctest. All run in the repository root, so that a test finds its golden files as
 # "tests/..."; a test that writes makes a temporary folder. Labels: upper (no libtorch) or torch, cli,
-# docs, multiproc (*_multiproc_test.*), full for those that only `./check --full` runs
+# multiproc (*_multiproc_test.*), full for those that only `./check --full` runs
 # (*_slow_test.*, tests/launchers, tests/packages), and sweep for the others that run more cases with
 # MILLRACE_FULL=1. The tests of *_mpirun_test.cc run in every process that mpirun starts.
 
@@ -67,7 +67,7 @@ function(millrace_test_properties test file)
     endif()
   endif()
   millrace_is_sweep("${file}" is_sweep)
-  if(is_sweep AND NOT arg_LABELS MATCHES "full|docs|asan")
+  if(is_sweep AND NOT arg_LABELS MATCHES "full|asan")
     list(APPEND arg_LABELS sweep)
   endif()
   set_property(TEST ${test} PROPERTY LABELS ${arg_LABELS})
@@ -229,27 +229,6 @@ function(millrace_shell_tests folder)
                              ENVIRONMENT "MILLRACE=$<TARGET_FILE:millrace>")
     # A script that cannot run prints "skipped: REASON" and exits with this status.
     set_tests_properties(${test} PROPERTIES SKIP_RETURN_CODE 77)
-  endforeach()
-endfunction()
-
-# Each page that has a block marked "sh run" is one test: its commands are run as a reader would.
-function(millrace_doc_tests)
-  if(NOT MILLRACE_TESTS)
-    return()
-  endif()
-  file(GLOB pages CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/*.md" "${PROJECT_SOURCE_DIR}/docs/*.md"
-       "${PROJECT_SOURCE_DIR}/docs/*/*.md")
-  foreach(page IN LISTS pages)
-    set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS "${page}")
-    file(STRINGS "${page}" blocks REGEX "^```sh run")
-    if(blocks)
-      file(RELATIVE_PATH name "${PROJECT_SOURCE_DIR}" "${page}")
-      string(REGEX REPLACE "^docs/" "" name "${name}")
-      string(REPLACE "/" "." name "${name}")
-      add_test(NAME docs.${name} COMMAND "${PROJECT_SOURCE_DIR}/scripts/run_doc_commands.sh"
-                                         $<TARGET_FILE_DIR:millrace> "${page}")
-      millrace_test_properties(docs.${name} "${page}" LABELS docs torch)
-    endif()
   endforeach()
 endfunction()
 

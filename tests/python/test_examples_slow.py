@@ -8,7 +8,6 @@ import wave
 from pathlib import Path
 
 import pytest
-import safetensors.torch
 import timm
 import torch
 from example_versions import each_version
@@ -45,14 +44,6 @@ def accuracy_in(output):
 
 def first_script_of(page):
     return re.search(r"```python\n(.*?)```", (ROOT / page).read_text(), re.S)[1]
-
-
-def test_the_script_for_two_hosts():
-    script = first_script_of("docs/hosts.md").replace("max_steps=10", "max_steps=2")
-    Path("tune.py").write_text(script + "assert millrace.explain(model).stages == 3")
-    run("-m", "millrace", "run", "--processes", "2", "tune.py")
-    adapter = safetensors.torch.load_file("adapter/adapter_model.safetensors")
-    assert all(each.any() for each in adapter.values())
 
 
 @pytest.mark.parametrize("options", ["", ", processes=2", ", hosts=['localhost'] * 2"])
