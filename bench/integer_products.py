@@ -34,10 +34,10 @@ TEST_TEXTS = ("Apache-2.0", "MPL-2.0")
 PRETRAINED = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
-def lora_model(name: str, kernels: str) -> tuple[Any, Callable[[Tensor], float]]:
+def lora_model(name: str, kernels: str, seed: int = 0) -> tuple[Any, Callable[[Tensor], float]]:
     """Returns the model, and a function that trains on a batch and returns the seconds."""
     factory: Any = transformers.AutoModelForCausalLM
-    torch.manual_seed(0)
+    torch.manual_seed(seed)
     adapters = peft.LoraConfig(r=8, target_modules="all-linear")
     model = peft.get_peft_model(factory.from_pretrained(name, dtype=torch.float32), adapters).train()
     millrace.parallelize(model, quantize="nf4", train={"kernels": kernels, "fallback": "error"})
@@ -84,7 +84,8 @@ def measure_loss(options: argparse.Namespace) -> dict[str, Any]:
         return tokens[: len(tokens) // 256 * 256].view(-1, 2, 128)
 
     training, test = batches(TRAINING_TEXTS), batches(TEST_TEXTS)
-    order = torch.randint(len(training), (options.steps,), generator=torch.Generator().manual_seed(0))
+    generator = torch.Generator().manual_seed(options.seed)
+    order = torch.randint(len(training), (options.steps,), generator=generator)
 
     def test_loss(model: Any) -> float:
         with torch.no_grad():
@@ -93,7 +94,7 @@ def measure_loss(options: argparse.Namespace) -> dict[str, Any]:
 
     results = {}
     for kernels in KERNELS:
-        model, step = lora_model(PRETRAINED, kernels)
+        model, step = lora_model(PRETRAINED, kernels, options.seed)
         before = test_loss(model)
         for index in order:
             step(training[index])
@@ -107,12 +108,14 @@ def main() -> None:
     parser.add_argument("measure", choices=["speed", "loss"])
     parser.add_argument("--pairs", type=int, default=5, help="for speed")
     parser.add_argument("--steps", type=int, default=200, help="for loss")
+    parser.add_argument("--seed", type=int, default=0, help="for loss: of the adapters and the order")
     parser.add_argument("--results", type=Path, help="a JSON file to which the raw results are added")
     options = parser.parse_args()
     found = (measure_speed if options.measure == "speed" else measure_loss)(options)
     if options.results:
         known = json.loads(options.results.read_text()) if options.results.exists() else {}
-        known[options.measure] = {"machine": describe_machine(len(os.sched_getaffinity(0))), **found}
+        name = f"loss, seed {options.seed}" if options.measure == "loss" else options.measure
+        known[name] = {"machine": describe_machine(len(os.sched_getaffinity(0))), **found}
         options.results.write_text(json.dumps(known, indent=1) + "\n")
 
 

@@ -125,7 +125,9 @@ TEST(CompactKernels, ProductsHaveTheBitsOfTheDecodedMatrix) {
   }
 }
 
-// Each factor is off by at most half a step, which is 1/254 of its block's largest element.
+// A transformed block's largest element is about 3 times its root mean square, and a step is 1/127
+// of it. So a product of two blocks is off by a standard deviation of 1% of their norms' product
+// over the root of their length, even if one element is far larger than the others.
 TEST(CompactKernels, IntegerProductsStayWithinTheirRoundingOfFloat64) {
   constexpr int64_t kBlock = 128;
   for (uint64_t trial = 0; trial < 12; ++trial) {
@@ -152,7 +154,7 @@ TEST(CompactKernels, IntegerProductsStayWithinTheirRoundingOfFloat64) {
     };
     std::vector<float> left = draws.floats(size.rows * size.depth);
     for (int64_t e = 0; e < std::ssize(left); ++e) {
-      left[e] *= magnitude(e / size.depth, e % size.depth);
+      left[e] *= magnitude(e / size.depth, e % size.depth) * (e % 301 == 0 ? 100.0F : 1.0F);
     }
     const auto result_of = [&](InstructionSet set, bool on_matrix_unit) {
       std::vector<float> out(size.rows * size.columns);
@@ -174,12 +176,22 @@ TEST(CompactKernels, IntegerProductsStayWithinTheirRoundingOfFloat64) {
       for (int64_t e = 0; e < std::ssize(found); ++e) {
         const int64_t i = e / size.columns;
         double expected = 0;
-        double variance = 0;  // of the sum, if every term had its largest error
-        for (int64_t k = 0; k < size.depth; ++k) {
-          expected += double{left[i * size.depth + k]} * *decoded.from(k, e % size.columns).data;
-          variance += std::pow(magnitude(i, k) * 2.0 / 254, 2);
+        double squared_norms = 0;
+        for (int64_t first = 0; first < size.depth; first += kBlock) {
+          double left_squares = 0;
+          double right_squares = 0;
+          const int64_t length = std::min(kBlock, size.depth - first);
+          for (int64_t k = first; k < first + length; ++k) {
+            const double input = left[i * size.depth + k];
+            const double weight = *decoded.from(k, e % size.columns).data;
+            expected += input * weight;
+            left_squares += input * input;
+            right_squares += weight * weight;
+          }
+          squared_norms += left_squares * right_squares / static_cast<double>(length);
         }
-        ASSERT_LE(std::abs(found[e] - expected), 1.5 * std::sqrt(variance)) << name_of(set);
+        const double deviation = 0.01 * std::sqrt(squared_norms);
+        ASSERT_LE(std::abs(found[e] - expected), 5 * deviation) << name_of(set);
       }
     }
     left.back() = INFINITY;

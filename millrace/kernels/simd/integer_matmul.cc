@@ -3,6 +3,10 @@
 //
 // A block is 128 elements along the depth, of one row of the left operand or one column of the
 // right one. Its products are summed exactly, and the scaled sums are added in float32.
+//
+// Both operands' blocks are first multiplied by a Hadamard matrix, which keeps their product
+// (Ashkboos et al., "QuaRot", NeurIPS 2024). It spreads a large element over its block. Otherwise
+// the others would round to zero: small probabilities in the logits' gradient, for example.
 #include <bit>
 
 #include "millrace/kernels/simd/amx.h"
@@ -18,6 +22,69 @@ constexpr int64_t kCodeGroup = 64;
 constexpr int64_t kHalfTile = 16;
 constexpr int64_t kGroupWords = kEncodedTile * kHalfTile;
 constexpr int64_t kCodeWords = 2 * kGroupWords;
+constexpr int64_t kScaleBlock = 2 * kCodeGroup;
+
+// The Hadamard transform of kCount vectors, in each lane. They are `stride` apart.
+template <int64_t kCount>
+[[gnu::always_inline]] inline void transform_vectors(const float* from, int64_t stride, float* to,
+                                                     int64_t to_stride) {
+  constexpr int kSteps = std::countr_zero(uint64_t{kCount});
+  Vector values[kCount];
+#pragma GCC unroll 32
+  for (int64_t v = 0; v < kCount; ++v) {
+    values[v] = load(from + v * stride);
+  }
+#pragma GCC unroll 5
+  for (int step = 0; step < kSteps; ++step) {
+    const int64_t distance = int64_t{1} << step;
+#pragma GCC unroll 32
+    for (int64_t v = 0; v < kCount; ++v) {
+      if ((v & distance) == 0) {
+        const Vector other = values[v | distance];
+        values[v | distance] = values[v] - other;
+        values[v] += other;
+      }
+    }
+  }
+#pragma GCC unroll 32
+  for (int64_t v = 0; v < kCount; ++v) {
+    store(to + v * to_stride, values[v]);
+  }
+}
+
+// The Hadamard transform of one vector's lanes.
+template <int64_t kDistance = 1>
+[[gnu::always_inline]] inline Vector transform_lanes(Vector values) {
+  if constexpr (kDistance == kLanes) {
+    return values;
+  } else {
+    const Vector signs = (lane_numbers() & int{kDistance}) == 0 ? broadcast(1) : broadcast(-1);
+    const Vector others = [&]<int... kLane>(std::integer_sequence<int, kLane...>) {
+      return __builtin_shufflevector(values, values, (kLane ^ kDistance)...);
+    }
+    (std::make_integer_sequence<int, kLanes>());
+    return transform_lanes<2 * kDistance>(values * signs + others);
+  }
+}
+
+// Transforms a contiguous block.
+void transform_row(const float* from, float* to) {
+  for (int64_t k = 0; k < kScaleBlock; k += kLanes) {
+    store(to + k, transform_lanes(load(from + k)));
+  }
+  transform_vectors<kScaleBlock / kLanes>(to, kLanes, to, kLanes);
+}
+
+// Transforms the blocks of kLanes adjacent columns into [kScaleBlock, kLanes].
+void transform_columns(const float* from, int64_t stride, float* to) {
+  constexpr int64_t kNear = 8;
+  for (int64_t k = 0; k < kScaleBlock; k += kNear) {
+    transform_vectors<kNear>(from + k * stride, stride, to + k * kLanes, kLanes);
+  }
+  for (float* row = to; row < to + kNear * kLanes; row += kLanes) {
+    transform_vectors<kScaleBlock / kNear>(row, kNear * kLanes, row, kNear * kLanes);
+  }
+}
 
 // Of non-negative floats, as integers. Unlike a comparison of floats, this keeps a NaN.
 IntVector larger_magnitude(IntVector most, Vector values) {
@@ -129,14 +196,16 @@ struct MatrixUnitSums {
 
 template <typename Sums>
 struct IntegerEncoding {
-  static constexpr int64_t kPieceDepth = 2 * kCodeGroup;
+  static constexpr int64_t kPieceDepth = kScaleBlock;
   static constexpr int64_t kBlockDepth = 1024;
   static constexpr int64_t kLeftWords = kCodeWords + 2 * kEncodedTile;
   static constexpr int64_t kRightWords = kCodeWords + kEncodedTile;
 
   static void pack_left(const MatrixView piece, float* to) {
     for (int64_t i = 0; i < kEncodedTile; ++i) {
-      const float* row = piece.data + i * piece.row_stride;
+      alignas(64) std::array<float, kScaleBlock> block;
+      float* row = block.data();
+      transform_row(piece.data + i * piece.row_stride, row);
       IntVector most{};
       for (int64_t k = 0; k < kPieceDepth; k += kLanes) {
         most = larger_magnitude(most, load(row + k));
@@ -158,11 +227,12 @@ struct IntegerEncoding {
   }
 
   static void pack_right(const MatrixView piece, float* to) {
-    const int64_t stride = piece.row_stride;
     for (int64_t j = 0; j < kEncodedTile; j += kLanes) {
+      alignas(64) std::array<float, kScaleBlock * kLanes> blocks;
+      transform_columns(piece.data + j, piece.row_stride, blocks.data());
       IntVector most{};
       for (int64_t k = 0; k < kPieceDepth; ++k) {
-        most = larger_magnitude(most, load(piece.data + k * stride + j));
+        most = larger_magnitude(most, load(&blocks[k * kLanes]));
       }
       const Vector scale = scale_for(most);
       const Vector inverse = 1 / scale;
@@ -171,8 +241,8 @@ struct IntegerEncoding {
       for (int64_t group = 0; group < 2; ++group) {
         for (int64_t k = 0; k < kHalfTile; ++k) {
           store(half + group * kGroupWords + k * kHalfTile,
-                code_words(piece.data + (group * kCodeGroup + k) * stride + j, kHalfTile * stride,
-                           inverse, unused));
+                code_words(&blocks[(group * kCodeGroup + k) * kLanes], kHalfTile * kLanes, inverse,
+                           unused));
         }
       }
       store(to + kCodeWords + j, scale);
@@ -185,6 +255,7 @@ struct IntegerEncoding {
                                               float* sums, const Between& between) {
     constexpr int64_t kTileWords = kEncodedTile * kEncodedTile;
     constexpr int64_t kRows = 8;
+    constexpr float kTransformsFactor = 1.0F / kScaleBlock;  // they were not normalized
     alignas(64) std::array<float, kBlockDepth / kPieceDepth * kTileWords> exact;
     for (int64_t p = 0; p < pieces; ++p) {
       Sums::compute(left + p * kLeftWords, right + p * kRightWords, &exact[p * kTileWords]);
@@ -204,7 +275,7 @@ struct IntegerEncoding {
         }
 #pragma GCC unroll 8
         for (int64_t r = 0; r < kRows; ++r) {
-          store(sums + (i + r) * kEncodedTile + j, totals[r]);
+          store(sums + (i + r) * kEncodedTile + j, totals[r] * kTransformsFactor);
         }
       }
     }
