@@ -147,3 +147,11 @@ def test_only_the_second_call_of_an_open_layout_profiles(monkeypatch):
         assert_close(*gradients, rtol=1e-4, atol=1e-4)
         assert len(profiled) == expected
     millrace.release(model)
+
+
+def test_an_unknown_product_kernel_is_an_error_and_no_fallback():
+    script = "import millrace, torch; millrace.parallelize(torch.nn.Linear(64, 64))(torch.randn(64, 64))"
+    environment = os.environ | {"MILLRACE_PRODUCTS": "abacus"}
+    command = [sys.executable, "-c", script]
+    ended = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
+    assert "Error: MILLRACE_PRODUCTS: expected one of" in ended.stderr.splitlines()[-1]

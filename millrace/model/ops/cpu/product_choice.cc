@@ -88,8 +88,9 @@ ProductKernel choose_products() {
     }
   }
   throw Error(ErrorCode::kInvalidArgument,
-              fmt::format("MILLRACE_PRODUCTS is {}; this machine has {}", in_quotes(wanted),
-                          join(names, ", ")));
+              fmt::format("expected one of this machine's kernels ({}), found {}",
+                          join(names, ", "), in_quotes(wanted)))
+      .at_key("MILLRACE_PRODUCTS");
 }
 
 }  // namespace

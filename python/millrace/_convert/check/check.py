@@ -165,6 +165,8 @@ def running_graphs(path: str = "", also: type[Exception] = Error) -> Iterator[No
     try:
         yield
     except (Error, also) as error:
+        if isinstance(error, Error) and error.code == "invalid-argument" and error.key:  # a wrong setting
+            raise
         raise Mismatch(path, f"its graphs fail ({error})") from error
 
 
