@@ -25,7 +25,7 @@ _LARGE_FLOPS = 2e10
 _LARGE_AFTER_CALLS = 200
 _SMALL_FLOPS = 2e9  # below it, neither the time nor the memory of a step in Python matters
 _GPU_BYTES = 256 << 20
-_MAX_ROUNDS = 4
+_MAX_ROUNDS = 2
 _CLEAR_RATIO = 1.25
 _FIXED_BREAK_EVEN_FLOPS = 1e8  # under the fixed costs of tests, larger calls are faster on the workers
 _BLOCK_MARGIN = 1.05  # a block also pays for the cores changing hands
@@ -111,18 +111,24 @@ def _speedup(module: Module, invocation: Invocation) -> float:
                 torch.autograd.grad(roots, leaves, list(map(torch.ones_like, roots)), allow_unused=True)
             return idle_time(device) - start
 
+    def turn(forward: Callable[[Invocation], Values]) -> list[float]:
+        """The sides keep their freed memory apart, so together they would need that of both."""
+        _native.return_freed_memory()
+        # The first step plans, and allocates memory.
+        return [seconds(forward) for _ in range(1 if _native.uses_fixed_costs() else 2)]
+
     ours, theirs = [], []
     with (
         converting(),
         checks.without_hooks(tensors.values()),
         state.patched(variant, "is_guessing", False),
     ):
-        for done in range(_MAX_ROUNDS):  # the first plans, and allocates memory
-            theirs.append(seconds(in_python))
-            ours.append(seconds(on_workers))
+        for _ in range(_MAX_ROUNDS):
+            theirs += turn(in_python)
+            ours += turn(on_workers)
             if _native.uses_fixed_costs():
                 return invocation.flops / _FIXED_BREAK_EVEN_FLOPS
-            if done and not 1 / _CLEAR_RATIO < min(theirs) / min(ours) < _CLEAR_RATIO:
+            if not 1 / _CLEAR_RATIO < min(theirs) / min(ours) < _CLEAR_RATIO:
                 break
     _native.return_freed_memory()  # of the side that will not run again
     return min(theirs) / min(ours)
