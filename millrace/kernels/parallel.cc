@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "millrace/kernels/compact.h"
+#include "millrace/kernels/compiled.h"
 #include "millrace/kernels/thread_shares.h"
 
 namespace millrace::kernels {
@@ -41,6 +42,9 @@ Work product_columns(const ProductSize& size) {
 }
 
 void parallel_matmul(const Threads& threads, const Matmul& product, InstructionSet set) {
+  if (set == instruction_sets().back() && run_compiled(threads, product)) {
+    return;
+  }
   for_product_parts(threads, product, [&](Matmul part, int64_t column) {
     part.right = product.right.from(0, column);
     matmul.on(set)(part);

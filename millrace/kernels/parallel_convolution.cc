@@ -4,6 +4,7 @@
 #include <memory>
 #include <vector>
 
+#include "millrace/kernels/compiled.h"
 #include "millrace/kernels/parallel.h"
 
 namespace millrace::kernels {
@@ -133,6 +134,9 @@ void channels_first_weight_gradient(const Threads& threads,
 void parallel_conv_forward(const Threads& threads, const std::function<ConvForward>& kernel,
                            const ConvShape& shape, const float* input, const float* weight,
                            const float* bias, float* output) {
+  if (run_compiled(threads, TunedOperator::kConvForward, shape, {input, weight, output, bias})) {
+    return;
+  }
   const ConvDivision division = samples_or(ConvDivision::kOutChannels, threads, shape);
   for_conv_parts(threads, {shape}, division, [&](const ConvPart& part) {
     kernel(part.shape, input + part.input, weight + part.weight,
@@ -144,6 +148,10 @@ void parallel_conv_input_gradient(const Threads& threads,
                                   const std::function<ConvInputGradient>& kernel,
                                   const ConvShape& shape, const float* gradient,
                                   const float* weight, float* input_gradient) {
+  if (run_compiled(threads, TunedOperator::kConvInputGradient, shape,
+                   {gradient, weight, input_gradient})) {
+    return;
+  }
   const ConvDivision division = samples_or(ConvDivision::kInChannels, threads, shape);
   for_conv_parts(threads, {shape}, division, [&](const ConvPart& part) {
     kernel(part.shape, gradient + part.output, weight + part.weight, input_gradient + part.input);
@@ -154,6 +162,9 @@ void parallel_conv_weight_gradient(const Threads& threads,
                                    const std::function<ConvWeightGradient>& kernel,
                                    const ConvShape& shape, const float* input,
                                    const float* gradient, float* sum) {
+  if (run_compiled(threads, TunedOperator::kConvWeightGradient, shape, {input, gradient, sum})) {
+    return;
+  }
   if (!shape.is_channels_last()) {
     channels_first_weight_gradient(threads, kernel, shape, input, gradient, sum);
     return;

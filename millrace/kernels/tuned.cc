@@ -21,6 +21,11 @@ MatmulTask matmul_task(const KernelTask& task) {
   return {{s[0], s[1], s[2]}, s[3] != 0, s[4] != 0, s[5] != 0};
 }
 
+MatmulTask matmul_task(const Matmul& product) {
+  return {product.size, product.left.column_stride != 1, product.right.column_stride != 1,
+          product.output.addend == product.output.out};
+}
+
 ConvTask conv_task(const KernelTask& task) {
   const auto& s = task.shape;
   return {task.op,
@@ -51,10 +56,7 @@ Matmul with_schedule(Matmul product, const KernelTuning* tuning) {
   if (tuning == nullptr) {
     return product;
   }
-  const MatmulTask task{product.size, product.left.column_stride != 1,
-                        product.right.column_stride != 1,
-                        product.output.addend == product.output.out};
-  if (const KernelKnobs* knobs = tuning->find(kernel_task(task))) {
+  if (const KernelKnobs* knobs = tuning->find(kernel_task(matmul_task(product)))) {
     product.schedule = matmul_schedule(*knobs);
     product.on_matrix_unit = false;  // whole steps were faster with the schedule
   }

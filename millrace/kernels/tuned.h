@@ -23,6 +23,7 @@ struct ConvTask {
 KernelTask kernel_task(const MatmulTask& task);
 KernelTask kernel_task(const ConvTask& task);
 MatmulTask matmul_task(const KernelTask& task);
+MatmulTask matmul_task(const Matmul& product);
 ConvTask conv_task(const KernelTask& task);
 
 MatmulSchedule matmul_schedule(const KernelKnobs& knobs);

@@ -40,6 +40,8 @@ TuningRecord tuning_record_from(const Document& document) {
   record.default_s = positive_seconds(reader, "default_s");
   record.library_s = positive_seconds(reader, "library_s");
   record.used = reader.boolean("used");
+  record.compiled = reader.count("compiled", 0, 0);
+  record.generated = reader.boolean("generated", false);
   for (const Reader& item : reader.objects("trials")) {
     record.trials.push_back(trial_from(item, record.task.op));
   }
@@ -59,6 +61,10 @@ Value to_value(const TuningRecord& record) {
   root.set("default_s", Value::of(record.default_s));
   root.set("library_s", Value::of(record.library_s));
   root.set("used", Value::of(record.used));
+  if (record.compiled > 0 || record.generated) {  // earlier releases reject these keys
+    root.set("compiled", Value::of(record.compiled));
+    root.set("generated", Value::of(record.generated));
+  }
   Value& trials = root.set("trials", Value::list());
   for (const Trial& trial : record.trials) {
     trials.push(trial_value(trial, record.task.op));

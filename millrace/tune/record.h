@@ -21,7 +21,9 @@ struct TuningRecord {
   Trial best{};
   double default_s = 0;
   double library_s = 0;
-  bool used = false;  // whether `best` beat both
+  bool used = false;       // whether `best` beat both
+  int64_t compiled = 0;    // generated kernels that were compiled, checked and timed
+  bool generated = false;  // whether `best` ran as one of them
   bool operator==(const TuningRecord&) const = default;
 };
 

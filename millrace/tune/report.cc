@@ -23,13 +23,13 @@ std::string task_text(const KernelTask& task) {
 }
 
 std::string records_table(const std::vector<TuningRecord>& records) {
-  TextTable table({"task", "trials", "libtorch", "default", "tuned", "speedup", "used"});
+  TextTable table({"task", "trials", "libtorch", "default", "tuned", "speedup", "code", "used"});
   for (const TuningRecord& record : records) {
     table.row({task_text(record.task), std::to_string(record.trials.size()),
                format_seconds(record.library_s), format_seconds(record.default_s),
                format_seconds(record.best.seconds),
                fmt::format("{:.2f}", record.default_s / record.best.seconds),
-               record.used ? "yes" : "no"});
+               record.generated ? "generated" : "precompiled", record.used ? "yes" : "no"});
   }
   return table.str();
 }

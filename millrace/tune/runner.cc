@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <cstring>
 
 #include "millrace/base/cores.h"
 #include "millrace/kernels/tuned.h"
@@ -25,34 +26,19 @@ bool adds_to_output(const KernelTask& task) {
                                            : task.op == TunedOperator::kConvWeightGradient;
 }
 
-void run_matmul(const kernels::MatmulTask& task, const KernelKnobs& knobs, const TaskOperands& x) {
+void run_matmul(const kernels::MatmulTask& task, const KernelKnobs& knobs, const TaskOperands& x,
+                bool prefers_matrix_unit) {
   using kernels::MatrixView;
   const auto [rows, columns, depth] = task.size;
   const kernels::ProductOutput output{x.output, columns};
   kernels::matmul(
-      {task.size, task.left_transposed ? MatrixView{x.first, 1, rows} : MatrixView{x.first, depth},
+      {task.size,
+       task.left_transposed ? MatrixView{x.first, 1, rows} : MatrixView{x.first, depth},
        task.right_transposed ? MatrixView{x.second, 1, depth} : MatrixView{x.second, columns},
-       task.accumulates ? output.accumulating() : output, kernels::matmul_schedule(knobs)});
-}
-
-void run_schedule(const KernelTask& task, const KernelKnobs& knobs, const TaskOperands& x) {
-  if (task.op == TunedOperator::kMatmul) {
-    run_matmul(kernels::matmul_task(task), knobs, x);
-    return;
-  }
-  kernels::ConvShape shape = kernels::conv_task(task).shape;
-  shape.schedule = kernels::conv_schedule(knobs);
-  const bool winograd = shape.schedule.winograd;
-  if (task.op == TunedOperator::kConvForward) {
-    (winograd ? kernels::winograd_forward : kernels::direct_forward)(shape, x.first, x.second,
-                                                                     nullptr, x.output);
-  } else if (task.op == TunedOperator::kConvInputGradient) {
-    (winograd ? kernels::winograd_input_gradient : kernels::direct_input_gradient)(
-        shape, x.first, x.second, x.output);
-  } else {
-    (winograd ? kernels::winograd_weight_gradient : kernels::direct_weight_gradient)(
-        shape, x.first, x.second, x.output);
-  }
+       task.accumulates ? output.accumulating() : output,
+       kernels::matmul_schedule(knobs),
+       {},
+       prefers_matrix_unit && kernels::pays_for_encoding(task.size)});
 }
 
 double distance_between(double found, double expected) {
@@ -62,7 +48,8 @@ double distance_between(double found, double expected) {
 
 }  // namespace
 
-TaskRunner::TaskRunner(const KernelTask& task) : task_(task), sizes_(operand_sizes(task)) {
+TaskRunner::TaskRunner(const KernelTask& task, ProductKernel products)
+    : task_(task), products_(products), sizes_(operand_sizes(task)) {
   RandomStream random(RandomKey(1).with("operands"));
   std::array<std::vector<float>, 3> arrays;
   for (std::size_t a = 0; a < arrays.size(); ++a) {
@@ -80,6 +67,36 @@ TaskRunner::TaskRunner(const KernelTask& task) : task_(task), sizes_(operand_siz
     expected_.emplace_back(element, defined_element<double>(task, operands, element));
     largest_ = std::max(largest_, std::abs(expected_.back().second));
   }
+}
+
+void TaskRunner::run_schedule(const KernelKnobs& knobs, const TaskOperands& x) const {
+  if (task_.op == TunedOperator::kMatmul) {
+    run_matmul(kernels::matmul_task(task_), knobs, x,
+               products_ == ProductKernel::kMatrixUnit && knobs == default_knobs(task_));
+    return;
+  }
+  kernels::ConvShape shape = kernels::conv_task(task_).shape;
+  shape.schedule = kernels::conv_schedule(knobs);
+  const bool winograd = shape.schedule.winograd;
+  if (task_.op == TunedOperator::kConvForward) {
+    (winograd ? kernels::winograd_forward : kernels::direct_forward)(shape, x.first, x.second,
+                                                                     nullptr, x.output);
+  } else if (task_.op == TunedOperator::kConvInputGradient) {
+    (winograd ? kernels::winograd_input_gradient : kernels::direct_input_gradient)(
+        shape, x.first, x.second, x.output);
+  } else {
+    (winograd ? kernels::winograd_weight_gradient : kernels::direct_weight_gradient)(
+        shape, x.first, x.second, x.output);
+  }
+}
+
+void TaskRunner::run_kernel(const kernels::CompiledKernel& kernel, const TaskOperands& x) const {
+  kernels::CompiledOperands operands{x.first, x.second, x.output};
+  if (task_.op == TunedOperator::kMatmul && adds_to_output(task_)) {
+    operands.addend = x.output;
+    operands.addend_stride = kernels::matmul_task(task_).size.columns;
+  }
+  kernel.run(operands, {.count = kernel.work.items});
 }
 
 TaskOperands TaskRunner::next_operands() {
@@ -121,18 +138,23 @@ void TaskRunner::check_error(double error, const KernelKnobs& knobs, const char*
 
 double TaskRunner::time_s(const KernelKnobs& knobs) {
   const TaskOperands checked = cleared_operands();
-  run_schedule(task_, knobs, checked);
+  run_schedule(knobs, checked);
   double error = 0;
   for (const auto& [element, value] : expected_) {
     error = std::max(error, distance_between(checked.output[element], value));
   }
   check_error(error, knobs, "float64");
-  return fastest_s([&](const TaskOperands& operands) { run_schedule(task_, knobs, operands); });
+  return fastest_s([&](const TaskOperands& operands) { run_schedule(knobs, operands); });
 }
 
 double TaskRunner::time_s(const LibraryKernel& library) {
   library(task_, cleared_operands());  // a schedule has its checked call to warm up
   return fastest_s([&](const TaskOperands& operands) { library(task_, operands); });
+}
+
+double TaskRunner::time_s(const kernels::CompiledKernel& kernel) {
+  run_kernel(kernel, cleared_operands());
+  return fastest_s([&](const TaskOperands& operands) { run_kernel(kernel, operands); });
 }
 
 double TaskRunner::naive_time_s() {
@@ -151,12 +173,21 @@ void TaskRunner::check_against(const LibraryKernel& library, const KernelKnobs& 
   const float* result = library(task_, cleared_operands());
   const std::vector<float> expected(result, result + sizes_[2]);
   const TaskOperands operands = cleared_operands();
-  run_schedule(task_, knobs, operands);
+  run_schedule(knobs, operands);
   double error = 0;
   for (int64_t element = 0; element < sizes_[2]; ++element) {
     error = std::max(error, distance_between(operands.output[element], expected[element]));
   }
   check_error(error, knobs, "the library");
+}
+
+bool TaskRunner::has_equal_bits(const kernels::CompiledKernel& kernel, const KernelKnobs& knobs) {
+  const TaskOperands operands = cleared_operands();
+  run_schedule(knobs, operands);
+  const std::vector<float> expected(operands.output, operands.output + sizes_[2]);
+  const TaskOperands own = cleared_operands();
+  run_kernel(kernel, own);
+  return std::memcmp(own.output, expected.data(), expected.size() * sizeof(float)) == 0;
 }
 
 }  // namespace millrace::tune

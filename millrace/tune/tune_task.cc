@@ -1,6 +1,7 @@
 #include "millrace/tune/tune_task.h"
 
 #include <algorithm>
+#include <utility>
 
 #include "millrace/base/median.h"
 
@@ -65,22 +66,80 @@ bool speeds_up_steps(const std::function<double(bool tuned)>& steps_s) {
   return 3 * wins >= 2 * kStepRounds;
 }
 
-TuningRecord tune_task(const KernelTask& task, const SearchBudget& budget,
-                       const std::vector<TuningRecord>& history, const LibraryKernel& library,
+TaskCandidates::TaskCandidates(const KernelTask& task, ProductKernel products,
+                               LibraryKernel library, CodeGeneration& generation)
+    : space_(task, kernels::instruction_sets().back()),
+      runner_(task, products),
+      library_(std::move(library)),
+      generation_(generation) {}
+
+const GeneratedKernel* TaskCandidates::generated(const KernelKnobs& knobs) {
+  constexpr std::size_t kMostLoaded = 1024;
+  const auto source = kernel_source(space_.task(), knobs, kernels::instruction_sets().back());
+  if (!generation_.enabled || !source) {
+    return nullptr;
+  }
+  if (const auto known = by_source_.find(source->text); known != by_source_.end()) {
+    return &known->second;
+  }
+  if (by_source_.size() == kMostLoaded) {
+    by_source_.clear();
+  }
+  try {
+    GeneratedKernel compiled = compile_kernel(*source, generation_.compiler);
+    if (!runner_.has_equal_bits(compiled.kernel, knobs)) {
+      throw Error(ErrorCode::kInternal, "the generated code of " +
+                                            to_json(to_value(knobs, space_.task().op), -1) +
+                                            " differs from the precompiled kernel");
+    }
+    ++num_compiled_;
+    return &by_source_.emplace(source->text, std::move(compiled)).first->second;
+  } catch (const Error& error) {
+    generation_.enabled = false;
+    generation_.on_failure(error);
+    return nullptr;
+  }
+}
+
+double TaskCandidates::time_s(const KernelKnobs& knobs) {
+  const GeneratedKernel* code = generated(knobs);
+  const double precompiled_s = runner_.time_s(knobs);
+  return code == nullptr ? precompiled_s : std::min(precompiled_s, runner_.time_s(code->kernel));
+}
+
+void TaskCandidates::confirm(const KernelKnobs& winner, TuningRecord& record) {
+  runner_.check_against(library_, winner);
+  const GeneratedKernel* code = generated(winner);
+  if (code != nullptr) {
+    std::vector<double> generated_s;
+    std::vector<double> precompiled_s;
+    for (int round = 0; round < kConfirmationRounds; ++round) {
+      generated_s.push_back(runner_.time_s(code->kernel));
+      precompiled_s.push_back(runner_.time_s(winner));
+    }
+    record.generated = beats_in_pairs(generated_s, precompiled_s);
+  }
+  record.compiled = num_compiled_;
+  const ScheduleCost cost = [&](const KernelKnobs& knobs) {
+    return record.generated && knobs == winner ? runner_.time_s(code->kernel)
+                                               : runner_.time_s(knobs);
+  };
+  confirm_winner(
+      winner, cost, [&] { return runner_.time_s(library_); }, record);
+}
+
+TuningRecord tune_task(TaskCandidates& candidates, const SearchBudget& budget,
+                       const std::vector<TuningRecord>& history,
                        const std::function<void(double)>& progress) {
-  const ScheduleSpace space(task, kernels::instruction_sets().back());
-  TaskRunner runner(task);
-  const ScheduleCost cost = [&runner](const KernelKnobs& knobs) { return runner.time_s(knobs); };
+  const ScheduleSpace& space = candidates.space();
+  const ScheduleCost cost = [&](const KernelKnobs& knobs) { return candidates.time_s(knobs); };
   double done = 0;
   const ScheduleCost reported = [&](const KernelKnobs& knobs) {
     progress(done++ / static_cast<double>(std::min(budget.trials, space.size())));
     return cost(knobs);
   };
-  TuningRecord record{task, model_search(space, reported, budget, history)};
-  const KernelKnobs winner = pick_winner(record.trials, cost);
-  runner.check_against(library, winner);
-  confirm_winner(
-      winner, cost, [&] { return runner.time_s(library); }, record);
+  TuningRecord record{space.task(), model_search(space, reported, budget, history)};
+  candidates.confirm(pick_winner(record.trials, cost), record);
   return record;
 }
 

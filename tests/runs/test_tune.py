@@ -1,5 +1,6 @@
 """`millrace tune`, and the schedules that runs take from its cache. No assertion depends on a time."""
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -48,6 +49,21 @@ def test_a_run_records_its_schedules_and_keeps_them_whatever_the_cache_says_late
     for run in ("resumed", "planned"):
         assert kernels(run) == kernels("tuned")
         assert weights(run) == weights("tuned")
+
+
+def test_a_run_loads_generated_code_only_from_its_own_cache_and_gets_equal_weights(monkeypatch):
+    tune(*ONE_RANK, generates=True)
+    count = len(records())
+    assert all(record["compiled"] > 0 for record in records().values())
+    cache_as_winners(depth_block=16, generated=True)  # as if the records came from elsewhere
+    shutil.rmtree("cache/generated-kernels")
+    assert f"{count} of {count} generated kernels were not loaded" in train("--run-dir", "plain", *ONE_RANK)
+    assert not Path("cache/generated-kernels").exists()
+
+    tune(*ONE_RANK, generates=True)
+    monkeypatch.setenv("CXX", "no-such-compiler")
+    assert f"generated kernels: {count}," in train("--verbose", "--run-dir", "generated", *ONE_RANK)
+    assert weights("generated") == weights("plain")
 
 
 def test_each_pass_of_a_convolution_is_tuned_and_checked_against_libtorch():

@@ -4,7 +4,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from runs import finish, start_hosts
+from runs import finish, start_hosts, train, weights
 from tuning import MLP, ONE_RANK, cache_as_winners, kernels, losses, records, tune
 
 
@@ -40,6 +40,31 @@ def test_a_damaged_record_is_reported_and_only_its_task_is_tuned_again():
     assert after == before
     assert Path(f"{damaged}.damaged").read_text() == "{"
     assert len(kernels(".").get("schedules", [])) == sum(record["used"] for record in records().values())
+
+
+def test_without_a_compiler_the_precompiled_kernels_are_tuned(monkeypatch):
+    monkeypatch.setenv("CXX", "no-such-compiler")
+    assert tune(*ONE_RANK, generates=True).count("cannot start the C++ compiler") == 1
+    assert records()
+    assert not any("compiled" in record for record in records().values())
+
+
+def test_no_code_comes_from_a_plan_or_from_a_cache_that_others_can_write(monkeypatch):
+    tune(*ONE_RANK)
+    cache_as_winners(depth_block=16, generated=True)
+    tune(*ONE_RANK, flags=["-o", "plan.json"], generates=True)
+    planned = ["--verbose", "--plan", "plan.json", *ONE_RANK]
+    assert "generated kernels: " in train("--run-dir", "own", *planned)
+
+    Path("cache/generated-kernels").chmod(0o777)
+    output = train("--run-dir", "open", *planned)
+    assert "other users can write" in output
+    assert "generated kernels: " not in output
+    assert "other users can write" in tune(*ONE_RANK, generates=True, status=2)
+
+    monkeypatch.setenv("MILLRACE_CACHE", "empty")
+    assert "generated kernels" not in train("--run-dir", "elsewhere", *planned)
+    assert weights("own") == weights("open") == weights("elsewhere")
 
 
 def test_the_comparison_reports_every_search_and_caches_no_schedule():

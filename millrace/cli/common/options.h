@@ -141,9 +141,10 @@ struct ProfileArgs {
 
 struct TuneArgs {
   RunArgs run;
-  int64_t trials = 192;  // per task
-  bool compare = false;  // the searches with each other, in place of tuning
-  std::string output;    // -o plan.json
+  int64_t trials = 192;      // per task
+  bool compare = false;      // the searches with each other, in place of tuning
+  std::string output;        // -o plan.json
+  bool precompiled = false;  // generates no code
 };
 
 struct EvalArgs {

@@ -480,6 +480,8 @@ void Subcommands::add_profile_and_tune() {
   tune.count("--trials", options_.tune.trials, "schedules to measure per operator and shape")
       .flag("--compare", options_.tune.compare,
             "compare the search with random and genetic search; caches no schedule")
+      .flag("--precompiled", options_.tune.precompiled,
+            "tune only the precompiled kernels, which is quicker and needs no C++ compiler")
       .text("-o,--output", options_.tune.output, "FILE",
             "also write the run's plan with the tuned schedules");
 }

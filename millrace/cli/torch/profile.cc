@@ -142,9 +142,12 @@ int run_profile(const ProfileArgs& args, Output& output) {
   if (!args.predict.empty()) {
     return predicted_of(args, config, workload, samples, output);
   }
-  workload.model.tuning.schedules = cached_schedules(
-      config, workload.model, default_cache_dir(),
-      [&output](const std::string& text) { output.warning("warning: " + text + "\n"); });
+  const auto warn = [&output](const std::string& text) {
+    output.warning("warning: " + text + "\n");
+  };
+  workload.model.tuning.schedules =
+      cached_schedules(config, workload.model, default_cache_dir(), warn);
+  load_generated_kernels(workload.model, default_cache_dir(), warn);
   return args.kernels ? kernels_of(args, config, workload, samples, output)
                       : layers_of(args, config, workload, samples, output);
 }

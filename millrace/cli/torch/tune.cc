@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cstdlib>
 #include <map>
 #include <memory>
 #include <mutex>
@@ -11,10 +12,12 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/file.h"
+#include "millrace/base/text.h"
 #include "millrace/base/value_list.h"
 #include "millrace/cli/torch/commands.h"
 #include "millrace/cli/torch/library_kernel.h"
 #include "millrace/config/load.h"
+#include "millrace/model/ops/cpu/product_choice.h"
 #include "millrace/report/progress.h"
 #include "millrace/train/prepare/kernel_choice.h"
 #include "millrace/tune/report.h"
@@ -91,18 +94,37 @@ bool trains_faster_with(const KernelSchedules& schedules, const ResolvedRun& run
   });
 }
 
+tune::CompilerCommand compiler_from_environment() {
+  const char* given = std::getenv("CXX");
+  std::vector<std::string> words = split(given == nullptr ? "" : given, ' ');
+  std::erase(words, "");
+  return words.empty() ? tune::CompilerCommand() : tune::CompilerCommand{words};
+}
+
 class TuneCommand {
  public:
-  TuneCommand(const TuneArgs& args, const std::string& cache_dir, Output& output)
+  TuneCommand(const TuneArgs& args, const std::string& cache_dir, const Model& model,
+              Output& output)
       : args_(args),
+        cache_dir_(cache_dir),
+        model_(model),
         output_(output),
         progress_(print_progress(output)),
         // prepare() has warned of the model's own damaged records, and the others only lose
         // transfer.
-        cache_(tuning_cache(cache_dir, [](const std::string& /*warning*/) {})) {}
+        cache_(tuning_cache(cache_dir, [](const std::string& /*warning*/) {})),
+        code_(code_cache(cache_dir)),
+        generation_{
+            !args.precompiled, compiler_from_environment(), [&output](const Error& error) {
+              output.warning(fmt::format(
+                  "warning: {}; tuning goes on with the precompiled kernels only\n", error.what()));
+            }} {}
 
   // A task that has a record with enough trials is not searched again.
   void tune_all(const ResolvedRun& run, Model& model, const std::vector<KernelTask>& tasks) {
+    if (generation_.enabled) {
+      code_.create();  // fails before the search if runs would refuse it
+    }
     const std::vector<tune::TuningRecord> known = cache_.records(model.name);
     std::vector<tune::TuningRecord> history = cache_.all_records();
     std::vector<tune::TuningRecord> results;
@@ -112,10 +134,13 @@ class TuneCommand {
       if (cached != known.end() && !args_.run.fresh &&
           std::ssize(cached->trials) >= std::min(args_.trials, space_of(task).size())) {
         results.push_back(*cached);
+        restore_code(*cached);
         continue;
       }
-      results.push_back(tuned(task, args_.trials, history,
+      tune::TaskCandidates candidates = candidates_of(task);
+      results.push_back(tuned(candidates, args_.trials, history,
                               fmt::format("task {} of {}", results.size() + 1, tasks.size())));
+      store_code(candidates, results.back());
       cache_.store(model.name, results.back());
       history.push_back(results.back());
       searched = true;
@@ -150,17 +175,43 @@ class TuneCommand {
     return {task, kernels::instruction_sets().back()};
   }
 
-  tune::TuningRecord tuned(const KernelTask& task, int64_t trials,
+  // Generated convolutions take channels-first images, and a converted model's are channels-last.
+  tune::TaskCandidates candidates_of(const KernelTask& task) {
+    const bool fits = task.op == TunedOperator::kMatmul || model_.converted == nullptr;
+    return {task, product_kernel_of(&model_.tuning), library_, fits ? generation_ : no_generation_};
+  }
+
+  tune::TuningRecord tuned(tune::TaskCandidates& candidates, int64_t trials,
                            const std::vector<tune::TuningRecord>& history,
                            const std::string& label) const {
-    const std::string what = fmt::format("{}: {}", label, tune::task_text(task));
-    return tune::tune_task(task, {.trials = trials}, history, library_,
+    const std::string what =
+        fmt::format("{}: {}", label, tune::task_text(candidates.space().task()));
+    return tune::tune_task(candidates, {.trials = trials}, history,
                            [&](double share) { progress_.on_progress(what, share); });
+  }
+
+  void store_code(tune::TaskCandidates& candidates, const tune::TuningRecord& record) const {
+    if (!record.used || !record.generated) {
+      return;
+    }
+    if (const tune::GeneratedKernel* kernel = candidates.generated(record.best.knobs)) {
+      code_.store(*kernel);
+    }
+  }
+
+  // Compiles and checks a cached winner again if its code does not load, as after an upgrade.
+  void restore_code(const tune::TuningRecord& record) {
+    if (!tune::load_winners(code_, {record}, winning_schedules({record})).failures.empty()) {
+      tune::TaskCandidates candidates = candidates_of(record.task);
+      store_code(candidates, record);
+    }
   }
 
   void confirm_in_steps(const ResolvedRun& run, Model& model,
                         std::vector<tune::TuningRecord>& results) const {
     const KernelSchedules schedules = winning_schedules(results);
+    model.tuning.schedules = schedules;
+    load_generated_kernels(model, cache_dir_, progress_.on_note);
     output_.progress("timing training steps");
     if (schedules.empty() || trains_faster_with(schedules, run, model)) {
       return;
@@ -174,29 +225,27 @@ class TuneCommand {
   }
 
   // The first task, with transfer from the next three.
-  tune::ComparisonReport compared(const std::vector<KernelTask>& tasks) const {
+  tune::ComparisonReport compared(const std::vector<KernelTask>& tasks) {
     constexpr std::size_t kTransferTasks = 3;
     constexpr int kSeeds = 5;
     std::vector<tune::TuningRecord> history;
     for (std::size_t t = 1; t < tasks.size() && t <= kTransferTasks; ++t) {
+      tune::TaskCandidates other = candidates_of(tasks[t]);
       history.push_back(
-          tuned(tasks[t], std::max(args_.trials, TuneArgs().trials), {}, "for transfer"));
+          tuned(other, std::max(args_.trials, TuneArgs().trials), {}, "for transfer"));
     }
     const KernelTask& task = tasks.front();
-    const tune::ScheduleSpace space = space_of(task);
-    tune::TaskRunner runner(task);
+    tune::TaskCandidates candidates = candidates_of(task);
+    const tune::ScheduleSpace& space = candidates.space();
     int64_t measured = 0;
     const tune::ScheduleCost cost = [&](const KernelKnobs& knobs) {
       output_.progress(fmt::format("{}: measurement {}", tune::task_text(task), ++measured));
-      return runner.time_s(knobs);
+      return candidates.time_s(knobs);
     };
     tune::ComparisonReport result{
         space.size(), tune::compare_searches(space, cost, args_.trials, kSeeds, history),
-        tune::TuningRecord{task}, runner.naive_time_s()};
-    const KernelKnobs& best = result.comparison.best.knobs;
-    runner.check_against(library_, best);
-    tune::confirm_winner(
-        best, cost, [&] { return runner.time_s(library_); }, result.confirmed);
+        tune::TuningRecord{task}, candidates.naive_time_s()};
+    candidates.confirm(result.comparison.best.knobs, result.confirmed);
     return result;
   }
 
@@ -220,9 +269,14 @@ class TuneCommand {
   }
 
   const TuneArgs& args_;
+  const std::string cache_dir_;
+  const Model& model_;
   Output& output_;
   const Callback progress_;
   const tune::TuningCache cache_;
+  const tune::CodeCache code_;
+  tune::CodeGeneration generation_;
+  tune::CodeGeneration no_generation_;
   const tune::LibraryKernel library_ = libtorch_kernel();
 };
 
@@ -244,7 +298,7 @@ int run_tune(const TuneArgs& args, Output& output) {
       workload);
   const std::vector<KernelTask> tasks = executed_tasks(run, workload->model);
   at::set_num_threads(1);  // libtorch is timed by this thread's clock
-  TuneCommand command(args, cache_dir, output);
+  TuneCommand command(args, cache_dir, workload->model, output);
   if (args.compare) {
     command.compare(tasks);
   } else {

@@ -15,6 +15,11 @@ namespace {
 
 std::string own_instruction_set() { return kernels::name_of(kernels::instruction_sets().back()); }
 
+std::string own_processor() {
+  const std::string machine = machine_name();  // ends with the usable cores, which do not matter
+  return machine.substr(0, machine.rfind(','));
+}
+
 KernelChoices kernels_of_process_0(ResolvedRun& job, const Model& model,
                                    const PrepareOptions& options) {
   KernelChoices choices{job.config.train.kernels, own_instruction_set()};
@@ -65,9 +70,10 @@ bool records_kernels(const RunConfig& config, const Model& model) {
 
 tune::TuningCache tuning_cache(const std::string& cache_dir,
                                std::function<void(const std::string&)> warn) {
-  const std::string machine = machine_name();  // ends with the usable cores, which do not matter
-  return {cache_dir, machine.substr(0, machine.rfind(',')), own_instruction_set(), std::move(warn)};
+  return {cache_dir, own_processor(), own_instruction_set(), std::move(warn)};
 }
+
+tune::CodeCache code_cache(const std::string& cache_dir) { return {cache_dir, own_processor()}; }
 
 KernelSchedules cached_schedules(const RunConfig& config, const Model& model,
                                  const std::string& cache_dir,
@@ -76,6 +82,25 @@ KernelSchedules cached_schedules(const RunConfig& config, const Model& model,
     return {};
   }
   return tuning_cache(cache_dir, std::move(warn)).used_schedules(model.name);
+}
+
+int64_t load_generated_kernels(const Model& model, const std::string& cache_dir,
+                               const std::function<void(const std::string&)>& warn) {
+  if (cache_dir.empty() || model.tuning.schedules.empty()) {
+    return 0;
+  }
+  // cached_schedules() warns of damaged records.
+  const tune::TuningCache cache = tuning_cache(cache_dir, [](const std::string& /*warning*/) {});
+  const tune::LoadedWinners loaded =
+      tune::load_winners(code_cache(cache_dir), cache.records(model.name), model.tuning.schedules);
+  if (!loaded.failures.empty()) {
+    warn(fmt::format(
+        "{} of {} generated kernels were not loaded ({}); precompiled ones give the same results, "
+        "and `millrace tune` compiles them again",
+        loaded.failures.size(), std::ssize(loaded.failures) + loaded.count,
+        loaded.failures.front()));
+  }
+  return loaded.count;
 }
 
 std::optional<KernelChoices> choose_kernels(ResolvedRun& job, Model& model,
@@ -99,6 +124,12 @@ std::optional<KernelChoices> choose_kernels(ResolvedRun& job, Model& model,
   }
   model.tuning.schedules = choices.schedules;
   model.tuning.products = choices.products;
+  // Processes may differ in what their caches hold, because generated code changes no bits.
+  if (const int64_t count =
+          load_generated_kernels(model, options.cache_dir, options.callback.on_note);
+      count > 0) {
+    job.notes.push_back(fmt::format("generated kernels: {}, from the cache", count));
+  }
   return choices;
 }
 

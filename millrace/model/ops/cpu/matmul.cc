@@ -14,6 +14,7 @@
 #endif
 
 #include "millrace/base/heap.h"
+#include "millrace/kernels/compiled.h"
 #include "millrace/kernels/matmul.h"
 #include "millrace/kernels/parallel.h"
 #include "millrace/kernels/tuned.h"
@@ -283,7 +284,9 @@ Tensors cpu_bmm(const KernelCall& call) {
       product.left.data += n * left.stride(0);
       product.right.data += n * right.stride(0);
       product.output.out += n * out.stride(0);
-      kernels::matmul(product);
+      if (!kernels::run_compiled({}, product)) {
+        kernels::matmul(product);
+      }
     }
   });
   return {std::move(out)};
