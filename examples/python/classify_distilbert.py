@@ -1,10 +1,13 @@
 """Fine-tunes DistilBERT to tell which licence a paragraph is from. Each batch has its own padded length."""
 
 import argparse
+import itertools
 import random
 from pathlib import Path
+from typing import Any
 
 import torch
+from torch.utils.data import DataLoader
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, DataCollatorWithPadding
 
 import millrace
@@ -28,17 +31,25 @@ samples = [
 ]
 random.Random(0).shuffle(samples)
 held_out = len(samples) // 5
-train_set, test_set = samples[held_out:], samples[:held_out]
+train_set: Any = samples[held_out:]
 pad = DataCollatorWithPadding(tokenizer)
+loader = DataLoader(train_set, args.batch, shuffle=True, collate_fn=pad)
 
 torch.manual_seed(0)
 model = AutoModelForSequenceClassification.from_pretrained(MODEL, num_labels=len(LICENCES))
+model = millrace.parallelize(model.train())
 optimizer = torch.optim.AdamW(model.parameters(), lr=5e-5)
-settings = {"clip_norm": 1.0, "max_steps": args.steps}
+for batch in itertools.islice(itertools.chain(*[loader] * args.epochs), args.steps):
+    model(**batch).loss.backward()
+    torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    optimizer.step()
+    optimizer.zero_grad()
 
-with millrace.Trainer(model, optimizer, live=True, train=settings) as trainer:
-    done = trainer.fit(train_set, test_set, epochs=args.epochs, batch_size=args.batch, collate_fn=pad)
-    sentence = "You may copy and distribute the Document in any medium, with its Invariant Sections."
-    logits = trainer.predict(tokenizer([sentence], return_tensors="pt")).logits
-print(f"test accuracy: {done.accuracy:.1%}")
+model.eval()
+sentence = "You may copy and distribute the Document in any medium, with its Invariant Sections."
+with torch.no_grad():
+    test_set = pad(samples[:held_out])
+    labels = test_set.pop("labels")
+    print(f"test accuracy: {(model(**test_set).logits.argmax(1) == labels).float().mean():.1%}")
+    logits = model(**tokenizer([sentence], return_tensors="pt")).logits
 print(f"{LICENCES[int(logits.argmax())]}: {sentence}")

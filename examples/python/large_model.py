@@ -1,10 +1,13 @@
-"""Fine-tunes a language model on a text file, in processes that each hold only their own layers."""
+"""Fine-tunes a language model on a text file, in processes that each hold only their own layers.
+
+With `millrace run --hosts hosts.txt large_model.py`, those hosts replace the local processes.
+"""
 
 import argparse
 from pathlib import Path
 
 import torch
-from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 import millrace
 
@@ -22,17 +25,18 @@ tokenizer = AutoTokenizer.from_pretrained(args.model)
 tokens = torch.tensor(tokenizer(args.text.read_text(encoding="utf-8"), verbose=False).input_ids)
 if len(tokens) < args.length:
     parser.error(f"{args.text} has {len(tokens)} tokens, fewer than one sample; lower --length")
-samples = [{"input_ids": row, "labels": row} for row in tokens.unfold(0, args.length, args.length)]
+samples = tokens.unfold(0, args.length, args.length)
 
-config = AutoConfig.from_pretrained(args.model)
-with torch.device("meta"):  # shapes without values
-    model = AutoModelForCausalLM.from_config(config).float()  # type: ignore[no-untyped-call]
+model = millrace.load_pretrained(args.model, AutoModelForCausalLM, dtype="float32")  # reads no weights yet
+model = millrace.parallelize(model.train(), hosts=["localhost"] * args.processes)
 optimizer = torch.optim.AdamW(model.parameters(), lr=5e-5)
-parallel, train = {"stages": args.processes}, {"clip_norm": 1.0, "max_steps": args.steps}
+for batch in torch.split(samples[torch.randperm(len(samples))], args.batch)[: args.steps]:
+    loss = model(batch, labels=batch, use_cache=False).loss
+    loss.backward()
+    torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    optimizer.step()
+    optimizer.zero_grad()
+    print(f"loss {loss:.3f}")
 
-with millrace.Trainer(
-    model, optimizer, weights=args.model, processes=args.processes, parallel=parallel, train=train
-) as trainer:
-    trainer.fit(samples, batch_size=args.batch)
-    trainer.export_weights(args.output)  # closing writes nothing back to a model on the meta device
+model.save_pretrained(args.output)
 tokenizer.save_pretrained(args.output)

@@ -1,6 +1,7 @@
 """Trains a LoRA adapter for distilgpt2 on a text file, and saves it for peft."""
 
 import argparse
+import itertools
 from pathlib import Path
 
 import torch
@@ -24,21 +25,29 @@ tokenizer = AutoTokenizer.from_pretrained(MODEL)
 tokens = torch.tensor(tokenizer(args.text.read_text(encoding="utf-8"), verbose=False).input_ids)
 if len(tokens) < 10 * args.length:
     parser.error(f"{args.text} has {len(tokens)} tokens, fewer than ten samples; lower --length")
-samples = [{"input_ids": row, "labels": row} for row in tokens.unfold(0, args.length, args.length)]
+samples = tokens.unfold(0, args.length, args.length)
 held_out = len(samples) // 10
 train_set, test_set = samples[:-held_out], samples[-held_out:]
 
 lora = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=32, target_modules=["c_attn"], fan_in_fan_out=True)
-model = get_peft_model(AutoModelForCausalLM.from_pretrained(MODEL), lora)
-model.train()  # peft adds modules in training mode to a model in evaluation mode
-model.print_trainable_parameters()  # the others get no gradient and no optimizer state
+model = millrace.parallelize(get_peft_model(AutoModelForCausalLM.from_pretrained(MODEL), lora))
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-settings = {"batch": args.batch, "clip_norm": 1.0, "max_steps": args.steps}
 
-with millrace.Trainer(model, optimizer, live=True, train=settings) as trainer:
-    before = trainer.evaluate(test_set, batch_size=args.batch)
-    trainer.fit(train_set, epochs=args.epochs, batch_size=args.batch)
-    after = trainer.evaluate(test_set, batch_size=args.batch)
-print(f"test loss: {before['loss']:.3f} -> {after['loss']:.3f}")
+
+@torch.no_grad()
+def test_loss() -> float:
+    model.eval()
+    return float(sum(len(x) * model(x, labels=x).loss for x in torch.split(test_set, args.batch)) / held_out)
+
+
+before = test_loss()
+model.train()
+epochs = (torch.split(train_set[torch.randperm(len(train_set))], args.batch) for _ in range(args.epochs))
+for batch in itertools.islice(itertools.chain.from_iterable(epochs), args.steps):
+    model(batch, labels=batch).loss.backward()
+    torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    optimizer.step()
+    optimizer.zero_grad()
+print(f"test loss: {before:.3f} -> {test_loss():.3f}")
 
 model.save_pretrained(str(args.output))

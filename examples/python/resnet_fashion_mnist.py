@@ -40,8 +40,16 @@ optimizer = torch.optim.AdamW([{"params": body, "lr": 2e-3}, {"params": head, "l
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=len(train_loader))
 loss = torch.nn.CrossEntropyLoss()
 
-with millrace.Trainer(model, optimizer, live=True, loss=loss, lr_scheduler=scheduler) as trainer:
-    done = trainer.fit(train_loader, test_set)
-print(f"test accuracy: {done.accuracy:.1%}")
+model = millrace.parallelize(model)
+for images, labels in train_loader:
+    loss(model(images), labels).backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    scheduler.step()
+
+model.eval()
+with torch.no_grad():
+    correct = sum((model(x).argmax(1) == y).sum() for x, y in DataLoader(test_set, args.batch))
+print(f"test accuracy: {correct / len(test_set):.1%}")
 
 torch.save(model.state_dict(), args.output)
