@@ -49,7 +49,7 @@ void add_compiled_kernel(const KernelTask& task, const KernelKnobs& knobs, Compi
                              : kernel_task(ConvTask{task.op, conv_task(task).shape});
   CompiledTable& table = compiled_table();
   const std::lock_guard lock(table.mutex);
-  table.kernels.try_emplace({key, knobs}, std::move(kernel));
+  table.kernels.emplace(std::pair(key, knobs), std::move(kernel));
   table.is_empty = false;
 }
 
