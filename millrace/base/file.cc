@@ -11,9 +11,9 @@
 #include <filesystem>
 #include <system_error>
 
+#include "millrace/base/atomic_file.h"
 #include "millrace/base/descriptor.h"
 #include "millrace/base/error.h"
-#include "millrace/base/file_writer.h"
 #include "millrace/base/text.h"
 
 namespace millrace {
@@ -80,19 +80,9 @@ std::string read_file(const std::string& path, uint64_t max_bytes) {
 }
 
 void write_file_atomically(const std::string& path, std::string_view content) {
-  const std::string temporary = fmt::format("{}.tmp.{}", path, ::getpid());
-  try {
-    FileWriter file(temporary, path);
-    file.append(content);
-    file.finish();
-    if (::rename(temporary.c_str(), path.c_str()) != 0) {
-      throw_write_error(path, errno);
-    }
-  } catch (const Error&) {
-    ::unlink(temporary.c_str());
-    throw;
-  }
-  sync_directory(std::filesystem::path(path).parent_path().string());
+  AtomicFile file(path);
+  file.append(content);
+  file.commit();
 }
 
 void sync_directory(const std::string& path) {
