@@ -37,7 +37,7 @@ millrace_fuzzed(schedule -O1
   millrace/schedule/language/*.cc millrace/schedule/validate.cc millrace/schedule/internal/places.cc
   millrace/schedule/internal/list_schedule.cc)
 millrace_fuzzed(base -O0
-  millrace/base/gz_file.cc millrace/base/line_reader.cc
+  millrace/base/file_format.cc millrace/base/gz_file.cc millrace/base/line_reader.cc
   millrace/base/safetensors_header.cc millrace/base/text_file.cc)
 millrace_fuzzed(table -O1 millrace/table/*.cc millrace/table/internal/*.cc)
 millrace_fuzzed(data -O0

@@ -28,6 +28,12 @@ std::size_t LineReader::read(char* out, std::size_t wanted) {
   return got;
 }
 
+std::string_view LineReader::first_bytes(std::size_t count) {
+  undecoded_.resize(count);
+  undecoded_.resize(read(undecoded_.data(), count));
+  return undecoded_;
+}
+
 std::string_view LineReader::peek() {
   constexpr std::size_t kPieceBytes = std::size_t{1} << 18;
   while (position_ >= text_.size() && !at_end_) {

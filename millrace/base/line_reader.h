@@ -20,6 +20,8 @@ class LineReader {
   // `bytes`, if given, are read in place of the file. They are not gzipped, and must outlive this.
   explicit LineReader(const std::string& path, std::optional<std::string_view> bytes = {});
 
+  // The file's first bytes, not decoded. Call it at most once, before the other methods.
+  std::string_view first_bytes(std::size_t count);
   // The next line without its end, valid until the next call.
   std::optional<std::string_view> next();
   // Some of the lines that next() will return; empty only at the end of the file.

@@ -9,6 +9,7 @@
 
 #include "millrace/base/document.h"
 #include "millrace/base/dtypes.h"
+#include "millrace/base/file_format.h"
 #include "millrace/base/text.h"
 
 namespace millrace {
@@ -134,6 +135,13 @@ std::vector<SafetensorsEntry> read_safetensors_header(uint64_t file_bytes, const
   uint64_t length = 0;
   read(0, kSafetensorsLengthBytes, &length);
   if (length > std::min(file_bytes - kSafetensorsLengthBytes, kMaxHeaderBytes)) {
+    std::string start(std::min<uint64_t>(file_bytes, kSignatureBytes), ' ');
+    read(0, start.size(), start.data());
+    if (const FileFormat* format = binary_format(start)) {
+      throw Error(ErrorCode::kBadFile,
+                  wrong_format_message(*format, WantedFormat::kSafetensors, file))
+          .in_file(file);
+    }
     throw malformed(file, fmt::format("header of {} bytes in a file of {}", length, file_bytes));
   }
   std::string text(length, ' ');

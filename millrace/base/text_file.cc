@@ -10,6 +10,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/file.h"
+#include "millrace/base/file_format.h"
 #include "millrace/base/internal/parse.h"
 
 namespace millrace {
@@ -218,34 +219,13 @@ std::string decode_lines(std::string_view bytes, TextEncoding encoding, const st
 
 }  // namespace
 
-std::string_view binary_format(std::string_view start) {
-  constexpr std::array<std::pair<std::string_view, std::string_view>, 9> kSignatures = {{
-      {"\x1F\x8B\x08", "a gzip archive"},
-      {"PK\x03\x04", "a ZIP archive or an Office file such as .xlsx"},
-      {"\xD0\xCF\x11\xE0", "an Office file such as .xls"},
-      {"\xFD\x37zXZ", "an xz archive"},
-      {"\x28\xB5\x2F\xFD", "a Zstandard archive"},
-      {"7z\xBC\xAF", "a 7-Zip archive"},
-      {"%PDF-", "a PDF document"},
-      {"\x89PNG", "a PNG image"},
-      {"\xFF\xD8\xFF", "a JPEG image"},
-  }};
-  for (const auto& [signature, name] : kSignatures) {
-    if (start.starts_with(signature)) {
-      return name;
-    }
-  }
-  const bool bzip2 =
-      start.starts_with("BZh") && start.size() >= 10 && start.substr(4, 6) == "1AY&SY";
-  return bzip2 ? "a bzip2 archive" : "";
-}
-
 void TextDecoder::detect_encoding(std::string_view start) {
-  const std::string_view format =
-      start.starts_with("{\\rtf") ? "a Rich Text document" : binary_format(start);
-  if (!format.empty()) {
+  if (const FileFormat* format = binary_format(start);
+      format != nullptr || start.starts_with("{\\rtf")) {
     throw internal::bad_file(
-        file_, 0, fmt::format("expected text, found {}; save it as plain text in UTF-8", format));
+        file_, 0,
+        fmt::format("expected text, found {}; save it as plain text in UTF-8",
+                    format != nullptr ? format->name : "a Rich Text document"));
   }
   const TextEncoding encoding = wide_encoding(start).value_or(TextEncoding{});
   unit_bytes_ = encoding.unit_bytes;

@@ -36,7 +36,4 @@ class TextDecoder {
 // decode_text of a file of at most `max_bytes`.
 std::string read_text_file(const std::string& path, uint64_t max_bytes);
 
-// The kind of binary file that starts with these bytes, such as "an xz archive". Empty if unknown.
-std::string_view binary_format(std::string_view start);
-
 }  // namespace millrace

@@ -127,6 +127,16 @@ std::optional<int64_t> parse_whole_number(std::string_view text) {
   return std::nullopt;
 }
 
+std::optional<bool> parse_boolean(std::string_view text) {
+  return equals_any_case(text, {"true", "false"}) ? std::optional(equals_any_case(text, {"true"}))
+                                                  : std::nullopt;
+}
+
+std::optional<bool> parse_flag(std::string_view text) {
+  const double number = parse_number(text).value_or(-1);
+  return number == 0 || number == 1 ? std::optional(number == 1) : parse_boolean(text);
+}
+
 bool is_missing(std::string_view text) {
   if (text.empty() || is_ascii_digit(text.back())) {
     return text.empty();
@@ -138,7 +148,7 @@ bool is_missing(std::string_view text) {
 }
 
 bool is_missing_number(std::string_view text) {
-  return is_missing(text) ||
+  return is_missing(text) || text == "NaT" ||  // pandas' missing date
          (!is_ascii_digit(text.back()) &&
           equals_any_case(text, {"na", "n.a.", "none", "nil", "missing", "unknown", ".", "..", "-",
                                  "--", "\u2013", "\u2014"}));

@@ -19,6 +19,9 @@ std::optional<double> parse_any_number(std::string_view text);  // with either d
 // Also 12.0 and 1.2e+01, which NumPy and pandas write.
 std::optional<int64_t> parse_whole_number(std::string_view text);
 
+std::optional<bool> parse_boolean(std::string_view text);  // true or false, in any case
+std::optional<bool> parse_flag(std::string_view text);     // also 1 and 0
+
 // An empty cell, NA, N/A, NaN, null, ? or a spreadsheet error such as #DIV/0!.
 bool is_missing(std::string_view text);
 // Also None, a dash and the like, which are ordinary values in a column of text.

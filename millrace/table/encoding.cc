@@ -12,14 +12,17 @@ namespace millrace::table {
 namespace {
 
 // In the order of ColumnRole.
-constexpr std::array<std::string_view, 5> kRoleNames = {"number", "category", "label", "id",
-                                                        "ignored"};
+constexpr std::array<std::string_view, 7> kRoleNames = {"number",  "category", "label", "id",
+                                                        "ignored", "boolean",  "date"};
 
 Value column_to_value(const Column& column) {
   Value value = Value::map();
   value.set("name", Value::of(column.name));
   value.set("role", Value::of(std::string(kRoleNames[static_cast<std::size_t>(column.role)])));
-  if (column.role == ColumnRole::kNumber) {
+  if (column.date_order) {
+    value.set("day_first", Value::of(column.date_order == DateOrder::kDayFirst));
+  }
+  if (column.is_scalar()) {
     value.set("fill", Value::of(column.fill));
   } else if (column.role == ColumnRole::kCategory) {
     value.set("categories", value_list(column.categories));
@@ -31,11 +34,15 @@ Column column_from(Reader& reader) {
   const std::string role = reader.text("role");
   const auto* found = std::ranges::find(kRoleNames, std::string_view(role));
   if (found == kRoleNames.end()) {
-    throw reader.error("role",
-                       "expected number, category, label, id or ignored, found " + in_quotes(role));
+    throw reader.error(
+        "role",
+        "expected number, boolean, date, category, label, id or ignored, found " + in_quotes(role));
   }
   Column column{reader.text("name"), static_cast<ColumnRole>(found - kRoleNames.begin())};
-  if (column.role == ColumnRole::kNumber) {
+  if (column.role == ColumnRole::kDate && reader.has("day_first")) {
+    column.date_order = reader.boolean("day_first") ? DateOrder::kDayFirst : DateOrder::kMonthFirst;
+  }
+  if (column.is_scalar()) {
     column.fill = reader.number("fill");
   } else if (column.role == ColumnRole::kCategory) {
     column.categories = reader.texts("categories");

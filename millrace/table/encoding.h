@@ -10,19 +10,25 @@
 
 #include "millrace/base/document.h"
 #include "millrace/table/cells.h"
+#include "millrace/table/dates.h"
 
 namespace millrace::table {
 
-enum class ColumnRole { kNumber, kCategory, kLabel, kId, kIgnored };
+enum class ColumnRole { kNumber, kCategory, kLabel, kId, kIgnored, kBoolean, kDate };
 
 struct Column {
   std::string name{};  // empty without a header
   ColumnRole role = ColumnRole::kNumber;
-  double fill = 0;                        // kNumber: replaces a missing value
+  double fill = 0;                        // is_scalar(): the mean, which replaces a missing value
   std::vector<std::string> categories{};  // kCategory: sorted; each is a feature of 0 or 1
+  std::optional<DateOrder> date_order{};  // kDate: of the training file, if it needs one
 
-  bool is_feature() const { return role == ColumnRole::kNumber || role == ColumnRole::kCategory; }
-  std::size_t num_features() const { return role == ColumnRole::kNumber ? 1 : categories.size(); }
+  // Whether it is one feature. That of a date is the years since `fill`, which is in days.
+  bool is_scalar() const {
+    return role == ColumnRole::kNumber || role == ColumnRole::kBoolean || role == ColumnRole::kDate;
+  }
+  bool is_feature() const { return is_scalar() || role == ColumnRole::kCategory; }
+  std::size_t num_features() const { return is_scalar() ? 1 : categories.size(); }
 };
 
 struct Encoding {

@@ -9,6 +9,7 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/table/folded_name.h"
+#include "millrace/table/internal/cell_value.h"
 #include "millrace/table/internal/labels.h"
 #include "millrace/table/internal/roles.h"
 #include "millrace/table/internal/survey.h"
@@ -17,6 +18,9 @@
 namespace millrace::table {
 namespace {
 
+constexpr std::string_view kFreeTextAdvice =
+    "To learn from free text, tokenize it and train from Python";
+
 // Collects the means and categories of the training rows.
 class FeatureFitter {
  public:
@@ -24,23 +28,22 @@ class FeatureFitter {
       : reader_(reader), encoding_(encoding), seen_(encoding.columns.size()) {}
 
   void add(const Row& row) {
-    constexpr std::size_t kMaxCategories = 1000;
     for (std::size_t column = 0; column < seen_.size(); ++column) {
-      const bool is_number = encoding_.columns[column].role == ColumnRole::kNumber;
+      Column& fitted = encoding_.columns[column];
       const std::string& cell = row.fields[column];
-      if (!encoding_.columns[column].is_feature() || encoding_.missing.matches(cell, is_number)) {
+      if (!fitted.is_feature() || encoding_.missing.matches(cell, fitted.is_scalar())) {
         continue;
       }
       Seen& seen = seen_[column];
-      if (is_number) {
-        seen.sum += reader_.number(row, column);
+      if (fitted.is_scalar()) {
+        seen.sum += internal::cell_value(reader_, row, column, fitted.role, fitted.date_order);
         ++seen.count;
       } else if (seen.categories.try_emplace(cell, row.line).second &&
-                 seen.categories.size() > kMaxCategories) {
+                 std::ssize(seen.categories) > internal::kMaxCategories) {
         throw reader_.error(
             row, column,
-            fmt::format("more than {} categories; name the column in data.drop_columns",
-                        format_count(kMaxCategories)));
+            fmt::format("more than {} categories; name the column in data.drop_columns. {}",
+                        format_count(internal::kMaxCategories), kFreeTextAdvice));
       }
     }
   }
@@ -120,6 +123,20 @@ std::vector<std::string> titles_of(const Encoding& encoding, const std::set<Colu
   return titles;
 }
 
+std::vector<std::string> date_titles(const Encoding& encoding) {
+  std::vector<std::string> titles;
+  for (std::size_t position = 0; position < encoding.columns.size(); ++position) {
+    if (const Column& column = encoding.columns[position]; column.role == ColumnRole::kDate) {
+      titles.push_back(column_title(column.name, position));
+      if (column.date_order) {
+        titles.back() +=
+            column.date_order == DateOrder::kDayFirst ? " (day first)" : " (month first)";
+      }
+    }
+  }
+  return titles;
+}
+
 std::string describe_roles(const Encoding& encoding) {
   std::vector<std::string> parts;
   for (const auto& [role, word] : {std::pair{ColumnRole::kLabel, "label"},
@@ -189,22 +206,31 @@ FittedTable fit_table(const Source& source, const FitOptions& options, const Hol
     labels->finish(encoding, fitted.notes);
   }
   if (encoding.num_features() == 0) {
+    const bool has_free_text =
+        std::ranges::any_of(survey.columns, &internal::ColumnSurvey::is_free_text);
     throw reader.error(reader.header().line,
-                       fmt::format("no feature is left ({}); name the features in data.columns",
-                                   describe_roles(encoding)));
+                       fmt::format("no feature is left ({}){}", describe_roles(encoding),
+                                   has_free_text ? fmt::format(". {}", kFreeTextAdvice)
+                                                 : "; name the features in data.columns"));
   }
   encoding.decimal = reader.decimal();
   return fitted;
 }
 
 std::vector<std::string> describe_columns(const Encoding& encoding) {
+  using enum ColumnRole;
   std::vector<std::string> lines = {
       describe_roles(encoding),
       fmt::format("{}: {}", counted(static_cast<int64_t>(encoding.num_features()), "feature"),
-                  short_list(titles_of(encoding, {ColumnRole::kNumber, ColumnRole::kCategory})))};
-  if (encoding.find(ColumnRole::kCategory)) {
-    lines.push_back("one feature per category: " +
-                    short_list(titles_of(encoding, {ColumnRole::kCategory})));
+                  short_list(titles_of(encoding, {kNumber, kCategory, kBoolean, kDate})))};
+  for (const auto& [role, words] :
+       {std::pair{kCategory, "one feature per category"}, {kBoolean, "true as 1 and false as 0"}}) {
+    if (encoding.find(role)) {
+      lines.push_back(fmt::format("{}: {}", words, short_list(titles_of(encoding, {role}))));
+    }
+  }
+  if (encoding.find(kDate)) {
+    lines.push_back("dates as points in time: " + short_list(date_titles(encoding)));
   }
   std::erase(lines, "");
   return lines;

@@ -9,6 +9,7 @@ std::string folded_name(std::string_view name) {
     return i < name.size() ? static_cast<unsigned char>(name[i]) : 0;
   };
   const auto is_digit = [&](std::size_t i) { return byte(i) - '0' < 10; };
+  const bool is_tag = name.starts_with('<') && name.ends_with('>');
   std::string folded;
   for (std::size_t i = 0; i < name.size(); ++i) {
     const unsigned first = byte(i);
@@ -16,6 +17,9 @@ std::string folded_name(std::string_view name) {
     const bool combining = first == 0xCC || (first == 0xCD && second < 0xB0);
     const bool sign = first == '-' && (i == 0 || i + 1 == name.size());
     const bool in_number = i > 0 && is_digit(i - 1) && is_digit(i + 1);
+    const bool compares =
+        !is_tag && (first == '<' || first == '>' ||
+                    (first == '=' && (folded.ends_with('<') || folded.ends_with('>'))));
     if (first == 0xC3) {
       folded += kBaseLetters[second % kBaseLetters.size()];
       ++i;
@@ -31,7 +35,7 @@ std::string folded_name(std::string_view name) {
       i += 2;
     } else if ((first | 0x20U) - 'a' < 26) {
       folded += static_cast<char>(first | 0x20U);
-    } else if (first >= 0x80 || is_digit(i) || first == '+' || sign || in_number) {
+    } else if (first >= 0x80 || is_digit(i) || first == '+' || sign || in_number || compares) {
       folded += name[i];
     }
   }

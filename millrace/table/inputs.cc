@@ -1,9 +1,11 @@
 #include "millrace/table/inputs.h"
 
 #include <algorithm>
+#include <limits>
 #include <optional>
 #include <set>
 #include <span>
+#include <utility>
 
 #include "millrace/table/row_encoder.h"
 
@@ -49,7 +51,8 @@ std::optional<std::size_t> find_id(const TableReader& reader, const RowEncoder& 
 
 }  // namespace
 
-InputRows read_inputs(const Source& source, const Encoding& encoding) {
+void read_inputs(const Source& source, const Encoding& encoding, int64_t part_rows,
+                 const std::function<void(InputRows)>& visit) {
   TableReader reader(source, input_options(source, encoding));
   if (reader.leading_rows().empty()) {
     throw reader.error(0, "expected rows of data, found none");
@@ -61,6 +64,10 @@ InputRows read_inputs(const Source& source, const Encoding& encoding) {
     inputs.id_name = reader.header().cell(*id).empty() ? "id" : reader.header().cell(*id);
   }
   for (Row row; reader.next(row); ++inputs.num_rows) {
+    if (inputs.num_rows == part_rows) {
+      InputRows next{.id_name = inputs.id_name};
+      visit(std::exchange(inputs, std::move(next)));
+    }
     const std::span<double> features = encoder.features(row);
     encoding.standardize(features);
     inputs.features.insert(inputs.features.end(), features.begin(), features.end());
@@ -69,7 +76,14 @@ InputRows read_inputs(const Source& source, const Encoding& encoding) {
     }
   }
   inputs.notes = encoder.notes();
-  return inputs;
+  visit(std::move(inputs));
+}
+
+InputRows read_inputs(const Source& source, const Encoding& encoding) {
+  InputRows all;
+  read_inputs(source, encoding, std::numeric_limits<int64_t>::max(),
+              [&all](InputRows rows) { all = std::move(rows); });
+  return all;
 }
 
 }  // namespace millrace::table

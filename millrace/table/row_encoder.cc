@@ -5,6 +5,7 @@
 #include <algorithm>
 
 #include "millrace/base/counted.h"
+#include "millrace/table/internal/cell_value.h"
 #include "millrace/table/internal/labels.h"
 #include "millrace/table/internal/matching.h"
 #include "millrace/table/messages.h"
@@ -24,16 +25,41 @@ RowEncoder::RowEncoder(TableReader& reader, const Encoding& encoding)
       positions_(internal::match_columns(reader, encoding, notes_)),
       missing_(positions_.size()),
       unknown_(positions_.size()),
+      date_orders_(positions_.size()),
       label_(position(ColumnRole::kLabel)),
       features_(encoding.num_features()) {
   for (std::size_t number = 0; number < encoding.classes.size(); ++number) {
     class_numbers_.emplace(encoding.classes[number], number);
+  }
+  // A spreadsheet may have saved this file with another order than the training file's.
+  for (std::size_t index = 0; index < positions_.size(); ++index) {
+    if (const Column& column = encoding_.columns[index]; column.role == ColumnRole::kDate) {
+      DateEvidence evidence;
+      for (const Row& row : reader_.leading_rows()) {
+        evidence.add(row.cell(*positions_[index]));
+      }
+      date_orders_[index] = evidence.order() ? evidence.order() : column.date_order;
+    }
   }
 }
 
 std::optional<std::size_t> RowEncoder::position(ColumnRole role) const {
   const std::optional<std::size_t> column = encoding_.find(role);
   return column ? positions_[*column] : std::nullopt;
+}
+
+double RowEncoder::encode_scalar(const Row& row, std::size_t column) {
+  constexpr double kYearDays = 365.25;
+  const Column& fitted = encoding_.columns[column];
+  const std::size_t at = *positions_[column];
+  double value = fitted.fill;
+  if (encoding_.missing.matches(row.cell(at), true)) {
+    missing_[column].add(row, at);
+  } else {
+    value = internal::cell_value(reader_, row, at, fitted.role, date_orders_[column]);
+  }
+  // Dates are centered here, because not every dataset standardizes its features.
+  return fitted.role == ColumnRole::kDate ? (value - fitted.fill) / kYearDays : value;
 }
 
 void RowEncoder::encode_category(const Row& row, std::size_t column, std::span<double> out) {
@@ -56,14 +82,8 @@ std::span<double> RowEncoder::features(const Row& row) {
     const Column& column = encoding_.columns[index];
     if (column.role == ColumnRole::kCategory) {
       encode_category(row, index, out.first(column.num_features()));
-    } else if (column.role == ColumnRole::kNumber) {
-      const std::size_t at = *positions_[index];
-      if (encoding_.missing.matches(row.cell(at), true)) {
-        missing_[index].add(row, at);
-        out[0] = column.fill;
-      } else {
-        out[0] = reader_.number(row, at);
-      }
+    } else if (column.is_scalar()) {
+      out[0] = encode_scalar(row, index);
     }
     out = out.subspan(column.num_features());
   }
@@ -83,6 +103,10 @@ std::optional<double> RowEncoder::target(const Row& row) {
     if (const auto found = class_numbers_.find(name); found != class_numbers_.end()) {
       return static_cast<double>(found->second);
     }
+  }
+  if (const std::optional<std::size_t> number =
+          internal::find_boolean_class(cell, encoding_.classes)) {
+    return static_cast<double>(*number);
   }
   if (encoding_.missing.matches(cell, true)) {
     unlabeled_.add(row, *label_);
@@ -106,7 +130,7 @@ std::vector<std::string> RowEncoder::notes() const {
     const Column& column = encoding_.columns[index];
     const std::string title = column_title(column.name, positions_[index].value_or(0));
     if (missing_[index].count > 0) {
-      (column.role == ColumnRole::kNumber ? numbers : categories)
+      (column.is_scalar() ? numbers : categories)
           .push_back(fmt::format("{} in {}", format_count(missing_[index].count), title));
     }
     if (const Occurrences& values = unknown_[index]; values.count > 0) {

@@ -39,6 +39,7 @@ class RowEncoder {
     void add(const Row& row, std::size_t position);
   };
 
+  double encode_scalar(const Row& row, std::size_t column);
   void encode_category(const Row& row, std::size_t column, std::span<double> out);
 
   TableReader& reader_;
@@ -47,6 +48,7 @@ class RowEncoder {
   std::vector<std::optional<std::size_t>> positions_;  // by column of the encoding, like the next
   std::vector<Occurrences> missing_;
   std::vector<Occurrences> unknown_;
+  std::vector<std::optional<DateOrder>> date_orders_;
   std::optional<std::size_t> label_;
   Occurrences unlabeled_;
   std::unordered_map<std::string, std::size_t> class_numbers_;

@@ -4,7 +4,9 @@
 
 #include <algorithm>
 #include <array>
+#include <utility>
 
+#include "millrace/base/file_format.h"
 #include "millrace/base/text.h"
 #include "millrace/table/internal/separator.h"
 
@@ -34,6 +36,20 @@ bool is_code_fence(const Row& row) {
   return row.fields.size() == 1 && row.fields[0].starts_with("```");
 }
 
+LineReader open_table(const Source& source) {
+  LineReader lines(source.path, source.bytes);
+  const FileFormat* format = binary_format(lines.first_bytes(kSignatureBytes));
+  if (format == nullptr && !starts_json_lines(lines.peek())) {
+    format = structured_text_format(lines.peek());
+  }
+  if (format != nullptr) {
+    throw Error(ErrorCode::kBadFile,
+                wrong_format_message(*format, WantedFormat::kTable, source.path))
+        .in_file(source.path);
+  }
+  return lines;
+}
+
 }  // namespace
 
 const std::string& Row::cell(std::size_t column) const {
@@ -50,15 +66,43 @@ std::size_t Row::used_width() const {
 }
 
 RowReader::RowReader(const Source& source, const RowOptions& options)
-    : lines_(source.path, source.bytes),
-      separator_(options.separator ? options.separator : internal::detect_separator(lines_.peek())),
-      skip_comments_(options.skip_comments) {
+    : lines_(open_table(source)), skip_comments_(options.skip_comments) {
+  if (starts_json_lines(lines_.peek())) {
+    json_.emplace(LineReader(source.path, source.bytes), kMaxColumns);
+    return;
+  }
+  separator_ = options.separator ? options.separator : internal::detect_separator(lines_.peek());
   if (internal::declared_separator(lines_.peek())) {
     lines_.next();
   }
 }
 
+bool RowReader::next_record(Row& row) {
+  if (!std::exchange(has_rows_, true)) {
+    row = {1, json_->names()};
+    return true;
+  }
+  while (const std::optional<std::string_view> line = lines_.next()) {
+    if (is_json_lines_remark(*line)) {
+      continue;
+    }
+    row.line = lines_.line();
+    json_->split(*line, lines_, row.fields);
+    for (std::string& field : row.fields) {
+      field = std::string(without_spaces(field));
+    }
+    if (row.used_width() > 0 || row.fields.size() == 1) {
+      return true;
+    }
+    empty_.add(row.line);
+  }
+  return false;
+}
+
 bool RowReader::next(Row& row) {
+  if (json_) {
+    return next_record(row);
+  }
   while (const std::optional<std::string_view> line = lines_.next()) {
     if (skip_comments_ && internal::is_comment(*line)) {
       if (has_rows_ || (line->find_first_not_of("#% \t") == 1 &&
@@ -73,6 +117,7 @@ bool RowReader::next(Row& row) {
     split_line(row);
     if (is_empty_value || (row.used_width() > 0 && !is_code_fence(row))) {
       has_rows_ = true;
+      last_width_ = row.fields.size();
       return true;
     }
     if (row.fields.size() > 1) {
@@ -96,8 +141,8 @@ void RowReader::split_line(Row& row) {
                       format_count(kMaxColumns)));
     }
     std::string& field = count < row.fields.size() ? row.fields[count] : row.fields.emplace_back();
-    ++count;
-    if (!rest_.starts_with('"') || !read_quoted(field)) {
+    num_fields_ = ++count;
+    if (!rest_.starts_with('"') || is_lone_quote() || !read_quoted(field)) {
       std::size_t size = 0;
       while (size < rest_.size() && !is_separator(rest_[size])) {
         ++size;
@@ -110,6 +155,26 @@ void RowReader::split_line(Row& row) {
     rest_.remove_prefix(more ? 1 : 0);
   }
   row.fields.resize(count);
+}
+
+// Most programs write tab-separated text without quoting, so a field may start with a quote that
+// nothing closes. It does if this line and the next are whole rows as they stand.
+bool RowReader::is_lone_quote() {
+  const auto tabs_in = [](std::string_view text) {
+    return static_cast<std::size_t>(std::ranges::count(text, '\t'));
+  };
+  const auto is_closed = [](std::string_view text) {
+    return std::ranges::count(text, '"') % 2 == 0;
+  };
+  if (separator_ != '\t' || is_closed(rest_.substr(0, rest_.find('\t'))) || is_closed(rest_) ||
+      num_fields_ + tabs_in(rest_) != last_width_) {
+    return false;
+  }
+  held_ = std::string(rest_);
+  rest_ = held_;
+  std::string_view next = lines_.peek();
+  next.remove_prefix(std::min(next.find_first_not_of('\n'), next.size()));
+  return next.empty() || tabs_in(next.substr(0, next.find('\n'))) + 1 == last_width_;
 }
 
 // False, with the position unchanged, if the quotes enclose only a part of the field.
@@ -168,7 +233,7 @@ inline void RowReader::skip_blanks() {
 }
 
 std::string candidate_separators(const Source& source) {
-  return internal::separators_by_frequency(LineReader(source.path, source.bytes).peek());
+  return internal::separators_by_frequency(open_table(source).peek());
 }
 
 }  // namespace millrace::table

@@ -1,5 +1,6 @@
 // Streams the rows of a delimited text file: RFC 4180, with the separators and stray spaces that
-// spreadsheets and people add. Knows nothing of headers; see table_reader.h.
+// spreadsheets and people add. Knows nothing of headers; see table_reader.h. JSON Lines gives a row
+// of all keys, and then a row per line. Other known formats are rejected by name.
 #pragma once
 
 #include <cstddef>
@@ -10,6 +11,7 @@
 #include <vector>
 
 #include "millrace/base/line_reader.h"
+#include "millrace/table/internal/json_lines.h"
 
 namespace millrace::table {
 
@@ -49,25 +51,32 @@ class RowReader {
   // column. Reuses the memory of `row`. False at the end.
   bool next(Row& row);
 
-  std::optional<char> separator() const { return separator_; }  // nothing: a single column
+  std::optional<char> separator() const { return separator_; }  // nothing: a single column, or JSON
+  const std::optional<internal::JsonColumns>& json_columns() const { return json_; }
   const std::string& path() const { return lines_.path(); }
   // Those that may be data: below the first row, or like `#tag,1,2`.
   const SkippedRows& doubtful_comments() const { return comments_; }
   const SkippedRows& empty_rows() const { return empty_; }  // such as `,,,`
 
  private:
+  bool next_record(Row& row);
   void split_line(Row& row);
+  bool is_lone_quote();
   bool read_quoted(std::string& field);
   bool is_separator(char c) const;
   void skip_blanks();
 
   LineReader lines_;
+  std::optional<internal::JsonColumns> json_;
   std::optional<char> separator_;
   bool skip_comments_;
   bool has_rows_ = false;
   SkippedRows comments_;
   SkippedRows empty_;
-  std::string_view rest_;  // of the current line
+  std::size_t last_width_ = 0;  // of the last row
+  std::size_t num_fields_ = 0;  // that have begun in this row
+  std::string_view rest_;       // of the current line
+  std::string held_;            // what rest_ refers to after a look at the next line
 };
 
 // Those of , ; tab and | that the first lines contain, the most frequent first; never empty. A

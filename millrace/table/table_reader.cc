@@ -102,11 +102,16 @@ TableReader::TableReader(const Source& source, TableOptions options)
   if (leading_.empty()) {
     return;
   }
-  const internal::TableStart start = internal::find_table_start(leading_, options_);
+  const bool is_json = rows_.json_columns().has_value();
+  if (is_json) {
+    options_.decimal = '.';
+  }
+  const internal::TableStart start =
+      is_json ? internal::TableStart{0, 1} : internal::find_table_start(leading_, options_);
   notes_ = start_notes(*this, leading_, start, options_);
   Row first = leading_[start.header.value_or(start.data)];
   leading_.erase(leading_.begin(), leading_.begin() + static_cast<std::ptrdiff_t>(start.data));
-  if (start.header && internal::lacks_index_name(first, leading_, options_)) {
+  if (start.header && !is_json && internal::lacks_index_name(first, leading_, options_)) {
     first.fields.insert(first.fields.begin(), "");
     notes_.push_back(note_at(path(), first.line,
                              "the header is one name short, so column 1 is taken as row names"));
@@ -284,6 +289,14 @@ double TableReader::number(const Row& row, std::size_t column) {
 
 std::vector<std::string> TableReader::notes() const {
   std::vector<std::string> notes = notes_;
+  if (const auto& json = rows_.json_columns(); json && !json->nested().empty()) {
+    std::vector<std::string> titles(json->nested().size());
+    std::ranges::transform(json->nested(), titles.begin(), in_quotes);
+    notes.push_back(warning_at(
+        path(), 0,
+        fmt::format("lists and objects count as text: {}; give each feature a key of its own",
+                    short_list(titles))));
+  }
   if (const SkippedRows& empty = rows_.empty_rows(); empty.count > 0) {
     notes.push_back(note_at(path(), empty.first_line,
                             fmt::format("skipped {} of empty cells", counted(empty.count, "row"))));

@@ -59,7 +59,7 @@ TEST(TextFileTest, Windows1252WhereTheTextIsWestern) {
 }
 
 TEST(TextFileTest, BinaryFilesAreNamed) {
-  EXPECT_THAT(decoding_error("PK\x03\x04rest"), HasSubstr(".xlsx"));
+  EXPECT_THAT(decoding_error("PK\x03\x04rest"), HasSubstr("ZIP archive"));
   EXPECT_THAT(decoding_error("\x1F\x8B\x08rest"), HasSubstr("gzip"));
   EXPECT_THAT(decoding_error("{\\rtf1 text}"), HasSubstr("Rich Text"));
   EXPECT_THAT(decoding_error("first line\nsecond\0"s),

@@ -57,7 +57,16 @@ std::vector<std::string> table_seeds() {
           "3,3,a,b\n1,2,3,0\n4,5,6,1\n7,8,9,1.0\n",
           "\"x\" \"y\"\n\"1\" 0.5 \"a\"\n\"2\" 1.5 \"b\"\n",
           ",0,1\n0,\"1,000\",u\n1,$2,v\n",
+          "day,at,on,n_visits\n2024-02-01T10:30:00.5+01:00,13/2/24,True,0\n1 Feb 2024,1/2/24 6:00 "
+          "pm,FALSE,3\n2024-03,NaT,,9\n",
+          "x\ttext\ty\n1\t\"so\ta\n2\tit\tb\n",
           "p|x|s\ne|x|y\np|b|s\ne|b|y\n"};
+}
+
+std::vector<std::string> json_lines_seeds() {
+  return {
+      "{\"x\": 1.5, \"on\": true, \"label\": \"a\"}\n\n{\"label\": \"\\u00e9\", \"x\": NaN}\n"
+      "{\"x\": -2e3, \"v\": [1, {\"w\": null}], \"on\": false, \"label\": \"a\"}\n"};
 }
 
 void apply_table_encoding(const std::string& input) {
@@ -75,9 +84,11 @@ std::vector<std::string> table_encoding_seeds() {
 }  // namespace
 
 std::vector<FuzzTarget> table_targets() {
-  return {{"table", parse_table, table_seeds,
-           split("None Total #N/A nan inf index target \u2212 \uFF11", ' ')},
-          {"table_encoding", apply_table_encoding, table_encoding_seeds}};
+  return {
+      {"table", parse_table, table_seeds,
+       split("None Total #N/A nan inf index target \u2212 \uFF11", ' ')},
+      {"json_lines", parse_table, json_lines_seeds, split("null NaN -Infinity true \\u0000", ' ')},
+      {"table_encoding", apply_table_encoding, table_encoding_seeds}};
 }
 
 }  // namespace millrace::testing

@@ -35,6 +35,17 @@ TEST(ReadInputs, KeepsIdsAndReportsReplacedValues) {
   EXPECT_THAT(rows.notes, ElementsAre(HasSubstr("1 in `body mass`"), HasSubstr("`other`, line 3")));
 }
 
+TEST(ReadInputs, ComeInPartsWithTheNotesLast) {
+  std::vector<InputRows> parts;
+  read_inputs({"new.csv", "id,x\na,?\nb,2\nc,3\nd,4\n"}, load_table("x,y\n1,a\n9,b\n").encoding, 2,
+              [&parts](InputRows rows) { parts.push_back(std::move(rows)); });
+  ASSERT_EQ(parts.size(), 2U);
+  EXPECT_THAT(parts[0].features, ElementsAre(5, 2));
+  EXPECT_THAT(parts[1].ids, ElementsAre("c", "d"));
+  EXPECT_EQ(parts[1].id_name, "id");
+  EXPECT_THAT(parts[1].notes, ::testing::Contains(HasSubstr("1 in `x`")));
+}
+
 TEST(ReadInputs, AShortFileIsReadLikeTheTrainingFile) {
   EXPECT_THAT(inputs_of("Id,x,y\n9,1,2\n", "1,2,a\n3,4,b\n").features, ElementsAre(1, 2));
   EXPECT_THAT(inputs_of("2019,2020\n1,2\n", "2019,2020,label\n1,2,a\n3,4,b\n").features,

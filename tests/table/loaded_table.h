@@ -12,7 +12,8 @@ namespace millrace::table {
 
 struct LoadedTable {
   Encoding encoding;
-  std::string roles{};  // per column: n(umber), c(ategory), L(abel), I(D) or - (ignored)
+  std::string
+      roles{};  // per column: n(umber), c(ategory), L(abel), I(D), - (ignored), b(oolean) or d(ate)
   std::vector<double> features{};
   std::vector<double> targets{};
   std::string notes{};
@@ -29,7 +30,7 @@ inline LoadedTable load_table(const std::string& text, const std::string& keys =
   const FittedTable fitted = fit_table(source, options, hold_out);
   LoadedTable loaded{fitted.encoding};
   for (const Column& column : loaded.encoding.columns) {
-    loaded.roles += "ncLI-"[static_cast<int>(column.role)];
+    loaded.roles += "ncLI-bd"[static_cast<int>(column.role)];
   }
   TableReader reader(source, options.table);
   RowEncoder encoder(reader, fitted.encoding);

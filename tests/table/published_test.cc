@@ -59,7 +59,7 @@ TEST(PublishedTables, Titanic) {
        R"({0},1,"Roe{0}, Mrs. A",female,,{2},C{0},C)", R"({0},1,"Poe{0}, Dr. B",male,4,{2},,)"},
       "Survived", "IL-cn--c", 2);
   expect_layout("survived,age,class,deck,alone\n", {"0,{1},Third,,False", "1,,First,C,True"},
-                "survived", "Lnccc", 2);
+                "survived", "Lnccb", 2);
 }
 
 TEST(PublishedTables, Penguins) {

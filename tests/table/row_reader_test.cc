@@ -28,6 +28,13 @@ TEST(RowReader, QuotesSpacesAndBlankRows) {
   EXPECT_THAT(split_rows("a\t\tb\n\tc"), ElementsAre("1:a||b", "2:|c"));
 }
 
+TEST(RowReader, ALoneQuoteInTabSeparatedTextIsText) {
+  EXPECT_THAT(split_rows("a\tb\n1\t\"so\n2\tit is\"\n3\t\"end"),
+              ElementsAre("1:a|b", "2:1|\"so", "3:2|it is\"", "4:3|\"end"));
+  EXPECT_THAT(split_rows("a\tb\n1\t\"so\n\nit is\"\n\"x\ty\"\t2\n"),
+              ElementsAre("1:a|b", "2:1|so\n\nit is", "5:x\ty|2"));
+}
+
 TEST(RowReader, Separators) {
   EXPECT_EQ(candidate_separators({"f", "one column"}), ",");
   EXPECT_EQ(candidate_separators({"f", "Title, March\na;b\n1;2"}), ";,");

@@ -2,6 +2,8 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
+#include <exception>
 #include <filesystem>
 #include <utility>
 
@@ -87,6 +89,44 @@ int64_t model_memory_of(const RunSetup& setup, const std::optional<ResumePoint>&
   return point ? recorded_model_memory(point->manifest.identity).value_or(available) : available;
 }
 
+// Whether the checkpoint was made from these samples, with these keys of [data].
+bool has_data_of(const RunIdentity& stored, const RunConfig& config, const Workload& workload) {
+  return std::ranges::none_of(compare_identities(stored, run_identity(config, workload)),
+                              [](const IdentityDifference& change) {
+                                return change.key.starts_with("data.") && change.key != "data.path";
+                              });
+}
+
+// The rules that fit an encoding to a table may have changed since the checkpoint. If the table has
+// not, the run keeps its encoding. Otherwise a new fit shows what has changed.
+Workload load_resumed_workload(RunConfig config, int64_t model_memory, const ResumePoint& point) {
+  const std::string stored = recorded_preprocessing(point.manifest.identity);
+  std::optional<Workload> fitted;
+  std::exception_ptr failure;
+  try {
+    fitted = load_sized_workload(config, model_memory);
+  } catch (const Error&) {
+    failure = std::current_exception();
+  }
+  if (!stored.empty() && (failure || fitted->preprocessing != stored)) {
+    try {
+      config.parallel.memory_bytes = model_memory;
+      Workload kept = reload_workload(config, parse_json(stored, kPreprocessingKey));
+      if (has_data_of(point.manifest.identity, config, kept)) {
+        return kept;
+      }
+    } catch (const Error& error) {
+      if (error.code() != ErrorCode::kBadFile && error.code() != ErrorCode::kInvalidArgument) {
+        throw;
+      }
+    }
+  }
+  if (failure) {
+    std::rethrow_exception(failure);
+  }
+  return *std::move(fitted);
+}
+
 void report_changes(const ResumePoint& point, const RunSetup& setup, const RunIdentity& identity) {
   const Workload& workload = *setup.workload;
   const std::vector<IdentityDifference> changes =
@@ -165,7 +205,9 @@ PreparedRun set_up_run(RunSetup setup) {
   set_codec_defaults(point ? &point->manifest : nullptr, setup.config.parallel);
   const int64_t model_memory = model_memory_of(setup, point);
   if (setup.workload == nullptr) {
-    setup.workload = std::make_shared<Workload>(load_sized_workload(setup.config, model_memory));
+    setup.workload =
+        std::make_shared<Workload>(point ? load_resumed_workload(setup.config, model_memory, *point)
+                                         : load_sized_workload(setup.config, model_memory));
   }
   Workload& workload = *setup.workload;
   setup.config.train.dtype = dtype_name(workload.model.dtype());

@@ -18,6 +18,7 @@
 #include "millrace/data/internal/fingerprint.h"
 #include "millrace/data/internal/row_split.h"
 #include "millrace/data/internal/row_store.h"
+#include "millrace/data/streaming_preprocessor.h"
 #include "millrace/table/fit.h"
 #include "millrace/table/inputs.h"
 #include "millrace/table/row_encoder.h"
@@ -140,16 +141,29 @@ void measure_features(const CsvRows& rows, table::Encoding& encoding) {
     std::ranges::copy(values_of_doubles(deviation), std::back_inserter(encoding.deviation));
   }
   std::ranges::replace(encoding.deviation, 0.0, 1.0);
-  // Categories stay 0 or 1, because scaling would make rare ones large.
+  // Categories and booleans stay 0 or 1, because scaling would make rare ones large.
   std::size_t feature = 0;
   for (const table::Column& column : encoding.columns) {
-    std::fill_n(encoding.mean.data() + feature, column.categories.size(), 0);
-    std::fill_n(encoding.deviation.data() + feature, column.categories.size(), 1);
+    const std::size_t unscaled =
+        column.role == table::ColumnRole::kBoolean ? 1 : column.categories.size();
+    std::fill_n(encoding.mean.data() + feature, unscaled, 0);
+    std::fill_n(encoding.deviation.data() + feature, unscaled, 1);
     feature += column.num_features();
   }
 }
 
-class CsvPreprocessor final : public Preprocessor {
+InputSamples samples_of_rows(table::InputRows rows) {
+  const auto values =
+      std::make_shared<std::vector<double>>(std::move(rows.features));  // owned by the tensor
+  return {.input = at::from_blob(
+              values->data(), {rows.num_rows, std::ssize(*values) / rows.num_rows},
+              [values](void*) {}, at::TensorOptions(at::kDouble)),
+          .ids = std::move(rows.ids),
+          .id_name = std::move(rows.id_name),
+          .notes = std::move(rows.notes)};
+}
+
+class CsvPreprocessor final : public StreamingPreprocessor {
  public:
   explicit CsvPreprocessor(table::Encoding encoding) : encoding_(std::move(encoding)) {}
 
@@ -157,15 +171,14 @@ class CsvPreprocessor final : public Preprocessor {
   Value describe() const override { return table::encoding_to_value(encoding_); }
 
   InputSamples read(const std::string& file) const override {
-    table::InputRows rows = table::read_inputs(CsvFile(file).source(), encoding_);
-    const auto values =
-        std::make_shared<std::vector<double>>(std::move(rows.features));  // owned by the tensor
-    return {.input = at::from_blob(
-                values->data(), {rows.num_rows, std::ssize(*values) / rows.num_rows},
-                [values](void*) {}, at::TensorOptions(at::kDouble)),
-            .ids = std::move(rows.ids),
-            .id_name = std::move(rows.id_name),
-            .notes = std::move(rows.notes)};
+    return samples_of_rows(table::read_inputs(CsvFile(file).source(), encoding_));
+  }
+
+  void read_parts(const std::string& file, int64_t part_samples,
+                  const std::function<void(InputSamples)>& visit) const override {
+    table::read_inputs(
+        CsvFile(file).source(), encoding_, part_samples,
+        [&visit](table::InputRows rows) { visit(samples_of_rows(std::move(rows))); });
   }
 
   std::optional<DataSplits> load(Reader& keys, uint64_t seed) const override;

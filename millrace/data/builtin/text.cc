@@ -14,7 +14,7 @@
 #include <cmath>
 #include <filesystem>
 
-#include "millrace/base/text_file.h"
+#include "millrace/base/file_format.h"
 #include "millrace/data/dataset.h"
 #include "millrace/data/internal/data_path.h"
 #include "millrace/data/internal/fingerprint.h"
@@ -138,14 +138,17 @@ std::shared_ptr<const internal::MappedFile> open_text(const std::string& path,
         .at_key("data.path");
   }
   auto file = std::make_shared<const internal::MappedFile>(path);
-  std::string start(static_cast<std::size_t>(std::min<int64_t>(file->size(), 16)), '\0');
+  std::string start(static_cast<std::size_t>(std::min<int64_t>(file->size(), kSignatureBytes)),
+                    '\0');
   file->read(0, std::ssize(start), start.data());
-  if (const std::string_view format = binary_format(start); !format.empty()) {
-    throw Error(
-        ErrorCode::kBadFile,
-        fmt::format("expected text, plain or gzip-compressed, found {}; unpack or convert it",
-                    format))
+  if (const FileFormat* format = binary_format(start)) {
+    throw Error(ErrorCode::kBadFile, wrong_format_message(*format, WantedFormat::kText, path))
         .in_file(path);
+  }
+  if (start.starts_with("{\"")) {
+    notes.push_back(fmt::format(
+        "warning: {} is JSON, and the model sees its keys and escapes too; extract the text",
+        path));
   }
   if (start.starts_with("\xFF\xFE") || start.starts_with("\xFE\xFF")) {
     notes.push_back(fmt::format(

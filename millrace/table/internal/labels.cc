@@ -4,10 +4,12 @@
 
 #include <algorithm>
 #include <cmath>
+#include <iterator>
 #include <limits>
 #include <numeric>
 #include <optional>
 
+#include "millrace/table/folded_name.h"
 #include "millrace/table/messages.h"
 
 namespace millrace::table::internal {
@@ -20,6 +22,27 @@ constexpr int64_t kFewClasses = 20;
 std::optional<double> class_value(const std::string& name) {
   const std::optional<double> value = parse_number(name);
   return value && std::abs(*value) <= std::numeric_limits<float>::max() ? value : std::nullopt;
+}
+
+// count, review_count, numVisits or n_visits, but not discount or number.
+bool is_count_name(std::string_view name) {
+  const auto is_break = [name](std::size_t at) {
+    return name[at - 1] == '_' || name[at - 1] == ' ' || name[at - 1] == '.' ||
+           (name[at - 1] >= 'a' && name[at] >= 'A' && name[at] <= 'Z');
+  };
+  for (std::size_t at = 1; at < name.size(); ++at) {
+    if (is_break(at) && (is_one_of(name.substr(0, at), {"n", "num", "numberof"}) ||
+                         is_one_of(name.substr(at), {"count", "counts", "cnt"}))) {
+      return true;
+    }
+  }
+  return is_one_of(name, {"count", "counts", "cnt", "quantity", "qty"});
+}
+
+bool is_code_name(std::string_view name) {
+  const std::string folded = folded_name(name);
+  return is_id_name(name) || folded.find("class") != std::string::npos ||
+         folded.ends_with("code") || folded.ends_with("category") || folded.ends_with("type");
 }
 
 // A marker that other columns have too marks missing values.
@@ -39,6 +62,14 @@ std::string without_zero_fraction(const std::string& text) {
   const std::size_t last = text.find_last_not_of('0');
   return last != std::string::npos && text[last] == '.' && parse_number(text) ? text.substr(0, last)
                                                                               : text;
+}
+
+std::optional<std::size_t> find_boolean_class(const std::string& text,
+                                              const std::vector<std::string>& classes) {
+  const std::optional<bool> value = parse_boolean(text);
+  const auto found = value ? std::ranges::find(classes, value, parse_boolean) : classes.end();
+  return found == classes.end() ? std::nullopt
+                                : std::optional(static_cast<std::size_t>(found - classes.begin()));
 }
 
 LabelFitter::LabelFitter(TableReader& reader, std::size_t column, const Survey& survey,
@@ -74,6 +105,25 @@ void LabelFitter::add(const Row& row, bool is_training) {
   }
 }
 
+// The name says so, or there are many values and the highest are rare. Classes that are numbered by
+// their frequency have such a tail too, but no gaps.
+bool LabelFitter::holds_counts(const std::map<double, int64_t>& rows_by_value) const {
+  const std::string& name = reader_.header().cell(column_);
+  const int64_t distinct = std::ssize(rows_by_value);
+  if (is_count_name(name) && distinct > 2) {
+    return true;
+  }
+  const bool has_gaps = survey_.highest - survey_.lowest >= static_cast<double>(distinct);
+  if (distinct <= kFewClasses || is_code_name(name) || (is_label_name(name) && !has_gaps)) {
+    return false;
+  }
+  const int64_t tail = distinct / 10;
+  const int64_t tail_rows =
+      std::accumulate(std::prev(rows_by_value.end(), tail), rows_by_value.end(), int64_t{0},
+                      [](int64_t sum, const auto& entry) { return sum + entry.second; });
+  return 4 * tail_rows * distinct < tail * num_labeled_rows();  // a quarter of the mean frequency
+}
+
 // Class numbers repeat, and if there are many, they leave few gaps or have many rows each.
 bool LabelFitter::is_continuous() const {
   const int64_t distinct = std::ssize(distinct_);
@@ -87,16 +137,17 @@ bool LabelFitter::is_continuous() const {
   if (distinct_.size() > kMaxClasses || (distinct >= 8 && 4 * distinct > 3 * rows)) {
     return true;
   }
-  std::vector<double> values;
+  std::map<double, int64_t> rows_by_value;
   bool has_rare_value = false;
   for (const auto& [text, count] : distinct_) {
     has_rare_value = has_rare_value || count < 5;
-    values.push_back(parse_any_number(text).value_or(survey_.last_number));
+    if (const std::optional<double> value = parse_any_number(text); value && !std::isnan(*value)) {
+      rows_by_value[*value] += count;
+    }
   }
-  const auto [lowest, highest] = std::ranges::minmax(values);
-  const bool has_gaps = highest - lowest > 1.25 * static_cast<double>(distinct);
-  return distinct > kFewClasses && has_gaps && has_rare_value &&
-         (10 * distinct > rows || distinct > 200);
+  const bool has_gaps = survey_.highest - survey_.lowest > 1.25 * static_cast<double>(distinct);
+  return holds_counts(rows_by_value) || (distinct > kFewClasses && has_gaps && has_rare_value &&
+                                         (10 * distinct > rows || distinct > 200));
 }
 
 bool LabelFitter::counted_missing_labels() const {
@@ -109,7 +160,9 @@ std::vector<std::string> LabelFitter::sorted_classes() const {
   std::vector<std::string> classes;
   for (const auto& [name, count] : distinct_) {
     const std::string whole = without_zero_fraction(name);
-    if (!options_.table.detect || whole == name || !distinct_.contains(whole)) {
+    const bool is_respelled =
+        (whole != name && distinct_.contains(whole)) || find_boolean_class(name, classes);
+    if (!options_.table.detect || !is_respelled) {
       classes.push_back(name);
     }
   }

@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <map>
+#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
@@ -16,6 +17,9 @@ namespace millrace::table::internal {
 
 // "1" for "1.0", which pandas writes in a column that has gaps. Other text is unchanged.
 std::string without_zero_fraction(const std::string& text);
+// The class `True` for the text TRUE, and the like.
+std::optional<std::size_t> find_boolean_class(const std::string& text,
+                                              const std::vector<std::string>& classes);
 
 class LabelFitter {
  public:
@@ -33,6 +37,7 @@ class LabelFitter {
 
  private:
   bool is_continuous() const;
+  bool holds_counts(const std::map<double, int64_t>& rows_by_value) const;
   std::vector<std::string> sorted_classes() const;
   void fit_scale(Encoding& encoding);
 

@@ -13,8 +13,8 @@
 namespace millrace::table::internal {
 namespace {
 
-// Fewer values say too little about a column.
-constexpr int64_t kMinValuesToGuess = 5;
+// An index has gaps after rows were filtered.
+constexpr double kLeastShareOfIndex = 0.1;
 
 class RoleAssigner {
  public:
@@ -38,12 +38,21 @@ class RoleAssigner {
     std::vector<Column> columns;
     for (std::size_t column = 0; column < roles_.size(); ++column) {
       columns.push_back({name(column), roles_[column] ? *roles_[column] : remaining_role(column)});
+      if (columns.back().role == ColumnRole::kDate) {
+        columns.back().date_order = found_[column].dates.order();
+      }
     }
     if (!free_text_.empty()) {
       warn(fmt::format(
           "ignored text whose values rarely repeat: {}; data.text_columns encodes it, and "
           "data.drop_columns drops it without this warning",
           short_list(free_text_)));
+    }
+    if (!too_varied_.empty()) {
+      warn(fmt::format(
+          "ignored text with more than {} different values: {}; data.drop_columns drops it without "
+          "this warning",
+          format_count(kMaxCategories), short_list(too_varied_)));
     }
     return columns;
   }
@@ -123,10 +132,12 @@ class RoleAssigner {
   }
 
   bool looks_like_classes(std::size_t column) const {
+    constexpr int64_t kMaxLikelyClasses = 250;
     const ColumnSurvey& values = found_[column];
     return values.texts > 0 ? !is_free_text(column)
                             : values.has_few_values() ||
-                                  (!values.has_fractions && 4 * values.distinct <= values.sampled);
+                                  (!values.has_fractions && values.distinct <= kMaxLikelyClasses &&
+                                   4 * values.distinct <= values.num_values());
   }
 
   // `class` and `target` also name features, so they yield to a last column of classes, unless they
@@ -162,14 +173,12 @@ class RoleAssigner {
   }
 
   bool numbers_the_rows(std::size_t column) const {
-    return found_[column].texts == 0 && found_[column].counts_rows &&
-           found_[column].numbers >= kMinValuesToGuess;
+    return found_[column].fills_range(1) && found_[column].numbers >= kMinValuesToGuess;
   }
 
-  bool is_free_text(std::size_t column) const {
-    const ColumnSurvey& values = found_[column];
-    return values.texts > 0 && !values.has_stray_text() && values.distinct >= kMinValuesToGuess &&
-           2 * values.distinct > values.sampled;
+  bool is_free_text(std::size_t column) const { return found_[column].is_free_text(); }
+  bool is_date(std::size_t column) const {
+    return options_.table.detect && found_[column].is_date();
   }
 
   // An unnamed first column of long, distinct numbers: record numbers, or perhaps incomes.
@@ -180,6 +189,9 @@ class RoleAssigner {
   }
 
   bool is_id(std::size_t column) const {
+    if (is_date(column)) {
+      return false;
+    }
     if (column == 0 && has_unique_keys(column) && is_free_text(column)) {
       return true;
     }
@@ -193,10 +205,13 @@ class RoleAssigner {
     }
     const bool may_count =
         folded_name(name(column)).ends_with("id") || is_one_of(name(column), {"no", "nr", "sno"});
-    const bool is_index = is_index_name(name(column)) &&
-                          (column == 0 || (found_[column].increases && !name(column).empty()));
+    const bool is_index =
+        is_index_name(name(column)) &&
+        (column == 0 || (found_[column].fills_range(kLeastShareOfIndex) && !name(column).empty()));
+    const bool has_many_keys =
+        !found_[column].has_fractions && found_[column].distinct > kMaxCategories;
     return ((is_id_name(name(column)) || is_index) && has_unique_keys(column)) ||
-           (may_count && numbers_the_rows(column));
+           (is_id_name(name(column)) && has_many_keys) || (may_count && numbers_the_rows(column));
   }
 
   // Of several, one with a name such as `id` identifies the rows, and the others are ignored.
@@ -229,16 +244,22 @@ class RoleAssigner {
               "column in data.text_columns or data.drop_columns",
               reader_.describe_column(column), in_quotes(values.first_text)));
     }
+    if (is_date(column)) {
+      return ColumnRole::kDate;
+    }
+    if (options_.table.detect && values.is_boolean()) {
+      return ColumnRole::kBoolean;
+    }
     return values.texts > 0 ? ColumnRole::kCategory : ColumnRole::kNumber;
   }
 
   void warn_of_doubtful_feature(std::size_t column) {
     const ColumnSurvey& values = found_[column];
     const bool never_repeats =
-        has_unique_keys(column) && values.sampled >= 20 && values.distinct == values.sampled;
+        has_unique_keys(column) && values.num_values() >= 20 && !values.has_repeats;
     const bool may_be_id =
-        (never_repeats &&
-         (column == 0 || values.increases || folded_name(name(column)).ends_with("id"))) ||
+        (never_repeats && (column == 0 || values.fills_range(kLeastShareOfIndex) ||
+                           folded_name(name(column)).ends_with("id"))) ||
         is_id_name(name(column)) || numbers_the_rows(column) || has_long_codes(column) ||
         (reader_.has_header() && is_index_name(name(column)) && has_unique_keys(column));
     if (is_label_name(name(column))) {
@@ -260,8 +281,34 @@ class RoleAssigner {
     }
   }
 
+  // For a column that is not read as dates.
+  void warn_of_dates(std::size_t column) {
+    const ColumnSurvey& values = found_[column];
+    if (values.dates.num_dates() == values.num_values()) {
+      warn(
+          fmt::format("{} is not read as dates, because the order of day and month is unclear; "
+                      "write them as 2024-01-31",
+                      title(column)));
+    } else if (2 * values.dates.num_dates() > values.num_values()) {
+      notes_.push_back(warning_at(
+          reader_.path(), values.first_undated_line,
+          fmt::format(
+              "{} is not read as dates because of {}; correct it, or list it in data.missing",
+              title(column), in_quotes(values.first_undated))));
+    }
+  }
+
   ColumnRole remaining_role(std::size_t column) {
     if (!options_.columns.empty() || found_[column].num_values() == 0) {
+      return ColumnRole::kIgnored;
+    }
+    if (is_date(column)) {
+      return ColumnRole::kDate;
+    }
+    warn_of_dates(column);
+    if (found_[column].texts > 0 && !found_[column].has_stray_text() &&
+        found_[column].distinct > kMaxCategories) {
+      too_varied_.push_back(title(column));
       return ColumnRole::kIgnored;
     }
     if (is_free_text(column)) {
@@ -280,7 +327,8 @@ class RoleAssigner {
   std::vector<std::string>& notes_;
   std::vector<std::optional<ColumnRole>> roles_;
   std::vector<std::string_view> keys_;  // that gave the roles
-  std::vector<std::string> free_text_;
+  std::vector<std::string> free_text_;  // titles of ignored columns, like the next
+  std::vector<std::string> too_varied_;
 };
 
 }  // namespace

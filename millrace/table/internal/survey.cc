@@ -2,20 +2,19 @@
 
 #include <algorithm>
 #include <cmath>
-#include <functional>
 #include <optional>
+
+#include "millrace/table/internal/distinct_values.h"
 
 namespace millrace::table::internal {
 namespace {
 
 void survey_number(double value, ColumnSurvey& column) {
-  const bool is_first = column.numbers++ == 0;
+  ++column.numbers;
   column.has_fractions = column.has_fractions || value != std::floor(value);
-  column.counts_rows =
-      column.counts_rows && (is_first ? value == 0 || value == 1 : value == column.last_number + 1);
-  column.increases = column.increases && (is_first || value > column.last_number);
+  column.lowest = std::min(column.lowest, value);
+  column.highest = std::max(column.highest, value);
   column.long_numbers += value >= 1e5 ? 1 : 0;
-  column.last_number = value;
 }
 
 void survey_text(const std::string& cell, int line, ColumnSurvey& column) {
@@ -23,6 +22,7 @@ void survey_text(const std::string& cell, int line, ColumnSurvey& column) {
     column.first_text = cell;
     column.first_text_line = line;
   }
+  column.booleans += parse_boolean(cell) ? 1 : 0;
   column.spellings.add(cell, line);
   column.texts_differ = column.texts_differ || cell != column.first_text;
 }
@@ -43,10 +43,19 @@ bool ColumnSurvey::has_stray_text() const {
   return is_one_marker || numbers >= 20 * texts || (has_fractions && numbers >= texts);
 }
 
+bool ColumnSurvey::fills_range(double share) const {
+  return is_numeric() && !has_fractions && !has_repeats && lowest >= 0 &&
+         static_cast<double>(numbers) >= share * (highest + (lowest == 0 ? 1 : 0));
+}
+
+bool ColumnSurvey::is_free_text() const {
+  return texts > 0 && !has_stray_text() && distinct >= kMinValuesToGuess &&
+         2 * distinct > num_values();
+}
+
 Survey survey_table(TableReader& reader, const MissingMarkers& missing) {
-  constexpr std::size_t kSampleSize = 1000;
   Survey survey{.columns = std::vector<ColumnSurvey>(reader.width())};
-  std::vector<std::vector<uint32_t>> hashes(reader.width());
+  std::vector<DistinctValues> distinct(reader.width());
   int64_t num_totals = 0;
   for (Row row; reader.next(row); ++survey.num_rows) {
     reader.check_width(row);
@@ -67,16 +76,16 @@ Survey survey_table(TableReader& reader, const MissingMarkers& missing) {
       } else {
         survey_text(cell, row.line, column);
       }
-      if (hashes[position].size() < kSampleSize) {
-        hashes[position].push_back(static_cast<uint32_t>(std::hash<std::string>()(cell)));
+      if ((value || !column.dates.add(cell)) && column.first_undated_line == 0) {
+        column.first_undated = cell;
+        column.first_undated_line = row.line;
       }
+      distinct[position].add(cell);
     }
   }
   for (std::size_t position = 0; position < reader.width(); ++position) {
-    std::vector<uint32_t>& sample = hashes[position];
-    std::ranges::sort(sample);
-    survey.columns[position].sampled = std::ssize(sample);
-    survey.columns[position].distinct = std::unique(sample.begin(), sample.end()) - sample.begin();
+    survey.columns[position].distinct = distinct[position].count();
+    survey.columns[position].has_repeats = distinct[position].has_repeats();
   }
   return survey;
 }

@@ -1,15 +1,22 @@
-// The first pass over a table: what each column holds.
+// The first pass over a table: what each column holds. Only the examples for messages depend on the
+// order of the rows.
 #pragma once
 
 #include <cstdint>
+#include <limits>
 #include <string>
 #include <vector>
 
 #include "millrace/table/cells.h"
+#include "millrace/table/dates.h"
 #include "millrace/table/label_spellings.h"
 #include "millrace/table/table_reader.h"
 
 namespace millrace::table::internal {
+
+inline constexpr int64_t kMaxCategories = 1000;
+// Fewer values say too little about a column.
+inline constexpr int64_t kMinValuesToGuess = 5;
 
 struct ColumnSurvey {
   int64_t numbers = 0;
@@ -19,19 +26,30 @@ struct ColumnSurvey {
   std::string first_text{};
   bool texts_differ = false;
   bool has_fractions = false;
-  bool counts_rows = true;  // 0, 1, 2, ... or 1, 2, 3, ...
-  bool increases = true;
-  double last_number = 0;
+  double lowest = std::numeric_limits<double>::infinity();
+  double highest = -std::numeric_limits<double>::infinity();
   int64_t long_numbers = 0;  // of six digits or more
+  int64_t booleans = 0;      // among the texts, like the dates
+  DateEvidence dates{};
+  int first_undated_line = 0;  // of a value that is no date
+  std::string first_undated{};
   LabelSpellings spellings{};
-  // Of the first 1,000 values.
-  int64_t sampled = 0;
-  int64_t distinct = 0;
+  int64_t distinct = 0;  // these two are as DistinctValues gives them
+  bool has_repeats = false;
 
   int64_t num_values() const { return numbers + texts; }
   bool is_numeric() const { return numbers > 0 && texts == 0; }
-  bool is_nearly_unique() const { return sampled > 1 && 5 * distinct >= 4 * sampled; }
-  bool has_few_values() const { return distinct > 1 && distinct <= 20 && 2 * distinct <= sampled; }
+  bool is_boolean() const { return booleans > 0 && booleans == num_values(); }
+  bool is_date() const {
+    return texts > 0 && dates.num_dates() == num_values() && dates.is_certain();
+  }
+  bool is_nearly_unique() const { return num_values() > 1 && 5 * distinct >= 4 * num_values(); }
+  bool has_few_values() const {
+    return distinct > 1 && distinct <= 20 && 2 * distinct <= num_values();
+  }
+  // Whether it holds whole numbers that differ, and at least this share of those from 0 or 1 on.
+  bool fills_range(double share) const;
+  bool is_free_text() const;  // text that rarely repeats
   // Whether its texts look like mistakes or unknown markers in a column of numbers.
   bool has_stray_text() const;
 };
