@@ -9,6 +9,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+import torch
 from PIL import Image
 from runs import FULL, answer, contents, events, finish, latest, read_column, start, train
 from safetensors.torch import load_file, save_file
@@ -77,6 +78,62 @@ def test_a_regression_keeps_its_scaling_when_the_table_changes():
     changed = answer("eval", "run")  # a new fit would hide the shift
     assert changed["rmse"] == pytest.approx(5000, abs=50)
     assert "has changed" in changed["notes"][0]
+
+
+def test_json_lines_with_dates_and_booleans():
+    rows = [
+        {"day": f"20{10 + i % 2 * 10}-03-{1 + i % 28:02}", "on": i % 4 < 2, "label": "abcd"[i % 4]}
+        for i in range(60)
+    ]
+    Path("table").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    train_on("csv", "table")
+    labels = [row["label"] for row in rows]
+    assert [each["name"] for each in answer("predict", "run", "table")["predictions"]] == labels
+    Path("new.csv").write_text(
+        "on,day\n" + "".join(f"{str(row['on']).upper()},{row['day']}\n" for row in rows)
+    )
+    run("export", "run")
+    assert in_pytorch("read_table", "new.csv") == labels
+
+
+@full_only
+def test_a_long_table_is_predicted_in_parts():
+    labels = write_table(lambda i: "abc"[i % 3])
+    train_on("csv", "table.csv")
+    header, *rows = Path("table.csv").read_text().splitlines(keepends=True)
+    Path("first.csv").write_text("mass,port,age\n500,S,1\n")  # without IDs
+    Path("new.csv").write_text("".join([header, *rows * 1200]))  # more answers than stay in memory
+    printed = run("predict", "run", "first.csv", "new.csv", "-o", "out.csv")
+    assert "... and 71,981 more" in printed
+    assert printed.count("probability") == 20
+    assert read_column("name") == ["a", *labels * 1200]
+    assert read_column("sample") == ["0", *map(str, range(72_000))]
+    assert read_column("id")[:2] == ["", "'@0"]
+    result = answer("predict", "run", "new.csv", "-o", "out.safetensors")
+    assert [each["name"] for each in result["predictions"]] == labels * 1200
+    assert load_file("out.safetensors")["output0"].argmax(1).equal(torch.arange(72_000) % 3)
+    with Path("new.csv").open("a") as file:
+        file.write("x,heavy,S,1,a\n")
+    assert "new.csv:72002" in run("predict", "run", "new.csv", "-o", "failed.csv", status=2)
+    assert not list(Path().glob("failed*"))
+
+
+def test_a_run_keeps_an_encoding_that_a_new_fit_would_not_give():
+    Path("table.csv").write_text(
+        "day,on,y\n" + "".join(f"2024-02-0{1 + i % 3},{i % 2 == 0},{i % 2}\n" for i in range(40))
+    )
+    train_on("csv", "table.csv", 'data.text_columns=["day","on"]')
+    expected = answer("predict", "run", "table.csv")
+    # Earlier releases made categories of these columns by themselves.
+    config, manifest = Path("run/config.toml"), latest("run") / "manifest.json"
+    config.write_text(re.sub("text_columns.*", "", config.read_text()))
+    stored = json.loads(manifest.read_text())
+    stored["identity"]["values"]["data.text_columns"] = ""
+    manifest.write_text(json.dumps(stored))
+    assert answer("predict", "run", "table.csv") == expected
+    for epochs in (21, 22):
+        assert "5 features" in train("--resume", "run", f"train.epochs={epochs}")
+    assert "data.train" in train("--resume", "run", "train.epochs=23", "data.drop_columns=day", status=2)
 
 
 @pytest.mark.parametrize(("resize", "channels"), [("crop", 3), pytest.param("stretch", 1, marks=full_only)])

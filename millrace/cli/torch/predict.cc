@@ -2,10 +2,11 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <functional>
+#include <limits>
 #include <utility>
 
 #include "millrace/api/saved_run.h"
-#include "millrace/base/file.h"
 #include "millrace/base/paths.h"
 #include "millrace/base/text.h"
 #include "millrace/checkpoint/safetensors.h"
@@ -13,6 +14,7 @@
 #include "millrace/cli/torch/predict_benchmark.h"
 #include "millrace/cli/torch/predictions.h"
 #include "millrace/cli/torch/warnings.h"
+#include "millrace/data/streaming_preprocessor.h"
 
 namespace millrace::cli {
 namespace {
@@ -54,6 +56,27 @@ at::Tensor resolve_input_ids(const Predictor& predictor, const at::Tensor& given
   }
 }
 
+// Records the samples' IDs, and prints their notes.
+Tensors inputs_of_samples(InputSamples samples, Predictions& predictions, Warnings& warnings) {
+  predictions.ids = std::move(samples.ids);
+  predictions.id_name = std::move(samples.id_name);
+  warnings.add_data_notes(samples.notes);
+  return {samples.input};
+}
+
+// Sets the number of samples, and converts the input to the model's dtype.
+Tensors checked_inputs(const Predictor& predictor, Tensors inputs, Predictions& predictions) {
+  if (inputs.empty() || inputs[0].dim() == 0 || inputs[0].size(0) == 0) {
+    throw Error(ErrorCode::kBadFile, "expected at least one sample along dimension 0, found none")
+        .in_file(predictions.file);
+  }
+  predictions.samples = inputs[0].size(0);
+  if (predictor.dataset() != nullptr && inputs[0].is_floating_point()) {
+    inputs[0] = inputs[0].to(float_dtype(predictor.config().train.dtype));
+  }
+  return inputs;
+}
+
 // Reads `predictions.file`, and sets the number of samples and their IDs.
 Tensors read_inputs(const Predictor& predictor, Predictions& predictions, Warnings& warnings) {
   const std::string& file = predictions.file;
@@ -65,11 +88,7 @@ Tensors read_inputs(const Predictor& predictor, Predictions& predictions, Warnin
       inputs[0] = resolve_input_ids(predictor, inputs[0], predictions);
     }
   } else if (dataset != nullptr && dataset->preprocessor() != nullptr) {
-    InputSamples samples = dataset->preprocessor()->read(file);
-    inputs = {samples.input};
-    predictions.ids = std::move(samples.ids);
-    predictions.id_name = std::move(samples.id_name);
-    warnings.add_data_notes(samples.notes);
+    inputs = inputs_of_samples(dataset->preprocessor()->read(file), predictions, warnings);
   } else if (dataset != nullptr) {
     inputs = {dataset->read_input(file)};
   } else {
@@ -79,15 +98,7 @@ Tensors read_inputs(const Predictor& predictor, Predictions& predictions, Warnin
                             join(predictor.input_names(), ", ")))
         .in_file(file);
   }
-  if (inputs.empty() || inputs[0].dim() == 0 || inputs[0].size(0) == 0) {
-    throw Error(ErrorCode::kBadFile, "expected at least one sample along dimension 0, found none")
-        .in_file(file);
-  }
-  predictions.samples = inputs[0].size(0);
-  if (dataset != nullptr && inputs[0].is_floating_point()) {
-    inputs[0] = inputs[0].to(float_dtype(predictor.config().train.dtype));
-  }
-  return inputs;
+  return checked_inputs(predictor, std::move(inputs), predictions);
 }
 
 Tensors predict_file(Predictor& predictor, const Tensors& inputs, const std::string& file) {
@@ -101,6 +112,36 @@ Tensors predict_file(Predictor& predictor, const Tensors& inputs, const std::str
     }
     throw;
   }
+}
+
+// Whole batches, so that the results do not depend on the parts.
+int64_t samples_per_part(const Predictor& predictor) {
+  constexpr int64_t kMaxValues = int64_t{1} << 20;
+  constexpr int64_t kMaxSamples = 4096;
+  const int64_t batch = predictor.config().train.batch;
+  const int64_t samples = std::clamp<int64_t>(
+      kMaxValues / predictor.dataset()->input().sample_elements(), 2, kMaxSamples);
+  return (samples + batch - 1) / batch * batch;
+}
+
+void predict_parts(Predictor& predictor, const std::string& file, Warnings& warnings,
+                   const std::function<void(const Predictions&)>& visit) {
+  const Dataset* dataset = predictor.dataset();
+  const auto* streaming = dynamic_cast<const StreamingPreprocessor*>(
+      dataset != nullptr ? dataset->preprocessor() : nullptr);
+  Predictions part{file};
+  const auto predict = [&](const Tensors& inputs) {
+    part.outputs = predict_file(predictor, inputs, file);
+    visit(part);
+    part.first += part.samples;
+  };
+  if (streaming == nullptr || has_suffix(file, ".safetensors")) {
+    predict(read_inputs(predictor, part, warnings));
+    return;
+  }
+  streaming->read_parts(file, samples_per_part(predictor), [&](InputSamples samples) {
+    predict(checked_inputs(predictor, inputs_of_samples(std::move(samples), part, warnings), part));
+  });
 }
 
 }  // namespace
@@ -119,30 +160,31 @@ int run_predict(const PredictArgs& args, Output& output) {
                       args, output);
     return 0;
   }
-  Value answers = Value::list();
-  std::vector<Predictions> parts;
+  constexpr int64_t kLinesBesideFile = 20;
+  const std::unique_ptr<PredictionFile> written =
+      args.output.empty() ? nullptr : prediction_file_for(args.output, predictor.dataset());
+  PredictionPrinter printer(predictor.dataset(), output,
+                            written ? kLinesBesideFile : std::numeric_limits<int64_t>::max());
   for (const std::string& file : args.files) {
-    Predictions part{file};
-    part.outputs = predict_file(predictor, read_inputs(predictor, part, warnings), file);
-    report_predictions(part, predictor.dataset(), output, answers);
-    if (!args.output.empty()) {
-      parts.push_back(std::move(part));
-    }
+    predict_parts(predictor, file, warnings, [&](const Predictions& part) {
+      printer.add(part);
+      if (written) {
+        written->add(part);
+      }
+    });
   }
   Value document = Value::map();
-  document.set("predictions", std::move(answers));
-  if (!parts.empty()) {
-    const auto encode = has_suffix(args.output, ".csv") ? predictions_csv : predictions_safetensors;
-    write_file_atomically(args.output, encode(parts, predictor.dataset()));
-    if (has_suffix(args.output, ".csv")) {
-      warnings.add(spreadsheet_warnings(parts, predictor.dataset()));
+  if (written) {
+    if (printer.num_unprinted() > 0) {
+      output.text(fmt::format("... and {} more\n", format_count(printer.num_unprinted())));
     }
+    warnings.add(written->commit(args.output));
     warnings.check_name(args.output, "safetensors", {".safetensors", ".csv"});
     document.set("path", Value::of(args.output));
     output.text(fmt::format("wrote {}\n", args.output));
   }
   warnings.add_to(document);
-  output.document(document);
+  printer.print_document(document);
   return 0;
 }
 

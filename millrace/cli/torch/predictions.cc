@@ -1,15 +1,17 @@
 #include "millrace/cli/torch/predictions.h"
 
-#include <ATen/ops/cat.h>
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
 #include <algorithm>
 #include <cmath>
 #include <cstdlib>
-#include <span>
+#include <cstring>
+#include <optional>
 #include <utility>
 
+#include "millrace/base/atomic_file.h"
+#include "millrace/base/paths.h"
 #include "millrace/base/text.h"
 #include "millrace/base/value_list.h"
 #include "millrace/checkpoint/safetensors.h"
@@ -128,147 +130,233 @@ NamedCells output_cells(const Predictions& part, int64_t sample) {
   return cells;
 }
 
-// Empty if no file has IDs.
-std::string id_heading(const std::vector<Predictions>& parts) {
-  for (const Predictions& part : parts) {
-    if (!part.ids.empty()) {
-      const auto taken = {"", "file", "sample", "class", "name", "probability", "value"};
-      return std::find(taken.begin(), taken.end(), part.id_name) == taken.end() ? part.id_name
-                                                                                : "id";
-    }
-  }
-  return "";
-}
-
 std::string sample_id(const Predictions& part, int64_t sample) {
   return part.ids.empty() ? "" : part.ids.at(static_cast<std::size_t>(sample));
 }
 
-at::Tensor concatenated_output(const std::vector<Predictions>& parts, std::size_t k) {
-  const at::Tensor& first = parts[0].outputs[k];
-  std::vector<at::Tensor> pieces = {first};
-  for (const Predictions& part : std::span(parts).subspan(1)) {
-    const at::Tensor& piece = pieces.emplace_back(part.outputs.at(k));
-    if (first.dim() == 0 || piece.dim() == 0 || piece.sizes().slice(1) != first.sizes().slice(1)) {
-      throw Error(ErrorCode::kInvalidArgument,
-                  fmt::format("--out cannot concatenate output {} of shape [{}] with the first "
-                              "file's [{}]; run predict once per file",
-                              k, fmt::join(piece.sizes().vec(), ", "),
-                              fmt::join(first.sizes().vec(), ", ")))
-          .in_file(part.file);
+// Rows wait in a spool, because the header depends on all of them: a later file may have IDs.
+class CsvPredictions final : public PredictionFile {
+ public:
+  explicit CsvPredictions(const Dataset* dataset) : dataset_(dataset) {}
+
+  void add(const Predictions& part) override {
+    if (id_name_.empty() && !part.ids.empty()) {
+      const auto taken = {"", "file", "sample", "class", "name", "probability", "value"};
+      id_name_ =
+          std::find(taken.begin(), taken.end(), part.id_name) == taken.end() ? part.id_name : "id";
+    }
+    const SampleAnswers meaning(part, dataset_);
+    for (int64_t sample = 0; sample < part.samples; ++sample) {
+      const std::string id = sample_id(part, sample);
+      check_digits(id);
+      const std::string row =
+          fmt::format("{},{},", spreadsheet_cell(Value::of(part.file)), part.first + sample);
+      const std::string id_cell = spreadsheet_cell(Value::of(id));
+      const std::string cells = answer_cells(part, meaning, sample);
+      is_ascii_ = is_ascii_ && is_ascii(row) && is_ascii(id_cell) && is_ascii(cells);
+      const RowLengths lengths = {row.size(), id_cell.size(), cells.size()};
+      rows_.append(fmt::format(
+          "{}{}{}{}", std::string_view(reinterpret_cast<const char*>(&lengths), sizeof lengths),
+          row, id_cell, cells));
     }
   }
-  return pieces.size() == 1 ? first : at::cat(pieces);
-}
+
+  std::vector<std::string> commit(const std::string& path) override {
+    const std::string header = fmt::format(
+        "file,sample,{}{}\n", id_name_.empty() ? "" : spreadsheet_cell(Value::of(id_name_)) + ",",
+        join(*names_, ","));
+    AtomicFile file(path);
+    // Excel reads a file as UTF-8 only if it starts with a byte order mark.
+    file.append(is_ascii_ && is_ascii(header) ? header : "\xEF\xBB\xBF" + header);
+    rows_.replay([&](std::string_view piece) { file.append(joined_rows(piece)); });
+    file.commit();
+    for (int64_t i = 0; dataset_ != nullptr && i < dataset_->num_classes(); ++i) {
+      check_digits(dataset_->class_name(i));
+    }
+    if (inexact_.empty()) {
+      return {};
+    }
+    return {fmt::format("a spreadsheet drops digits of {} unless you import its column as text",
+                        in_quotes(inexact_))};
+  }
+
+ private:
+  // Precedes a row in the spool.
+  struct RowLengths {
+    std::size_t before_id = 0;
+    std::size_t id = 0;
+    std::size_t after_id = 0;
+  };
+
+  static bool is_ascii(const std::string& text) {
+    return std::ranges::all_of(text, [](unsigned char c) { return c < 0x80; });
+  }
+
+  // A spreadsheet would drop digits of 007. Quotes do not prevent that, and a prefix would change
+  // the text for every other reader.
+  void check_digits(const std::string& text) {
+    constexpr std::size_t kExactDigits = 15;
+    if (inexact_.empty() && text.size() > 1 && (text[0] == '0' || text.size() > kExactDigits) &&
+        text.find_first_not_of("0123456789") == std::string::npos) {
+      inexact_ = text;
+    }
+  }
+
+  std::string answer_cells(const Predictions& part, const SampleAnswers& meaning, int64_t sample) {
+    NamedCells answer = meaning.known() ? meaning.cells(sample) : NamedCells();
+    // Without a dataset, it is only a guess that the first output holds class scores.
+    if (!meaning.known() || dataset_ == nullptr) {
+      const NamedCells elements = output_cells(part, sample);
+      answer.insert(answer.end(), elements.begin(), elements.end());
+    }
+    std::vector<std::string> names;
+    std::vector<std::string> cells;
+    for (const auto& [name, value] : answer) {
+      names.push_back(name);
+      cells.push_back(spreadsheet_cell(value));
+    }
+    if (names_ && names != *names_) {
+      throw Error(ErrorCode::kInvalidArgument,
+                  "its outputs have other shapes than the first file's; run predict once per file")
+          .in_file(part.file);
+    }
+    names_ = std::move(names);
+    return join(cells, ",");
+  }
+
+  std::string joined_rows(std::string_view piece) const {
+    const auto take = [&piece](std::size_t bytes) {
+      return std::exchange(piece, piece.substr(bytes)).substr(0, bytes);
+    };
+    std::string text;
+    while (!piece.empty()) {
+      RowLengths lengths;
+      std::memcpy(&lengths, take(sizeof lengths).data(), sizeof lengths);
+      text += take(lengths.before_id + lengths.id);
+      text += id_name_.empty() ? "" : ",";
+      text.append(take(lengths.after_id)).append("\n");
+    }
+    return text;
+  }
+
+  const Dataset* dataset_;
+  std::string id_name_;                            // empty if no file has IDs
+  std::optional<std::vector<std::string>> names_;  // of the columns after the ID
+  std::string inexact_;                            // an example for the warning
+  bool is_ascii_ = true;
+  Spool rows_;
+};
+
+// Concatenates each output along dimension 0.
+class TensorPredictions final : public PredictionFile {
+ public:
+  explicit TensorPredictions(const Dataset* dataset) : dataset_(dataset) {}
+
+  void add(const Predictions& part) override {
+    std::vector<NamedTensor> tensors;
+    if (const at::Tensor values = regression_values(part.outputs[0], part.samples, dataset_);
+        values.defined()) {
+      tensors.push_back({"value", "", values});  // first, to be aligned
+    }
+    for (std::size_t k = 0; k < part.outputs.size(); ++k) {
+      tensors.push_back({fmt::format("output{}", k), "", part.outputs[k]});
+    }
+    const bool is_first = entries_.empty();
+    bytes_.resize(tensors.size());
+    for (std::size_t k = 0; k < tensors.size(); ++k) {
+      if (is_first) {
+        entries_.push_back(entry_of(tensors[k]));
+      } else {
+        extend(entries_.at(k), tensors[k].tensor.sizes().vec(), part.file);
+      }
+      const at::Tensor dense = tensors[k].tensor.cpu().resolve_conj().resolve_neg().contiguous();
+      bytes_[k].append({static_cast<const char*>(dense.const_data_ptr()), dense.nbytes()});
+    }
+  }
+
+  std::vector<std::string> commit(const std::string& path) override {
+    AtomicFile file(path);
+    file.append(safetensors_header(entries_, {{"format", "pt"}}));
+    for (Spool& bytes : bytes_) {
+      bytes.replay([&file](std::string_view piece) { file.append(piece); });
+    }
+    file.commit();
+    return {};
+  }
+
+ private:
+  static void extend(TensorEntry& entry, const std::vector<int64_t>& shape,
+                     const std::string& file) {
+    if (shape.empty() || shape.size() != entry.shape.size() ||
+        !std::equal(shape.begin() + 1, shape.end(), entry.shape.begin() + 1)) {
+      throw Error(ErrorCode::kInvalidArgument,
+                  fmt::format("--out cannot concatenate {} of shape [{}] with the earlier [{}]; "
+                              "run predict once per file",
+                              entry.name, fmt::join(shape, ", "), fmt::join(entry.shape, ", ")))
+          .in_file(file);
+    }
+    entry.shape[0] += shape[0];
+  }
+
+  const Dataset* dataset_;
+  std::vector<TensorEntry> entries_;
+  std::vector<Spool> bytes_;  // by entry
+};
 
 }  // namespace
 
-void report_predictions(const Predictions& predictions, const Dataset* dataset, Output& output,
-                        Value& answers) {
-  const SampleAnswers meaning(predictions, dataset);
-  const at::Tensor& first = predictions.outputs[0];
-  const bool per_sample = first.dim() > 0 && first.size(0) == predictions.samples;
+void PredictionPrinter::add(const Predictions& part) {
+  const SampleAnswers meaning(part, dataset_);
+  const at::Tensor& first = part.outputs[0];
+  const bool per_sample = first.dim() > 0 && first.size(0) == part.samples;
   const std::vector<int64_t> shape = first.sizes().slice(per_sample ? 1 : 0).vec();
-  for (int64_t sample = 0; sample < predictions.samples; ++sample) {
-    const std::string source = predictions.samples == 1
-                                   ? predictions.file
-                                   : fmt::format("{}[{}]", predictions.file, sample);
+  std::string lines;
+  for (int64_t sample = 0; sample < part.samples; ++sample, ++num_samples_) {
+    if (num_samples_ < max_lines_) {
+      lines += fmt::format(
+          "{}{}: {}{}\n", part.file,
+          part.first + part.samples == 1 ? "" : fmt::format("[{}]", part.first + sample),
+          meaning.known() ? meaning.text(sample)
+                          : fmt::format("output of shape [{}]", fmt::join(shape, ", ")),
+          part.ids.empty() ? "" : ", ID " + in_quotes(sample_id(part, sample)));
+    }
+    if (!output_.json()) {
+      continue;
+    }
     Value answer = Value::map();
-    answer.set("file", Value::of(predictions.file));
-    answer.set("sample", Value::of(sample));
+    answer.set("file", Value::of(part.file));
+    answer.set("sample", Value::of(part.first + sample));
     answer.set("shape", value_list(shape));
-    std::string text = fmt::format("output of shape [{}]", fmt::join(shape, ", "));
-    if (meaning.known()) {
-      text = meaning.text(sample);
-      for (auto& [key, value] : meaning.cells(sample)) {
-        answer.set(key, std::move(value));
-      }
+    for (auto& [key, value] : meaning.known() ? meaning.cells(sample) : NamedCells()) {
+      answer.set(key, std::move(value));
     }
-    if (!predictions.ids.empty()) {
-      answer.set("id", Value::of(sample_id(predictions, sample)));
-      text += ", ID " + in_quotes(sample_id(predictions, sample));
+    if (!part.ids.empty()) {
+      answer.set("id", Value::of(sample_id(part, sample)));
     }
-    output.text(fmt::format("{}: {}\n", source, text));
-    answers.push(std::move(answer));
+    json_.append(fmt::format("{}\n    {}", num_samples_ > 0 ? "," : "", to_json(answer, -1)));
   }
+  output_.text(lines);
 }
 
-std::vector<std::string> spreadsheet_warnings(const std::vector<Predictions>& parts,
-                                              const Dataset* dataset) {
-  constexpr std::size_t kExactDigits = 15;
-  std::string example;
-  const auto check = [&example](const std::string& text) {
-    if (example.empty() && text.size() > 1 && (text[0] == '0' || text.size() > kExactDigits) &&
-        text.find_first_not_of("0123456789") == std::string::npos) {
-      example = text;
-    }
-  };
-  for (const Predictions& part : parts) {
-    std::ranges::for_each(part.ids, check);
+void PredictionPrinter::print_document(const Value& rest) {
+  if (!output_.json()) {
+    return;
   }
-  for (int64_t i = 0; dataset != nullptr && i < dataset->num_classes(); ++i) {
-    check(dataset->class_name(i));
+  output_.answer("{\n  \"predictions\": [");
+  json_.replay([this](std::string_view piece) { output_.answer(std::string(piece)); });
+  std::string end = "\n  ]";
+  for (const auto& [key, value] : rest.object) {
+    end += fmt::format(",\n  \"{}\": {}", key, to_json(value, -1));
   }
-  if (example.empty()) {
-    return {};
-  }
-  return {fmt::format("a spreadsheet drops digits of {} unless you import its column as text",
-                      in_quotes(example))};
+  output_.answer(end + "\n}\n");
 }
 
-std::string predictions_csv(const std::vector<Predictions>& parts, const Dataset* dataset) {
-  const std::string id_name = id_heading(parts);
-  std::vector<std::string> header;
-  std::string rows;
-  for (const Predictions& part : parts) {
-    const SampleAnswers meaning(part, dataset);
-    for (int64_t sample = 0; sample < part.samples; ++sample) {
-      std::vector<std::string> names = {"file", "sample"};
-      std::vector<std::string> cells = {spreadsheet_cell(Value::of(part.file)),
-                                        std::to_string(sample)};
-      NamedCells answer = meaning.known() ? meaning.cells(sample) : NamedCells();
-      if (!id_name.empty()) {
-        answer.emplace(answer.begin(), id_name, Value::of(sample_id(part, sample)));
-      }
-      // Without a dataset, it is only a guess that the first output holds class scores.
-      if (!meaning.known() || dataset == nullptr) {
-        const NamedCells elements = output_cells(part, sample);
-        answer.insert(answer.end(), elements.begin(), elements.end());
-      }
-      for (const auto& [name, value] : answer) {
-        names.push_back(spreadsheet_cell(Value::of(name)));
-        cells.push_back(spreadsheet_cell(value));
-      }
-      if (!header.empty() && names != header) {
-        throw Error(
-            ErrorCode::kInvalidArgument,
-            "its outputs have other shapes than the first file's; run predict once per file")
-            .in_file(part.file);
-      }
-      header = std::move(names);
-      rows += join(cells, ",") + "\n";
-    }
+std::unique_ptr<PredictionFile> prediction_file_for(const std::string& path,
+                                                    const Dataset* dataset) {
+  if (has_suffix(path, ".csv")) {
+    return std::make_unique<CsvPredictions>(dataset);
   }
-  const std::string table = join(header, ",") + "\n" + rows;
-  // Excel reads a file as UTF-8 only if it starts with a byte order mark.
-  const bool is_ascii = std::ranges::all_of(table, [](unsigned char c) { return c < 0x80; });
-  return is_ascii ? table : "\xEF\xBB\xBF" + table;
-}
-
-std::string predictions_safetensors(const std::vector<Predictions>& parts, const Dataset* dataset) {
-  std::vector<NamedTensor> tensors;
-  for (std::size_t k = 0; k < parts[0].outputs.size(); ++k) {
-    tensors.push_back({fmt::format("output{}", k), "", concatenated_output(parts, k)});
-  }
-  int64_t samples = 0;
-  for (const Predictions& part : parts) {
-    samples += part.samples;
-  }
-  if (const at::Tensor values = regression_values(tensors[0].tensor, samples, dataset);
-      values.defined()) {
-    tensors.insert(tensors.begin(), NamedTensor{"value", "", values});  // first, to be aligned
-  }
-  return encode_safetensors(tensors, {{"format", "pt"}});
+  return std::make_unique<TensorPredictions>(dataset);
 }
 
 }  // namespace millrace::cli
