@@ -98,12 +98,13 @@ LoadedGraph read_graph_files(const GraphFiles& files, const LoadOptions& options
   const internal::SetTables sets = internal::find_set_tables(files);
 
   internal::GraphParts parts;
+  internal::FeatureRows rows;
   if (tables.features.empty()) {
     parts.ids = nodes_of_edges_and_labels(tables);
     internal::set_identity_features(parts.ids.size(), parts);
-    internal::read_label_table(tables, {}, parts);
+    internal::read_label_table(tables, rows, parts);
   } else {
-    const internal::FeatureRows rows = internal::read_feature_table(tables, options, parts);
+    rows = internal::read_feature_table(tables, options, parts);
     check_count(tables.features, "num-node-list", parts.ids.size());
     internal::read_label_table(tables, rows, parts);
     if (options.stored == nullptr) {
@@ -117,7 +118,7 @@ LoadedGraph read_graph_files(const GraphFiles& files, const LoadOptions& options
   }
   for (std::size_t i = 0; i < sets.size(); ++i) {
     if (sets[i]) {
-      internal::read_set_table(*sets[i], tables.keys, internal::kNodeSets[i], parts);
+      internal::read_set_table(*sets[i], tables.keys, rows, internal::kNodeSets[i], parts);
     }
   }
   return internal::build_graph(std::move(parts), options.split, options.stored);

@@ -65,7 +65,14 @@ TEST(GraphFiles, OtherSpellingsGiveTheSameGraph) {
       {"labels.csv", "4,0\n0,0\n1,2\n2,1\n"},
       {"labels.csv", "label,node\n0,4\n0,0\n2,1\n,3\n1,2\n"},
       {"labels.csv", "0 ant\n1 \"house cat\"\n2 bee\n4 ant\n"},
-      {"train.csv", "node\n0\n1\n1\n"}};
+      {"train.csv", "node\n0\n1\n1\n"},
+      {"valid.csv", "0\n0\n1\n0\n0\n"},
+      {"valid.csv", "0.0e+00\n0.0e+00\n1.0e+00\n0.0e+00\n0.0e+00\n"},
+      {"test.csv", "False\nFalse\nFalse\nFalse\nTrue\n"},
+      {"test.csv", "test_mask\n0\n0\n0\n0\n1\n"},
+      {"test.csv", ",0\n0,False\n1,False\n2,False\n3,False\n4,True\n"},
+      {"valid.csv", "node,train_mask,val_mask\n4,0,0\n2,0,1\n0,1,0\n"},
+      {"train.csv", "node,is_fraud\n0,0\n1,1\n3,0\n"}};
   for (const auto& [name, content] : spellings) {
     EXPECT_EQ(read_with(name, content).graph->fingerprint, small_fingerprint()) << content;
   }
@@ -119,6 +126,7 @@ TEST(GraphFiles, MistakesAreReportedWithFileAndLine) {
       {"edges.csv", "O,1\n0,2\n0,3\n", ":1: column 1: there is no node `O`"},
       {"labels.csv", "7,1\n", ":1: column 1: there is no node `7`"},
       {"test.csv", "4\n1\n", ":2: node `1` is also in the training set"},
+      {"valid.csv", "0\n0\n1\n0\n", ": found a mask of 4 rows, but the graph has 5 nodes"},
       {"valid.csv", "9\n", ":1: column 1: there is no node `9`"}};
   for (const auto& mistake : mistakes) {
     EXPECT_THAT(rejection_of([&] { read_with(mistake[0], mistake[1]); }),

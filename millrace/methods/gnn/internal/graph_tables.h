@@ -54,7 +54,8 @@ std::vector<std::string> ids_in_edges(const GraphTables& tables, int64_t max_row
 // Returns the number of rows.
 int64_t read_edge_table(const GraphTables& tables, GraphParts& parts);
 
-void read_set_table(const std::string& path, const GraphFiles& keys, NodeSet set,
-                    GraphParts& parts);
+// The table lists the set's nodes, or is a mask. One without nodes has its rows as the labels do.
+void read_set_table(const std::string& path, const GraphFiles& keys, const FeatureRows& rows,
+                    NodeSet set, GraphParts& parts);
 
 }  // namespace millrace::gnn::internal
