@@ -13,8 +13,8 @@ import torch.distributed as dist
 from safetensors.torch import load_file
 from speed.allocator import check_tcmalloc
 
+from .converted import loss, make_model
 from .studies import Study
-from .tasks import loss, make_model
 
 
 class Replica:

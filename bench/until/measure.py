@@ -25,7 +25,7 @@ def _write(path: Path, value: object) -> Path:
 
 def _prepare_task(study: Study, folder: Path) -> None:
     def convert() -> None:
-        from .tasks import write_task
+        from .converted import write_task
 
         write_task(study.task, study.smoke, folder)
 
