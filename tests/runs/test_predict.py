@@ -16,7 +16,7 @@ from safetensors.torch import load_file, save_file
 
 PAGE = Path(__file__).parents[2] / "docs" / "predict.md"
 RECIPE = {}
-exec(re.search(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)[1], RECIPE)
+exec(re.search(r"```python run\n(.*?)```", PAGE.read_text(), re.DOTALL)[1], RECIPE)
 CLASSES = ['=SUM(1,"2")', "-1", "caf\u00e9"]
 full_only = pytest.mark.skipif(not FULL, reason="runs with MILLRACE_FULL=1")
 
