@@ -50,6 +50,9 @@ CallResult join_results(std::vector<CallResult> parts, const RunShares& run_shar
   std::map<std::string, Tensors> later_terms;
   for (std::size_t k = 1; k < parts.size(); ++k) {
     joined.outputs.merge(parts[k].outputs);
+    if (joined.codec_warning.empty()) {
+      joined.codec_warning = parts[k].codec_warning;
+    }
     for (const auto& [name, term] : parts[k].weight_gradients) {
       if (!joined.weight_gradients.try_emplace(name, term).second) {
         later_terms[name].push_back(term);

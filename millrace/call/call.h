@@ -7,6 +7,7 @@
 #include <map>
 #include <memory>
 #include <optional>
+#include <string>
 #include <utility>
 #include <vector>
 
@@ -54,6 +55,7 @@ struct CallResult {
   std::map<int64_t, Tensors> outputs;  // by microbatch; they may share memory with the call
   StateDict weight_gradients;          // summed over microbatches, replicas and tied uses
   std::map<std::pair<int, int64_t>, at::Tensor> input_gradients;  // by input and microbatch
+  std::string codec_warning{};                                    // see CallProgram
 };
 
 // Work that `num_shares` threads can divide, and a function that runs every share of it.

@@ -7,6 +7,7 @@
 #include <string_view>
 
 #include "millrace/base/text.h"
+#include "millrace/collective/codec_monitor.h"
 #include "millrace/model/convert/converted.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/pass_order.h"
@@ -83,13 +84,9 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
                 model_.converted->manifest.find(R"("millrace::live_rows")") != std::string::npos;
   has_extensions_ = names_extensions(model_.converted->manifest);
   schedule_ = lower(schedule, plan_, 1);
-  if (const std::shared_ptr<const Codec> codec = make_link_codec(options.boundary_codec)) {
-    for (const StageLink& link : schedule_.links) {
-      codecs_[link] = codec;
-    }
-  }
 
   const std::vector<std::vector<int>> layers = stage_layers(plan_, model_);
+  make_codecs(options, layers);
   const std::vector<int> stage_of_layer = stages_of_layers(plan_, model_);
   for (const int rank : local_ranks) {
     for (const int stage : plan_.stages_of_rank(rank)) {
@@ -119,6 +116,32 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
 }
 
 // The layers share these tensor objects, so replacing their data reaches every graph.
+void CallProgram::make_codecs(const CallOptions& options,
+                              const std::vector<std::vector<int>>& layers) {
+  if (!options.link_ratios.empty() && options.link_ratios.size() != model_.layers.size()) {
+    throw Error(ErrorCode::kInvalidArgument, "expected one compression ratio for each layer");
+  }
+  LinkCodecs codecs;
+  for (const StageLink& link : schedule_.links) {
+    BoundaryCodec choice = options.boundary_codec;
+    if (!options.link_ratios.empty()) {
+      choice.ratio = options.link_ratios[layers[link.to].front()];
+    }
+    if (choice.compresses() && choice.ratio != 1) {
+      codecs[link] = make_link_codec(choice);
+    }
+  }
+  codecs_ = monitor_link_codecs(std::move(codecs), [this](const std::string& text) {
+    const std::lock_guard lock(warning_mutex_);
+    codec_warning_ = text;
+  });
+}
+
+std::string CallProgram::codec_warning() const {
+  const std::lock_guard lock(warning_mutex_);
+  return codec_warning_;
+}
+
 CallProgram::Binding::Binding(const CallProgram& program, const StateDict& tensors)
     : program_(program) {
   for (const auto& [name, own] : program.model_.converted->tensors) {

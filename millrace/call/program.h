@@ -3,6 +3,7 @@
 #pragma once
 
 #include <map>
+#include <mutex>
 #include <optional>
 #include <set>
 #include <string>
@@ -39,6 +40,9 @@ struct CallOptions {
   std::map<int, at::Device> devices{};
   // Constants in host memory that are loaded for one stage at a time (internal/weight_stream.h).
   std::set<std::string> streamed{};
+  // By layer, or empty: the sparsifier's ratio on the link to a stage that this layer starts. A
+  // link of ratio 1 stays uncompressed.
+  std::vector<int64_t> link_ratios{};
 };
 
 class CallProgram {
@@ -59,6 +63,8 @@ class CallProgram {
   const Plan& plan() const { return plan_; }
   const LoweredSchedule& schedule() const { return schedule_; }
   const LinkCodecs& codecs() const { return codecs_; }
+  // Empty unless a codec of this process has lost much of a tensor (collective/codec_monitor.h).
+  std::string codec_warning() const;
   int64_t num_microbatches() const { return schedule_.microbatches_per_step; }  // of all replicas
   // Whether the time of a pass depends on the data, because its graphs skip dead rows on the CPU.
   bool skips_rows() const { return skips_rows_; }
@@ -82,6 +88,7 @@ class CallProgram {
   };
 
  private:
+  void make_codecs(const CallOptions& options, const std::vector<std::vector<int>>& layers);
   void unbind() const;
 
   Model model_;
@@ -93,6 +100,8 @@ class CallProgram {
   bool has_extensions_ = false;
   LoweredSchedule schedule_;
   LinkCodecs codecs_;
+  mutable std::mutex warning_mutex_;
+  std::string codec_warning_;
   std::optional<std::set<std::string>> bound_;  // CallOptions::tensors
   std::vector<int> ranks_;
   std::map<int, std::map<int, CallStage>> stages_;  // by rank and stage

@@ -153,6 +153,9 @@ CallResult CallRunner::run(Call& call, CallPhase phase, const std::vector<Tensor
     pass->take_results(parts);
   }
   shared.take_results(parts);
+  if (!parts.empty()) {
+    parts.front().codec_warning = program.codec_warning();
+  }
   if (!program.gpus().empty()) {
     CallResult joined = join_results(std::move(parts));
     for (auto& [name, gradient] : joined.weight_gradients) {

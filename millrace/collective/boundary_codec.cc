@@ -3,6 +3,8 @@
 //
 // Source: "FusionLLM: A Decentralized LLM Training System on Geo-distributed GPUs with Adaptive
 // Compression", arXiv 2410.12707. The formula for a link's ratio is a reconstruction.
+// The paper keeps a gradient's own largest values, as the `independent-` sparsifiers do. The others
+// send it at the indices that the activations kept.
 #include "millrace/collective/boundary_codec.h"
 
 #include <fmt/format.h>
@@ -12,7 +14,6 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/find_entry.h"
-#include "millrace/collective/quantize8.h"
 #include "millrace/collective/top_k.h"
 #include "millrace/core/run_config.h"
 
@@ -29,8 +30,9 @@ std::vector<BoundaryCodecEntry> boundary_codec_entries() {
   for (const CodecEntry& codec : codecs()) {
     entries.push_back({.name = codec.name, .codec = &codec});
   }
-  entries.push_back({.name = "top-k"});
-  entries.push_back({.name = "ada-top-k"});
+  for (const char* name : {"top-k", "ada-top-k", "independent-top-k", "independent-ada-top-k"}) {
+    entries.push_back({.name = name});
+  }
   return entries;
 }
 
@@ -51,9 +53,6 @@ std::shared_ptr<const Codec> make_link_codec(const BoundaryCodec& choice, double
                               "ada-top-k",
                               choice.name));
     }
-    if (choice.name == "quantize8") {
-      return make_grouped_quantize8();
-    }
     return choice.compresses() ? codec->make(choice.options) : nullptr;
   }
   const int64_t ratio = choice.ratio.value_or(kDefaultTopKRatio);
@@ -64,12 +63,23 @@ std::shared_ptr<const Codec> make_link_codec(const BoundaryCodec& choice, double
   }
   const int64_t link_ratio =
       choice.is_adaptive() ? std::llround(static_cast<double>(ratio) * relative_time) : ratio;
-  return link_ratio < kMinTopKRatio ? nullptr : make_top_k(link_ratio);
+  if (link_ratio < kMinTopKRatio) {
+    return nullptr;
+  }
+  if (choice.name.starts_with("independent-")) {
+    return make_independent_top_k(link_ratio);
+  }
+  return make_top_k(link_ratio);
 }
 
 int64_t encoded_bytes(const Codec& codec, int64_t bytes) {
   constexpr int64_t kValueBytes = sizeof(float);
   return codec.wire_bytes((bytes + kValueBytes - 1) / kValueBytes);
+}
+
+double compression_ratio(const Codec& codec) {
+  constexpr int64_t kLargeBytes = int64_t{1} << 48;
+  return static_cast<double>(kLargeBytes) / static_cast<double>(encoded_bytes(codec, kLargeBytes));
 }
 
 }  // namespace millrace

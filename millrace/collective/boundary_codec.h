@@ -21,7 +21,7 @@ struct BoundaryCodec {
   MethodOptions options{};         // of a codec
 
   bool compresses() const { return name != "none"; }
-  bool is_adaptive() const { return name == "ada-top-k"; }
+  bool is_adaptive() const { return name.ends_with("ada-top-k"); }
 };
 
 // The codec of each link that has one, for both directions.
@@ -41,5 +41,7 @@ std::shared_ptr<const Codec> make_link_codec(const BoundaryCodec& choice, double
 
 // What `bytes` of float32 values take as one block.
 int64_t encoded_bytes(const Codec& codec, int64_t bytes);
+// Uncompressed over sent bytes, for a large block.
+double compression_ratio(const Codec& codec);
 
 }  // namespace millrace

@@ -10,9 +10,13 @@
 namespace millrace {
 namespace {
 
-class TopKCodec final : public Sparsifier {
+// `Interface` is Codec or Sparsifier.
+template <typename Interface>
+class TopKCodec : public Interface {
  public:
-  explicit TopKCodec(int64_t ratio) : values_per_entry_(2 * ratio) {}
+  explicit TopKCodec(int64_t ratio) : values_per_entry_(2 * ratio) {
+    MILLRACE_CHECK(ratio >= kMinTopKRatio && ratio <= kMaxTopKRatio, "the ratio of top-k");
+  }
 
   int64_t wire_bytes(int64_t n) const override {
     return (n + values_per_entry_ - 1) / values_per_entry_ * static_cast<int64_t>(sizeof(Entry));
@@ -50,16 +54,7 @@ class TopKCodec final : public Sparsifier {
     }
   }
 
-  void replace_values(std::span<const float> values, std::span<std::byte> bytes) const override {
-    internal::check_sizes(*this, values.size(), bytes.size());
-    for (std::size_t offset = 0; offset < bytes.size(); offset += sizeof(Entry)) {
-      Entry entry = read_entry(bytes.data() + offset, values.size());
-      entry.value = values[entry.index];
-      std::memcpy(bytes.data() + offset, &entry, sizeof(Entry));
-    }
-  }
-
- private:
+ protected:
   struct Entry {
     uint32_t index;
     float value;
@@ -91,14 +86,32 @@ class TopKCodec final : public Sparsifier {
     return {*kth, 1 + std::count(magnitudes.begin(), kth, *kth)};
   }
 
+ private:
   int64_t values_per_entry_;
+};
+
+class TopKSparsifier final : public TopKCodec<Sparsifier> {
+ public:
+  using TopKCodec::TopKCodec;
+
+  void replace_values(std::span<const float> values, std::span<std::byte> bytes) const override {
+    internal::check_sizes(*this, values.size(), bytes.size());
+    for (std::size_t offset = 0; offset < bytes.size(); offset += sizeof(Entry)) {
+      Entry entry = read_entry(bytes.data() + offset, values.size());
+      entry.value = values[entry.index];
+      std::memcpy(bytes.data() + offset, &entry, sizeof(Entry));
+    }
+  }
 };
 
 }  // namespace
 
 std::unique_ptr<Sparsifier> make_top_k(int64_t ratio) {
-  MILLRACE_CHECK(ratio >= kMinTopKRatio && ratio <= kMaxTopKRatio, "the ratio of top-k");
-  return std::make_unique<TopKCodec>(ratio);
+  return std::make_unique<TopKSparsifier>(ratio);
+}
+
+std::unique_ptr<Codec> make_independent_top_k(int64_t ratio) {
+  return std::make_unique<TopKCodec<Codec>>(ratio);
 }
 
 }  // namespace millrace

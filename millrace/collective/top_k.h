@@ -25,5 +25,7 @@ class Sparsifier : public Codec {
 
 // Sends 1/ratio of the bytes: of n values it keeps n / (2 ratio), rounded up.
 std::unique_ptr<Sparsifier> make_top_k(int64_t ratio);
+// The same as a plain codec, so a gradient keeps its own largest values.
+std::unique_ptr<Codec> make_independent_top_k(int64_t ratio);
 
 }  // namespace millrace

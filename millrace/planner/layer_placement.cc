@@ -1,6 +1,7 @@
 #include "millrace/planner/layer_placement.h"
 
 #include <algorithm>
+#include <cmath>
 #include <numeric>
 #include <utility>
 
@@ -42,6 +43,16 @@ std::vector<double> bytes_sent_by_devices(const PlacementRequest& request, const
     }
   }
   return sent;
+}
+
+std::vector<int64_t> link_ratios_by_layer(const Plan& plan, const LinkCodecs& codecs) {
+  std::vector<int64_t> ratios;
+  for (int stage = 0; stage < plan.num_stages(); ++stage) {
+    const auto codec = codecs.find({stage - 1, stage});
+    ratios.push_back(codec == codecs.end() ? 1 : std::llround(compression_ratio(*codec->second)));
+    ratios.insert(ratios.end(), plan.stages[stage].layers.size() - 1, 1);
+  }
+  return ratios;
 }
 
 Profile without_frozen_bytes(Profile profile) {
@@ -86,8 +97,12 @@ LayerPlacement simulate_placement(const PlacementRequest& request, const std::ve
                                                 request.cluster.memory_of(device));
   }
   std::vector<double> sent = bytes_sent_by_devices(request, plan, simulation.link_codecs);
-  return {devices,       std::move(plan), simulation.step_s,
-          missing_bytes, std::move(sent), request.streamed};
+  std::vector<int64_t> ratios;
+  if (request.boundary_codec.is_adaptive()) {
+    ratios = link_ratios_by_layer(plan, simulation.link_codecs);
+  }
+  return {devices,         std::move(plan),  simulation.step_s, missing_bytes,
+          std::move(sent), request.streamed, std::move(ratios)};
 }
 
 // Memory comes first. A faster plan must gain this share of the other's time.

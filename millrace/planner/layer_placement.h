@@ -42,6 +42,8 @@ struct LayerPlacement {
   double missing_bytes = 0;          // a weighted sum over all devices; 0 if the plan fits
   std::vector<double> sent_bytes{};  // by device, in a step
   std::vector<bool> streamed{};      // as in the request
+  // By layer, under an adaptive codec: the ratio of the link that leads to it, or 1.
+  std::vector<int64_t> link_ratios{};
 };
 
 // One stage for each run of layers that have the same rank. A `streamed` layer starts a stage too.

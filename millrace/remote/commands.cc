@@ -139,7 +139,8 @@ LoadProgram read_load(Reader& reader, std::string_view& payload) {
           static_cast<int>(std::min(reader.count("microbatches", 1), kMostMicrobatches)),
           parse_recompute(reader.text("recompute")),
           reader.has("streamed") ? reader.integers("streamed_layers") : std::vector<int64_t>(),
-          reader.has("streamed") ? reader.texts("streamed") : std::vector<std::string>()};
+          reader.has("streamed") ? reader.texts("streamed") : std::vector<std::string>(),
+          reader.has("link_ratios") ? reader.integers("link_ratios") : std::vector<int64_t>()};
 }
 
 StartCall read_call(Reader& reader) {

@@ -104,6 +104,7 @@ struct LoadProgram {
   Recompute recompute = Recompute::kNothing;
   std::vector<int64_t> streamed_layers{};  // by index
   std::vector<std::string> streamed{};     // those of `tensors` that are streamed
+  std::vector<int64_t> link_ratios{};      // see CallOptions
 };
 
 // "call": starts a call of a program. The other fields are the arguments of Call.

@@ -45,7 +45,8 @@ bool belongs_to_world(const Command& command) {
          std::holds_alternative<StartCall>(command) || std::holds_alternative<RunPhase>(command);
 }
 
-// {"outputs": [[microbatch, [ref]]], "weights": {name: ref}, "inputs": [[input, microbatch, ref]]}
+// {"outputs": [[microbatch, [ref]]], "weights": {name: ref}, "inputs": [[input, microbatch, ref]],
+//  "codec_warning": text}
 Value store_result(CallResult result, TensorStore& store) {
   Value outputs = Value::list();
   for (auto& [microbatch, tensors] : result.outputs) {
@@ -68,6 +69,7 @@ Value store_result(CallResult result, TensorStore& store) {
   answer.set("outputs", outputs);
   answer.set("weights", weights);
   answer.set("inputs", inputs);
+  answer.set("codec_warning", Value::of(result.codec_warning));
   return answer;
 }
 

@@ -125,6 +125,7 @@ std::shared_ptr<CallProgram> Job::load(const LoadProgram& command) {
   CallOptions options{boundary_codec_of(config.parallel),
                       std::set(command.tensors.begin(), command.tensors.end())};
   options.streamed = {command.streamed.begin(), command.streamed.end()};
+  options.link_ratios = command.link_ratios;
   std::vector<int> ranks = world().local_ranks();
   ranks.resize(devices_.size());
   for (std::size_t index = 0; index < ranks.size(); ++index) {

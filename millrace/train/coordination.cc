@@ -23,6 +23,10 @@ int64_t integer(const std::string& text) { return std::strtoll(text.c_str(), nul
 
 }  // namespace
 
+CodecWarning warn_leader(World& world) {
+  return [&world](const std::string& text) { world.tell(0, "warning 0 " + text); };
+}
+
 // Reports of a process that does not lead.
 class Coordination::Remote final : public StepReporter {
  public:
@@ -142,6 +146,11 @@ void Coordination::resume(const StepOverrides& overrides) {
 
 void Coordination::close_pause() { tell_all(fmt::format("close {}", segment_)); }
 
+std::optional<std::string> Coordination::take_codec_warning() {
+  const std::lock_guard lock(mutex_);
+  return std::exchange(codec_warning_, std::nullopt);
+}
+
 void Coordination::tell_all(const std::string& text) {
   for (int process = world_.num_processes(); process-- > 0;) {
     world_.tell(process, text);
@@ -167,7 +176,11 @@ void Coordination::handle(int from, const Note& note, Outgoing& out) {
     return;
   }
   const bool current = note.segment == segment_ && gate_ != nullptr;
-  if (note.what == "freeze") {
+  if (note.what == "warning") {  // of any segment
+    if (!std::exchange(has_codec_warning_, true)) {
+      codec_warning_ = join(note.words, " ");
+    }
+  } else if (note.what == "freeze") {
     out.emplace_back(
         from, fmt::format("furthest {} {}", note.segment, current ? gate_->freeze() : kThrough));
   } else if (!current) {

@@ -12,10 +12,12 @@
 #include <cstdint>
 #include <map>
 #include <mutex>
+#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
 
+#include "millrace/collective/codec_monitor.h"
 #include "millrace/comm/world.h"
 #include "millrace/runtime/board.h"
 #include "millrace/runtime/gate.h"
@@ -28,6 +30,9 @@ namespace millrace {
 // writes. Whatever this is, a process that ends is noticed at once, and one that freezes or
 // becomes unreachable `timeout_s` after its last heartbeat.
 constexpr double kPatienceS = 24 * 3600;
+
+// Sends a codec's warning to the Coordination of the leading process.
+CodecWarning warn_leader(World& world);
 
 class Coordination {
  public:
@@ -51,6 +56,9 @@ class Coordination {
   // From the leading process: StepPause::resume() and close() in all processes.
   void resume(const StepOverrides& overrides);
   void close_pause();
+
+  // In the leading process, returns the first warning of warn_leader(), once.
+  std::optional<std::string> take_codec_warning();
 
  private:
   class Remote;
@@ -80,6 +88,8 @@ class Coordination {
   bool freezing_ = false;                    // as leader: all were asked to freeze
   std::map<int, int64_t> furthest_;          // as leader: answers, by process
   std::vector<std::pair<int, Note>> early_;  // notes about segments to come
+  std::optional<std::string> codec_warning_;
+  bool has_codec_warning_ = false;  // even if it was taken
   std::unique_ptr<Remote> remote_;
   RemoteDealer remote_dealer_;
 };

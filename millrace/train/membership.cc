@@ -216,7 +216,8 @@ void Membership::planned(const Plan& plan, const std::shared_ptr<const Reduction
         const TimedCollective chosen = reductions->choose(leaders, elements, element_bytes);
         return ChosenCollective{chosen.name, chosen.grid};
       },
-      reductions->codec(), plan.backend_collectives ? Sums::kBackend : Sums::kRankOrder);
+      monitor_reduction_codec(reductions->codec(), warn_leader(*world_)),
+      plan.backend_collectives ? Sums::kBackend : Sums::kRankOrder);
   std::set<int> stages;
   for (const int rank : world_->local_ranks()) {
     const std::vector<int> held = plan.stages_of_rank(rank);

@@ -156,6 +156,9 @@ class Session::RunningSegment {
 
   void poll(bool closed) {
     const bool leads = session_.world().leads();
+    if (const auto warning = session_.ranks_.coordination().take_codec_warning()) {
+      callback_.on_note("warning: " + *warning);
+    }
     if (stream_ != nullptr) {
       if (session_.ranks_.used().empty()) {
         stream_->follow(leads ? num_reported_ : stream_->num_loaded());

@@ -68,9 +68,7 @@ TrialStep StepRunner::try_step(const StepInput& input) {
   setup.plan.rule_options = Value::map();
   setup.on_demand = false;
   setup.balances_samples = false;
-  setup.link_codecs.clear();
   setup.train.precision = Precision::kFull;
-  active_.restart_session(setup, state);
 
   GradientRecorder recorder(active_.run().plan);
   const auto restore = [&] {
@@ -79,6 +77,12 @@ TrialStep StepRunner::try_step(const StepInput& input) {
   };
   TrialStep trial;
   try {
+    if (!setup.link_codecs.empty()) {
+      active_.restart_session(setup, state);
+      trial.loss_with_codec = run_step(input, false, nullptr).loss;
+      setup.link_codecs.clear();
+    }
+    active_.restart_session(setup, state);
     trial.loss = run_step(input, false, &recorder).loss;
   } catch (const RecoverableError&) {
     restore();

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <vector>
 
 #include "millrace/model/model.h"
@@ -14,6 +15,8 @@ struct TrialStep {
   StateDict weights{};                // after the update
   double lr_scale = 1;                // by which the learning rate schedule multiplied train.lr
   std::vector<int64_t> part_sizes{};  // into which its batch was divided
+  // If stages send each other compressed tensors. All other fields are of a step without that.
+  std::optional<double> loss_with_codec{};
 };
 
 }  // namespace millrace

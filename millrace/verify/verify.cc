@@ -16,6 +16,7 @@
 #include "millrace/train/prepare/memory_limits.h"
 #include "millrace/train/session.h"
 #include "millrace/verify/comparison.h"
+#include "millrace/verify/internal/codec_losses.h"
 #include "millrace/verify/internal/compare_steps.h"
 #include "millrace/verify/internal/coverage.h"
 #include "millrace/verify/internal/faults.h"
@@ -275,6 +276,7 @@ VerifyResult verify(const RunConfig& config, const PrepareOptions& prepare_optio
     }).get();
   }
   result.equal = broadcast(run.world, !result.first_difference.has_value(), kPatienceS);
+  internal::measure_codec_losses(config, preparation, options, workload, result);
   return result;
 }
 

@@ -64,6 +64,14 @@ struct VerifiedMemory {
   MemoryUse predicted;
 };
 
+// The mean loss of each verified step, in the configured dtype. Both runs have the same plan,
+// initial weights and batches.
+struct CodecLosses {
+  std::string codecs;  // in words: "boundary_codec top-k"
+  std::vector<double> with;
+  std::vector<double> without;
+};
+
 struct VerifyResult {
   bool equal = false;
   int64_t steps = 0;
@@ -77,6 +85,8 @@ struct VerifyResult {
   std::string scale;                   // what `tolerance` is relative to, in words
   std::vector<std::string> covered;
   std::vector<std::string> not_covered;
+  std::optional<CodecLosses>
+      codec_losses;  // if a codec encodes anything; it does not affect `equal`
 };
 
 // Without a `workload`, the one that `config` names is loaded. A given or converted model keeps its

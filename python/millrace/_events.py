@@ -167,7 +167,9 @@ class Listener:
         return None
 
     def _show(self, kind: str, text: str, brief: str) -> None:
-        if kind in ("note", "recovery"):
+        if kind == "note" and text.startswith("warning: ") and not self.verbose:
+            warn("millrace: " + text.removeprefix("warning: "))
+        elif kind in ("note", "recovery"):
             self.console.note(text)
         elif kind in ("detail", "checkpoint"):
             self.console.detail(text)

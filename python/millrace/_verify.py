@@ -27,6 +27,8 @@ class Verification:
     first_difference: str | None = None
     covered: list[str] = field(default_factory=list)
     not_covered: list[str] = field(default_factory=list)
+    loss_with_codec: float | None = None
+    loss_without_codec: float | None = None
 
     @property
     def equal(self) -> bool:
@@ -40,6 +42,9 @@ class Verification:
         lines = [
             f"{verdict}; largest difference {self.max_relative_difference:.3g}, tolerance {self.tolerance:g}"
         ]
+        if (lossy := self.loss_with_codec) is not None and (plain := self.loss_without_codec) is not None:
+            change = f" ({(lossy - plain) / abs(plain):+.2%})" if plain else ""
+            lines.append(f"  loss: {lossy:.5g} with boundary_codec, {plain:.5g} without{change}")
         lines += [f"  covered: {text}" for text in self.covered]
         return "\n".join(lines + [f"  not covered: {text}" for text in self.not_covered])
 

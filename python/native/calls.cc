@@ -166,15 +166,17 @@ void bind_calls(py::module_& module) {
         std::ranges::transform(call.microbatches, sizes.begin(), &Call::Microbatch::samples);
         return sizes;
       });
-  using ResultFields =
-      std::tuple<decltype(CallResult::outputs), StateDict, decltype(CallResult::input_gradients)>;
+  using ResultFields = std::tuple<decltype(CallResult::outputs), StateDict,
+                                  decltype(CallResult::input_gradients), std::string>;
   py::class_<CallResult>(module, "Result")
       .def_readonly("outputs", &CallResult::outputs)
       .def_readonly("weight_gradients", &CallResult::weight_gradients)
       .def_readonly("input_gradients", &CallResult::input_gradients)
+      .def_readonly("codec_warning", &CallResult::codec_warning)
       .def(py::pickle(
           [](const CallResult& result) {
-            return ResultFields(result.outputs, result.weight_gradients, result.input_gradients);
+            return ResultFields(result.outputs, result.weight_gradients, result.input_gradients,
+                                result.codec_warning);
           },
           [](ResultFields fields) { return std::make_from_tuple<CallResult>(std::move(fields)); }));
   module.def("join_results", &join_processes, without_gil);

@@ -2,6 +2,7 @@
 // waits do not hold the GIL.
 #include <ATen/ops/from_blob.h>
 
+#include <map>
 #include <memory>
 #include <optional>
 #include <string>
@@ -11,6 +12,7 @@
 
 #include "millrace/base/dtypes.h"
 #include "millrace/call/profile.h"
+#include "millrace/planner/device_chain/fence.h"
 #include "millrace/planner/weight_streaming.h"
 #include "millrace/remote/job.h"
 #include "millrace/remote/weight_cache.h"
@@ -66,8 +68,9 @@ std::string profile_graphs(const CallGraphs& graphs, const py::dict& tensors, co
   return to_json(to_value(profile_call(model, example, samples, threads, keys.train)), -1);
 }
 
-// `request` has the fields of PlacementRequest, with the tables `config` for the codec, and may
-// have `devices`. Returns the plan as JSON and the other fields of LayerPlacement.
+// `request` has the fields of PlacementRequest, with the tables `config` for the codec. It may
+// have `devices`, and a `boundary_codec` that replaces the name in `config`. Returns the plan as
+// JSON and the other fields of LayerPlacement.
 auto plan_placement(const std::string& json) {
   const Document document = parse_json(json, "the placement");
   const auto part = [&document](const char* key) {
@@ -84,6 +87,7 @@ auto plan_placement(const std::string& json) {
     request.recompute = parse_recompute(reader.text("recompute"));
   }
   request.boundary_codec = boundary_codec_of(config_from_json(reader.text("config")).parallel);
+  request.boundary_codec.name = reader.text("boundary_codec", request.boundary_codec.name);
   request.first_layers = static_cast<int>(reader.integer("first_layers", 1));
   request.last_layers = static_cast<int>(reader.integer("last_layers", 1));
   const std::vector<int64_t> given =
@@ -110,7 +114,23 @@ auto plan_placement(const std::string& json) {
     memory.push_back(use.total());
   }
   return std::tuple(to_json(to_value(found.plan), -1), found.devices, found.step_s, memory,
-                    found.sent_bytes, found.streamed);
+                    found.sent_bytes, found.streamed, found.link_ratios);
+}
+
+// Of a cluster file: the bandwidth and latency between any two devices, and the groups that fast
+// links join.
+auto read_links(const std::string& path) {
+  const Cluster cluster = cluster_from(read_document(path));
+  std::map<std::pair<int, int>, std::pair<double, double>> links;
+  for (int from = 0; from < cluster.num_devices(); ++from) {
+    for (int to = 0; to < cluster.num_devices(); ++to) {
+      if (from != to) {
+        links[{from, to}] = {cluster.bandwidth_between(from, to),
+                             cluster.latency_between(from, to)};
+      }
+    }
+  }
+  return std::pair(links, internal::fence_clusters(cluster, cluster.num_devices()));
 }
 
 }  // namespace
@@ -132,6 +152,7 @@ void bind_remote(py::module_& module) {
   });
   module.def("profile_call", &profile_graphs);
   module.def("plan_placement", &plan_placement, without_gil);
+  module.def("read_links", &read_links);
   module.def("read_cluster", [](const std::string& path) {
     return to_json(to_value(cluster_from(read_document(path))), -1);
   });

@@ -12,7 +12,7 @@
 
 #include "millrace/api/launched_world.h"
 #include "millrace/checkpoint/checkpoint.h"
-#include "millrace/collective/codec.h"
+#include "millrace/collective/codec_monitor.h"
 #include "millrace/config/load.h"
 #include "millrace/launch/find_world.h"
 #include "millrace/model/convert/converted.h"
@@ -311,6 +311,21 @@ void bind_launched_world(py::module_& module) {
           without_gil);
 }
 
+// What a boundary codec loses of a tensor, as the fields of SignalLoss.
+std::pair<double, double> signal_loss_of(const std::string& name, std::optional<int64_t> ratio,
+                                         const py::handle& tensor) {
+  const std::shared_ptr<const Codec> codec = make_link_codec({.name = name, .ratio = ratio});
+  if (codec == nullptr) {
+    return {};
+  }
+  const at::Tensor host = original_tensor(tensor).detach().to(at::kCPU, at::kFloat).contiguous();
+  const std::span values(host.const_data_ptr<float>(), static_cast<std::size_t>(host.numel()));
+  std::vector<std::byte> bytes(static_cast<std::size_t>(codec->wire_bytes(host.numel())));
+  codec->encode(values, bytes);
+  const SignalLoss loss = signal_loss(*codec, values, bytes);
+  return {loss.lost, loss.zeroed};
+}
+
 }  // namespace
 
 void bind_trainer(py::module_& module) {
@@ -320,6 +335,7 @@ void bind_trainer(py::module_& module) {
     const CodecBound bound = make_codec(config_from_json(json).parallel)->bound();
     return std::tuple(bound.relative, bound.of_largest, bound.absolute);
   });
+  module.def("signal_loss", &signal_loss_of);
   module.def("has_flush", [](const std::string& schedule) {
     return has_flush(*find_schedule(schedule).builtin);
   });
@@ -389,7 +405,7 @@ void bind_trainer(py::module_& module) {
           [](BoundTrainer& self, const Batch& batch, const GroupValues& groups) {
             const TrialStep trial = self.try_step(batch, group_settings(groups));
             return std::tuple(trial.loss, trial.gradients, trial.weights, trial.lr_scale,
-                              trial.part_sizes);
+                              trial.part_sizes, trial.loss_with_codec);
           },
           without_gil)
       .def("fit", &fit_streams, py::arg("train"), py::arg("test"), py::arg("epochs"),

@@ -1,5 +1,7 @@
 """How the layers of a made-up profile are divided among equal hosts."""
 
+import itertools
+import json
 from types import SimpleNamespace
 
 import torch
@@ -15,7 +17,7 @@ def layer(name, seconds, megabytes):
     return {"name": name} | times | sizes
 
 
-def plan_for(memory_bytes, batch=4, head_s=0.03):
+def plan_for(memory_bytes, batch=4, head_s=0.03, parallel=None):
     sites = [Site(f"host{n}", torch.device("cpu"), 0, 1, memory_bytes, 1e11, None) for n in range(4)]
     link = {"bandwidth_bytes_per_s": 125e6, "latency_s": 1e-4}
     fleet = SimpleNamespace(home=sites[0], sites=sites, live_sites=sites, link_between=lambda *_: link)
@@ -24,7 +26,8 @@ def plan_for(memory_bytes, batch=4, head_s=0.03):
     profile = {"artifact": "profile", "version": 1, "model": "", "samples_per_microbatch": 1}
     names = [each["name"] for each in layers]
     costs = LayerCosts(profile | {"layers": layers}, names, [[] for _ in layers], batch, "1f1b-placed")
-    return SitePlanner(fleet, {}, '{"parallel": {}, "train": {}}').plan(costs, {}, {})
+    config = {"parallel": {"boundary_codec": "top-k", "boundary_ratio": 100} if parallel else {}, "train": {}}
+    return SitePlanner(fleet, parallel or {}, json.dumps(config)).plan(costs, {}, {})
 
 
 def test_layers_leave_a_rather_full_host_if_that_costs_little_time():
@@ -32,3 +35,13 @@ def test_layers_leave_a_rather_full_host_if_that_costs_little_time():
     assert max(relieved.needed_bytes.values()) < 0.9 * max(fastest.needed_bytes.values())
     assert relieved.step_s <= 1.05 * fastest.step_s
     assert relieved.fields["recompute"] == "none"
+
+
+def test_a_cluster_file_keeps_fast_neighbours_together_and_gives_each_link_its_ratio(tmp_path):
+    fast = [{"from": one, "to": one + 2, "bandwidth_bytes_per_s": 25e6} for one in (0, 1)]
+    cluster = tmp_path / "cluster.json"
+    cluster.write_text(json.dumps({"level": [{"size": 4, "bandwidth_bytes_per_s": 2.5e6}], "link": fast}))
+    plan = plan_for(1e11, parallel={"cluster": str(cluster), "boundary_codec": "ada-top-k"})
+    assert [site.name for site, _ in itertools.groupby(plan.sites)] == [f"host{n}" for n in (0, 2, 1, 3, 0)]
+    pairs = zip(itertools.pairwise(plan.sites), plan.link_ratios[1:], strict=True)
+    assert [ratio for (before, site), ratio in pairs if site is not before] == [10, 100, 10, 100]

@@ -3,6 +3,7 @@
 import copy
 import functools
 import io
+import json
 import re
 
 import pytest
@@ -333,3 +334,16 @@ def test_a_boundary_codec_changes_the_loss_slightly():
         losses.append(model(tokens())[0].item())
         millrace.release(model)
     assert losses[0] != losses[1] == pytest.approx(losses[0], rel=1e-2)
+
+
+def test_ada_top_k_compresses_only_the_slow_link_and_its_worker_warns_the_script(tmp_path):
+    slow = {"from": 1, "to": 2, "bandwidth_bytes_per_s": 1e5}
+    cluster = tmp_path / "cluster.json"
+    cluster.write_text(json.dumps({"level": [{"size": 3, "bandwidth_bytes_per_s": 1e9}], "link": [slow]}))
+    keys = {"boundary_codec": "ada-top-k", "cluster": str(cluster)}
+    model = millrace.parallelize(LanguageModel().float(), hosts=HOSTS, parallel=keys)
+    with pytest.warns(match="of the signal between stages 1 and 2") as caught:
+        for _ in range(2):
+            model(tokens())[0].backward()
+    assert len(caught) == 1
+    millrace.release(model)

@@ -4,6 +4,7 @@
 #include <fmt/format.h>
 
 #include <array>
+#include <cmath>
 #include <cstdlib>
 #include <exception>
 
@@ -31,13 +32,40 @@ constexpr std::array<Part, 4> kParts = {{{"weight", &MemoryUse::weight_bytes},
                                          {"optimizer", &MemoryUse::optimizer_bytes},
                                          {"stash", &MemoryUse::stash_bytes}}};
 
+// JSON has no infinity or NaN.
+Value finite_or_null(double number) { return std::isfinite(number) ? Value::of(number) : Value(); }
+
+Value codec_losses_value(const CodecLosses& losses) {
+  const auto list = [](const std::vector<double>& numbers) {
+    Value values = Value::list();
+    for (const double number : numbers) {
+      values.push(finite_or_null(number));
+    }
+    return values;
+  };
+  Value value = Value::map();
+  value.set("codecs", Value::of(losses.codecs));
+  value.set("with", list(losses.with));
+  value.set("without", list(losses.without));
+  return value;
+}
+
+// The first and the last step.
+std::string codec_losses_text(const CodecLosses& losses) {
+  const auto line = [&losses](std::size_t step) {
+    const double with = losses.with.at(step);
+    const double without = losses.without.at(step);
+    return fmt::format("loss of step {}: {:.5g} with {}, {:.5g} without ({:+.2f}%)\n", step, with,
+                       losses.codecs, without, 100 * (with - without) / std::abs(without));
+  };
+  return line(0) + (losses.with.size() > 1 ? line(losses.with.size() - 1) : "");
+}
+
 Value to_value(const VerifyResult& result) {
   Value value = Value::map();
   value.set("equal", Value::of(result.equal));
   value.set("steps", Value::of(result.steps));
-  // JSON has no infinity: a difference that is not finite is null.
-  const double worst = result.max_relative_difference;
-  value.set("max_relative_difference", worst - worst == 0 ? Value::of(worst) : Value());
+  value.set("max_relative_difference", finite_or_null(result.max_relative_difference));
   value.set("tolerance", Value::of(result.tolerance));
   value.set("oracle", Value::of(result.oracle));
   value.set("compared_tensors", Value::of(result.compared));
@@ -65,6 +93,8 @@ Value to_value(const VerifyResult& result) {
     memory.push(std::move(item));
   }
   value.set("memory", std::move(memory));
+  value.set("codec_losses",
+            result.codec_losses ? codec_losses_value(*result.codec_losses) : Value());
   return value;
 }
 
@@ -87,7 +117,7 @@ void print_result(const VerifyResult& result, Output& output) {
   output.end_progress();
   output.document(to_value(result));
   for (const std::string& note : result.notes) {
-    output.text("note: " + note + "\n");
+    output.text((note.starts_with("warning: ") ? "" : "note: ") + note + "\n");
   }
   output.text(fmt::format("reference: {}; {}\n", result.oracle,
                           result.tolerance == 0
@@ -99,6 +129,9 @@ void print_result(const VerifyResult& result, Output& output) {
   }
   for (const std::string& text : result.not_covered) {
     output.text("not covered: " + text + "\n");
+  }
+  if (result.codec_losses) {
+    output.text(codec_losses_text(*result.codec_losses));
   }
   if (result.equal) {
     output.text(fmt::format("equal: {}, {}, largest difference {:.3g}\n",

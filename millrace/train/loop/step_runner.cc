@@ -47,11 +47,20 @@ void StepRunner::load(const StateDict& values) {
   }
 }
 
+Handlers<const std::string&> StepRunner::warn_once() {
+  return [this](const std::string& warning) {
+    if (!std::exchange(has_warned_, true)) {
+      callback_.on_note(warning);
+    }
+  };
+}
+
 // Runs a segment of one step. Outside process 0 the event has only the loss and `skipped`.
 StepEvent StepRunner::run_unreported(const TrainSteps& train, const SegmentOptions& options) {
   StepEvent event;
   train(active_.position(), options,
-        {.on_step = [&event](const StepEvent& own) { event = own; },
+        {.on_note = warn_once(),
+         .on_step = [&event](const StepEvent& own) { event = own; },
          .on_stall = callback_.on_stall,
          .on_heartbeat = callback_.on_heartbeat});
   monitor_.throw_failure();
@@ -205,6 +214,7 @@ void StepRunner::run_segment(const TrainSteps& train) {
     active_.progress().advance(step - start.step);
   };
   Callback callback = callback_;
+  callback.on_note = warn_once();
   callback.on_step = [&](const StepEvent& event) {
     move_to_step(event.step);
     const ScopedValue allowed(control_.allows_calls, !active_.is_computing());

@@ -4,6 +4,7 @@
 
 #include <cstdint>
 #include <functional>
+#include <string>
 #include <utility>
 #include <vector>
 
@@ -46,7 +47,8 @@ class StepRunner {
   double step(const StepInput& input);
   // The same on the only batch of a stream, which is read as in fit().
   double step_on(BatchStream& stream);
-  // step() under rule bsp, in a session of its own, after which all state is as before.
+  // step() under rule bsp, in a session of its own, after which all state is as before. It
+  // sends uncompressed tensors between stages, after one more step for TrialStep::loss_with_codec.
   TrialStep try_step(const StepInput& input);
   // The passes of a step. Returns its loss and, in process 0, its gradients.
   std::pair<double, StateDict> compute_gradients(const Batch& batch);
@@ -54,6 +56,8 @@ class StepRunner {
   void load(const StateDict& values);
 
  private:
+  // A session's only note is a codec's warning, which each new session would repeat.
+  Handlers<const std::string&> warn_once();
   StepEvent run_unreported(const TrainSteps& train, const SegmentOptions& options);
   StepEvent run_step(const StepInput& input, bool keeps_gradients, UpdateObserver* observer);
   StepEvent run_streamed_step(BatchStream& stream, bool keeps_gradients);
@@ -69,6 +73,7 @@ class StepRunner {
   CallRelay& relay_;
   Checkpointer& checkpointer_;
   StepMonitor& monitor_;
+  bool has_warned_ = false;
 };
 
 }  // namespace millrace

@@ -48,12 +48,9 @@ std::string boundary_codec_note(const std::string& name, const LinkCodecs& link_
   if (link_codecs.empty()) {
     return fmt::format("boundary_codec {} has no effect: no stage sends to another rank", name);
   }
-  constexpr int64_t kLargeTensorBytes = int64_t{1} << 32;
   std::vector<std::string> links;
   for (const auto& [link, codec] : link_codecs) {
-    links.push_back(fmt::format("{:.3g}x between stages {} and {}",
-                                static_cast<double>(kLargeTensorBytes) /
-                                    static_cast<double>(encoded_bytes(*codec, kLargeTensorBytes)),
+    links.push_back(fmt::format("{:.3g}x between stages {} and {}", compression_ratio(*codec),
                                 link.from, link.to));
   }
   return fmt::format("boundary_codec {} compresses activations and their gradients {}", name,
@@ -61,6 +58,10 @@ std::string boundary_codec_note(const std::string& name, const LinkCodecs& link_
 }
 
 }  // namespace
+
+bool encodes_gradients(const ResolvedRun& run) {
+  return run.config.parallel.codec != "none" && why_no_gradient_is_encoded(run).empty();
+}
 
 std::vector<std::string> codec_notes(const ResolvedRun& run) {
   const ParallelConfig& config = run.config.parallel;

@@ -10,4 +10,7 @@ namespace millrace::internal {
 
 std::vector<std::string> codec_notes(const ResolvedRun& run);
 
+// Whether some all-reduce uses [parallel] codec.
+bool encodes_gradients(const ResolvedRun& run);
+
 }  // namespace millrace::internal

@@ -39,6 +39,7 @@ LocalRanks::LocalRanks(const SessionSetup& setup)
       streams_(static_cast<std::size_t>(setup.plan.workers)),
       workers_(static_cast<std::size_t>(setup.plan.workers)) {
   setup_.data_mode = nullptr;  // it may hold data that the run frees
+  setup_.link_codecs = monitor_link_codecs(setup.link_codecs, warn_leader(*world_));
   check_plan(setup.plan, setup.model->layer_names(), setup.model->edges());
   internal::check_mixed_degrees(*setup.model, setup.plan);
   schedule_ = make_schedule(setup.plan.schedule, schedule_config(setup.plan), setup.policy);

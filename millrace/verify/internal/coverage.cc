@@ -92,8 +92,9 @@ void describe_coverage(const VerifiedRun& run, const RunConfig& configured,
   describe_dtype(run, configured, options, result);
   describe_codec(run, configured.parallel.codec, options, result);
   if (configured.parallel.boundary_codec != "none") {
-    result.not_covered.push_back(fmt::format("boundary_codec {}: the run sent uncompressed tensors",
-                                             configured.parallel.boundary_codec));
+    result.not_covered.push_back(
+        fmt::format("boundary_codec {}: the compared gradients are those of uncompressed tensors",
+                    configured.parallel.boundary_codec));
   }
   if (!configured.train.init_weights.empty()) {
     result.not_covered.emplace_back(

@@ -103,11 +103,17 @@ class Layout:
         self.workers, self.divides, self.is_open = 1, True, False
 
     @property
+    def has_adaptive_codec(self) -> bool:
+        return str(self.parallel.get("boundary_codec")).endswith("ada-top-k")
+
+    @property
     def runner_config(self) -> str:
         keys = ("timeout_s", "boundary_codec", "boundary_ratio", *("threads",) * self.is_placed)
         parallel = {"workers": self.workers} | {
             key: self.parallel[key] for key in keys if key in self.parallel
         }
+        if self.has_adaptive_codec:  # the placement gives the runners each link's ratio
+            parallel["boundary_codec"] = self.parallel["boundary_codec"].replace("ada-", "")
         return json.dumps({"parallel": parallel, "train": {"batch": 1 << 30} | self._train})
 
     def plan(

@@ -6,7 +6,7 @@ import json
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeVar
 
 import torch
@@ -48,6 +48,7 @@ _FULL_PIPELINE = 0.75  # the share of the time in which equal stages compute
 @dataclass(eq=False, kw_only=True)
 class PlacedPlan(CallPlan):
     sites: list[Site]  # by layer
+    link_ratios: list[int] = field(default_factory=list)  # see SitePlan
 
     @property
     def stages(self) -> int:
@@ -209,7 +210,9 @@ class PlacedWorkers(Workers):
             self._describe(plan, samples, given),
         )
         key = (*key[:3], frozenset(streamed()), *plan.sites)
-        self._plans[key] = PlacedPlan(fields, samples, note, rows, sites=plan.sites, streamed=streamed())
+        self._plans[key] = PlacedPlan(
+            fields, samples, note, rows, sites=plan.sites, streamed=streamed(), link_ratios=plan.link_ratios
+        )
         if placement.planner.largest_share(plan) > _SHORT_OF_MEMORY or any(plan.streamed):
             self._plans[key].most_elements = _GROWTH_IN_SHORT_MEMORY * elements(inputs)
         if is_new:
@@ -348,7 +351,14 @@ class PlacedWorkers(Workers):
         assert isinstance(plan, PlacedPlan)
         self.placement.upload(self._show_progress)
         return PlacedProgram(
-            self._fleet, graphs, plan.fields, plan.sites, plan.streamed, self._layout.runner_config
+            self._fleet,
+            graphs,
+            plan.fields,
+            plan.sites,
+            plan.streamed,
+            self._layout.runner_config,
+            plan.link_ratios,
+            self.warn_of_codec,
         )
 
     def _show_progress(self, site: Site, sent: int, cached: int, total: int) -> None:

@@ -2,7 +2,7 @@
 
 import weakref
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -57,8 +57,10 @@ class PlacedProgram:
         sites: list[Site],
         streamed: set[str],
         config: str,
+        link_ratios: list[int],
+        warn_of_codec: Callable[[str], None],
     ) -> None:
-        self.streamed = streamed
+        self.streamed, self.warn_of_codec = streamed, warn_of_codec
         self.fleet, self.sites, self.number, self._epoch = fleet, sites, next(fleet.numbers), fleet.epoch
         manifest, statistics = graphs.manifest, graphs.manifest["statistics"]
         self.reads: dict[WorkerLink | None, dict[str, Site]] = defaultdict(dict, {None: {}})
@@ -83,6 +85,7 @@ class PlacedProgram:
                 | {"microbatches": plan["microbatches"], "recompute": plan["recompute"]}
                 | {"streamed": sorted(streamed & self.reads[link].keys())}
                 | {"streamed_layers": [index for index, names in enumerate(tensors) if names & streamed]}
+                | {"link_ratios": link_ratios}
             )
 
         _forget_with(self, self.links, self.number)
@@ -184,16 +187,20 @@ class PlacedCall:
             if is_process_loss(error):
                 raise fleet.regroup(error) from None
             failures.append(error)
-        parts = []
+        parts, codec_warnings = [], []
         for link in program.links:
             try:
-                parts.append(self._result_of(link, *fleet.reply(link).answers))
+                (answer,) = fleet.reply(link).answers
+                parts.append(self._result_of(link, answer))
+                codec_warnings.append(answer["codec_warning"])
             except Regrouped:
                 raise
             except Exception as error:
                 failures.append(error)
         if failures:
             raise failures[0]
+        for warning in (own.codec_warning, *codec_warnings):
+            program.warn_of_codec(warning)
         return self._joined([JoinedResult(own.outputs, own.weight_gradients, own.input_gradients), *parts])
 
     def _result_of(self, link: WorkerLink, answer: dict[str, Any]) -> JoinedResult:

@@ -16,7 +16,7 @@ from torch import Tensor
 from .. import _native
 from .._convert.calls.computation import Computation
 from .._convert.calls.graphs import CallGraphs, CallResult
-from .._errors import Error, is_process_loss
+from .._errors import Error, invalid, is_process_loss, warn
 from .._processes import Follower, LocalProcesses
 from .layout import CallPlan, Layout
 from .shared_memory import Segment, SharedWeights, pack
@@ -81,10 +81,16 @@ class Workers:
     """Hold ``lock`` while using them. After a lost process or a timeout, the next call starts new ones."""
 
     def __init__(self, layout: Layout, model: torch.nn.Module) -> None:
+        if layout.has_adaptive_codec and not layout.is_placed:
+            raise invalid(
+                "ada-top-k adapts to the links between hosts or GPUs; give hosts or devices, or use top-k",
+                "parallel.boundary_codec",
+            )
         self.lock = threading.RLock()
         self.is_closed = False
         self.runner: _native.Runner | None = None
         self.generation = 0
+        self._has_codec_warning = False
         self._layout, self._pid = layout, os.getpid()
         self._weights = SharedWeights(model) if layout.processes > 1 else None
         self._followers: LocalProcesses[RunnerFollower] | None = None
@@ -111,6 +117,12 @@ class Workers:
         if os.getpid() != self._pid:
             return "it is called in a forked process, which has no workers"
         return "the model was released" if self.is_closed else ""
+
+    def warn_of_codec(self, warning: str) -> None:
+        """Takes the ``codec_warning`` of every result, and issues the first that is not empty."""
+        if warning and not self._has_codec_warning:
+            self._has_codec_warning = True
+            warn(f"millrace: {warning}")
 
     # The next nine matter only where weights are placed.
     @property
@@ -277,4 +289,6 @@ class Pending:
             phase,
             gradients,
         )
-        return _native.join_results(results) if len(results) > 1 else results[0]
+        result = _native.join_results(results) if len(results) > 1 else results[0]
+        self._workers.warn_of_codec(result.codec_warning)
+        return result

@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -22,7 +23,10 @@ _WITHIN_PROCESS = {"bandwidth_bytes_per_s": 1e10, "latency_s": 1e-5}  # assumed 
 
 @dataclass
 class SitePlan:
-    """``sites`` and ``streamed`` are by layer. The dicts have an entry for each site that is not lost."""
+    """``sites`` and ``streamed`` are by layer. The dicts have an entry for each site that is not lost.
+
+    Under an adaptive codec, ``link_ratios`` has the compression of the link that leads to each layer.
+    """
 
     fields: PlanFile
     sites: list[Site]
@@ -30,6 +34,7 @@ class SitePlan:
     needed_bytes: dict[Site, float]
     sent_bytes: dict[Site, float]
     streamed: list[bool]
+    link_ratios: list[int]
 
 
 class SitePlanner:
@@ -39,9 +44,12 @@ class SitePlanner:
         self._fleet, self._config = fleet, config
         speeds = [site.flops_per_s / fleet.home.flops_per_s for site in fleet.sites]
         memory: list[float] | None = None
-        self._given_link: dict[str, float] | None = None
+        self._codec = {key: parallel[key] for key in ("boundary_codec",) if key in parallel}
+        self._given_links: dict[tuple[Site, Site], dict[str, float]] = {}
+        self._order: list[Site] = []
         if parallel.get("cluster", "auto") != "auto":
-            speeds, memory, self._given_link = _read_cluster(parallel["cluster"], len(fleet.sites))
+            speeds, memory = _read_devices(parallel["cluster"], len(fleet.sites))
+            self._given_links, self._order = _read_links(parallel["cluster"], fleet.sites)
         if "memory_bytes" in parallel:
             memory = [float(parallel["memory_bytes"])] * len(fleet.sites)
         self._speeds = dict(zip(fleet.sites, speeds, strict=True))
@@ -54,7 +62,13 @@ class SitePlanner:
         return dict(zip(sites, memory, strict=True))
 
     def link(self, one: Site, other: Site) -> dict[str, float]:
-        return self._given_link or self._fleet.link_between(one, other) or _WITHIN_PROCESS
+        return self._given_links.get((one, other)) or self._fleet.link_between(one, other) or _WITHIN_PROCESS
+
+    @property
+    def _chain(self) -> list[Site]:
+        """The live sites, in the order in which a microbatch passes them."""
+        live = self._fleet.live_sites
+        return sorted(live, key=self._order.index) if self._order else live
 
     def plan(
         self,
@@ -74,7 +88,7 @@ class SitePlanner:
         """
         streaming: dict[str, object] = {"streamed": list(map(int, streamed))} if any(streamed) else {}
         if resident_limits:
-            live = self._fleet.live_sites
+            live = self._chain
             streaming["can_stream"] = [int(site in resident_limits) for site in live]
             streaming["resident_limits"] = [resident_limits.get(s, 0) - taken.get(s, 0) for s in live]
         fastest = plan = self._fastest(costs, taken, {**given, **streaming}, sites, 1.0)
@@ -105,7 +119,7 @@ class SitePlanner:
         share: float,
     ) -> SitePlan:
         """Plans within this share of each site's memory, if it can."""
-        live = self._fleet.live_sites
+        live = self._chain
         links = [
             {"from": one, "to": other, **self.link(live[one], live[other])}
             for one, other in [*itertools.pairwise(range(len(live))), (len(live) - 1, 0)][
@@ -123,14 +137,20 @@ class SitePlanner:
                 "relative_speed": [self._speeds[site] for site in live],
             },
         }
-        request = {"profile": costs.profile, "cluster": cluster, "config": self._config, **given}
+        request = {
+            "profile": costs.profile,
+            "cluster": cluster,
+            "config": self._config,
+            **self._codec,
+            **given,
+        }
         request |= {key: getattr(costs, key) for key in ("batch", "schedule", "first_layers", "last_layers")}
         request |= {"devices": list(map(live.index, sites))} if sites else {}
-        plan, devices, step_s, memory, sent, streamed = _native.plan_placement(json.dumps(request))
+        plan, devices, step_s, memory, sent, streamed, ratios = _native.plan_placement(json.dumps(request))
         needed = {site: own + taken.get(site, 0) for site, own in zip(live, memory, strict=True)}
         chosen = [live[device] for device in devices]
         return SitePlan(
-            json.loads(plan), chosen, step_s, needed, dict(zip(live, sent, strict=True)), streamed
+            json.loads(plan), chosen, step_s, needed, dict(zip(live, sent, strict=True)), streamed, ratios
         )
 
     def shortage(self, needed: Mapping[Site, float], what: str) -> Error | None:
@@ -148,13 +168,34 @@ class SitePlanner:
         )
 
 
-def _read_cluster(path: str, count: int) -> tuple[list[float], list[float], dict[str, float]]:
-    """Returns the speeds, the memory and the slowest link of a cluster file."""
+def _read_devices(path: str, count: int) -> tuple[list[float], list[float]]:
+    """Returns the speeds and the memory of a cluster file."""
     cluster = json.loads(_native.read_cluster(path))
     columns = (cluster["device"][key] for key in ("relative_speed", "memory_bytes"))
     speeds, memory = (each if isinstance(each, list) else [each] for each in columns)
     if {len(speeds), len(memory)} - {1, count}:
         raise invalid(f"expected one value for all devices, or one for each of {count}", "parallel.cluster")
-    link = min([*cluster["level"], *cluster.get("link", [])], key=lambda each: each["bandwidth_bytes_per_s"])
     relative = [speed / speeds[0] for speed in speeds] * (count // len(speeds))
-    return relative, memory * (count // len(memory)), {key: link[key] for key in _WITHIN_PROCESS}
+    return relative, memory * (count // len(memory))
+
+
+def _read_links(
+    path: str, sites: Sequence[Site]
+) -> tuple[dict[tuple[Site, Site], dict[str, float]], list[Site]]:
+    """Returns a cluster file's links, and an order of the sites that keeps those with fast links together.
+
+    If the file describes another number of devices, every link is its slowest one, and there is no order.
+    """
+    cluster = json.loads(_native.read_cluster(path))
+    if math.prod(level["size"] for level in cluster["level"]) != len(sites):
+        link = min(
+            [*cluster["level"], *cluster.get("link", [])], key=lambda each: each["bandwidth_bytes_per_s"]
+        )
+        pairs = itertools.product(sites, sites)
+        return {pair: {key: link[key] for key in _WITHIN_PROCESS} for pair in pairs}, []
+    by_number, groups = _native.read_links(path)
+    links = {
+        (sites[one], sites[other]): dict(zip(_WITHIN_PROCESS, link, strict=True))
+        for (one, other), link in by_number.items()
+    }
+    return links, [sites[number] for group in groups for number in group]

@@ -9,11 +9,11 @@ namespace {
 
 using testing::ElementsAre;
 
-TEST(Quantize8Test, AByteAnElementAndEightForTheScale) {
+TEST(Quantize8Test, AByteAnElementAndFourForEachGroup) {
   const auto codec = find_codec("quantize8").make({});
   EXPECT_EQ(codec->wire_bytes(0), 0);
-  EXPECT_EQ(codec->wire_bytes(1), 9);
-  EXPECT_EQ(codec->wire_bytes(1000), 1008);
+  EXPECT_EQ(codec->wire_bytes(1), 5);
+  EXPECT_EQ(codec->wire_bytes(1000), 1064);
 }
 
 TEST(Quantize8Test, MultiplesOfTheScaleAreExact) {
@@ -21,6 +21,7 @@ TEST(Quantize8Test, MultiplesOfTheScaleAreExact) {
   std::vector<float> block;
   for (int code = -127; code <= 127; ++code) {
     block.push_back(static_cast<float>(code) * 0x1.8p-9F);
+    block.push_back(127 * 0x1.8p-9F);  // so that every group has this scale
   }
   EXPECT_EQ(passed(*codec, block), block);
   // The largest is 12.7, so a step is 0.1: to the nearest one.

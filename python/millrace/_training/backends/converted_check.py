@@ -49,7 +49,7 @@ class Verifier:
         plan, step = self.plan, self.step
         state = self.engine.call(_native.Trainer.state_dict)
         optimizer_state = self.engine.call(_native.Trainer.optimizer_state)
-        loss, gradients, updated, lr_scale, part_sizes = self.engine.call(
+        loss, gradients, updated, lr_scale, part_sizes, loss_with_codec = self.engine.call(
             _native.Trainer.try_step, tensors, self.updates.groups(step)
         )
         seed = self.config["train"].get("seed", 1)
@@ -82,6 +82,8 @@ class Verifier:
                 if result.equal:
                     break
         self._describe(result, len(part_sizes))
+        if loss_with_codec is not None:
+            result.loss_with_codec, result.loss_without_codec = loss_with_codec, loss
         if self.updates.optimizer.why_not_native():
             return result
         after = self._updated_by_pytorch(before, gradients, optimizer_state, lr_scale)
@@ -237,7 +239,9 @@ class Verifier:
         if self._encodes():
             result.covered.append(f"codec {parallel['codec']}: differences within its error bound")
         if (boundary_codec := parallel.get("boundary_codec", "none")) != "none":
-            result.not_covered.append(f"boundary_codec {boundary_codec}: this step sent uncompressed tensors")
+            result.not_covered.append(
+                f"boundary_codec {boundary_codec}: the compared gradients are those of uncompressed tensors"
+            )
         if parallel.get("assignment") == "balanced":
             result.not_covered.append("assignment balanced: this step kept the order and the padding")
         is_divided = num_parts > 1 and normalizes_parts({**plan, "rule": "bsp"})
