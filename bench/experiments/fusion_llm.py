@@ -1,67 +1,67 @@
-"""FusionLLM: OP-Fence's placement and AdaTopK, on two hosts with a slow link between them."""
+"""FusionLLM: OP-Fence's placement and AdaTopK, for distilgpt2 on two hosts with a slow link between them."""
 
-from .harness import Context, Criterion, Experiment, Outcome, Settings, Tables, Training
-from .harness.losses import smoothed_losses, steps_to_loss
+import shutil
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
-GPT: Tables = {
-    "model": {"name": "gpt", "layers": 4, "heads": 4, "length": 32, "dropout": 0.0},
-    "data": {"name": "text", "length": 32},
-    "parallel": {"microbatches": 4},
-    "train": {
-        "epochs": 2,
-        "batch": 16,
-        "optimizer": "adam",
-        "lr": 0.001,
-        "eval_every_epochs": 0,
-        "checkpoint_every_epochs": 0,
-    },
-}
-SHUFFLED_RANKS = [0, 2, 1, 3]  # every stage boundary lies between the hosts
+from .harness import Context, Criterion, Experiment, Outcome, Settings, Tables
+
 PAPER_RATIO = 100
-LOSS_FACTOR = 1.1  # on the uncompressed run's final loss
+LOSS_FACTOR = 1.05  # on the uncompressed run's test loss
 
 
-def final_loss(run: Training) -> float:
-    return float(run.events("eval")[-1]["loss"])
+@dataclass(frozen=True)
+class PipelineRun:
+    step_s: float
+    test_loss: float
+    stages: list[Any]
+
+
+def write_files(context: Context) -> tuple[Tables, float]:
+    """Imports PyTorch, which the other experiments do without."""
+    from until.tasks import DistilGpt2
+
+    from .harness.pretrained import write_task
+
+    return write_task(DistilGpt2(smoke=context.short), context.scratch)
 
 
 def run(context: Context) -> Outcome:
-    link = context.linked("20mbit", workers_per_host=2)
-    steps, width = context.size(full=(120, 128), short=(2, 16))
+    link, steps = context.linked("8mbit", workers_per_host=2), context.size(full=12, short=2)
+    tables, first_loss = context.call(partial(write_files, context))
 
-    def train(codec: str, settings: Settings) -> Training:
-        common = {"parallel.boundary_codec": codec, "model.width": width, "train.max_steps": steps}
-        return link.train(GPT, {**common, **settings})
+    def train(plan: object, codec: str = "none", settings: Settings | None = None) -> PipelineRun:
+        layout = {"parallel.schedule": "1f1b", "parallel.microbatches": 4}
+        common = {**layout, "parallel.plan": plan, "train.batch": 8, "train.max_steps": steps}
+        done = link.train(tables, {**common, "parallel.boundary_codec": codec, **(settings or {})})
+        found = PipelineRun(done.step_s, done.events("eval")[-1]["loss"], done.read("plan.json")["stages"])
+        shutil.rmtree(done.folder)
+        return found
 
-    dense = train("none", {"parallel.plan": "fusion-llm", "parallel.stages": 4})
-    plan = dense.read("plan.json")
-    same_stages = {"parallel.plan": context.write("fence.json", {"stages": plan["stages"]})}
-    adaptive = train("ada-top-k", same_stages)
-    sparse, uniform = (
-        train(codec, {**same_stages, "parallel.boundary_ratio": PAPER_RATIO})
-        for codec in ("ada-top-k", "top-k")
+    # Ranks are numbered by host, so these stages cross the slow link once. The placement changes no loss.
+    dense = train("equal-time", settings={"parallel.stages": 4})
+    fenced = train("fusion-llm", settings={"parallel.stages": 4, "train.max_steps": min(steps, 5)})
+    fence = context.write("fence.json", {"stages": fenced.stages})
+    paper, uniform = (
+        train(fence, codec, {"parallel.boundary_ratio": PAPER_RATIO})
+        for codec in ("independent-ada-top-k", "independent-top-k")
     )
+    default, eight_bits = train(fence, "ada-top-k"), train(fence, "quantize8")
 
-    layers = [layer for stage in plan["stages"] for layer in stage["layers"]]
-    stages = [
-        {"layers": layers[i * len(layers) // 4 : (i + 1) * len(layers) // 4], "ranks": [rank]}
-        for i, rank in enumerate(SHUFFLED_RANKS)
-    ]
-    shuffled_plan = context.write("shuffled.json", {"stages": stages})
-    shuffled = train("none", {"parallel.plan": shuffled_plan, "train.max_steps": min(steps, 8)})
+    def described(each: PipelineRun) -> str:
+        return f"{dense.step_s / each.step_s:.2f}x and {each.test_loss:.2f}"
 
-    # Placement changes only the time of a step, and compression also the number of steps.
-    placement = shuffled.step_s / dense.step_s
-    target = LOSS_FACTOR * smoothed_losses(dense)[-1]
-    dense_s, adaptive_s = (steps_to_loss(each, target) * each.step_s for each in (dense, adaptive))
     return Outcome(
-        figure=f"OP-Fence {placement:.2f}x; AdaTopK adds {dense_s / adaptive_s:.2f}x to training loss "
-        f"{target:.2f}, and ends at test loss {final_loss(adaptive):.2f} against {final_loss(dense):.2f}. "
-        f"At ratio {PAPER_RATIO}: {dense.step_s / sparse.step_s:.2f}x per step, loss "
-        f"{final_loss(sparse):.2f} (uniform Top-K {final_loss(uniform):.2f})",
-        setting=f"GPT of width {width}, {steps} steps of Adam (beta1 0.9), 2 hosts of 2 stages at 20 Mbit/s",
-        gains=[placement * dense_s / adaptive_s],
-        condition_met=final_loss(adaptive) <= LOSS_FACTOR * final_loss(dense),
+        figure=f"OP-Fence alone {dense.step_s / fenced.step_s:.2f}x per step. With the paper's AdaTopK "
+        f"at ratio {PAPER_RATIO}, {dense.step_s / paper.step_s:.2f}x, and the test loss goes from "
+        f"{first_loss:.2f} to {paper.test_loss:.2f}, against {dense.test_loss:.2f} uncompressed. "
+        f"Uniform Top-K: {described(uniform)}; `ada-top-k` at its default of 4: {described(default)}; "
+        f"`quantize8`: {described(eight_bits)}",
+        setting=f"distilgpt2 with a frozen embedding, {steps} steps of AdamW on 8 x 31 tokens, 2 hosts of 2 "
+        "stages at 8 Mbit/s",
+        gains=[dense.step_s / paper.step_s],
+        condition_met=paper.test_loss <= LOSS_FACTOR * dense.test_loss,
     )
 
 
@@ -70,9 +70,10 @@ EXPERIMENT = Experiment(
     claim="1.45x to 9.39x as fast as the baselines on 48 GPUs with links of 8 Mbit/s to 10 Gbit/s",
     kind="real",
     criterion=Criterion(
-        "speed to a loss over shuffled equal stages", paper=1.45, condition="test loss within 10%"
+        "throughput over uncompressed stages of equal time", paper=1.45, condition="test loss within 5%"
     ),
-    differences="One seed. The stages share cores.",
-    chosen_after="ratio 4, not 100; gradients at the forward indices",
+    differences="One seed, and one run of each. The four stages share two cores. The link is the paper's "
+    "slowest.",
+    sound_baseline="the stages follow the hosts, so they cross the slow link once",
     run=run,
 )
