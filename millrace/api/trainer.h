@@ -64,6 +64,9 @@ struct TrainerOptions {
   bool recover_from_errors = true;
   // For the Python package, whose processes meet before they have a model. It replaces `place`.
   std::shared_ptr<LaunchedWorld> launched_world{};
+  // For a caller without the command line's flags and keys: puts the notes that the run folder and
+  // its report keep into that caller's terms.
+  std::function<std::string(const std::string&)> reword{};
 };
 
 struct TrainerPosition {

@@ -4,9 +4,7 @@
 #include <cmath>
 #include <cstddef>
 #include <limits>
-#include <map>
 #include <optional>
-#include <string_view>
 #include <utility>
 #include <vector>
 
@@ -14,11 +12,9 @@
 #include "millrace/base/rate.h"
 #include "millrace/base/text.h"
 #include "millrace/report/brief.h"
-#include "millrace/report/internal/assets.h"
 #include "millrace/report/internal/escape.h"
-#include "millrace/report/internal/page_data.h"
+#include "millrace/report/internal/page.h"
 #include "millrace/report/internal/stage_rows.h"
-#include "millrace/report/internal/template.h"
 #include "millrace/report/report.h"
 #include "millrace/report/short_run.h"
 
@@ -26,20 +22,16 @@ namespace millrace {
 namespace {
 
 using internal::escape_markup;
+using internal::html_element;
+using internal::html_section;
 using internal::StageRow;
 using internal::TimeUnit;
-
-constexpr std::size_t kMostTimelineEvents = 24000;  // of each trace; some 50 bytes each
-
-std::string cell(std::string_view tag, const std::string& text) {
-  return fmt::format("<{0}>{1}</{0}>", tag, escape_markup(text));
-}
 
 std::string percent(double fraction) { return fmt::format("{:.2f} %", fraction * 100); }
 
 // Figures of the run, the most asked for first.
-std::string summary(const RunReport& report) {
-  std::vector<std::pair<std::string, std::string>> figures;
+internal::PageFigures summary(const RunReport& report) {
+  internal::PageFigures figures;
   if (!report.evals.empty()) {
     const EvalEvent& last = report.evals.back();
     if (last.rmse) {
@@ -67,14 +59,9 @@ std::string summary(const RunReport& report) {
                          format_seconds(report.done->train_s));
   }
   if (!report.steps.empty() && report.steps.back().samples_per_s > 0) {
-    figures.emplace_back("samples/s", format_rate(report.steps.back().samples_per_s));
+    figures.emplace_back("last samples/s", format_rate(report.steps.back().samples_per_s));
   }
-  std::string text;
-  for (const auto& [name, value] : figures) {
-    text += fmt::format("<div><dt>{}</dt><dd>{}</dd></div>\n", escape_markup(name),
-                        escape_markup(value));
-  }
-  return text.empty() ? "" : "<dl class=\"figures\">\n" + text + "</dl>\n";
+  return figures;
 }
 
 std::string metric_title(const RunReport& report) {
@@ -138,8 +125,8 @@ std::string failures(const RunReport& report) {
     steps_lost += std::min(event.steps_lost, std::numeric_limits<int64_t>::max() - steps_lost);
     rows += fmt::format(
         "<tr><th>{}</th><td class=\"text\">{}</td>{}<td>{}</td><td>{}</td><td>{}</td></tr>\n",
-        ++number, escape_markup(event.cause), cell("td", event.method), format_count(event.step),
-        format_count(event.steps_lost), event.workers);
+        ++number, escape_markup(event.cause), html_element("td", event.method),
+        format_count(event.step), format_count(event.steps_lost), event.workers);
   }
   return fmt::format(
       "<section>\n<h2>Failures</h2>\n<p>The run recovered from {} and lost {}.</p>\n<div "
@@ -169,12 +156,16 @@ std::string timeline(const RunReport& report) {
 }
 
 // One side's cells of a stage: compute, communicate, synchronise, wait, update, busy.
-std::string time_cells(const std::optional<StageTimes>& times, TimeUnit unit) {
+std::string time_cells(const std::optional<StageTimes>& times, TimeUnit unit, bool synchronises) {
   std::string text;
   const StageTimes shown = times.value_or(StageTimes());
-  for (double seconds : {shown.compute_s, shown.communicate_s, shown.synchronise_s, shown.wait_s,
-                         shown.update_s, internal::busy_s(shown)}) {
-    text += cell("td", times ? internal::in_unit(seconds, unit) : "-");
+  std::vector<double> columns_s = {shown.compute_s, shown.communicate_s};
+  if (synchronises) {
+    columns_s.push_back(shown.synchronise_s);
+  }
+  columns_s.insert(columns_s.end(), {shown.wait_s, shown.update_s, internal::busy_s(shown)});
+  for (double seconds : columns_s) {
+    text += html_element("td", times ? internal::in_unit(seconds, unit) : "-");
   }
   return text;
 }
@@ -205,11 +196,12 @@ std::string stages(const RunReport& report) {
     return "<p class=\"absent\">No stage is known.</p>\n";
   }
   const TimeUnit unit = internal::unit_for(rows);
+  const bool synchronises = internal::any_synchronised(rows);
   std::string text = fmt::format(
       "<div class=\"wide\"><table class=\"stages\">\n<thead><tr><th>stage</th><th>layers</th>"
-      "<th>ranks</th><th>{} per step</th><th>compute</th><th>communicate</th><th>synchronise</th>"
+      "<th>ranks</th><th>{} per step</th><th>compute</th><th>communicate</th>{}"
       "<th>wait</th><th>update</th><th>busy</th><th>difference</th></tr></thead>\n",
-      unit.name);
+      unit.name, synchronises ? "<th>synchronise</th>" : "");
   for (const StageRow& row : rows) {
     const std::string difference = row.predicted && row.measured
                                        ? internal::difference(internal::busy_s(*row.predicted),
@@ -220,25 +212,29 @@ std::string stages(const RunReport& report) {
         "rowspan=\"2\">{}</td><th>predicted</th>{}<td></td></tr>\n<tr><th>measured</th>{}{}</tr>\n"
         "</tbody>\n",
         internal::stage_numbers(row.stages), row.layers.size(),
-        internal::rank_ranges(row.ranks, 24), time_cells(row.predicted, unit),
-        time_cells(row.measured, unit), cell("td", difference));
+        internal::rank_ranges(row.ranks, 24), time_cells(row.predicted, unit, synchronises),
+        time_cells(row.measured, unit, synchronises), html_element("td", difference));
   }
   if (predicted != nullptr || measured != nullptr) {
     text += fmt::format(
         "<tfoot>\n<tr><th rowspan=\"2\" colspan=\"3\">whole step</th><th>predicted</th><td "
-        "colspan=\"6\">{}</td><td></td></tr>\n<tr><th>measured</th><td "
-        "colspan=\"6\">{}</td><td>{}</td></tr>\n</tfoot>\n",
-        predicted != nullptr ? predicted_step_text(*predicted) : "-",
+        "colspan=\"{0}\">{1}</td><td></td></tr>\n<tr><th>measured</th><td "
+        "colspan=\"{0}\">{2}</td><td>{3}</td></tr>\n</tfoot>\n",
+        synchronises ? 6 : 5, predicted != nullptr ? predicted_step_text(*predicted) : "-",
         measured != nullptr ? measured_step_text(*measured) : "-",
         predicted != nullptr && measured != nullptr && !has_too_few_steps(*measured)
             ? escape_markup(internal::difference(predicted->step_s, measured->step_s))
             : "-");
   }
-  return text +
-         "</table></div>\n<p class=\"aside\">Means over a stage's replicas. Synchronise is time "
-         "spent waiting for other replicas in reductions and exchange rules. Wait is all other "
-         "waiting. Busy is everything except wait. The difference compares busy times; in the last "
-         "row it compares whole steps.</p>\n";
+  return text + fmt::format(
+                    "</table></div>\n<p class=\"aside\">A stage's times are means over all steps, "
+                    "including the "
+                    "first, and the whole step is a median. {}Busy is everything except wait. The "
+                    "difference compares busy times; in the last "
+                    "row it compares whole steps.</p>\n",
+                    synchronises ? "Replicas are averaged. Synchronise is their time spent waiting "
+                                   "in reductions and updates, and wait is all other waiting. "
+                                 : "");
 }
 
 // "conv1 to pool2 (5 layers)".
@@ -271,48 +267,33 @@ std::string plan_words(const Plan& plan) {
       plan.workers, plan.workers == 1 ? "" : "s", escape_markup(plan.schedule), plan.microbatches,
       plan.microbatches == 1 ? "" : "es", escape_markup(plan.rule));
   for (const PlanStage& stage : plan.stages) {
-    text +=
-        cell("li", fmt::format("{} on rank{} {}{}", layer_words(stage.layers),
-                               stage.ranks.size() == 1 ? "" : "s",
-                               internal::rank_ranges(stage.ranks, 60), memory_words(plan, stage))) +
-        "\n";
+    text += html_element("li", fmt::format("{} on rank{} {}{}", layer_words(stage.layers),
+                                           stage.ranks.size() == 1 ? "" : "s",
+                                           internal::rank_ranges(stage.ranks, 60),
+                                           memory_words(plan, stage))) +
+            "\n";
   }
   text += "</ol>\n";
   if (const std::vector<int> idle = internal::idle_ranks(plan); !idle.empty()) {
     text += fmt::format("<p>Left idle: rank{} {}.</p>\n", idle.size() == 1 ? "" : "s",
                         internal::rank_ranges(idle, 60));
   }
-  std::vector<std::string> times;
-  for (const auto& [name, seconds] :
-       {std::pair("this plan", plan.minibatch_s),
-        std::pair("plain data parallel", plan.data_parallel_minibatch_s),
-        std::pair("one worker", plan.one_worker_minibatch_s)}) {
-    if (seconds > 0) {
-      times.push_back(fmt::format("{} {}", name, format_seconds(seconds)));
-    }
-  }
-  if (!times.empty()) {
-    text += fmt::format("<p>Time per minibatch by the planner's cost model: {}.</p>\n",
-                        join(times, ", "));
-  }
   return text;
 }
 
 std::string plan_section(const RunReport& report) {
-  const std::string tables = report.plan_text.empty() ? "" : cell("pre", report.plan_text) + "\n";
+  const std::string tables =
+      report.plan_text.empty() ? "" : html_element("pre", report.plan_text) + "\n";
   return (trained_in_python(report) ? "" : plan_words(report.plan) + tables) +
-         (report.explanation.empty() ? "" : cell("pre", report.explanation) + "\n");
+         (report.explanation.empty() ? "" : html_element("pre", report.explanation) + "\n");
 }
 
 std::string notes(const RunReport& report) {
-  std::string text;
-  for (const std::string& note : report.notes) {
-    text += cell("li", note) + "\n";
-  }
+  std::vector<std::string> all = report.notes;
   if (report.done && report.done->interrupted) {
-    text += "<li>The run was interrupted; it can be resumed.</li>\n";
+    all.emplace_back("The run was interrupted; it can be resumed.");
   }
-  return text.empty() ? "" : "<section>\n<h2>Notes</h2>\n<ul>\n" + text + "</ul>\n</section>\n";
+  return internal::html_notes(all);
 }
 
 std::string config(const RunReport& report) {
@@ -320,32 +301,20 @@ std::string config(const RunReport& report) {
     return "<p class=\"absent\">The configuration was not recorded.</p>\n";
   }
   return "<p class=\"aside\">The effective configuration, including defaults.</p>\n" +
-         cell("pre", report.config_toml) + "\n";
+         html_element("pre", report.config_toml) + "\n";
 }
 
 }  // namespace
 
 std::string report_html(const RunReport& report) {
-  return internal::fill(
-      internal::kPageTemplate,
-      {{"title", escape_markup(report.title.empty() ? "untitled run" : report.title)},
-       {"plot_style", std::string(internal::kPlotStyle)},
-       {"style", std::string(internal::kPageStyle)},
-       {"summary", summary(report)},
-       {"notes", notes(report)},
-       {"failures", failures(report)},
-       {"loss", loss(report)},
-       {"metric", metric_title(report)},
-       {"evaluations", evaluations(report)},
-       {"timeline", timeline(report)},
-       {"stages", stages(report)},
-       {"plan", plan_section(report)},
-       {"config", config(report)},
-       {"data", internal::page_data(report, kMostTimelineEvents)},
-       {"plot_licence", std::string(internal::kPlotLicence)},
-       {"plot_script", std::string(internal::kPlotScript)},
-       {"timeline_script", std::string(internal::kTimelineScript)},
-       {"script", std::string(internal::kPageScript)}});
+  return internal::html_page(report, summary(report),
+                             notes(report) + failures(report) + "<div class=\"pair\">\n" +
+                                 html_section("Loss", loss(report)) +
+                                 html_section(metric_title(report), evaluations(report)) +
+                                 "</div>\n" + html_section("Timeline", timeline(report)) +
+                                 html_section("Stages", stages(report)) +
+                                 html_section("Plan", plan_section(report)) +
+                                 html_section("Configuration", config(report)));
 }
 
 }  // namespace millrace

@@ -97,7 +97,8 @@ Value note_value(const std::string& text) {
   return line;
 }
 
-Callback write_metrics(const std::string& path) {
+Callback write_metrics(const std::string& path,
+                       const std::function<std::string(const std::string&)>& reword) {
   const auto file = std::make_shared<std::ofstream>();
   const auto open = [file, path] {
     file->open(path, std::ios::app);
@@ -111,7 +112,9 @@ Callback write_metrics(const std::string& path) {
     }
   };
   open();
-  const auto write_note = [write](const std::string& text) { write(note_value(text)); };
+  const auto write_note = [write, reword](const std::string& text) {
+    write(note_value(reword ? reword(text) : text));
+  };
   const auto write_event = [write](const auto& event) { write(to_value(event)); };
   const auto write_recovery = [file, path, open, write](const RecoveryEvent& event) {
     rewind_metrics(path, event.step);

@@ -3,6 +3,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <string>
 
 #include "millrace/base/document.h"
@@ -25,7 +26,9 @@ Value note_value(const std::string& text);
 int64_t rewind_metrics(const std::string& path, int64_t step);
 
 // Appends to `path`. Each line is flushed, so that a killed run's file holds all steps that were
-// reported. A RecoveryEvent first rewinds the file to its step. Throws kNoSpace or kBadFile.
-Callback write_metrics(const std::string& path);
+// reported. A RecoveryEvent first rewinds the file to its step. `reword`, if set, changes the text
+// of notes. Throws kNoSpace or kBadFile.
+Callback write_metrics(const std::string& path,
+                       const std::function<std::string(const std::string&)>& reword = {});
 
 }  // namespace millrace

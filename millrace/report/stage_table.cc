@@ -24,13 +24,6 @@ Cells time_columns(bool synchronised) {
                       : Cells{"compute", "comm", "wait", "update", "busy"};
 }
 
-bool any_synchronised(const std::vector<StageRow>& rows) {
-  return std::any_of(rows.begin(), rows.end(), [](const StageRow& row) {
-    return (row.predicted && row.predicted->synchronise_s > 0) ||
-           (row.measured && row.measured->synchronise_s > 0);
-  });
-}
-
 void add_times(Cells& cells, const std::optional<StageTimes>& times, TimeUnit unit,
                bool synchronised) {
   if (!times) {
@@ -110,7 +103,7 @@ std::string stage_table(const Plan& plan, const Trace& predicted, const Trace& m
   const Trace* right = measured.ranks.empty() ? nullptr : &measured;
   const std::vector<StageRow> rows = internal::stage_rows(plan, left, right);
   const TimeUnit unit = internal::unit_for(rows);
-  const bool synchronised = any_synchronised(rows);
+  const bool synchronised = internal::any_synchronised(rows);
   const Cells columns = time_columns(synchronised);
 
   std::vector<std::string> groups;

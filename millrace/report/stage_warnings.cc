@@ -2,10 +2,12 @@
 
 #include <algorithm>
 #include <cmath>
+#include <optional>
 #include <utility>
 #include <vector>
 
 #include "millrace/base/text.h"
+#include "millrace/report/comparisons.h"
 #include "millrace/report/internal/stage_rows.h"
 #include "millrace/report/report.h"
 
@@ -27,8 +29,8 @@ constexpr Cause kComputing = {
     "the machine was busier while the layers were profiled; measure them again with --fresh"};
 constexpr Cause kCommunication = {
     &StageTimes::communicate_s, "communication",
-    "a rank that it synchronises with is late, or links or memory are slower than the cluster "
-    "says; measure them with `millrace doctor --measure`, or again with --fresh",
+    "links or memory are slower than the cluster says; measure them with `millrace doctor "
+    "--measure`, or again with --fresh",
     "links are faster than the cluster says; measure them with `millrace doctor --measure`, or "
     "again with --fresh"};
 constexpr Cause kUpdates = {
@@ -38,6 +40,7 @@ constexpr Cause kUpdates = {
     "the optimizer was slower while it was profiled; measure again with --fresh"};
 
 std::string warning(const std::vector<int>& stages, StageTimes predicted, StageTimes measured) {
+  const bool waits_longer = measured.synchronise_s > predicted.synchronise_s;
   for (StageTimes* times : {&predicted, &measured}) {
     times->communicate_s += std::exchange(times->synchronise_s, 0);
   }
@@ -53,10 +56,11 @@ std::string warning(const std::vector<int>& stages, StageTimes predicted, StageT
     most = change(kUpdates) > change(kCommunication) ? &kUpdates : &kCommunication;
   }
   return fmt::format(
-      "{} took {} compared with the prediction, mostly in {} ({} against {} per step): {}",
-      describe_stages(stages),
-      internal::difference(internal::busy_s(predicted), internal::busy_s(measured)), most->what,
-      format_seconds(measured.*(most->time)), format_seconds(predicted.*(most->time)),
+      "{} took {} {}, mostly in {} ({} against {} per step): {}{}", describe_stages(stages),
+      internal::difference(internal::busy_s(predicted), internal::busy_s(measured)),
+      kStageComparison, most->what, format_seconds(measured.*(most->time)),
+      format_seconds(predicted.*(most->time)),
+      slower && waits_longer && most == &kCommunication ? "a replica is late, or " : "",
       slower ? most->slower : most->faster);
 }
 
@@ -66,10 +70,11 @@ struct Pace {
   double step_s = 0;
 };
 
-Pace pace_of(const Trace& trace) {
+Pace pace_of(const Trace& trace, const std::vector<internal::StageRow>& rows,
+             std::optional<StageTimes> internal::StageRow::*side) {
   Pace pace{.step_s = trace.step_s};
-  for (const StageTimes& times : stage_times(trace)) {
-    pace.busiest_s = std::max(pace.busiest_s, internal::busy_s(times));
+  for (const internal::StageRow& row : rows) {
+    pace.busiest_s = std::max(pace.busiest_s, internal::busy_s((row.*side).value_or(StageTimes())));
   }
   return pace;
 }
@@ -89,10 +94,11 @@ bool is_critical(double predicted_s, double measured_s, Pace predicted, Pace mea
 
 std::vector<std::string> stage_warnings(const Plan& plan, const Trace& predicted,
                                         const Trace& measured, double tolerance) {
-  const Pace predicted_pace = pace_of(predicted);
-  const Pace measured_pace = pace_of(measured);
+  const std::vector<internal::StageRow> rows = internal::stage_rows(plan, &predicted, &measured);
+  const Pace predicted_pace = pace_of(predicted, rows, &internal::StageRow::predicted);
+  const Pace measured_pace = pace_of(measured, rows, &internal::StageRow::measured);
   std::vector<std::string> warnings;
-  for (const internal::StageRow& row : internal::stage_rows(plan, &predicted, &measured)) {
+  for (const internal::StageRow& row : rows) {
     if (!row.predicted || !row.measured) {
       continue;
     }

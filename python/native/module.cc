@@ -36,6 +36,15 @@ std::string train(const std::string& config, const std::vector<std::string>& ove
     }
     return static_cast<bool>(raised);
   };
+  const auto reword = [&raised](const std::string& text) {
+    const py::gil_scoped_acquire gil;
+    try {
+      return py::module_::import("millrace._wording").attr("for_train")(text).cast<std::string>();
+    } catch (const py::error_already_set&) {  // of a signal handler
+      raised = raised ? raised : std::current_exception();
+      return text;
+    }
+  };
   Value answer;
   try {
     const py::gil_scoped_release released;
@@ -43,7 +52,8 @@ std::string train(const std::string& config, const std::vector<std::string>& ove
                                                      .resume = resume,
                                                      .backend = backend,
                                                      .fresh = fresh,
-                                                     .recover_from_errors = false});
+                                                     .recover_from_errors = false,
+                                                     .reword = reword});
     trainer.add_observer(print_progress(verbose ? Verbosity::kVerbose : Verbosity::kBrief));
     trainer.add_observer({.stop_requested = signal_handler_raised});
     answer = to_value(trainer.fit());

@@ -61,15 +61,14 @@ std::string own_part(std::string page) {
 
 TEST(ReportHtml, ShowsEverythingOfARun) {
   const std::string page = report_html(full_report());
-  for (const char* text :
-       {"<title>lenet-two - Millrace</title>", "<h1>lenet-two</h1>", "<dd>87.25 %</dd>",
-        "<dd>30</dd>", "<dd>12.5 s</dd>", "<dd>1234</dd>", "8,725 of 10,000 correct",
-        "<li>two workers are enough</li>", "<div id=\"loss\"", "<div id=\"accuracy\"",
-        "<div id=\"timeline\"",
-        "conv1 to conv2 (3 layers) on rank 0, predicted memory per rank 4.2 MB",
-        "<li>fc1 on rank 1</li>", "Left idle: rank 2.", "this plan 10.0 ms, one worker 19.0 ms",
-        "<b>pipedream</b> cut the model into 2 stages for 3 workers", "<b>1f1b</b>",
-        "name = &quot;lenet&quot;", "<td>+25.0%</td>"}) {
+  for (const char* text : {"<title>lenet-two - Millrace</title>", "<h1>lenet-two</h1>",
+                           "<dd>87.25 %</dd>", "<dd>30</dd>", "<dd>12.5 s</dd>", "<dd>1234</dd>",
+                           "8,725 of 10,000 correct", "<li>two workers are enough</li>",
+                           "<div id=\"loss\"", "<div id=\"accuracy\"", "<div id=\"timeline\"",
+                           "conv1 to conv2 (3 layers) on rank 0, predicted memory per rank 4.2 MB",
+                           "<li>fc1 on rank 1</li>", "Left idle: rank 2.",
+                           "<b>pipedream</b> cut the model into 2 stages for 3 workers",
+                           "<b>1f1b</b>", "name = &quot;lenet&quot;", "<td>+25.0%</td>"}) {
     EXPECT_THAT(own_part(page), HasSubstr(text));
   }
   EXPECT_THAT(page, Not(HasSubstr("{{plot")));
@@ -99,10 +98,27 @@ TEST(ReportHtml, ComparesStages) {
   EXPECT_THAT(
       report_html(full_report()),
       HasSubstr("<tr><th rowspan=\"2\">0</th><td rowspan=\"2\">3</td><td rowspan=\"2\">0</td>"
-                "<th>predicted</th><td>5.000</td><td>0</td><td>0</td>"
+                "<th>predicted</th><td>5.000</td><td>0</td>"
                 "<td>4.000</td><td>1.000</td><td>6.000</td><td></td></tr>\n"
-                "<tr><th>measured</th><td>6.250</td><td>0</td><td>0</td>"
+                "<tr><th>measured</th><td>6.250</td><td>0</td>"
                 "<td>5.000</td><td>1.250</td><td>7.500</td><td>+25.0%</td></tr>"));
+}
+
+TEST(ReportHtml, SpeaksOfReplicasOnlyWhereThereAreAny) {
+  RunReport report = full_report();
+  report.measured->ranks[1].synchronise_s = 12 * 3e-3;
+  const std::string page = report_html(report);
+  EXPECT_THAT(page, Not(HasSubstr("ynchronise")));
+  EXPECT_THAT(page, Not(HasSubstr("eplica")));
+  EXPECT_THAT(page, HasSubstr("<td>3.000</td><td>1.250</td><td>6.250</td><td>+25.0%</td>"));
+  report.plan.stages[1].ranks = {1, 2};
+  EXPECT_THAT(report_html(report), HasSubstr("<th>synchronise</th>"));
+}
+
+TEST(ReportHtml, GivesThePredictionButNotThePlannersEstimate) {
+  RunReport report = full_report();
+  report.plan.minibatch_s = 0.0777;
+  EXPECT_THAT(report_html(report), Not(HasSubstr("77.7 ms")));
 }
 
 TEST(ReportHtml, LoadsNothing) {

@@ -38,12 +38,14 @@ step: predicted 10.0 ms, measured 11.0 ms, difference +10.0%
 TEST(StageTable, ShowsWaitsForReplicasWhereThereAreAny) {
   Trace trace = test::two_ranks("measured", 8);
   trace.ranks[1].synchronise_s = 8 * 3e-3;
-  EXPECT_EQ(stage_table(test::two_stages(), Trace(), trace),
+  Plan plan = test::two_stages();
+  EXPECT_EQ(stage_table(plan, Trace(), trace).find("sync"), std::string::npos);
+  plan.stages[1].ranks = {1, 2};
+  EXPECT_EQ(stage_table(plan, Trace(), trace),
             R"(                    ----- measured, ms per step ------
 stage layers ranks   comp comm  sync  wait   upd  busy
     0      3     0  5.000    0     0 4.000 1.000 6.000
-    1      1     1  4.000    0 3.000     0 1.000 8.000
-idle: 2
+    1      1   1-2  4.000    0 3.000     0 1.000 8.000
 step: measured 10.0 ms
 )");
 }

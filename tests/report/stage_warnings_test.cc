@@ -68,12 +68,14 @@ TEST(StageWarnings, WhatOnlyWaitsIsNoReason) {
   const Trace predicted = test::two_ranks("simulated", 4);
   Trace measured = test::two_ranks("measured", 4);
   measured.ranks[0].wait_s *= 10;
+  measured.ranks[1].synchronise_s = 1;  // without replicas, it waits for the other stage
   EXPECT_TRUE(stage_warnings(test::two_stages(), predicted, measured, 0.2).empty());
   EXPECT_TRUE(stage_warnings(test::two_stages(), predicted, Trace(), 0.2).empty());
 }
 
 TEST(StageWarnings, AReductionOverANetworkIsMeasuredAsSynchronising) {
-  const Plan plan = test::two_stages();
+  Plan plan = test::two_stages();
+  plan.stages[1].ranks = {1, 2};
   for (double RankTrace::*predicted_as : {&RankTrace::communicate_s, &RankTrace::update_s}) {
     Trace predicted = test::two_ranks("simulated", 4);
     predicted.ranks[1].*predicted_as += 1;

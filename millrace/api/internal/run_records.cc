@@ -5,6 +5,7 @@
 #include <cmath>
 #include <exception>
 #include <filesystem>
+#include <string_view>
 
 #include "millrace/base/counted.h"
 #include "millrace/base/file.h"
@@ -13,6 +14,7 @@
 #include "millrace/config/parse.h"
 #include "millrace/replay/undisturbed.h"
 #include "millrace/report/brief.h"
+#include "millrace/report/comparisons.h"
 #include "millrace/report/run_folder.h"
 #include "millrace/report/short_run.h"
 #include "millrace/train/coordination.h"
@@ -47,8 +49,8 @@ std::string prediction_advice(const ResolvedRun& run, const TrainResult& result)
       std::abs(difference(measured.step_s)) <= kReportedDifference) {
     return "";
   }
-  const std::string text = fmt::format("the step took {:+.0f}% against its prediction",
-                                       100 * difference(measured.step_s));
+  const std::string text =
+      fmt::format("the step took {:+.0f}% {}", 100 * difference(measured.step_s), kStepComparison);
   const double quiet_s = contention_free_step_s(run, measured);
   if (quiet_s <= 0) {
     return text +
@@ -66,6 +68,16 @@ std::string prediction_advice(const ResolvedRun& run, const TrainResult& result)
       "conditions; "
       "--fresh profiles again",
       text, 100 * difference(quiet_s));
+}
+
+// A caller that passes its own batches has no command line.
+std::string for_caller(const ResolvedRun& run, std::string advice) {
+  constexpr std::string_view kFlag = "--fresh";
+  if (const std::size_t at = advice.find(kFlag);
+      at != std::string::npos && run.workload->streamed) {
+    advice.replace(at, kFlag.size(), "an empty folder as MILLRACE_CACHE");
+  }
+  return advice;
 }
 
 std::string resume_advice(const ResolvedRun& run, const std::string& run_dir) {
@@ -115,7 +127,8 @@ void announce_plan(const ResolvedRun& run, int num_processes, const Callback& ca
   callback.on_brief(text + describe_briefly(run, num_processes));
 }
 
-void write_run_inputs(const std::string& dir, const ResolvedRun& run) {
+void write_run_inputs(const std::string& dir, const ResolvedRun& run,
+                      const TrainerOptions& options) {
   const auto write = [&dir](const char* file, const Value& value) {
     write_file_atomically(dir + "/" + file, to_json(value) + "\n");
   };
@@ -130,7 +143,8 @@ void write_run_inputs(const std::string& dir, const ResolvedRun& run) {
   }
   write(kProfileFile, to_value(run.profile));
   write(kClusterFile, to_value(run.cluster));
-  write_file_atomically(dir + "/" + kPlanTextFile, describe(run));
+  write_file_atomically(dir + "/" + kPlanTextFile,
+                        options.reword ? options.reword(describe(run)) : describe(run));
   write_prediction(dir, run.predicted.trace);
 }
 
@@ -161,7 +175,11 @@ void finish_run(const ResolvedRun& run, const TrainResult& result, const Callbac
             [&] { write_file_atomically(trace_file, to_json(to_value(result.measured)) + "\n"); });
   }
   if (const std::string advice = prediction_advice(run, result); !advice.empty()) {
-    callback.on_detail(advice);
+    callback.on_detail(for_caller(run, advice));
+    for (const std::string& warning :
+         stage_warnings(run.plan, run.predicted.trace, result.measured, kReportedDifference)) {
+      callback.on_detail(for_caller(run, warning));
+    }
   }
   callback.on_done(done);
   std::string page;  // reads the line that on_done logged
@@ -183,7 +201,8 @@ void compare_first_steps(const ResolvedRun& run, const Trace& measured, int64_t 
   }
   for (const std::string& warning :
        stage_warnings(run.plan, run.predicted.trace, measured, kReportedDifference)) {
-    callback.on_detail("warning: " + warning);
+    callback.on_detail(
+        fmt::format("warning: in steps {} to {}, {}", first, last, for_caller(run, warning)));
   }
 }
 

@@ -13,7 +13,8 @@ namespace millrace::internal {
 void announce_plan(const ResolvedRun& run, int num_processes, const Callback& callback);
 
 // Writes configuration, profile, cluster, plan and prediction.
-void write_run_inputs(const std::string& dir, const ResolvedRun& run);
+void write_run_inputs(const std::string& dir, const ResolvedRun& run,
+                      const TrainerOptions& options);
 
 // In all processes; process 0 writes their counters. A failure to write is only a note.
 void write_counters(World& world, const std::string& dir, const Callback& callback);

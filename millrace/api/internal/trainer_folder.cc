@@ -75,7 +75,7 @@ int64_t Trainer::Impl::open_folder(const std::function<bool()>& is_finished) {
 void Trainer::Impl::write_inputs(bool folder_is_new) {
   try {
     directory_->record_start("");
-    internal::write_run_inputs(run_dir_, run());
+    internal::write_run_inputs(run_dir_, run(), options_);
     directory_->record_start(internal::settings_digest(run().identity));
   } catch (const Error&) {
     if (folder_is_new) {
@@ -90,7 +90,7 @@ void Trainer::Impl::write_inputs(bool folder_is_new) {
 int64_t Trainer::Impl::start_logs(int64_t step, bool rewinds) {
   const std::string metrics_file = run_dir_ + "/" + kMetricsFile;
   const int64_t last = rewinds ? rewind_metrics(metrics_file, step) : step;
-  Callback logs = write_metrics(metrics_file);
+  Callback logs = write_metrics(metrics_file, options_.reword);
   logs.append(write_tensorboard(run_dir_, rewinds ? std::optional(step) : std::nullopt));
   events_.set_logs(std::move(logs));
   return last;
@@ -100,7 +100,7 @@ void Trainer::Impl::adopt_new_plan() {
   membership_.planned(run().plan, run().reductions);
   try {
     if (membership_.leads()) {
-      internal::write_run_inputs(run_dir_, run());
+      internal::write_run_inputs(run_dir_, run(), options_);
       if (run().plan.workers != config_.parallel.workers) {
         directory_->record_start("");  // a restart has all workers again, and plans for them
       }

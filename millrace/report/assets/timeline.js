@@ -6,7 +6,7 @@
 
 function millraceTimeline(box, timeline, paints) {
   const TRANSFER = 6, WAIT = 7;
-  const AXIS = 24, GAP = 8, FONT = "12px system-ui, sans-serif";
+  const AXIS = 24, GAP = 8, HEADING = 20, FONT = "12px system-ui, sans-serif";
   const sides = ["predicted", "measured"].filter((side) => timeline[side] && timeline[side].kept > 0);
 
   // Lanes: messages apart from the rest, since they may last while the rank computes on.
@@ -64,7 +64,9 @@ function millraceTimeline(box, timeline, paints) {
     element.title = title;
     element.onclick = action;
   };
-  button("Steady steps", "Back to the first view (0)", () => show(steady));
+  if (sides.some((side) => timeline[side].num_steps > 0)) {
+    button("Steady steps", "Back to the first view (0)", () => show(steady));
+  }
   button("Everything", "All that was recorded (a)", () => show(whole));
   button("+", "Closer (+)", () => zoom(0.5, 0.5));
   button("-", "Farther (-)", () => zoom(2, 0.5));
@@ -118,8 +120,14 @@ function millraceTimeline(box, timeline, paints) {
 
   // Geometry.
   let width = 0, left = 0;
-  const height = AXIS + timeline.workers.length * (sides.length * laneHeight + GAP) + 4;
-  const laneTop = (i) => AXIS + i * laneHeight + Math.floor(i / sides.length) * GAP;
+  // On several hosts, a heading stands above the first worker of each.
+  const hasHosts = timeline.workers.some(({host}) => host !== timeline.workers[0].host);
+  const beginsHost = (i) => hasHosts && (i === 0 || timeline.workers[i].host !== timeline.workers[i - 1].host);
+  const workerHeight = sides.length * laneHeight + GAP;
+  const tops = [];
+  timeline.workers.forEach((_, i) => tops.push((i ? tops[i - 1] + workerHeight : AXIS) + (beginsHost(i) ? HEADING : 0)));
+  const height = tops[tops.length - 1] + workerHeight + 4;
+  const laneTop = (i) => tops[Math.floor(i / sides.length)] + i % sides.length * laneHeight;
   const xOf = (time) => left + (time - view[0]) / (view[1] - view[0]) * (width - left);
   const timeOf = (x) => view[0] + (x - left) / (width - left) * (view[1] - view[0]);
 
@@ -173,8 +181,13 @@ function millraceTimeline(box, timeline, paints) {
     pen.textBaseline = "middle";
     pen.textAlign = "left";
     if (lane.first) {
-      const {rank, stages} = lane.worker;
+      const {rank, stages, host} = lane.worker;
       pen.fillStyle = color("--text");
+      if (beginsHost(i / sides.length)) {
+        pen.font = "600 " + FONT;
+        pen.fillText(host || "idle", 0, top - HEADING / 2);
+        pen.font = FONT;
+      }
       pen.fillText(width < 560 ? `rank ${rank}` : `rank ${rank}, ${stages}`,
                    0, top + inner / 2 + 1);
     }
@@ -236,8 +249,8 @@ function millraceTimeline(box, timeline, paints) {
       pen.beginPath();
       pen.moveTo(x, AXIS - 6);
       pen.lineTo(x, AXIS);
-      for (let i = 1; i <= timeline.workers.length; ++i) {
-        const bottom = AXIS + i * (sides.length * laneHeight + GAP);
+      for (const top of tops) {
+        const bottom = top + workerHeight;
         pen.moveTo(x, bottom - GAP);
         pen.lineTo(x, bottom);
       }

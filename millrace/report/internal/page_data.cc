@@ -155,6 +155,7 @@ struct DrawnTrace {
   std::string about = "null";
   std::map<int, std::string> events;  // by rank: [[text, paint, start, duration, wait, bytes], ...]
   std::map<int, std::string> stages;  // by rank, in words
+  std::map<int, std::string> hosts;   // by rank, where known
 };
 
 DrawnTrace draw(const Trace& trace, int64_t num_steps, std::size_t max_events) {
@@ -165,6 +166,9 @@ DrawnTrace draw(const Trace& trace, int64_t num_steps, std::size_t max_events) {
   for (const RankTrace& rank : trace.ranks) {
     std::string& text = drawn.events[rank.rank];
     drawn.stages[rank.rank] = describe_stages(rank.stages);
+    if (!rank.host.empty()) {
+      drawn.hosts[rank.rank] = rank.host;
+    }
     for (const TraceEvent& event : rank.events) {
       if (!stretch.holds(event)) {
         continue;
@@ -210,9 +214,11 @@ std::string timeline_json(const RunReport& report, std::size_t max_events) {
     return found == trace.events.end() ? std::string("null") : found->second;
   };
   const std::string workers = json_list(stages, [&](const auto& entry) {
-    return fmt::format(R"({{"rank":{},"stages":{},"predicted":{},"measured":{}}})", entry.first,
-                       json_string(entry.second), lane(predicted, entry.first),
-                       lane(measured, entry.first));
+    const auto host = measured.hosts.find(entry.first);
+    return fmt::format(
+        R"({{"rank":{},"stages":{},"predicted":{},"measured":{}{}}})", entry.first,
+        json_string(entry.second), lane(predicted, entry.first), lane(measured, entry.first),
+        host == measured.hosts.end() ? "" : ",\"host\":" + json_string(host->second));
   });
   return fmt::format("{{\"predicted\":{},\"measured\":{},\n\"workers\":{}}}", predicted.about,
                      measured.about, workers);

@@ -10,6 +10,7 @@
 #include "millrace/base/document.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/report/comparisons.h"
 #include "millrace/report/internal/downsampler.h"
 #include "millrace/report/internal/metrics_lines.h"
 
@@ -90,7 +91,8 @@ class MetricsCollector {
     } else if (event == "eval") {
       evals_.add(eval_from(line));
     } else if (event == "note") {
-      add_note(line.text("text"));
+      std::string text = line.text("text");
+      compares_times(text) ? comparisons_.push_back(std::move(text)) : add_note(std::move(text));
     } else if (event == "recovery") {
       report_.recoveries.push_back(recovery_from(line));
     } else if (event == "done") {
@@ -99,6 +101,9 @@ class MetricsCollector {
   }
 
   void finish() {
+    for (std::string& text : comparisons_) {
+      add_note(std::move(text));
+    }
     Downsampler<StepEvent>::Result steps = steps_.result();
     report_.steps = std::move(steps.events);
     report_.mean_losses = std::move(steps.means);
@@ -120,6 +125,7 @@ class MetricsCollector {
       counts.first_nonfinite_step = event.step;
     }
     report_.done.reset();  // the run was taken up again
+    comparisons_.clear();
   }
 
   // Keeps the first and the latest notes, each once: a restarted run repeats them.
@@ -138,6 +144,7 @@ class MetricsCollector {
   RunReport& report_;
   Downsampler<StepEvent> steps_{&StepEvent::loss, kStepBuckets};
   Downsampler<EvalEvent> evals_{&EvalEvent::accuracy, kEvalBuckets};
+  std::vector<std::string> comparisons_;  // the notes of this kind since the last step
   int64_t notes_left_out_ = 0;
 };
 

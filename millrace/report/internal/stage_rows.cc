@@ -27,8 +27,12 @@ void add_times(Rows& rows, const Trace* trace, std::optional<StageTimes> StageRo
   if (trace == nullptr) {
     return;
   }
-  for (const StageTimes& times : stage_times(*trace)) {
-    row_of(rows, times.stages).*side = times;
+  for (StageTimes times : stage_times(*trace)) {
+    StageRow& row = row_of(rows, times.stages);
+    if (row.ranks.size() == 1) {  // it has no replicas, so its update has waited for other stages
+      times.wait_s += std::exchange(times.synchronise_s, 0);
+    }
+    row.*side = times;
   }
 }
 
@@ -59,6 +63,13 @@ std::vector<StageRow> stage_rows(const Plan& plan, const Trace* predicted, const
     sorted.push_back(std::move(row));
   }
   return sorted;
+}
+
+bool any_synchronised(const std::vector<StageRow>& rows) {
+  return std::any_of(rows.begin(), rows.end(), [](const StageRow& row) {
+    return (row.predicted && row.predicted->synchronise_s > 0) ||
+           (row.measured && row.measured->synchronise_s > 0);
+  });
 }
 
 std::string stage_numbers(const std::vector<int>& stages) {

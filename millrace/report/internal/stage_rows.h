@@ -22,8 +22,10 @@ struct StageRow {
 };
 
 // One row for each set of stages that ranks of the plan or a trace hold, in the order of stages. A
-// null trace, or one without ranks, leaves its side empty.
+// null trace, or one without ranks, leaves its side empty. Only replicas synchronise.
 std::vector<StageRow> stage_rows(const Plan& plan, const Trace* predicted, const Trace* measured);
+
+bool any_synchronised(const std::vector<StageRow>& rows);
 
 std::string stage_numbers(const std::vector<int>& stages);  // "0, 2"
 
