@@ -20,6 +20,8 @@ class Verification:
         first_difference: The first that exceeds the tolerance, in words; None if there is none.
         covered: What was compared.
         not_covered: What of this configuration was not.
+        loss_with_codec: The step's loss with ``boundary_codec``; None if no stage compresses anything.
+        loss_without_codec: Its loss without. The difference does not affect ``equal``.
     """
 
     tolerance: float
