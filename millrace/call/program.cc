@@ -69,7 +69,7 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
   check_plan(plan_, model_.layer_names(), model_.edges());
   const Schedule schedule = make_schedule(plan_.schedule, schedule_config(plan_));
   if (!schedule.flush || !schedule.operations.empty() || plan_.shard != Shard::kNothing ||
-      plan_.split_parts > 1) {
+      (plan_.split_parts > 1 && !is_context_parallel(plan_.layer_splits, plan_.split_parts))) {
     throw Error(ErrorCode::kUnsupported,
                 "stale weights, custom operations, ZeRO and tensor parallelism need Trainer")
         .at_key("parallel");
@@ -80,7 +80,7 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
       gpus_.push_back(device);
     }
   }
-  skips_rows_ = gpus_.empty() &&
+  skips_rows_ = gpus_.empty() && plan_.split_parts == 1 &&
                 model_.converted->manifest.find(R"("millrace::live_rows")") != std::string::npos;
   has_extensions_ = names_extensions(model_.converted->manifest);
   schedule_ = lower(schedule, plan_, 1);
@@ -91,10 +91,19 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
   for (const int rank : local_ranks) {
     for (const int stage : plan_.stages_of_rank(rank)) {
       const ActionList& actions = schedule_.ranks[rank];
+      const std::vector<int>& holders = plan_.stages[stage].ranks;
+      const auto place = std::ranges::find(holders, rank);
+      const int parts = plan_.split_parts;
+      const int part = static_cast<int>(place - holders.begin()) % parts;
       CallStage& own =
           stages_[rank]
-              .try_emplace(stage, model_, layers[stage], stage_of_layer, device_of(rank))
+              .try_emplace(stage, model_, layers[stage], stage_of_layer,
+                           StagePart{part, parts, nullptr, plan_.layer_splits}, device_of(rank))
               .first->second;
+      if (parts > 1) {
+        own.parts.assign(place - part, place - part + parts);
+        own.part = part;
+      }
       own.backward_follows = backward_follows_forward(actions, stage);
       own.streamed = streamed_tensors(own.stage, options.streamed);
       if (!own.streamed.empty()) {

@@ -21,14 +21,18 @@ namespace millrace {
 
 struct CallStage {
   CallStage(const Model& model, const std::vector<int>& layers,
-            const std::vector<int>& stage_of_layer, at::Device device)
-      : stage(model, layers, StagePart{}, device), borders(model, stage, stage_of_layer) {}
+            const std::vector<int>& stage_of_layer, StagePart part, at::Device device)
+      : stage(model, layers, std::move(part), device), borders(model, stage, stage_of_layer) {}
 
   Stage stage;
   StageBorders borders;
   std::set<int64_t> microbatches;      // that this rank runs
   bool backward_follows = false;       // LayerContext's, when the whole schedule runs at once
   std::vector<FrozenTensor> streamed;  // those of CallOptions that it reads
+  // The ranks that divide its sequences, or none, and this one's place among them. All of them
+  // compute the whole gradients, and the first returns the results.
+  std::vector<int> parts;
+  int part = 0;
 };
 
 struct CallOptions {

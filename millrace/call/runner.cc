@@ -34,8 +34,10 @@ c10::Stream current_stream_on(at::Device device) {
 std::vector<int> sharing_ranks(const Call& call) {
   std::vector<int> ranks;
   if (call.program->gpus().empty() && call.program->plan().num_stages() == 1) {
-    std::ranges::copy_if(call.program->ranks(), std::back_inserter(ranks),
-                         [&call](int rank) { return call.ranks.at(rank)->num_filled(0) > 0; });
+    std::ranges::copy_if(call.program->ranks(), std::back_inserter(ranks), [&call](int rank) {
+      return call.ranks.at(rank)->num_filled(0) > 0 &&
+             call.program->stages_of(rank).at(0).part == 0;
+    });
   }
   return ranks.size() > 1 ? ranks : std::vector<int>();
 }
@@ -45,6 +47,7 @@ std::vector<int> sharing_ranks(const Call& call) {
 CallRunner::CallRunner(World& world) : world_(world) {
   for (const int rank : world.local_ranks()) {
     communicators_[rank] = world.communicator(rank);
+    peers_.try_emplace(rank);
   }
 }
 
@@ -83,6 +86,20 @@ c10::Stream CallRunner::copy_stream(int rank, at::Device source) {
     streams.emplace(source, background_stream(source));
   }
   return streams.at(source);
+}
+
+// Collective over each group that is new.
+std::map<int, LayerPeers*> CallRunner::peers_of(const CallProgram& program, int rank) {
+  std::map<int, LayerPeers*> found;
+  for (const auto& [index, own] : program.stages_of(rank)) {
+    if (!own.parts.empty()) {
+      found[index] = &peers_.at(rank)
+                          .try_emplace({index, own.parts}, *communicators_.at(rank), own.parts,
+                                       own.part, index)
+                          .first->second;
+    }
+  }
+  return found;
 }
 
 // The copy streams read the caller's tensors, so they start after its streams and end before them.
@@ -139,7 +156,7 @@ CallResult CallRunner::run(Call& call, CallPhase phase, const std::vector<Tensor
     const PooledTensors pooled(BlockPool::is_wanted() ? &pools_.at(rank) : nullptr);
     const auto place = std::ranges::find(sharing, rank);
     call.ranks.at(rank)->run(
-        phase, gradients,
+        phase, gradients, peers_of(program, rank),
         {place == sharing.end() ? nullptr : &shared, static_cast<int>(place - sharing.begin())});
   };
   if (runs_on_caller(program)) {

@@ -12,11 +12,13 @@
 #include <map>
 #include <memory>
 #include <unordered_map>
+#include <utility>
 #include <vector>
 
 #include "millrace/base/block_pool.h"
 #include "millrace/call/call.h"
 #include "millrace/comm/world.h"
+#include "millrace/runtime/stage_peers.h"
 #include "millrace/runtime/team.h"
 
 namespace millrace {
@@ -35,7 +37,8 @@ class CallRunner {
   // order.
   //
   // A failed computation throws in its own process, leaves the results of the others incomplete,
-  // and keeps the runner usable. After kTimeout or kPeerLost the world is not.
+  // and keeps the runner usable. After kTimeout or kPeerLost the world is not, nor after any
+  // failure of a plan that divides sequences.
   CallResult run(Call& call, CallPhase phase, const std::vector<Tensors>& gradients);
 
  private:
@@ -43,11 +46,14 @@ class CallRunner {
   void run_here(int rank, const std::function<void(int)>& work);
   void run_on_gpus(const CallProgram& program, const std::function<void(int)>& work);
   c10::Stream copy_stream(int rank, at::Device source);
+  std::map<int, LayerPeers*> peers_of(const CallProgram& program, int rank);  // by stage
 
   World& world_;
   std::map<int, std::unique_ptr<Communicator>> communicators_;               // by rank
   std::map<int, std::unordered_map<at::Device, c10::Stream>> copy_streams_;  // by rank
   std::map<int, BlockPool> pools_;                                           // by rank
+  // By rank, and then by the stage and its group. A pending call's activations refer to them.
+  std::map<int, std::map<std::pair<int, std::vector<int>>, StagePeers>> peers_;
   Team team_;
 };
 

@@ -68,7 +68,9 @@ Features shared_features(const ParallelConfig& parallel, const Value& rule_optio
       setting_text("batch_norm", train.batch_norm));
   add(feature::kSharding, parallel.shard != Shard::kNothing, shard_text);
   add(feature::kZero3, parallel.shard == Shard::kZero3, shard_text);
-  add(feature::kTensorParallel, layout.tensor_parallel > 1, setting_text("split", "tensor"));
+  const bool by_sequence = parallel.split == "sequence";
+  add(by_sequence ? feature::kContextParallel : feature::kTensorParallel,
+      layout.tensor_parallel > 1, setting_text("split", by_sequence ? "sequence" : "tensor"));
   add(feature::kLoadBalancing, parallel.deal == "on-demand", setting_text("deal", parallel.deal));
   add(feature::kBalancedSamples, parallel.balances_samples(),
       setting_text("assignment", parallel.assignment));
@@ -133,6 +135,7 @@ void take_plan_choices(const Plan& plan, ParallelConfig& parallel, RunLayout& la
   parallel.microbatches = plan.microbatches;
   parallel.recompute = plan.recompute;
   parallel.shard = plan.shard;
+  parallel.split = is_context_parallel(plan.layer_splits, plan.split_parts) ? "sequence" : "tensor";
   layout.stages = plan.num_stages();
   layout.tensor_parallel = plan.split_parts;
   layout.replicas = plan.max_replicas();
@@ -156,7 +159,8 @@ bool is_default(const std::string& path, const Value& value) {
 
 std::string paths_table() {
   // In the order of Support.
-  constexpr const char* kWords[] = {"yes", "yes", "ignored", "with a flush", "default only", "no"};
+  constexpr const char* kWords[] = {
+      "yes", "yes", "ignored", "with a flush", "`sequence` only", "default only", "no"};
   std::string table =
       "| option | keys | `Trainer`, in Python | `parallelize` |\n| --- | --- | --- | --- |\n";
   for (const PathConstraint& row : path_constraints()) {
@@ -206,11 +210,12 @@ Value keys_for_calls(ExecutionPath path, const Value& tables) {
       const PathConstraint& row = path_constraint(table, key, value);
       const Support support = path == ExecutionPath::kFallback ? row.fallback : row.parallelize;
       if (support == Support::kYes || support == Support::kInLoop ||
-          (support == Support::kWithFlush && has_flush(*find_schedule(value.string).builtin))) {
+          (support == Support::kWithFlush && has_flush(*find_schedule(value.string).builtin)) ||
+          (support == Support::kWithoutShards && value.string != "tensor")) {
         kept[support == Support::kInLoop ? "loop" : table].set(key, value);
       } else if (support == Support::kWithFlush) {
         rejected[{2, name}] = row.subject;
-      } else if (support == Support::kNo ||
+      } else if (support == Support::kNo || support == Support::kWithoutShards ||
                  (support == Support::kDefaultOnly && !is_default(name, value))) {
         rejected[{table == "train" && key != "device" ? 1 : 0, name}] = row.subject;
       }

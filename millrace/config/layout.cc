@@ -17,6 +17,9 @@ using KeyNames = std::initializer_list<std::string_view>;
 const KeyNames kLayoutKeys = {"workers", "stages", "replicas",     "schedule",
                               "chunks",  "plan",   "microbatches", "microbatch_size"};
 
+// Bounds the time of planning and the memory of profiling. Threads take the other cores.
+constexpr int64_t kMaxWorkers = 16;
+
 // A [parallel] table without its defaults, so that it tells which keys are set.
 struct ParallelKeys {
   Value table;
@@ -41,6 +44,11 @@ struct ParallelKeys {
     const std::vector<Value> listed = stage_replicas();
     return listed.empty() ? count("replicas", unset)
                           : std::ranges::max(listed, {}, &Value::integer).integer;
+  }
+  bool splits_sequence() const { return text("split", "") == "sequence"; }
+  // Whether the keys, and not the cores, give the number of workers.
+  bool has_ranks() const {
+    return splits_sequence() ? has_any({"split_parts"}) : has_any({"stages", "replicas"});
   }
   void set(const char* key, const auto& value) { table.set(key, Value::of(value)); }
   void set_default(const char* key, const auto& value) {
@@ -68,14 +76,15 @@ int64_t microbatches_by_size(const ParallelKeys& keys, int64_t samples, int64_t 
 // `is_open`: the user gave no layout.
 int64_t default_workers(const ParallelKeys& keys, bool is_open, const LayoutRequest& request,
                         const ModelLimits& model) {
-  // Bounds the time of planning and the memory of profiling. Threads take the other cores.
-  constexpr int64_t kMaxWorkers = 16;
   if (request.running_workers > 0) {
     return request.running_workers;
   }
   // Further workers would only share the one GPU.
-  if (request.processes > 1 || keys.has_any({"stages", "replicas"}) || model.on_gpu) {
+  if (request.processes > 1 || keys.has_ranks() || model.on_gpu) {
     return least_workers(keys.table, request.processes);
+  }
+  if (keys.splits_sequence()) {
+    return call_workers(request);
   }
   if (is_open && !model.whole_batch.empty()) {
     return 1;  // with all cores as its threads; stages would only take turns
@@ -123,11 +132,30 @@ bool has_other_processes(const LayoutRequest& request) {
   return request.processes > 1 || request.shares_cores;
 }
 
+// Sets `split_parts` to the parts into which these calls divide a sequence, or removes the keys
+// that ask for it. Returns a note if it does that.
+std::string fit_sequence_to_calls(ParallelKeys& keys, const LayoutRequest& request,
+                                  const ModelLimits& model) {
+  if (!keys.splits_sequence()) {
+    return "";
+  }
+  keys.set_default("workers", call_workers(request));
+  if (!model.splits_sequence || model.mixes_samples) {
+    keys.erase({"split", "split_parts"});
+    return model.mixes_samples ? "its sequences are not divided: it has batch normalization"
+                               : "its sequences are not divided: no layer keeps tokens apart";
+  }
+  keys.set_default("split_parts",
+                   std::max<int64_t>(1, keys.count("workers", 1) / least_workers(keys.table, 1)));
+  return "";
+}
+
 // Changes `keys` to a layout that these calls can have. Returns a note if the user asked for more.
 std::string fit_to_calls(ParallelKeys& keys, const LayoutRequest& request,
                          const ModelLimits& model) {
   const bool is_given = request.processes > 1 || keys.has_any(kLayoutKeys);
-  const int64_t workers = call_workers(request);
+  const int64_t parts = keys.count("split_parts", 1);
+  const int64_t workers = std::max<int64_t>(1, call_workers(request) / parts);
   const int64_t layers = std::ssize(model.layers);
   int64_t stages = keys.count("stages", std::max<int64_t>(1, std::ssize(keys.stage_replicas())));
   std::string reason = model.whole_batch;
@@ -158,7 +186,7 @@ std::string fit_to_calls(ParallelKeys& keys, const LayoutRequest& request,
                                ? fmt::format("it has too few layers for {} stages", stages)
                                : "the batch is not divided: " + reason;
   stages = std::min({stages, layers, workers});
-  keys.erase(kLayoutKeys).set("workers", stages);
+  keys.erase(kLayoutKeys).set("workers", stages * parts);
   keys.set("stages", stages);
   if (!reason.empty()) {
     keys.set("microbatches", 1);
@@ -173,7 +201,8 @@ std::string wanted_recompute(const LayoutRequest& request, const ModelLimits& mo
 
 ChosenLayout layout_of_cpu_calls(LayoutRequest request, const ModelLimits& model) {
   ParallelKeys keys{request.parallel};
-  const std::string note = fit_to_calls(keys, request, model);
+  const std::string of_sequence = fit_sequence_to_calls(keys, request, model);
+  const std::string of_batch = fit_to_calls(keys, request, model);
   const std::string schedule = keys.text("schedule", model.schedule);
   if (has_other_processes(request)) {  // the planner would give all cores to this one
     keys.set_default("workers", call_workers(request));
@@ -185,14 +214,14 @@ ChosenLayout layout_of_cpu_calls(LayoutRequest request, const ModelLimits& model
   keys.set("schedule", schedule);
   keys.set("rule", "bsp");
   keys.set("shard", "none");
-  keys.set("split", "none");
+  keys.set_default("split", "none");
   // Planning rejects recomputation for a model that needs the whole batch, since its forward may
   // read buffers that it changed. A call keeps their old values, so plan_calls() adds it later.
   if (const std::string recompute = wanted_recompute(request, model);
       !recompute.empty() && model.whole_batch.empty()) {
     keys.set("recompute", recompute);
   }
-  return {keys.table, chosen.batch, note};
+  return {keys.table, chosen.batch, of_sequence.empty() ? of_batch : of_sequence};
 }
 
 // The module keeps its weights on one GPU, where further workers would only take turns.
@@ -202,7 +231,8 @@ ChosenLayout layout_of_gpu_calls(const LayoutRequest& request, const ModelLimits
       "microbatches",
       given.has_any({"microbatch_size"}) ? microbatches_by_size(given, model.samples, 1) : 1);
   std::string note;
-  if (call_workers(request) > 1 && given.has_any({"workers", "stages", "replicas"})) {
+  if (call_workers(request) > 1 &&
+      (given.has_any({"workers", "stages", "replicas"}) || given.splits_sequence())) {
     note = "a module on one GPU has one worker; for a pipeline over several, pass devices=\"all\"";
   }
   if (microbatches > 1 && !model.whole_batch.empty()) {
@@ -243,7 +273,8 @@ std::pair<Plan, std::string> plan_calls(const LayoutRequest& request, const Mode
     // The stages take turns, so each may use the cores of all.
     if (plan.max_replicas() == 1 && plan.microbatches == 1 &&
         request.parallel.find("threads") == nullptr) {
-      plan.threads = std::min(plan.threads * plan.workers, request.cores);
+      plan.threads =
+          std::max(1, std::min(plan.threads * plan.workers, request.cores) / plan.split_parts);
     }
   }
   if (const std::string recompute = wanted_recompute(request, model); !recompute.empty()) {
@@ -254,7 +285,7 @@ std::pair<Plan, std::string> plan_calls(const LayoutRequest& request, const Mode
 
 int64_t least_workers(const Value& parallel, int processes) {
   // Unchecked values could overflow integers. One of another type counts as 0.
-  constexpr double kMaxWorkers = 1e18;
+  constexpr double kMaxRanks = 1e18;
   const auto number = [&parallel](const char* key) {
     return parallel.find(key) == nullptr ? 1 : parallel.find(key)->number;
   };
@@ -264,18 +295,28 @@ int64_t least_workers(const Value& parallel, int processes) {
     ranks += replicas.number;
   }
   ranks *= (listed.size() > 1 ? 1 : number("stages")) * number("split_parts");
-  return ranks > processes ? static_cast<int64_t>(std::min(ranks, kMaxWorkers)) : processes;
+  return ranks > processes ? static_cast<int64_t>(std::min(ranks, kMaxRanks)) : processes;
 }
 
 int64_t call_workers(const LayoutRequest& request) {
   const ParallelKeys keys{request.parallel};
-  const bool is_stated = request.processes > 1 || keys.has_any({"stages", "replicas"});
-  return keys.count("workers",
-                    is_stated ? least_workers(keys.table, request.processes) : request.cores);
+  if (request.processes > 1 || keys.has_ranks()) {
+    return keys.count("workers", least_workers(keys.table, request.processes));
+  }
+  if (keys.splits_sequence()) {  // into a part for each core, and at least two
+    const int64_t groups = least_workers(keys.table, 1);
+    const int64_t parts = request.cores / keys.count("threads", 1) / groups;
+    return keys.count("workers", groups * std::clamp<int64_t>(parts, 2, kMaxWorkers));
+  }
+  return keys.count("workers", request.cores);
 }
 
 bool may_divide_calls(const LayoutRequest& request) {
   const ParallelKeys keys{request.parallel};
+  if (keys.splits_sequence()) {
+    return keys.most_replicas(1) > 1 || keys.count("microbatches", 1) > 1 ||
+           keys.has_any({"microbatch_size"});
+  }
   if (!keys.has_any({"microbatches", "microbatch_size"})) {
     return call_workers(request) > 1;
   }

@@ -32,9 +32,10 @@ struct ModelLimits {
   bool on_gpu = false;
   // The rest is read only for a module's calls (ExecutionPath::kFallback and kParallelize).
   std::vector<std::string> layers{};
-  std::string schedule{};       // the default, which suits the order of their passes
-  bool checkpoints = false;     // the script uses activation checkpointing
-  bool has_one_sample = false;  // that is the reason in `whole_batch`, and needs no note
+  std::string schedule{};        // the default, which suits the order of their passes
+  bool checkpoints = false;      // the script uses activation checkpointing
+  bool has_one_sample = false;   // that is the reason in `whole_batch`, and needs no note
+  bool splits_sequence = false;  // some layer can divide its tokens
 };
 
 struct ChosenLayout {

@@ -30,6 +30,7 @@ inline constexpr Feature kDeferredBatchNorm = "deferred batch norm";
 inline constexpr Feature kSharding = "ZeRO sharding";
 inline constexpr Feature kZero3 = "ZeRO-3";
 inline constexpr Feature kTensorParallel = "tensor parallelism";
+inline constexpr Feature kContextParallel = "context parallelism";
 inline constexpr Feature kLoadBalancing = "dynamic load balancing";
 inline constexpr Feature kBalancedSamples = "balanced microbatches";
 inline constexpr Feature kRecompute = "activation checkpointing";
@@ -111,6 +112,7 @@ enum class Support {
   kInLoop,  // the training loop applies the key, and the module's calls never see it
   kIgnored,
   kWithFlush,
+  kWithoutShards,  // any `split` but "tensor"
   kDefaultOnly,
   kNo,
 };

@@ -18,7 +18,9 @@ namespace {
 
 constexpr std::pair<const char*, int LayerSplit::*> kSplitDimensions[] = {
     {"samples", &LayerSplit::samples},
+    {"sequence", &LayerSplit::sequence},
     {"rows", &LayerSplit::rows},
+    {"columns", &LayerSplit::columns},
     {"channels", &LayerSplit::channels}};
 
 std::vector<int> task_ranks_from(Reader& item, int tasks, int parts) {
@@ -28,24 +30,26 @@ std::vector<int> task_ranks_from(Reader& item, int tasks, int parts) {
       *distinct.rbegin() >= parts) {
     throw item.error(
         "ranks",
-        fmt::format(
-            "expected samples x rows x channels = {} different ranks of the group, from 0 to {}",
-            tasks, parts - 1));
+        fmt::format("expected {} different ranks of the group, one for each task, from 0 to {}",
+                    tasks, parts - 1));
   }
   return {ranks.begin(), ranks.end()};
 }
 
 LayerSplit layer_split_from(Reader& item, int parts) {
   LayerSplit degrees;
+  int64_t tasks = 1;
   for (const auto& [key, member] : kSplitDimensions) {
     degrees.*member = static_cast<int>(bounded_count(item, key, 1, parts, 1));
+    tasks *= degrees.*member;
+    if (tasks > parts) {
+      throw item.error(key, fmt::format("the product of the degrees exceeds split_parts = {}; "
+                                        "lower one",
+                                        parts));
+    }
   }
-  const double tasks = static_cast<double>(degrees.samples) * degrees.rows * degrees.channels;
-  if (tasks > parts) {
-    throw item.error(
-        degrees.channels > 1 ? "channels" : "rows",
-        fmt::format("samples x rows x channels = {:.0f} exceeds split_parts = {}; lower one", tasks,
-                    parts));
+  if (degrees.sequence > 1 && degrees.channels > 1) {
+    throw item.error("channels", "a layer cannot be split by sequence and by channels; remove one");
   }
   if (item.raw("ranks") != nullptr) {
     degrees.ranks = task_ranks_from(item, degrees.tasks(), parts);
@@ -65,6 +69,12 @@ int LayerSplit::task_of(int rank) const {
 LayerSplit split_of(const LayerSplits& splits, const std::string& layer) {
   const auto found = splits.find(layer);
   return found == splits.end() ? LayerSplit{} : found->second;
+}
+
+bool is_context_parallel(const LayerSplits& splits, int parts) {
+  return !splits.empty() && std::ranges::all_of(splits, [parts](const auto& entry) {
+    return entry.second == LayerSplit{.sequence = parts};
+  });
 }
 
 LayerSplits layer_splits_from(Reader& plan, int parts) {

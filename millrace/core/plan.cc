@@ -317,6 +317,9 @@ void check_stage_degrees(Reader& reader, const Plan& plan) {
 }
 
 std::string describe_degrees(const Plan& plan) {
+  if (is_context_parallel(plan.layer_splits, plan.split_parts)) {
+    return fmt::format(", {} sequence parts", plan.split_parts);
+  }
   if (!plan.has_mixed_degrees()) {
     return plan.split_parts > 1 ? fmt::format(", tensor-parallel degree {}", plan.split_parts) : "";
   }

@@ -138,7 +138,11 @@ LayerProfile layer_from(Reader& reader) {
                  .halo_rows = reader.count("halo_rows", 0, 0),
                  .most_channels = reader.count("most_channels", 1, 1),
                  .gathered_channels = reader.count("gathered_channels", 0, 0),
-                 .is_tied = reader.boolean("tied", false)};
+                 .is_tied = reader.boolean("tied", false),
+                 .most_columns = reader.count("most_columns", 1, 1),
+                 .halo_columns = reader.count("halo_columns", 0, 0),
+                 .splits_sequence = reader.boolean("splits_sequence", false),
+                 .key_value_bytes = reader.count("key_value_bytes", 0, 0)};
   if (reader.has("block")) {
     layer.block = block_from(reader.object("block"), layer.parameter_bytes);
   }
@@ -429,6 +433,14 @@ Value to_value(const Profile& profile) {
       item.set("splits_samples", Value::of(layer.tiles.splits_samples));
       item.set("most_rows", Value::of(layer.tiles.most_rows));
       item.set("halo_rows", Value::of(layer.tiles.halo_rows));
+    }
+    if (layer.tiles.most_columns > 1 || layer.tiles.halo_columns > 0) {
+      item.set("most_columns", Value::of(layer.tiles.most_columns));
+      item.set("halo_columns", Value::of(layer.tiles.halo_columns));
+    }
+    if (layer.tiles.splits_sequence || layer.tiles.key_value_bytes > 0) {
+      item.set("splits_sequence", Value::of(layer.tiles.splits_sequence));
+      item.set("key_value_bytes", Value::of(layer.tiles.key_value_bytes));
     }
     if (layer.tiles.most_channels > 1 || layer.tiles.gathered_channels > 0) {
       item.set("most_channels", Value::of(layer.tiles.most_channels));

@@ -33,7 +33,11 @@ struct TileProfile {
   // widths.
   int64_t most_channels = 1;
   int64_t gathered_channels = 0;
-  bool is_tied = false;  // shares a weight with another layer, so every rank holds its weights
+  bool is_tied = false;      // shares a weight with another layer, so every rank holds its weights
+  int64_t most_columns = 1;  // these two are as those of rows
+  int64_t halo_columns = 0;
+  bool splits_sequence = false;
+  int64_t key_value_bytes = 0;  // of one sample; its parts pass them around the ring
   bool operator==(const TileProfile&) const = default;
 };
 

@@ -63,7 +63,7 @@ struct ParallelConfig {
   std::optional<int> chunks;  // stages a rank (of each direction); unset: the schedule's own
   Recompute recompute = Recompute::kNothing;
   Shard shard = Shard::kNothing;
-  std::string split = "none";      // or "tensor": layers are split over ranks
+  std::string split = "none";      // or "tensor" or "sequence": layers are split over ranks
   std::optional<int> split_parts;  // so many ranks a replica; unset: all workers of a stage
   std::optional<int>
       microbatch_size;  // when set: batch = microbatch_size x microbatches x replicas

@@ -35,6 +35,10 @@ struct AttentionDropout {
   float keep = 1;      // a probability stays if its draw is below this
   int64_t heads = 1;   // tensor parallelism computes only some of them
   int64_t first_head = 0;
+  // Unless it is 0, the draws are those of [length, length] scores, of which these are a block.
+  int64_t length = 0;
+  int64_t first_query = 0;
+  int64_t first_key = 0;
 };
 
 // All sizes are positive. Keys before a query's first visible key and after its last are skipped.

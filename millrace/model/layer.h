@@ -140,6 +140,7 @@ struct LayerContext {
   at::Tensor target = {};      // Batch::target, for a local loss or a builtin model's last layer
   int64_t samples = 0;         // of the whole microbatch; a stage sets it if it has layer splits
   Tensors host_batch = {};  // a stage on a device sets it to a converted model's inputs, as given
+  int64_t tokens = 0;       // of a whole sequence; a stage sets it if it may divide them
 
   at::Device device() const { return store == nullptr ? at::Device(at::kCPU) : store->device(); }
   // Key of a layer's draws in this step.

@@ -15,6 +15,7 @@
 #include "millrace/model/internal/device_loss.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/kernel_settings.h"
+#include "millrace/model/layer_splits.h"
 #include "millrace/model/loss_kernels.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/model/ops/cpu/images.h"
@@ -263,6 +264,7 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
   }
   if (!part_.splits.empty() && inputs.front().dim() > 0) {
     stash.context.samples = inputs.front().size(0);
+    stash.context.tokens = sequence_length(*model_, inputs);
   }
   LayerContext own = stash.context;
   own.backward_follows = context.backward_follows && !stash.keeps_inputs_only;

@@ -17,8 +17,9 @@
 //   (model/transforms/autocast). The Model never changes, so references and checkpoints see whole
 //   float32 layers.
 // - A plan's `layer_splits` replace that choice (model/layer_splits). A layer that is split by
-//   samples or rows runs unchanged on its window of the input (model/transforms/tiled_layer). Tiles
-//   never cross a stage boundary.
+//   samples, rows or columns runs unchanged on its window of the input, and one that is split by
+//   sequence runs the converter's graphs for that (model/transforms/tiled_layer). Only tiles of a
+//   sequence cross a stage boundary.
 // - Passes get each layer's weights and gradient sums from PassParameters. In the stages that
 //   schedule/layerwise selects, ZeRO gathers and reduces there, unit by unit. A replica with an
 //   empty microbatch therefore still walks through the pass (Stage::skip).

@@ -113,7 +113,7 @@ std::vector<TensorSpecs> Stage::rewrite_layers() {
   const Model& trained = part_.trained != nullptr ? *part_.trained : *model_;
   std::map<int, LayerPtr> layers = part_.splits.empty()
                                        ? shard_layers(*model_, part_.part, part_.parts, trained)
-                                       : channel_shards(*model_, part_, trained);
+                                       : task_layers(*model_, part_, trained);
   for (const auto& [l, shard] : layers) {
     specs[l] = shard->outputs(layer_inputs(*model_, whole, l));
   }

@@ -30,6 +30,10 @@ void set_split_times(const internal::SoapProblem& problem, const internal::Strat
     layer.fixed_share = fixed_s > 0 ? std::min(1.0, fixed_s / layer.compute_s()) : 0;
     layer.update_s /= cost.shards;
     layer.parameter_bytes = (layer.parameter_bytes + cost.shards - 1) / cost.shards;
+    for (int64_t* bytes : {&layer.output_bytes, &layer.stash_bytes, &layer.kept_bytes,
+                           &layer.shared_stash_bytes, &layer.workspace_bytes}) {
+      *bytes /= strategy[op].degrees.sequence;
+    }
     forward_s += layer.forward_s;
     backward_s += layer.backward_s();
   }

@@ -109,7 +109,9 @@ std::vector<std::string> parallel_methods(const Plan& plan, const PlanningMode* 
   add_if(has_stages, fmt::format("{} stages, schedule {}", plan.num_stages(), plan.schedule));
   add_if(has_replicas, fmt::format("data parallel, rule {}", plan.rule));
   add_if(plan.microbatches > 1, counted(plan.microbatches, "microbatch"));
-  add_if(plan.split_parts > 1,
+  const bool by_sequence = is_context_parallel(plan.layer_splits, plan.split_parts);
+  add_if(by_sequence, fmt::format("{} sequence parts", plan.split_parts));
+  add_if(plan.split_parts > 1 && !by_sequence,
          fmt::format("tensor-parallel degree {}{}", plan.has_mixed_degrees() ? "up to " : "",
                      plan.split_parts));
   add_if(has_replicas && plan.shard != Shard::kNothing, to_string(plan.shard));

@@ -1,6 +1,7 @@
 """Builds a run's configuration from the tables that ``Trainer`` is given."""
 
 import json
+import math
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -18,6 +19,7 @@ from ._plan import Plan, stage_replicas
 
 Table = Mapping[str, Any]
 _MAX_MANUAL_SEED = 2**42  # without manual_seed, PyTorch starts from 64 random bits
+_LONG_SEQUENCE = 1024  # a shorter one is not what exceeds a worker's memory
 
 
 class Config:
@@ -67,6 +69,16 @@ class Config:
     def least_workers(self) -> int:
         """Returns the number of workers that the layout and the processes need."""
         return _native.least_workers(json.dumps(self.parallel), self._processes)
+
+    def split_from(self) -> float:
+        """Returns the least length of sequences that a plan may divide. Their graphs take time to make."""
+        split, plan = self.parallel.get("split"), self.parallel.get("plan", "")
+        if split == "none":
+            return math.inf
+        if split == "sequence" or _native.has_layer_splits(plan):
+            return 0
+        has_workers = self.parallel.get("workers", self.least_workers()) > 1
+        return _LONG_SEQUENCE if split is None and has_workers else math.inf
 
     def complete(self, manifest: Manifest, samples: int, optimizer_keys: Table) -> RunConfig:
         if self.train.get("dtype", manifest["dtype"]) != manifest["dtype"]:

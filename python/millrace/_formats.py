@@ -21,6 +21,7 @@ class PlanFile(TypedDict, total=False):
     microbatches: int
     recompute: str
     split_parts: int
+    layer_splits: list[dict[str, object]]
     workers: int
     threads: int  # only if it is above 1
 

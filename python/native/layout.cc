@@ -2,6 +2,7 @@
 #include "millrace/config/layout.h"
 
 #include "millrace/config/features.h"
+#include "millrace/planner/planner.h"
 #include "millrace/profiler/fixed_costs.h"
 #include "millrace/train/prepare/placement.h"
 #include "python/native/arguments.h"
@@ -31,9 +32,10 @@ void bind_layout(py::module_& module) {
       .value("PARALLELIZE", ExecutionPath::kParallelize);
   py::class_<ModelLimits>(module, "ModelLimits")
       .def(py::init<int64_t, bool, std::string, bool, std::vector<std::string>, std::string, bool,
-                    bool>(),
+                    bool, bool>(),
            "samples"_a, "mixes_samples"_a, "whole_batch"_a, "on_gpu"_a, "layers"_a = py::list(),
-           "schedule"_a = "", "checkpoints"_a = false, "has_one_sample"_a = false);
+           "schedule"_a = "", "checkpoints"_a = false, "has_one_sample"_a = false,
+           "splits_sequence"_a = false);
   py::class_<LayoutRequest>(module, "LayoutRequest")
       .def(py::init(&layout_request))
       .def("call_workers", &call_workers)
@@ -48,6 +50,12 @@ void bind_layout(py::module_& module) {
   });
   module.def("keys_for_calls", [](ExecutionPath path, const std::string& tables) {
     return to_json(keys_for_calls(path, table_from_json(tables)), -1);
+  });
+  // Whether a value of [parallel] plan may give each layer a split of its own.
+  module.def("has_layer_splits", [](const std::string& plan) {
+    ParallelConfig parallel;
+    parallel.plan = plan;
+    return parallel.plan_is_file() || planner_traits(plan).splits_layers;
   });
   module.def("uses_fixed_costs", &uses_fixed_costs);
 }

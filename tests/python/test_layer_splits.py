@@ -1,4 +1,4 @@
-"""Converted layers that are split by samples, rows and channels, against the eager module."""
+"""Converted layers that are split by samples, rows, columns and channels, against the eager module."""
 
 import json
 
@@ -45,6 +45,15 @@ CASES = {
             "7": {"channels": 3, "ranks": [2, 3, 1]},
             "9": {"samples": 4},
         },
+    ),
+    "columns": (
+        lambda: nn.Sequential(
+            *(nn.Conv2d(3, 4, (3, 5), padding=(1, 2)), nn.ReLU(), nn.MaxPool2d((1, 2))),
+            *(nn.Conv2d(4, 4, (2, 3), stride=(1, 2)), nn.Tanh()),
+            *(nn.Conv2d(4, 2, 1), nn.Flatten(), nn.Linear(32, 5)),
+        ),
+        lambda samples: torch.randn(samples, 3, 5, 18, dtype=torch.float64),
+        {"0": {"rows": 2, "columns": 2}, "3": {"columns": 3, "ranks": [3, 0, 2]}, "5": {}, "7": {}},
     ),
     "tokens": (
         Recurrent,

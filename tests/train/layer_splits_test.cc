@@ -96,9 +96,15 @@ TEST_F(LayerSplitRuns, EqualWholeLayers) {
                               {"strided", {.channels = 3, .ranks = {3, 1, 2}}},
                               {"dropout", {.samples = 2, .ranks = {1, 0}}},
                               {"fc", {.samples = 2, .ranks = {3, 2}}}};
+  const LayerSplits grid = {{"conv1", {.rows = 2, .columns = 2}},
+                            {"tanh", {.columns = 3}},
+                            {"conv2", {.channels = 2, .columns = 2}},
+                            {"add", {.rows = 4}},
+                            {"strided", {.ranks = {3, 1, 2}, .columns = 3}},
+                            {"pool", {.samples = 2, .columns = 2}}};
   Plan recomputed = testing::plan_of(model_, {9}, 1, "1f1b", 2);
   recomputed.recompute = Recompute::kLayer;
-  for (const LayerSplits& splits : {by_rows, mixed, placed}) {
+  for (const LayerSplits& splits : {by_rows, mixed, placed, grid}) {
     for (const Plan& layout : {recomputed, testing::plan_of(model_, {2, 7}, 1, "zb-h1", 2)}) {
       Plan plan = split_plan(layout, 4);
       plan.layer_splits = splits;

@@ -40,8 +40,9 @@ RankPass::RankPass(const Call& call, Communicator& communicator)
 }
 
 void RankPass::run(CallPhase phase, const std::vector<Tensors>& gradients,
-                   CallParameters::Sharing sharing) {
+                   std::map<int, LayerPeers*> peers, CallParameters::Sharing sharing) {
   phase_ = phase;
+  peers_ = std::move(peers);
   gradients_ = &gradients;
   const WeightCasts::Scope scope(casts_);
   UnwrittenSums unwritten;
@@ -89,13 +90,14 @@ void RankPass::take_results(std::vector<CallResult>& results) {
     std::rethrow_exception(failure_);
   }
   for (auto& [index, own] : stages_) {
-    results.push_back(std::exchange(own.result, {}));
+    CallResult result = std::exchange(own.result, {});
+    results.push_back(own.planned.part == 0 ? std::move(result) : CallResult());
   }
 }
 
 void RankPass::log_failure(int64_t /*microbatch*/) {
   const ErrorCode code = error_of(std::current_exception()).code();
-  if (code == ErrorCode::kPeerLost || code == ErrorCode::kTimeout) {
+  if (code == ErrorCode::kPeerLost || code == ErrorCode::kTimeout || !peers_.empty()) {
     throw;
   }
   failure_ = std::current_exception();
@@ -172,9 +174,11 @@ void RankPass::await_weights(const Action& action) {
   }
 }
 
-Batch RankPass::load(int64_t microbatch, bool backward_follows, LayerContext& context) const {
+Batch RankPass::load(int stage, int64_t microbatch, bool backward_follows,
+                     LayerContext& context) const {
   const Call::Microbatch& part = call_.microbatches[microbatch];
   context = {.seed = call_.seed, .first_place = part.first, .backward_follows = backward_follows};
+  context.peers = peers_.contains(stage) ? peers_.at(stage) : nullptr;
   return part.batch;
 }
 
@@ -185,7 +189,9 @@ void RankPass::forward(const Action& action) {
   const bool follows = phase_ == CallPhase::kBoth && own.planned.backward_follows;
   for (int64_t m = action.first; is_in_phase(action) && m <= action.last; ++m) {
     StagePasses::Slot& slot = own.passes.begin(action.kind, m);
-    const auto load_own = [&](LayerContext& context) { return load(m, follows, context); };
+    const auto load_own = [&](LayerContext& context) {
+      return load(action.stage, m, follows, context);
+    };
     own.passes.forward(slot, parameters, load_own, [&](const Batch&, const LossSums&) {
       for (const at::Tensor& output : slot.outputs) {
         if (own.planned.stage.is_last() && output.defined()) {
@@ -209,7 +215,9 @@ void RankPass::backward(const Action& action) {
     if (is_whole) {
       before_weight_gradient(own, m);
     }
-    const auto reload = [&](LayerContext& context) { return load(m, is_whole, context); };
+    const auto reload = [&](LayerContext& context) {
+      return load(action.stage, m, is_whole, context);
+    };
     own.passes.backward(action.kind, slot, parameters, reload, [&] {
       if (stage.is_last()) {
         slot.stash.loss_gradients = gradients_->at(m);

@@ -2,7 +2,8 @@
 // weights, and keeps them from the forward phase to the backward phase.
 //
 // After a failure it computes nothing more, but still sends and receives every message, so that no
-// rank waits and the world stays usable.
+// rank waits and the world stays usable. Only a rank that has a part of each sequence throws
+// instead, because the other parts wait for it inside their layers.
 #pragma once
 
 #include <exception>
@@ -26,8 +27,10 @@ class RankPass final : public ActionHandler, public RankMicrobatches {
   RankPass(const Call& call, Communicator& communicator);
 
   // As CallRunner::run(), on the rank's thread. Throws only if communication fails.
+  // `peers` are by stage, for those that divide sequences, and outlive the call.
   // With `sharing`, the weight gradients of its only stage go there, and not into its results.
-  void run(CallPhase phase, const std::vector<Tensors>& gradients, CallParameters::Sharing sharing);
+  void run(CallPhase phase, const std::vector<Tensors>& gradients, std::map<int, LayerPeers*> peers,
+           CallParameters::Sharing sharing);
   // The microbatches with samples that this rank runs on a stage.
   int64_t num_filled(int stage) const;
   // Appends the result of each stage, ascending. Throws instead what a failed computation threw.
@@ -80,11 +83,12 @@ class RankPass final : public ActionHandler, public RankMicrobatches {
   bool reads_weights(const Action& action) const;
   std::vector<const CallStage*> streamed_visits() const;
   void await_weights(const Action& action);
-  Batch load(int64_t microbatch, bool backward_follows, LayerContext& context) const;
+  Batch load(int stage, int64_t microbatch, bool backward_follows, LayerContext& context) const;
 
   const Call& call_;
   const int rank_;
   std::map<int, LocalStage> stages_;  // by index
+  std::map<int, LayerPeers*> peers_;
   CallPhase phase_ = CallPhase::kForward;
   const std::vector<Tensors>* gradients_ = nullptr;  // during a phase
   bool repeats_weights_ = false;                     // several passes read each weight

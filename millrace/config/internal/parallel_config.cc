@@ -249,7 +249,7 @@ ParallelConfig internal::parallel_from(Reader& reader) {
       reader, "recompute", {"none", "stage", "layer"}, to_string(config.recompute)));
   config.shard = parse_shard(internal::choice(
       reader, "shard", {"none", "zero-1", "zero-2", "zero-3"}, to_string(config.shard)));
-  config.split = internal::choice(reader, "split", {"none", "tensor"}, config.split);
+  config.split = internal::choice(reader, "split", {"none", "tensor", "sequence"}, config.split);
   if (reader.raw("split_parts") != nullptr) {
     config.split_parts = static_cast<int>(bounded_count(reader, "split_parts", 1, kRankLimit, 1));
   }

@@ -193,20 +193,22 @@ class ScoreDropout {
     }
     const AttentionDropout& dropout = *a_.dropout;
     const int64_t matrix = sample * dropout.heads + dropout.first_head + head;
-    const int64_t element =
-        (matrix * a_.queries + block.queries.begin) * a_.keys + block.keys.begin;
+    const int64_t queries = dropout.length > 0 ? dropout.length : a_.queries;
+    const int64_t keys = dropout.length > 0 ? dropout.length : a_.keys;
+    const int64_t element = (matrix * queries + dropout.first_query + block.queries.begin) * keys +
+                            dropout.first_key + block.keys.begin;
     const RandomKey key = dropout.draws.key_of(element);
     const int64_t first = element % dropout.draws.count;
     // Short gaps between the rows are drawn too.
-    const bool at_once = round_up(block.keys.size(), kWordBatch) >= a_.keys;
-    const int64_t count = block.keys.size() + (at_once ? (block.queries.size() - 1) * a_.keys : 0);
+    const bool at_once = round_up(block.keys.size(), kWordBatch) >= keys;
+    const int64_t count = block.keys.size() + (at_once ? (block.queries.size() - 1) * keys : 0);
     uint32_t* out = words_.data();
     for (int64_t i = 0; i < block.queries.size(); ++i) {
       if (at_once && i > 0) {
-        rows_[i] = rows_[i - 1] + a_.keys;
+        rows_[i] = rows_[i - 1] + keys;
         continue;
       }
-      const int64_t word = first + i * a_.keys;
+      const int64_t word = first + i * keys;
       const int64_t skipped = word % kWordsPerBlock;
       const int64_t drawn = round_up(skipped + count, kWordBatch);
       random_words(key, word - skipped, drawn, out);

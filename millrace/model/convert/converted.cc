@@ -246,6 +246,26 @@ std::vector<std::string> layout_names(const Model& model) {
   return names;
 }
 
+// Reads the member "sequence". Returns its entry for each layer; none if it is missing.
+std::vector<Reader> read_sequence(Reader& manifest, ConvertedParts& parts) {
+  if (!manifest.has("sequence")) {
+    return {};
+  }
+  Reader reader = manifest.object("sequence");
+  const std::vector<std::string>& symbols = parts.signature.symbols();
+  const auto length = std::find(symbols.begin() + 2, symbols.end(), reader.text("length"));
+  if (length == symbols.end()) {
+    throw reader.error("length", "expected a symbol of the inputs' shapes other than B");
+  }
+  parts.length_symbol = static_cast<std::size_t>(length - symbols.begin());
+  std::vector<Reader> layers = reader.objects("layers");
+  if (layers.size() != manifest.objects("layers").size()) {
+    throw reader.error("layers", "expected an entry for each layer of the model");
+  }
+  reader.finish();
+  return layers;
+}
+
 // `differentiated` is null, unless the model is for calls.
 Model read_converted(const Document& manifest, const StateDict& tensors,
                      const std::vector<std::size_t>* differentiated) {
@@ -272,7 +292,12 @@ Model read_converted(const Document& manifest, const StateDict& tensors,
   const internal::LayerUse use{sources, *model.parameter_dtype, differentiated != nullptr,
                                read_quantized(reader, *parts)};
   TensorSpecs previous;
+  std::vector<Reader> sequence = read_sequence(reader, *parts);
   for (Reader& layer : reader.objects("layers")) {
+    if (!sequence.empty()) {
+      parts->sequence_layers.push_back(internal::read_sequence_layer(
+          sequence[model.layers.size()], layer, *parts, previous, use, owners));
+    }
     const int before = static_cast<int>(model.layers.size()) - 1;
     model.append(internal::read_converted_layer(layer, *parts, previous, use, owners),
                  before < 0 ? std::vector{kModelInput} : std::vector{before, kModelInput});

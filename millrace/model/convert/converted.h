@@ -24,6 +24,16 @@ struct ConvertedTensor {
   at::ScalarType dtype;                  // that the graphs expect
 };
 
+// How a layer runs on a part of each sequence.
+struct SequenceLayer {
+  std::vector<int64_t> token_dims;  // per output; -1 for one that is not divided
+  // A GraphLayer with one more input, the part's positions, and one more symbol, their number. Null
+  // if the layer stays whole.
+  std::shared_ptr<const Layer> part{};
+  std::string why_whole{};
+  int64_t key_value_bytes = 0;  // of one sample of the example's length
+};
+
 struct ConvertedParts {
   // `values` holds every tensor that the manifest names; they are shared, not copied.
   ConvertedParts(Reader& reader, const StateDict& values);
@@ -39,6 +49,9 @@ struct ConvertedParts {
   BatchSignature signature;
   std::string whole_batch;  // why a batch cannot be divided; empty if it can
   std::string manifest;     // as JSON
+  // One for each layer before any rewrite, or none if the manifest has no such graphs.
+  std::vector<SequenceLayer> sequence_layers{};
+  std::size_t length_symbol = 0;  // of those sequences
 
   // A training model's conversions in evaluation mode. Each is null until it is converted, which
   // may happen between the calls of a trainer.

@@ -43,6 +43,7 @@ struct ConvertedLayerReader {
   const ConvertedParts& parts;
   const LayerUse& use;
   std::map<std::string, std::string>& owners;
+  Reader* of_part = nullptr;  // has the graphs for a part of each sequence, if those are wanted
   GraphScope scope{parts.signature.symbols()};
   LayerDefinition layer{};
   LayerGraphs graphs{};
@@ -70,7 +71,7 @@ struct ConvertedLayerReader {
     if (parts.purpose == ModelPurpose::kTrain) {
       read_backward(num_previous, num_outputs);
     }
-    reader.finish();
+    (of_part != nullptr ? *of_part : reader).finish();
     find_host_inputs();
     graphs.num_values = scope.values.size();
     graphs.without_autocast = scope.without_autocast;
@@ -89,6 +90,10 @@ struct ConvertedLayerReader {
     }
     graphs.symbols = graphs.inputs.back();
     graphs.key = scope.add("key");
+    if (of_part != nullptr) {
+      graphs.inputs.push_back(scope.add("positions"));
+      scope.symbols.emplace_back("L");
+    }
     layer.num_inputs = graphs.inputs.size();
   }
 
@@ -192,9 +197,10 @@ struct ConvertedLayerReader {
   }
 
   Graph read_graph_at(const char* key, std::size_t num_outputs) {
-    Graph graph = read_graph(reader.object(key), scope);
+    Reader& source = of_part != nullptr ? *of_part : reader;
+    Graph graph = read_graph(source.object(key), scope);
     if (graph.outputs.size() != num_outputs) {
-      throw reader.error(key, fmt::format("expected {}, found {}", counted(num_outputs, "output"),
+      throw source.error(key, fmt::format("expected {}, found {}", counted(num_outputs, "output"),
                                           graph.outputs.size()));
     }
     return graph;
@@ -280,6 +286,35 @@ LayerPtr read_converted_layer(Reader& reader, const ConvertedParts& parts,
                               const TensorSpecs& previous, const LayerUse& use,
                               std::map<std::string, std::string>& owners) {
   return ConvertedLayerReader{reader, parts, use, owners}.read(previous.size());
+}
+
+SequenceLayer read_sequence_layer(Reader& entry, Reader& reader, const ConvertedParts& parts,
+                                  const TensorSpecs& previous, const LayerUse& use,
+                                  std::map<std::string, std::string> owners) {
+  SequenceLayer layer{.token_dims = entry.integers("token_dims"),
+                      .why_whole = entry.text("whole", "")};
+  std::vector<Reader> outputs = reader.objects("outputs");
+  const auto is_dim_of = [](int64_t dim, Reader& output) {
+    const Value* shape = output.raw("shape");
+    return shape != nullptr && dim >= -1 && dim < std::ssize(shape->array);
+  };
+  if (!std::equal(layer.token_dims.begin(), layer.token_dims.end(), outputs.begin(), outputs.end(),
+                  is_dim_of)) {
+    throw entry.error("token_dims", "expected a dimension, or -1, for each output of the layer");
+  }
+  if (layer.why_whole.empty()) {
+    const double bytes = size_at(entry, "key_value_bytes", {parts.signature.symbols()})
+                             .evaluate(parts.signature.sample_sizes())
+                             .toDouble();
+    constexpr double kMaxBytes = 1e15;
+    if (!(bytes >= 0 && bytes <= kMaxBytes)) {
+      throw entry.error("key_value_bytes", fmt::format("expected a size, found {}", bytes));
+    }
+    layer.key_value_bytes = static_cast<int64_t>(bytes);
+    layer.part = ConvertedLayerReader{reader, parts, use, owners, &entry}.read(previous.size());
+  }
+  entry.finish();
+  return layer;
 }
 
 }  // namespace millrace::internal

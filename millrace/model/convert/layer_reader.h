@@ -31,4 +31,10 @@ LayerPtr read_converted_layer(Reader& reader, const ConvertedParts& parts,
                               const TensorSpecs& previous, const LayerUse& use,
                               std::map<std::string, std::string>& owners);
 
+// Reads `entry`, which tells how the layer of `reader` runs on a part of each sequence. `owners`
+// are those before that layer.
+SequenceLayer read_sequence_layer(Reader& entry, Reader& reader, const ConvertedParts& parts,
+                                  const TensorSpecs& previous, const LayerUse& use,
+                                  std::map<std::string, std::string> owners);
+
 }  // namespace millrace::internal

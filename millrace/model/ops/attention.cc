@@ -6,6 +6,8 @@
 #include <ATen/core/dispatch/Dispatcher.h>
 #include <ATen/ops/_scaled_dot_product_flash_attention_for_cpu.h>
 #include <ATen/ops/_scaled_dot_product_flash_attention_for_cpu_backward.h>
+#include <ATen/ops/empty.h>
+#include <ATen/ops/stack.h>
 #include <torch/library.h>
 
 #include <cmath>
@@ -39,6 +41,26 @@ void clear_dead_queries(const AttentionCall& call, const at::Tensor& rows) {
   }
 }
 
+// The draws of dropout for the call's scores, on the device of its queries.
+at::Tensor score_draws(const AttentionCall& call) {
+  const auto [batch, heads, queries, keys] = call.score_sizes();
+  if (!call.block) {
+    return uniform_on(call.query.device(), call.draw_sizes(), call.batch_dim, call.site,
+                      call.random_key)
+        .narrow(1, call.part * heads, heads);
+  }
+  const auto [length, first_query, first_key] = *call.block;
+  const kernels::UniformDraws draws =
+      uniform_draws(call.draw_sizes(), call.batch_dim, call.site, call.random_key);
+  const at::Tensor drawn = at::empty(call.score_sizes(), at::kFloat);
+  for (int64_t row = 0; row < batch * heads * queries; ++row) {
+    const int64_t of_whole = row / queries * length + first_query + row % queries;
+    kernels::fill_uniform(draws, of_whole * length + first_key, keys,
+                          drawn.data_ptr<float>() + row * keys);
+  }
+  return drawn.to(call.query.device());
+}
+
 class UnfusedAttention {
  public:
   explicit UnfusedAttention(const AttentionCall& call)
@@ -47,20 +69,15 @@ class UnfusedAttention {
         query_(call.query.mul(call.scale)),
         key_(per_query_head(call.key)),
         value_(per_query_head(call.value)) {
-    const at::Tensor all = scores();
-    log_sums_ = all.logsumexp(3);
-    const at::Tensor is_empty = log_sums_.eq(kMaskedScore);
-    log_sums_.masked_fill_(is_empty, 0);
-    probabilities_ = all.softmax(3);
-    if (call.softmax != kernels::AttentionSoftmax::kPlain) {
-      probabilities_.masked_fill_(is_empty.unsqueeze(3), 0);
+    if (call.block && call.is_backward()) {
+      probabilities_ =
+          scores().sub_(call.log_sums.narrow(3, 0, 1)).sub_(call.log_sums.narrow(3, 1, 1)).exp_();
+    } else {
+      normalize(scores());
     }
     clear_dead_queries(call, probabilities_);
     if (call.keep < 1) {
-      kept_ =
-          uniform_on(all.device(), call.draw_sizes(), call.batch_dim, call.site, call.random_key)
-              .narrow(1, call.part * all.size(1), all.size(1))
-              .lt(call.keep);
+      kept_ = score_draws(call).lt(call.keep);
     }
   }
 
@@ -71,7 +88,8 @@ class UnfusedAttention {
     const at::Tensor of_scores =
         dropped(gradient.matmul(value_.transpose(2, 3)).type_as(probabilities_))
             .mul_(probabilities_);
-    of_scores.sub_(probabilities_.mul(of_scores.sum(3, /*keepdim=*/true)));
+    const at::Tensor terms = call_.block ? gradient.mul(call_.output) : of_scores;
+    of_scores.sub_(probabilities_.mul(terms.sum(3, /*keepdim=*/true)));
     const at::Tensor rounded = of_scores.type_as(gradient);
     return {rounded.matmul(key_).mul_(call_.scale),
             per_key_head(rounded.transpose(2, 3).matmul(query_)),
@@ -80,6 +98,20 @@ class UnfusedAttention {
   }
 
  private:
+  void normalize(const at::Tensor& all) {
+    log_sums_ = all.logsumexp(3);
+    const at::Tensor is_empty = log_sums_.eq(kMaskedScore).unsqueeze(3);
+    if (call_.block) {
+      const at::Tensor largest = all.amax(3, /*keepdim=*/true);
+      log_sums_ = at::stack({largest.squeeze(3), all.sub(largest).logsumexp(3)}, 3);
+    }
+    log_sums_.masked_fill_(call_.block ? is_empty : is_empty.squeeze(3), 0);
+    probabilities_ = all.softmax(3);
+    if (call_.softmax != kernels::AttentionSoftmax::kPlain) {
+      probabilities_.masked_fill_(is_empty, 0);
+    }
+  }
+
   at::Tensor per_query_head(const at::Tensor& tensor) const {
     return group_ == 1 ? tensor : tensor.repeat_interleave(group_, 1);
   }
@@ -214,7 +246,8 @@ std::array<int64_t, 4> AttentionCall::score_sizes() const {
 }
 
 std::array<int64_t, 4> AttentionCall::draw_sizes() const {
-  return {query.size(0), query.size(1) * parts, query.size(2), key.size(2)};
+  return {query.size(0), query.size(1) * parts, block ? block->length : query.size(2),
+          block ? block->length : key.size(2)};
 }
 
 void AttentionCall::make_rows_contiguous() {

@@ -6,11 +6,19 @@
 
 #include <array>
 #include <cstdint>
+#include <optional>
 #include <vector>
 
 #include "millrace/kernels/attention.h"
 
 namespace millrace::internal {
+
+// Where some queries and keys lie in a sequence of `length` tokens.
+struct AttentionBlock {
+  int64_t length = 0;
+  int64_t first_query = 0;
+  int64_t first_key = 0;
+};
 
 struct AttentionCall {
   // The places of the arguments. Only the backward operator has those from kGradient on.
@@ -54,6 +62,10 @@ struct AttentionCall {
   at::Tensor log_sums;
   bool needs_score_gradient = false;
   std::size_t num_results = 2;
+  // Set for a block of ring attention. The backward pass then takes `output` and `log_sums` over
+  // all keys. For unfused_attention(), `log_sums` has a fourth dimension: each query's largest
+  // score, and the log-sum-exp of its scores minus that.
+  std::optional<AttentionBlock> block;
 
   bool is_backward() const { return num_results > 2; }
   bool has_boolean_mask() const { return mask.defined() && mask.scalar_type() == at::kBool; }
@@ -70,7 +82,10 @@ struct AttentionCall {
 AttentionCall read_attention(c10::ArrayRef<c10::IValue> arguments);
 AttentionCall read_flash_attention(c10::ArrayRef<c10::IValue> arguments);
 
-// The results of a valid call, from whole score matrices. It reads neither `output` nor `log_sums`.
+// The results of a valid call, from whole score matrices. Only a block reads `output` and
+// `log_sums`.
 std::vector<at::Tensor> unfused_attention(AttentionCall call);
+// Those of Millrace's kernel, for a valid call in float32 on the CPU, without empty tensors.
+std::vector<at::Tensor> kernel_attention(AttentionCall call);
 
 }  // namespace millrace::internal

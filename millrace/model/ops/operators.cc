@@ -26,6 +26,9 @@ at::Tensor keyed_uniform(at::IntArrayRef size, int64_t batch_dim, int64_t site,
   return internal::uniform_on(at::kCPU, size, batch_dim, site, key);
 }
 
+// Of a sequence in one part. See model/transforms/tiled_layer for several.
+at::Tensor sum_over_one_part(const at::Tensor& term) { return term.clone(); }
+
 Tensors uniform_on_device(const KernelCall& call) {
   return {internal::uniform_on(call.context.device(), call.arguments[0].toIntVector(),
                                call.integer(1), call.integer(2), call.tensor(3))};
@@ -148,6 +151,7 @@ at::Tensor internal::uniform_on(at::Device device, at::IntArrayRef size, int64_t
 
 TORCH_LIBRARY(millrace, library) {
   library.def("uniform(SymInt[] size, int batch_dim, int site, Tensor key) -> Tensor");
+  library.def("sum_over_parts(Tensor term) -> Tensor");
   library.def(
       "rnn(str mode, Tensor input, Tensor[] state, Tensor[] weights, bool has_biases, "
       "bool bidirectional) -> Tensor[]");
@@ -158,6 +162,7 @@ TORCH_LIBRARY(millrace, library) {
 
 TORCH_LIBRARY_IMPL(millrace, CompositeExplicitAutograd, library) {
   library.impl("uniform", &keyed_uniform);
+  library.impl("sum_over_parts", &sum_over_one_part);
   library.impl("rnn", &recurrent_forward);
   library.impl("rnn_backward", &recurrent_backward);
 }

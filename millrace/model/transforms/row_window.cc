@@ -14,7 +14,8 @@ constexpr int64_t kMaxWindowRows = 1 << 16;  // so that no product overflows
 // Throws std::out_of_range at the first node without a window.
 class RowWindowFinder {
  public:
-  RowWindowFinder(const LayerDefinition& layer, const LayerGraphs& graphs) {
+  RowWindowFinder(const LayerDefinition& layer, const LayerGraphs& graphs, ImageAxis axis)
+      : axis_(axis == ImageAxis::kRows ? 0 : 1) {
     windows_[graphs.inputs.at(0)] = RowWindow{};
     for (std::size_t w = 0; w < layer.parameters.size(); ++w) {
       shapes_[graphs.weights.at(w)] = layer.parameters[w].shape;
@@ -39,8 +40,9 @@ class RowWindowFinder {
     }
   }
 
-  static int64_t height_at(const GraphNode& node, std::size_t argument) {
-    const int64_t height = constant_of(list_at(node, argument).at(0));
+  int64_t height_at(const GraphNode& node, std::size_t argument) const {
+    const GraphList& sizes = list_at(node, argument);
+    const int64_t height = constant_of(sizes.at(sizes.size() == 1 ? 0 : axis_));
     expect(height >= 0 && height <= kMaxWindowRows);
     return height;
   }
@@ -49,7 +51,8 @@ class RowWindowFinder {
     if (node.op == "aten::convolution") {
       const std::vector<int64_t>& shape = shapes_.at(value_at(node, 1));
       expect(shape.size() == 4 && equals_integer(node.arguments.at(6), 0));  // not transposed
-      return {(shape[2] - 1) * height_at(node, 5) + 1, height_at(node, 3), height_at(node, 4)};
+      return {(shape[2 + axis_] - 1) * height_at(node, 5) + 1, height_at(node, 3),
+              height_at(node, 4)};
     }
     const bool is_max = node.op == "aten::max_pool2d_with_indices";
     expect(is_max || node.op == "aten::avg_pool2d");
@@ -80,6 +83,7 @@ class RowWindowFinder {
     return widest;
   }
 
+  std::size_t axis_;
   std::map<GraphValue, RowWindow> windows_;
   std::map<GraphValue, std::vector<int64_t>> shapes_;  // of weights
 };
@@ -92,14 +96,14 @@ bool takes_any_height(const GraphNode& node) {
 
 }  // namespace
 
-std::optional<RowWindow> find_row_window(const LayerDefinition& layer) {
+std::optional<RowWindow> find_row_window(const LayerDefinition& layer, ImageAxis axis) {
   const LayerGraphs graphs = layer.graphs(layer.num_inputs);
   if (!std::ranges::all_of(graphs.input_gradient.nodes, takes_any_height) ||
       !std::ranges::all_of(graphs.weight_gradient.nodes, takes_any_height)) {
     return std::nullopt;
   }
   try {
-    return RowWindowFinder(layer, graphs).of_output(graphs.forward);
+    return RowWindowFinder(layer, graphs, axis).of_output(graphs.forward);
   } catch (const std::out_of_range&) {
     return std::nullopt;
   }

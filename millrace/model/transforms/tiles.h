@@ -1,5 +1,5 @@
-// Tiles: the ranges of samples and image rows that the ranks of a group hold of one tensor, and the
-// messages that turn one tiling into another.
+// Tiles: the samples, tokens, image rows and image columns that the ranks of a group hold of one
+// tensor, and the messages that turn one tiling into another.
 #pragma once
 
 #include <ATen/core/Tensor.h>
@@ -8,14 +8,24 @@
 
 #include "millrace/core/layer_split.h"
 #include "millrace/model/layer.h"
+#include "millrace/model/ops/token_share.h"
 
 namespace millrace::internal {
 
-// Images are [samples, channels, rows, columns]. Any other tensor counts as one row.
+// Images are [samples, channels, rows, columns]. Any other tensor counts as one row and one column.
+// A tensor without a dimension of tokens counts as one token, so a sequence's first part has it.
+struct TiledTensor {
+  TensorSpec spec;  // of the whole
+  int64_t token_dim = -1;
+};
+
 struct TensorTile {
-  RowRange samples;
-  RowRange rows;
-  bool empty() const { return samples.end <= samples.begin || rows.end <= rows.begin; }
+  RowRange samples{};
+  RowRange rows{};
+  RowRange columns{};
+  TokenShare tokens{};
+  int64_t token_dim = -1;
+  bool empty() const;
 };
 
 // The ranks of a tile's channels hold equal copies of it.
@@ -27,14 +37,16 @@ struct GroupTiles {
   TensorTile tile_of(int rank) const;  // empty for such a rank
 };
 
-int64_t image_rows(const TensorSpec& spec);
+// Of the context's samples and tokens.
+TensorTile whole_tile(const TiledTensor& tensor, const LayerContext& context);
+GroupTiles tiles_of(const LayerSplit& split, const TiledTensor& tensor,
+                    const LayerContext& context);
 
-GroupTiles tiles_of(const LayerSplit& split, int64_t samples, const TensorSpec& spec, int parts);
-
-// `spec` must have the tensor's true sizes.
+// `spec` must have the tensor's true sizes, unless the tile is empty.
 at::Tensor zero_tile(const TensorTile& tile, const TensorSpec& spec, at::Device device);
-// A view of `part` in a tensor that holds `held`. If both are the same, it may have any shape.
-at::Tensor tile_view(const at::Tensor& tensor, const TensorTile& held, const TensorTile& part);
+// The elements of `part` in a tensor that holds `held`: a view, unless their tokens differ. If both
+// are the same, the tensor may have any shape.
+at::Tensor tile_part(const at::Tensor& tensor, const TensorTile& held, const TensorTile& part);
 
 // This rank's tile of `to`, given its tile of `from`; for an empty tile, a tensor without elements.
 // Where tiles of `from` overlap, their values are added in order. All ranks call it; only the

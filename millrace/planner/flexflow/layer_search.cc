@@ -17,18 +17,19 @@ constexpr int kMostSearchedParts = 64;
 constexpr int64_t kMostGroupTransfers = 2'000'000;
 constexpr int64_t kStartingCuts = 16;
 
-// The best strategy that splits the first layers by samples or by rows, and the others by channels.
+// The best strategy that splits the first layers by one other dimension, and the rest by channels.
 Strategy best_group_start(const SoapProblem& problem) {
   const int parts = problem.num_devices;
   const int64_t layers = std::ssize(problem.operators);
   Strategy best = data_parallel_strategy(problem);
   double best_s = TaskGraph(problem, best).cost_s();
-  for (const Degrees& first : {Degrees{parts, 1, 1}, Degrees{1, parts, 1}}) {
+  for (const Degrees& first : {Degrees{.samples = parts}, Degrees{.rows = parts},
+                               Degrees{.columns = parts}, Degrees{.sequence = parts}}) {
     for (int64_t cut = 0; cut <= layers; cut += layers / kStartingCuts + 1) {
       Strategy strategy;
       for (int64_t l = 0; l < layers; ++l) {
-        strategy.push_back(nearest_choice(problem.operators[l],
-                                          {.degrees = l < cut ? first : Degrees{1, 1, parts}}));
+        strategy.push_back(nearest_choice(
+            problem.operators[l], {.degrees = l < cut ? first : Degrees{.channels = parts}}));
       }
       if (const double cost_s = TaskGraph(problem, strategy).cost_s(); cost_s < best_s) {
         best_s = cost_s;

@@ -77,7 +77,7 @@ Configuration draw_configuration(const SoapProblem& problem, int op, bool free_p
   const std::vector<Configuration>& choices = problem.operators[op].choices;
   Configuration drawn = choices[draws.below(static_cast<int>(choices.size()))];
   const int parts = num_parts(drawn.degrees);
-  if (!free_placement || drawn.degrees[kChannels] == problem.num_devices) {
+  if (!free_placement || drawn.degrees.channels == problem.num_devices) {
     drawn.first = parts == problem.num_devices ? 0 : draws.below(problem.num_devices);
     return drawn;
   }

@@ -36,7 +36,7 @@ std::optional<SoapStages> stages_of(const SoapProblem& problem, const Strategy& 
   std::vector<int> before;
   for (std::size_t op = 0; op < strategy.size(); ++op) {
     const Degrees& degrees = strategy[op].degrees;
-    if (degrees[kSamples] != num_parts(degrees)) {
+    if (degrees.samples != num_parts(degrees)) {
       return std::nullopt;
     }
     const std::vector<int> devices = devices_of(strategy[op], problem.num_devices);

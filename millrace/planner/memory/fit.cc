@@ -34,6 +34,11 @@ std::optional<std::string> memory_shortage(const std::vector<MemoryUse>& memory,
   return text;
 }
 
+bool is_memory_shortage(const Error& error) {
+  return error.message().starts_with("no plan on ") &&
+         error.message().find(" fits in memory") != std::string::npos;
+}
+
 Plan fit_memory(const Plan& plan, const PlanRequest& request, bool moves_layers) {
   const std::optional<internal::PlanTrial> first = internal::try_plan(plan, request);
   if (!first || first->fits) {

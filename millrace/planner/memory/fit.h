@@ -22,5 +22,7 @@ std::optional<std::string> memory_shortage(const std::vector<MemoryUse>& memory,
 // `moves_layers`, in stages and replicas. Throws Error(kInvalidArgument) if nothing fits, with the
 // least memory that would do and the settings that reach it.
 Plan fit_memory(const Plan& plan, const PlanRequest& request, bool moves_layers);
+// Whether it is that error, which planners throw too.
+bool is_memory_shortage(const Error& error);
 
 }  // namespace millrace

@@ -15,17 +15,24 @@ struct WindowCost {
   double edge_share = 0;   // of the output: what a tile computes beyond an inner edge, and cuts off
 };
 
-// A profile has neither stride nor padding, so they are estimated from the heights.
-WindowCost window_cost(const LayerProfile& layer) {
-  if (layer.tiles.halo_rows == 0 || layer.input_shape.size() != 3) {
+// Along dimension `dim` of a sample. A profile has neither stride nor padding, so they are
+// estimated from the sizes.
+WindowCost window_cost(const LayerProfile& layer, std::size_t dim, int64_t most, int64_t shared) {
+  if (shared == 0 || layer.input_shape.size() != 3) {
     return {};
   }
-  const auto halo = static_cast<double>(layer.tiles.halo_rows);
-  const auto in = static_cast<double>(layer.input_shape[1]);
-  const auto out = static_cast<double>(layer.tiles.most_rows);
+  const auto halo = static_cast<double>(shared);
+  const auto in = static_cast<double>(layer.input_shape[dim]);
+  const auto out = static_cast<double>(most);
   const double stride = std::max(1.0, std::round((in - halo / 2) / out));
   const double padding = std::max(0.0, (out * stride + halo - in) / 2);
   return {1 + halo / stride, std::ceil(padding / stride) / out};
+}
+
+// The factor by which `degree` tiles compute more than their share.
+double edge_growth(const WindowCost& window, int degree) {
+  const int inner_edges = std::min(2, degree - 1);
+  return std::min<double>(degree, 1 + degree * inner_edges * window.edge_share);
 }
 
 // Those of model/transforms/tiled_layer and of a shard's graphs.
@@ -36,7 +43,8 @@ PartTime part_copies(const LayerProfile& layer, const LayerPart& part) {
     time.forward_s = part.gathered_bytes * tile_s_per_byte;
     time.input_gradient_s = time.forward_s / part.shards;
   }
-  if (part.rows > 1 && layer.tiles.halo_rows > 0) {
+  if ((part.rows > 1 && layer.tiles.halo_rows > 0) ||
+      (part.columns > 1 && layer.tiles.halo_columns > 0)) {
     const double join_s = (kCopiesToZero + kCopiesToAdd) * part.input_bytes * tile_s_per_byte;
     const double cut_s = static_cast<double>(layer.output_bytes) * tile_s_per_byte;
     time.forward_s += join_s + cut_s;
@@ -69,10 +77,11 @@ double copy_s_per_byte(const Profile& profile) {
 }
 
 PartTime part_time(const LayerProfile& layer, const LayerPart& part) {
-  const WindowCost window = window_cost(layer);
-  const int inner_edges = std::min(2, part.rows - 1);
+  const TileProfile& tiles = layer.tiles;
+  const WindowCost window = window_cost(layer, 1, tiles.most_rows, tiles.halo_rows);
   const double growth =
-      std::min<double>(part.rows, 1 + part.rows * inner_edges * window.edge_share);
+      edge_growth(window, part.rows) *
+      edge_growth(window_cost(layer, 2, tiles.most_columns, tiles.halo_columns), part.columns);
   const double share = std::min(1.0, part.share * growth);
   // Every shard goes through the tile's whole input, or its gradient, in each pass.
   const double repeated_s = window.input_reads * part.input_bytes * share * part.copy_s_per_byte;

@@ -11,8 +11,9 @@ namespace millrace::internal {
 double copy_s_per_byte(const Profile& profile);
 
 struct LayerPart {
-  double share = 1;  // of the samples and rows
+  double share = 1;  // of the output
   int rows = 1;      // degrees
+  int columns = 1;
   int shards = 1;
   double input_bytes = 0;  // of the whole layer
   double gathered_bytes = 0;

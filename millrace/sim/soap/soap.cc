@@ -11,16 +11,29 @@
 namespace millrace::internal {
 namespace {
 
+// Divides `left` parts among the dimensions that `degrees` has not set.
+void add_inner_choices(const Degrees& most, Degrees degrees, int left,
+                       std::vector<Configuration>& choices) {
+  for (degrees.columns = 1; degrees.columns <= std::min(left, most.columns); ++degrees.columns) {
+    degrees.channels = left / degrees.columns;
+    if (degrees.channels <= most.channels && left % degrees.columns == 0) {
+      choices.push_back({.degrees = degrees});
+    }
+  }
+  if (degrees.rows == 1 && left > 1 && left <= most.sequence) {
+    choices.push_back({.degrees = {.samples = degrees.samples, .sequence = left}});
+  }
+}
+
 void add_choices(const Degrees& most, int devices, std::vector<Configuration>& choices) {
   for (int parts = 1; parts <= devices; ++parts) {
     if ((parts & (parts - 1)) != 0 && devices % parts != 0) {
       continue;
     }
-    for (int samples = 1; samples <= std::min(parts, most[kSamples]); ++samples) {
-      for (int rows = 1; rows <= most[kRows] && samples * rows <= parts; ++rows) {
-        const int channels = parts / (samples * rows);
-        if (channels <= most[kChannels] && samples * rows * channels == parts) {
-          choices.push_back({.degrees = {samples, rows, channels}});
+    for (int samples = 1; samples <= std::min(parts, most.samples); ++samples) {
+      for (int rows = 1; rows <= most.rows && samples * rows <= parts; ++rows) {
+        if (parts % (samples * rows) == 0) {
+          add_inner_choices(most, {samples, rows}, parts / (samples * rows), choices);
         }
       }
     }
@@ -38,11 +51,19 @@ std::vector<Configuration> choices_in_group(const LayerProfile& layer, const Soa
   std::vector<Configuration> choices = {configuration_of({}, parts)};
   if (layer.tiles.splits_samples || layer.kind.empty()) {
     const bool has_weights = layer.parameter_bytes > 0 || layer.tiles.is_tied;
-    add_choices(
-        {problem.most_samples, capped(layer.tiles.most_rows), has_weights ? channels : parts - 1},
-        parts, choices);
-  } else if (channels == parts) {
-    choices.push_back({.degrees = {1, 1, parts}});
+    add_choices({.samples = problem.most_samples,
+                 .rows = capped(layer.tiles.most_rows),
+                 .channels = has_weights ? channels : parts - 1,
+                 .columns = capped(layer.tiles.most_columns),
+                 .sequence = layer.tiles.splits_sequence ? parts : 1},
+                parts, choices);
+    return choices;
+  }
+  if (channels == parts) {
+    choices.push_back({.degrees = {.channels = parts}});
+  }
+  if (layer.tiles.splits_sequence) {
+    choices.push_back({.degrees = {.sequence = parts}});
   }
   return choices;
 }
@@ -112,6 +133,8 @@ double tick_for(const SoapProblem& problem) {
   for (const SoapOperator& op : problem.operators) {
     const double bytes = static_cast<double>(op.profile.parameter_bytes) + op.input_bytes +
                          2 * op.gathered_bytes +
+                         2 * static_cast<double>(problem.samples) *
+                             static_cast<double>(op.profile.tiles.key_value_bytes) +
                          devices * (op.entering_bytes + (op.leaves ? op.gathered_bytes : 0));
     longest_s += devices * (op.profile.compute_s() + 4 * bytes * problem.copy_s_per_byte) / speed;
     longest_s += 2 * devices * bytes / slowest.bandwidth_bytes_per_s +
@@ -257,17 +280,22 @@ SoapProblem group_problem(const Profile& profile, const std::vector<std::string>
 }
 
 Configuration configuration_of(const LayerSplit& split, int parts) {
-  return {.degrees = {split.samples, split.rows, split.is_replicated() ? parts : split.channels},
+  return {.degrees = {split.samples, split.rows, split.is_replicated() ? parts : split.channels,
+                      split.columns, split.sequence},
           .devices = split.ranks,
           .weights_everywhere = split.keeps_weights_everywhere()};
 }
 
 LayerSplit layer_split_of(const Configuration& configuration, int parts) {
   const Degrees& degrees = configuration.degrees;
+  LayerSplit split{.samples = degrees.samples,
+                   .rows = degrees.rows,
+                   .columns = degrees.columns,
+                   .sequence = degrees.sequence};
   if (configuration.weights_everywhere) {
-    return {.samples = degrees[kSamples], .rows = degrees[kRows]};
+    return split;
   }
-  LayerSplit split{degrees[kSamples], degrees[kRows], degrees[kChannels], {}};
+  split.channels = degrees.channels;
   for (int task = 0; task < split.tasks(); ++task) {
     split.ranks.push_back(configuration.device(task, parts));
   }
@@ -290,7 +318,7 @@ Strategy data_parallel_strategy(const SoapProblem& problem) {
   for (const SoapOperator& op : problem.operators) {
     strategy.push_back(op.choices.front());
     for (const Configuration& choice : op.choices) {
-      if (choice.degrees[kSamples] == num_parts(choice.degrees)) {
+      if (choice.degrees.samples == num_parts(choice.degrees)) {
         strategy.back() = choice;  // choices ascend in parts
       }
     }

@@ -4,11 +4,11 @@
 //
 // Source: "Beyond Data and Model Parallelism for Deep Neural Networks" (FlexFlow), SysML 2019,
 // sections 3 and 4: the dimensions of an operator's output that can be split are those of samples,
-// attributes (places in a sample: rows of an image) and parameters (channels); a configuration has
-// a degree for each, equal parts, and a device a part; a strategy is a configuration an operator.
+// attributes (places in a sample: tokens, rows and columns) and parameters (channels); a
+// configuration has a degree for each, equal parts, and a device a part; a strategy is a
+// configuration an operator.
 #pragma once
 
-#include <array>
 #include <cstdint>
 #include <string>
 #include <vector>
@@ -19,17 +19,23 @@
 
 namespace millrace::internal {
 
-enum SoapDimension { kSamples, kRows, kChannels };
-constexpr int kNumDimensions = 3;
-using Degrees = std::array<int, kNumDimensions>;
+// Those of a LayerSplit.
+struct Degrees {
+  int samples = 1;
+  int rows = 1;
+  int channels = 1;
+  int columns = 1;
+  int sequence = 1;
+  bool operator==(const Degrees&) const = default;
+};
 
 constexpr int num_parts(const Degrees& degrees) {
-  return degrees[kSamples] * degrees[kRows] * degrees[kChannels];
+  return degrees.samples * degrees.sequence * degrees.rows * degrees.columns * degrees.channels;
 }
 
 // One operator's. Parts are numbered as the tasks of a LayerSplit.
 struct Configuration {
-  Degrees degrees{1, 1, 1};
+  Degrees degrees{};
   int first = 0;               // part k is on device (first + k) mod num_devices
   std::vector<int> devices{};  // or here, where it is not empty; all different
   // Every device holds all weights. Its channels, if it has several, are copies of the operator.
@@ -38,7 +44,7 @@ struct Configuration {
   int device(int part, int num_devices) const {
     return devices.empty() ? (first + part) % num_devices : devices[part];
   }
-  int tiles() const { return degrees[kSamples] * degrees[kRows]; }
+  int tiles() const { return num_parts(degrees) / degrees.channels; }
   bool operator==(const Configuration&) const = default;
 };
 using Strategy = std::vector<Configuration>;

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <numeric>
+#include <utility>
 
 #include "millrace/sim/soap/part_time.h"
 #include "millrace/sim/split.h"
@@ -73,10 +74,13 @@ PartCollectives whole_group_collectives(const SoapProblem& problem) {
   return {problem, configuration_of({}, problem.num_devices), problem.num_devices, 1};
 }
 
-// Every rank gets all tiles of a tensor that leaves the stage.
+// Every rank gets all tiles of a tensor that leaves the stage. Tokens are assumed to stay divided.
 double stage_border_s(const SoapProblem& problem, const Configuration& configuration,
                       double bytes) {
-  const int lacking = problem.num_devices - configuration.degrees[kChannels];
+  if (configuration.degrees.sequence > 1) {
+    return 0;
+  }
+  const int lacking = problem.num_devices - configuration.degrees.channels;
   return bytes > 0 && lacking > 0 ? whole_group_collectives(problem).send_s(
                                         bytes * lacking / num_parts(configuration.degrees))
                                   : 0;
@@ -85,7 +89,7 @@ double stage_border_s(const SoapProblem& problem, const Configuration& configura
 double weight_sum_s(const SoapProblem& problem, const LayerProfile& layer,
                     const Configuration& configuration) {
   const auto bytes = static_cast<double>(layer.parameter_bytes);
-  const int channels = configuration.degrees[kChannels];
+  const int channels = configuration.degrees.channels;
   if (bytes == 0) {
     return 0;
   }
@@ -95,6 +99,16 @@ double weight_sum_s(const SoapProblem& problem, const LayerProfile& layer,
   }
   return PartCollectives(problem, configuration, configuration.tiles(), channels)
       .sum_s(bytes / channels);
+}
+
+// One step of the ring, which passes on a part's keys and values or their gradients.
+double ring_step_s(const SoapProblem& problem, const LayerProfile& layer,
+                   const Configuration& configuration, double share) {
+  const double bytes =
+      static_cast<double>(layer.tiles.key_value_bytes) * static_cast<double>(problem.samples);
+  return bytes > 0 ? PartCollectives(problem, configuration, configuration.degrees.sequence, 1)
+                         .send_s(bytes * share)
+                   : 0;
 }
 
 // Along one dimension of `bytes`, split `a` ways by the producer and `b` ways by the consumer,
@@ -119,14 +133,17 @@ std::vector<TileOverlap> range_overlaps(int a, int b, double margin, double byte
 TaskCost task_cost(const SoapProblem& problem, int op, const Configuration& configuration) {
   const SoapOperator& what = problem.operators[op];
   const LayerProfile& layer = what.profile;
-  const auto [samples, rows, channels] = configuration.degrees;
-  const double share = problem.is_group ? largest_tile_share(problem.samples, samples) *
-                                              largest_tile_share(layer.tiles.most_rows, rows)
-                                        : 1.0 / samples;
+  const auto [samples, rows, channels, columns, sequence] = configuration.degrees;
+  const double share = problem.is_group
+                           ? largest_tile_share(problem.samples, samples) *
+                                 largest_tile_share(layer.tiles.most_rows, rows) *
+                                 largest_tile_share(layer.tiles.most_columns, columns) / sequence
+                           : 1.0 / samples;
   TaskCost cost;
   cost.shards = configuration.weights_everywhere || layer.parameter_bytes == 0 ? 1 : channels;
   const PartTime time = part_time(layer, {.share = share,
                                           .rows = rows,
+                                          .columns = columns,
                                           .shards = cost.shards,
                                           .input_bytes = what.input_bytes,
                                           .gathered_bytes = what.gathered_bytes,
@@ -144,6 +161,9 @@ TaskCost task_cost(const SoapProblem& problem, int op, const Configuration& conf
     cost.input_gradient.messages_s += shards.sum_s(what.input_bytes * share) +
                                       stage_border_s(problem, configuration, what.entering_bytes);
   }
+  const double step_s = ring_step_s(problem, layer, configuration, share);
+  cost.forward.messages_s += (sequence - 1) * step_s;
+  cost.input_gradient.messages_s += (2 * sequence - 1) * step_s;
   cost.weight_gradient = {time.weight_gradient_s, weight_sum_s(problem, layer, configuration)};
   return cost;
 }
@@ -154,17 +174,26 @@ std::vector<TileOverlap> tile_overlaps(const SoapProblem& problem, SoapEdge edge
   const TileProfile& consumer = problem.operators[edge.to].profile.tiles;
   const Degrees& a = strategy[edge.from].degrees;
   const Degrees& b = strategy[edge.to].degrees;
-  const double margin = static_cast<double>(consumer.halo_rows) / 2 /
-                        static_cast<double>(std::max(producer.tiles.most_rows, consumer.most_rows));
-  const std::vector<TileOverlap> rows = range_overlaps(a[kRows], b[kRows], margin, 1);
-  std::vector<TileOverlap> found;
-  for (const TileOverlap& s :
-       range_overlaps(a[kSamples], b[kSamples], 0, static_cast<double>(producer.output_bytes))) {
-    for (const TileOverlap& r : rows) {
-      found.push_back({s.producer * a[kRows] + r.producer, s.consumer * b[kRows] + r.consumer,
-                       s.bytes * r.bytes});
+  std::vector<TileOverlap> found =
+      range_overlaps(a.samples, b.samples, 0, static_cast<double>(producer.output_bytes));
+  const auto cut_along = [&found](int of_producer, int of_consumer, int64_t halo, int64_t count) {
+    if (of_producer == 1 && of_consumer == 1) {
+      return;
     }
-  }
+    const std::vector<TileOverlap> ranges = range_overlaps(
+        of_producer, of_consumer, static_cast<double>(halo) / 2 / static_cast<double>(count), 1);
+    for (const TileOverlap& outer : std::exchange(found, {})) {
+      for (const TileOverlap& inner : ranges) {
+        found.push_back({outer.producer * of_producer + inner.producer,
+                         outer.consumer * of_consumer + inner.consumer, outer.bytes * inner.bytes});
+      }
+    }
+  };
+  cut_along(a.sequence, b.sequence, 0, 1);
+  cut_along(a.rows, b.rows, consumer.halo_rows,
+            std::max(producer.tiles.most_rows, consumer.most_rows));
+  cut_along(a.columns, b.columns, consumer.halo_columns,
+            std::max(producer.tiles.most_columns, consumer.most_columns));
   return found;
 }
 

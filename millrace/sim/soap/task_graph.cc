@@ -54,7 +54,7 @@ TaskGraph::OperatorTasks TaskGraph::make_operator(int op) const {
   OperatorTasks block;
   block.fresh = true;
   block.parts = num_parts(configuration.degrees);
-  block.shards = configuration.degrees[kChannels];
+  block.shards = configuration.degrees.channels;
   const double later_s = problem_.is_group ? cost.weight_gradient.compute_s : 0;
   block.reduces = later_s > 0 || cost.weight_gradient.messages_s > 0;
   block.tasks.reserve(static_cast<std::size_t>(block.parts) * (block.reduces ? 3 : 2));
@@ -91,7 +91,7 @@ TaskGraph::Flow TaskGraph::make_flow(int edge, Kind kind, const std::vector<Tile
       !back || !problem_.is_group || problem_.operators[consumer].profile.input_gradient_s > 0;
   const bool fans_out = num_parts(from.degrees) < num_parts(to.degrees);
   const int devices = problem_.num_devices;
-  const int copies = from.degrees[kChannels];
+  const int copies = from.degrees.channels;
   std::vector<int> part_on(devices, -1);
   for (int part = 0; part < num_parts(from.degrees); ++part) {
     part_on[from.device(part, devices)] = part;
@@ -100,8 +100,8 @@ TaskGraph::Flow TaskGraph::make_flow(int edge, Kind kind, const std::vector<Tile
       {}, std::vector<int>(num_parts(from.degrees) + 1), std::vector<int>(num_parts(to.degrees))};
   for (const TileOverlap& overlap : overlaps) {
     const int tile = back ? overlap.consumer : overlap.producer;
-    const int first = (back ? overlap.producer : overlap.consumer) * to.degrees[kChannels];
-    for (int part = first; part < first + to.degrees[kChannels]; ++part) {
+    const int first = (back ? overlap.producer : overlap.consumer) * to.degrees.channels;
+    for (int part = first; part < first + to.degrees.channels; ++part) {
       const int here = to.device(part, devices);
       const bool has_tile = part_on[here] >= 0 && part_on[here] / copies == tile;
       Route route{has_tile ? part_on[here] : tile * copies + here % copies, part, -1};

@@ -19,6 +19,7 @@
 #include "millrace/model/convert/converted.h"
 #include "millrace/model/device.h"
 #include "millrace/model/frozen_tensors.h"
+#include "millrace/model/layer_splits.h"
 #include "millrace/model/split.h"
 #include "millrace/optim/optimizer.h"
 #include "millrace/planner/flexflow/flexflow.h"
@@ -200,7 +201,7 @@ void Planning::adopt_choices() {
   config.free.clear();
   if (is_open("split") && plan.has_mixed_degrees()) {
     config.free.emplace_back("split");  // no key states a degree per stage
-  } else if (is_open("split") && plan.split_parts > 1) {
+  } else if (is_open("split") && plan.split_parts > 1 && config.split != "sequence") {
     config.split = "tensor";
     config.split_parts = plan.split_parts;
   }
@@ -252,6 +253,10 @@ void Planning::check() {
     throw Error(*conflict);
   }
   check_split(job_);
+  if (parallel().plan_is_file() && parallel().split == "sequence" &&
+      job_.plan.layer_splits.empty()) {
+    job_.plan.layer_splits = sequence_splits(job_.model(), job_.plan.split_parts);
+  }
   restrict_layout();
   check_groups(train(), parameter_names(job_.model()));
   check_matrices(train(), job_.model());
@@ -389,24 +394,14 @@ void Planning::plan() {
   // A job that is planned again has a profile, and limits that include its resident weights.
   const double resident = job_.profile.layers.empty() ? resident_frozen_share(job_, world_) : 0;
   minibatch_ = with_frozen_share(with_samples(microbatch_, train().batch), 1 - resident);
-  // The system can drop the pages of a file and read them again. So if no plan fits a measured
-  // limit, the frozen weights are left out, and note_memory() warns.
-  const auto tolerating_frozen = [this](const auto& step) {
-    try {
-      step();
-    } catch (const Error&) {
-      const auto has_frozen = [](const LayerProfile& layer) { return layer.frozen_bytes > 0; };
-      if (!has_measured_limit(job_.config) || std::ranges::none_of(minibatch_.layers, has_frozen)) {
-        throw;
-      }
-      minibatch_ = with_frozen_share(std::move(minibatch_), 0);
-      step();
+  const ParallelConfig given = parallel();
+  try {
+    choose_plan();
+  } catch (const Error& error) {
+    if (!is_memory_shortage(error) || !choose_sequence_parts(given)) {
+      throw;
     }
-  };
-  tolerating_frozen([this] { make_stages(whole_request()); });
-  adopt_choices();
-  check_constraints(features_of(job_.plan));
-  tolerating_frozen([this] { fit_to_memory(); });
+  }
   keep_tied_ends_together();
   job_.plan.threads = job_.threads;
   check_rule(job_, note_);
@@ -432,9 +427,59 @@ void Planning::plan() {
   if (job_.plan.split_parts > 1 && !job_.plan.has_mixed_degrees()) {
     job_.notes.push_back(split_note());
   }
+  note_whole_sequences();
   note_operations(job_);
   note_ties();
   note_memory();
+}
+
+void Planning::choose_plan() {
+  // The system can drop the pages of a file and read them again. So if no plan fits a measured
+  // limit, the frozen weights are left out, and note_memory() warns.
+  const auto tolerating_frozen = [this](const auto& step) {
+    try {
+      step();
+    } catch (const Error&) {
+      const auto has_frozen = [](const LayerProfile& layer) { return layer.frozen_bytes > 0; };
+      if (!has_measured_limit(job_.config) || std::ranges::none_of(minibatch_.layers, has_frozen)) {
+        throw;
+      }
+      minibatch_ = with_frozen_share(std::move(minibatch_), 0);
+      step();
+    }
+  };
+  tolerating_frozen([this] { make_stages(whole_request()); });
+  adopt_choices();
+  check_constraints(features_of(job_.plan));
+  tolerating_frozen([this] { fit_to_memory(); });
+}
+
+// Where no plan fits in memory: plans with the fewest sequence parts that do. Returns false if
+// there are none.
+bool Planning::choose_sequence_parts(const ParallelConfig& given) {
+  if (keeps_plan_ || given.split != "none" || given.plan_is_file() || schedule_plans() ||
+      sequence_splits(job_.model(), 2).empty()) {
+    return false;
+  }
+  ParallelConfig& config = job_.config.parallel;
+  for (int parts = 2; parts <= given.workers; ++parts) {
+    if (given.workers % parts != 0) {
+      continue;
+    }
+    config = given;
+    config.split = "sequence";
+    config.split_parts = parts;
+    try {
+      choose_plan();
+    } catch (const Error&) {
+      continue;  // the caller reports why the plan without parts failed
+    }
+    job_.add_important_note(
+        fmt::format("to fit in memory, each sequence is divided among {} workers", parts));
+    return true;
+  }
+  config = given;
+  return false;
 }
 
 // Whether the run is a plain 1f1b over several processes, whose stages the user left to planning.
@@ -482,13 +527,25 @@ void Planning::note_ties() {
   }
 }
 
+// A plan for the ranks of one part, with a group in place of each.
+Plan Planning::on_groups(const Plan& of_part) const {
+  const int parts = num_parts(job_);
+  Plan plan = parts > 1 ? split_plan(of_part, parts) : of_part;
+  if (parallel().split == "sequence") {
+    plan.layer_splits = sequence_splits(job_.model(), parts);
+  }
+  return plan;
+}
+
 // Layers and ranks of each stage, planned for the ranks of one part, which then stand for all.
 void Planning::make_stages(const PlanRequest& whole) {
   if (keeps_plan_) {
     return;
   }
   const int parts = num_parts(job_);
-  const Profile part = profile_of_part(whole.profile, parts, job_.cluster);
+  Plan one_stage;
+  one_stage.stages = {{layer_names(whole.profile), {0}}};
+  const Profile part = profile_of_part(whole.profile, on_groups(one_stage), job_.cluster);
   Cluster places = cluster_of_replicas(job_.cluster, parts);
   if (must_fit_memory(job_.config) && planner_traits(parallel().plan).yields_to_memory &&
       !chooses_run()) {
@@ -533,9 +590,7 @@ void Planning::make_stages(const PlanRequest& whole) {
   } else if (deals() || planner_traits(parallel().plan).places_branches) {
     if (const PlannerTraits traits = planner_traits(parallel().plan);
         traits.in_runs != nullptr || (traits.simulates && !traits.chooses_split)) {
-      request.refuses = [this, parts](const Plan& plan) {
-        return why_not(split_plan(plan, parts));
-      };
+      request.refuses = [this](const Plan& plan) { return why_not(on_groups(plan)); };
     }
     job_.plan = make_run_plan(parallel().plan, request);
     apply_config(job_.plan);
@@ -547,8 +602,8 @@ void Planning::make_stages(const PlanRequest& whole) {
     apply_config(job_.plan);
   }
   if (parts > 1) {
-    job_.plan = split_plan(job_.plan, parts);
-    if (planner_traits(parallel().plan).splits_layers && deals()) {
+    job_.plan = on_groups(job_.plan);
+    if (planner_traits(parallel().plan).splits_layers && deals() && parallel().split == "tensor") {
       job_.plan = with_layer_splits(job_.plan, whole);
     }
   }
@@ -632,7 +687,8 @@ void Planning::fix_run(PlanRequest& request) const {
   request.update = config.update;
   request.bucket_choices = bucket_choices(config, world_);
   // `verify` checks tensor parallelism under bsp only, so no planner chooses it under another rule.
-  request.splits = config.leaves("split") && config.rule == "bsp" && !conflict_at(2);
+  request.splits = config.leaves("split") && config.split != "sequence" && config.rule == "bsp" &&
+                   !conflict_at(2);
   if (fixed("schedule")) {
     request.schedule = config.schedule;
   }
@@ -653,7 +709,7 @@ void Planning::fix_run(PlanRequest& request) const {
 // Stages and, of what the file leaves free, schedule, rule, microbatches, recompute and shard.
 void Planning::choose_run(PlanRequest& request) {
   request.refuses = [this](const Plan& part) {
-    const Plan plan = num_parts(job_) > 1 ? split_plan(part, num_parts(job_)) : part;
+    const Plan plan = on_groups(part);
     const std::optional<std::string> reason =
         is_open("rule") ? why_rule_is_unverifiable(plan, parallel().codec) : std::nullopt;
     return reason ? reason : why_not(plan);
@@ -740,7 +796,27 @@ PlanSimulation Planning::of_this_run() const {
   return run;
 }
 
+void Planning::note_whole_sequences() {
+  const Model& model = job_.model();
+  std::vector<int> whole;
+  for (int l = 0; parallel().split == "sequence" && l < std::ssize(model.layers); ++l) {
+    if (job_.plan.split_parts > 1 && !why_sequence_stays_whole(model, l).empty()) {
+      whole.push_back(l);
+    }
+  }
+  if (!whole.empty()) {
+    job_.add_important_note(
+        fmt::format("every worker computes all tokens in {} of {} layers; for \"{}\", {}",
+                    whole.size(), model.layers.size(), model.layers[whole.front()]->name(),
+                    why_sequence_stays_whole(model, whole.front())));
+  }
+}
+
 std::string Planning::split_note() const {
+  if (is_context_parallel(job_.plan.layer_splits, job_.plan.split_parts)) {
+    return fmt::format("context parallelism divides each sequence among {} ranks",
+                       job_.plan.split_parts);
+  }
   if (!job_.plan.layer_splits.empty()) {
     return fmt::format("groups of {} ranks split {}; the other layers are replicated",
                        job_.plan.split_parts, describe_splits(job_.plan.layer_splits));

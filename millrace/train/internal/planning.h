@@ -52,6 +52,9 @@ class Planning {
   int64_t samples_per_part(int64_t replicas) const;
   int64_t first_profile_samples() const;
   PlanRequest whole_request() const;
+  Plan on_groups(const Plan& of_part) const;
+  void choose_plan();
+  bool choose_sequence_parts(const ParallelConfig& given);
   void make_stages(const PlanRequest& whole);
   void fit_to_memory();
   bool may_move_tied_ends() const;
@@ -63,6 +66,7 @@ class Planning {
   std::optional<std::string> why_not(const Plan& plan) const;
   PlanSimulation of_this_run() const;
   std::string split_note() const;
+  void note_whole_sequences();
   void predict_range();
   void share_cores();
   void note_memory();

@@ -155,7 +155,7 @@ void check_split(const ResolvedRun& job) {
   };
   if (!splits && parallel.split_parts) {
     refuse(ErrorCode::kInvalidArgument, "split_parts",
-           "split_parts needs split = \"tensor\"; set that, or remove split_parts");
+           "split_parts needs split = \"tensor\" or \"sequence\"; set that, or remove split_parts");
   }
   if (parallel.plan_is_file() &&
       (splits != (parts > 1) || parallel.split_parts.value_or(parts) != parts)) {
@@ -176,6 +176,19 @@ void check_split(const ResolvedRun& job) {
   }
   if (parallel.plan_is_file() && !job.plan.layer_splits.empty()) {
     check_layer_splits(job.model(), job.plan.layer_splits, parts);
+  } else if (parallel.split == "sequence") {
+    const Model& model = job.model();
+    if (job.plan.has_mixed_degrees()) {
+      refuse(
+          ErrorCode::kUnsupported, "split",
+          "all stages must have the same number of sequence parts; remove split_parts from them");
+    }
+    if (sequence_splits(model, parts).empty()) {
+      const int middle = static_cast<int>(model.layers.size() / 2);
+      refuse(ErrorCode::kUnsupported, "split",
+             fmt::format("no layer of {} can be split by sequence; for \"{}\", {}", model.name,
+                         model.layers[middle]->name(), why_sequence_stays_whole(model, middle)));
+    }
   } else if (!planner_traits(parallel.plan).splits_layers &&
              split_layers(job.model(), parts).empty()) {
     refuse(ErrorCode::kUnsupported, "split",

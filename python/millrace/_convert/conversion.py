@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import json
+import math
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -30,6 +31,7 @@ from .module import autocast, host, lazy, stand_ins, state
 from .module.batch import Loss, Signature
 from .module.guards import Guards
 from .passes import manifest, pipeline, shares
+from .passes.sequence import add_sequence_graphs
 from .rejection import reporting_bad_batch, without_advice
 from .weights.weights import Weights
 
@@ -82,12 +84,14 @@ def convert_training(
     earlier_shapes: Sequence[Sequence[int]] = (),
     like: Conversion | None = None,
     can_fall_back: bool = False,
+    split_from: float = math.inf,
 ) -> Conversion:
     """Converts a training step of the ``trained`` parameters; by default, all that require a gradient.
 
     ``earlier_shapes`` are those of an earlier conversion's inputs. Sizes that have changed since stay open.
     With ``like``, the model is cut into the same layers. A side effect of the model raises if the caller
-    ``can_fall_back``; otherwise it is left out, with a warning.
+    ``can_fall_back``; otherwise it is left out, with a warning. If a length is at least ``split_from``,
+    the manifest gets the graphs for a part of each sequence.
     """
     with _task(model, batch, loss, "train", weights or Weights()) as task:
         names = {id(tensor): name for name, tensor in model.named_parameters() if tensor.requires_grad}
@@ -96,7 +100,7 @@ def convert_training(
             raise invalid(f"the model has no parameter '{name}'")
         held = every if trained is None else trained
         task.trained = {names[id(every[name])] for name in held if id(every[name]) in names}
-        conversion = _convert(task, like, earlier_shapes, can_fall_back)
+        conversion = _convert(task, like, earlier_shapes, can_fall_back, split_from)
     if conversion._from_device:
         _check_on_device(task, conversion, batch)
     conversion.guards.freeze()
@@ -124,6 +128,11 @@ def convert_prediction(
     return _convert_like(training, model, inputs, None, "predict", earlier_shapes, can_fall_back)
 
 
+def split_like(training: Conversion) -> float:
+    """Returns the ``split_from`` of the later conversions of a model."""
+    return 0 if "sequence" in training.manifest else math.inf
+
+
 def _convert_like(
     training: Conversion,
     model: torch.nn.Module,
@@ -136,7 +145,7 @@ def _convert_like(
     with _task(model, batch, loss, purpose, training.weights, training) as task:
         # Python may not read what training changes.
         task.trained = set(changing_tensors(training.manifest))
-        conversion = _convert(task, training, earlier_shapes, can_fall_back)
+        conversion = _convert(task, training, earlier_shapes, can_fall_back, split_like(training))
     conversion.guards.freeze()
     return conversion
 
@@ -259,15 +268,19 @@ def _task(
 
 
 def _convert(
-    task: Task, training: Conversion | None, earlier_shapes: Sequence[Sequence[int]], can_fall_back: bool
+    task: Task,
+    training: Conversion | None,
+    earlier_shapes: Sequence[Sequence[int]],
+    can_fall_back: bool,
+    split_from: float,
 ) -> Conversion:
     """Converts with symbolic lengths, or with fixed ones if the model cannot be traced otherwise."""
     task = replace(task, earlier_shapes=earlier_shapes, tolerates_effects=not can_fall_back)
     with torch.inference_mode(False), autocast.disabled():
         with contextlib.suppress(TraceError, Mismatch):
-            return _attempt(task, training, dynamic=True)
+            return _attempt(task, training, split_from, dynamic=True)
         try:
-            return _attempt(task, training, dynamic=False)
+            return _attempt(task, training, split_from, dynamic=False)
         except (TraceError, Mismatch) as error:
             if isinstance(error, TraceError):
                 with reporting_bad_batch(), effects.undone(task.roots):
@@ -275,14 +288,19 @@ def _convert(
             raise error.rejection from error.__cause__
 
 
-def _attempt(task: Task, training: Conversion | None, dynamic: bool) -> Conversion:
+def _attempt(task: Task, training: Conversion | None, split_from: float, dynamic: bool) -> Conversion:
     with state.borrowed(task.model, task.training), state.quiet():
         trace = dimensions.trace_dynamic(task, dynamic)
     like = training and [training.manifest["layers"], training.manifest["tensors"]]
-    key = cache.key(task, trace, [task.purpose, manifest.state_names(task.model, trace.tensors), like])
+    splits = any(size >= split_from for symbol, size in trace.hints.items() if symbol != "B")
+    key = cache.key(
+        task, trace, [task.purpose, manifest.state_names(task.model, trace.tensors), like, splits]
+    )
     result = None if trace.effects else cache.load(key)
     if result is None:
-        build = functools.partial(_build, task, trace, training.manifest["layers"] if training else [])
+        build = functools.partial(
+            _build, task, trace, training.manifest["layers"] if training else [], splits
+        )
         with _after_effects(task, trace) if trace.effects else contextlib.nullcontext():
             result = task.weights.checking(build)
         cache.store(key, result)
@@ -319,10 +337,11 @@ def _after_effects(task: Task, trace: Trace) -> Iterator[None]:
             raise Mismatch(error.path, f"{error} ({effect})") from error
 
 
-def _build(task: Task, trace: Trace, like: Sequence[LayerEntry]) -> Manifest:
+def _build(task: Task, trace: Trace, like: Sequence[LayerEntry], splits_sequence: bool) -> Manifest:
     def checked(program: shares.MicrobatchProgram) -> Manifest:
         # A buffer that training changes belongs to one layer, as a weight does, also in evaluation.
-        layers = pipeline.layers_of(replace(trace, weights={*trace.weights, *task.trained}), program, like)
+        with_buffers = replace(trace, weights={*trace.weights, *task.trained})
+        layers = pipeline.layers_of(with_buffers, program, like)
         if task.training:
             entries = manifest.training_layers(task, trace, program, layers)
         else:
@@ -331,6 +350,8 @@ def _build(task: Task, trace: Trace, like: Sequence[LayerEntry]) -> Manifest:
         checker = _checker(task, trace, result)
         checker.check(program, layers)
         result["guards"] = manifest.guards(trace.guards, set(_needless_guards(trace, checker)))
+        if splits_sequence:
+            add_sequence_graphs(result, with_buffers, program, like)
         as_stored: Manifest = json.loads(json.dumps(result))
         return as_stored
 

@@ -1,6 +1,7 @@
 """Writes model folders."""
 
 import json
+import math
 import os
 import tempfile
 import warnings
@@ -32,6 +33,7 @@ def convert(
     *,
     weights: str | os.PathLike[str] | None = None,
     quantize: str | None = None,
+    split_sequence: bool = False,
 ) -> None:
     """Converts a PyTorch model into a folder that ``[model] path`` trains without Python.
 
@@ -49,6 +51,7 @@ def convert(
             folder in chunks.
         quantize: ``"int8"`` or ``"nf4"``: runs keep the frozen matrices from ``weights`` in 8 or 4 bits.
             The folder holds the original values.
+        split_sequence: Whether to add the graphs with which workers divide each sequence.
 
     Raises:
         millrace.Error: The model cannot be converted, or ``path`` holds something else.
@@ -56,7 +59,8 @@ def convert(
     _reject_occupied(Path(path))
     if quantize is not None and weights is None:
         raise invalid("build the model on the meta device, and pass its files as weights=", "quantize")
-    training = convert_training(model, example_batch, loss, weights=open_weights(model, weights, quantize))
+    stored, split_from = open_weights(model, weights, quantize), 0 if split_sequence else math.inf
+    training = convert_training(model, example_batch, loss, weights=stored, split_from=split_from)
     inputs = without_targets(example_batch, loss)
     evaluation = _optional("evaluation", lambda: convert_evaluation(model, example_batch, loss, training))
     prediction = _optional("prediction", lambda: convert_prediction(model, inputs, training))

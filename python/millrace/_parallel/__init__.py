@@ -75,8 +75,8 @@ def parallelize(
         model: The module. Its class, parameters and state dict stay as they are.
         parallel: These keys of the ``[parallel]`` table: ``stages``, ``replicas``, ``workers``, ``threads``,
             ``microbatches``, ``microbatch_size``, ``schedule`` (any with a flush), ``chunks``, ``recompute``,
-            ``plan``, ``cluster``, ``memory_bytes``, ``boundary_codec`` and ``timeout_s``.
-            What it leaves open is planned.
+            ``plan``, ``cluster``, ``memory_bytes``, ``boundary_codec``, ``timeout_s``, and
+            ``split="sequence"`` with ``split_parts``. What it leaves open is planned.
         train: ``{"fallback": "error"}`` raises instead of running a call in Python. Also ``kernels``, and
             ``trained_weights``: whether ``"script"`` or ``"workers"`` hold them across hosts.
         processes: Local processes, this one included. They share the weights' memory.
@@ -118,8 +118,17 @@ def parallelize(
     release(model)
     # Processes that share or broadcast the weights write them, which takes them out of their files.
     is_on_cpu = names in ([], ["cpu"]) and processes == 1 and world.size() <= 1 and not gpus_of(model)
-    may_stream = is_on_cpu and streaming.needs_placement(
-        model, layout.parallel, layout.workers, quantize, is_alone=hosts is None and not is_launched()
+    splits_sequence = layout.parallel.get("split") == "sequence"
+    if splits_sequence and (hosts is not None or is_launched() or keeps_map or names not in ([], ["cpu"])):
+        raise invalid(
+            "with hosts or devices, sequences are divided only by millrace.Trainer", "parallel.split"
+        )
+    may_stream = (
+        is_on_cpu
+        and not splits_sequence
+        and streaming.needs_placement(
+            model, layout.parallel, layout.workers, quantize, is_alone=hosts is None and not is_launched()
+        )
     )
     if quantize is not None:
         quantization.quantize_in_place(model, quantize)

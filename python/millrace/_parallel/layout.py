@@ -13,9 +13,12 @@ from .. import _native
 from .._config import Table, normalizes_parts
 from .._convert.calls.conversion import ONE_SAMPLE
 from .._convert.calls.graphs import CallGraphs
+from .._convert.ir.model_format import whole_sequences
 from .._errors import invalid
 from .._formats import PlanFile
 from .._openmp import end_own_team
+from .._plan import stage_replicas
+from .._wording import counted
 from . import world
 
 _REPLANNED_GROWTH = 4  # a call is planned again once its batch has grown by this factor
@@ -46,7 +49,7 @@ class CallPlan:
 
     @property
     def replicas(self) -> int:
-        return max(len(stage["ranks"]) for stage in self.fields["stages"])
+        return max(stage_replicas(self.fields))
 
     @property
     def normalizes_parts(self) -> bool:
@@ -128,7 +131,12 @@ class Layout:
         manifest, samples = graphs.manifest, len(inputs[0])
         layers, whole_batch = [layer["name"] for layer in manifest["layers"]], manifest["whole_batch"]
         weights = sorted(each["shape"] for each in manifest["tensors"] if not _is_constant(each["name"]))
-        key = (json.dumps([layers, weights]), bool(whole_batch), graphs.mixes_samples, checkpoints)
+        key = (
+            json.dumps([layers, weights, list(whole_sequences(manifest))]),
+            bool(whole_batch),
+            graphs.mixes_samples,
+            checkpoints,
+        )
         on_gpu = not all(tensor.is_cpu for tensor in tensors.values())
         plans = {} if on_gpu else self._plans.setdefault(key, {})  # a GPU's plan needs no profile
         for planned_order, plan in plans.items():
@@ -158,7 +166,12 @@ class Layout:
     ) -> CallPlan:
         train = json.dumps(self._train)
         document, note = _native.plan_calls(self._request, limits, train, graphs.native, tensors, example)
-        return CallPlan(json.loads(document), samples, note)
+        fields: PlanFile = json.loads(document)
+        if fields.get("layer_splits") and (whole := whole_sequences(graphs.manifest)):
+            name, reason = next(iter(whole.items()))
+            layers = counted(len(whole), "layer")
+            note = note or f"every worker computes all tokens in {layers}; for '{name}', {reason}"
+        return CallPlan(fields, samples, note)
 
 
 def _limits(
@@ -175,6 +188,7 @@ def _limits(
         order or "gpipe",
         checkpoints,
         whole_batch == ONE_SAMPLE,
+        len(whole_sequences(graphs.manifest)) < len(graphs.manifest["layers"]),
     )
 
 

@@ -310,9 +310,10 @@ def _describe_copies(copies: int) -> str:
 
 
 def _summary(plan: CallPlan) -> str:
-    fields = plan.fields
+    fields, parts = plan.fields, plan.fields.get("split_parts", 1)
     text = (
         f"{counted(plan.stages, 'stage')} x {counted(plan.replicas, 'replica')} x "
+        f"{counted(parts, 'sequence part') + ' x ' if parts > 1 else ''}"
         f"{counted(fields.get('threads', 1), 'thread')}, "
         f"{counted(fields['microbatches'], 'microbatch')}, "
         f"schedule {fields['schedule']}"

@@ -237,10 +237,11 @@ class Variant:
         if key not in self._graphs:
             outputs = [value for value in computation.trace.outputs if value not in deferred]
             outputs = list(dict.fromkeys([*outputs, *computation.trace.updates.values()]))
+            splits = self.runtime.layout.parallel.get("split") == "sequence"
             try:
                 with rejecting_failures():
                     self._graphs[key] = built = computation.graphs(
-                        outputs, seeded, with_examples(inputs), with_examples(tensors)
+                        outputs, seeded, with_examples(inputs), with_examples(tensors), splits
                     )
                 if self.runtime.layout.processes > 1 or self.runtime.layout.is_placed:
                     extensions.reject_in_other_processes(built.manifest)

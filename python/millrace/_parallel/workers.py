@@ -221,7 +221,8 @@ class Workers:
             self._stop()
             raise
         for failure in (each for each in found if isinstance(each, Error)):
-            if is_process_loss(failure):
+            # The parts of a sequence wait for each other, so a failure has ended their world.
+            if is_process_loss(failure) or self._layout.parallel.get("split") == "sequence":
                 self._stop()
             raise Error(failure.message, code=failure.code)
         return [each for each in found if not isinstance(each, Error)]

@@ -45,6 +45,41 @@ TEST(LayerSearch, SplitsConvolutionsByRowsAndTheLinearLayerByChannels) {
   EXPECT_EQ(profile_from({"profile.json", to_value(profile)}).layers, profile.layers);
 }
 
+TEST(LayerSearch, SplitsImagesOfOneRowByColumns) {
+  Profile profile = large_image_profile();
+  profile.layers[0].tiles =
+      profile.layers[1].tiles = {.splits_samples = true, .most_columns = 100, .halo_columns = 2};
+  const Plan plan = make_plan("flexflow", {profile, testing::flat(2, 1e9), 2, {}, {}, false});
+  EXPECT_EQ(
+      plan.layer_splits,
+      (LayerSplits{{"conv1", {.columns = 2}}, {"conv2", {.columns = 2}}, {"fc", {.channels = 2}}}));
+  EXPECT_NEAR(plan.objective_s, 24e-3 + (400'000 + 2 * 2000 + 2 * 1000) / 1e9, 1e-9);
+  EXPECT_EQ(plan_from({"plan.json", to_value(plan)}).layer_splits, plan.layer_splits);
+  EXPECT_EQ(profile_from({"profile.json", to_value(profile)}).layers, profile.layers);
+}
+
+TEST(LayerSearch, SplitsASingleSampleBySequence) {
+  Profile profile = large_image_profile();
+  for (LayerProfile& layer : profile.layers) {
+    layer.kind = "converted";
+    layer.most_parts = 1;
+    layer.parameter_bytes = 1000;
+    layer.stash_bytes = 1'000'000;
+    layer.tiles = {.splits_sequence = true, .key_value_bytes = 200'000};
+  }
+  const Cluster cluster = testing::flat(2, 1e9);
+  const Plan plan = make_plan("flexflow", {profile, cluster, 2, {}, {}, false});
+  EXPECT_TRUE(is_context_parallel(plan.layer_splits, 2));
+  EXPECT_EQ(plan.layer_splits.size(), 3);
+  // Half the computation, and per layer four steps of the ring and one all-reduce.
+  EXPECT_NEAR(plan.objective_s, 24e-3 + 3 * (4 * 100'000 + 1000) / 1e9, 1e-9);
+  const Simulation simulation = simulate_plan(plan, profile, cluster, 1);
+  EXPECT_NEAR(simulation.step_s, plan.objective_s, 1e-9);
+  EXPECT_EQ(memory_by_rank(simulation).at(1).stash_bytes, 1'500'000);
+  EXPECT_EQ(plan_from({"plan.json", to_value(plan)}).layer_splits, plan.layer_splits);
+  EXPECT_EQ(profile_from({"profile.json", to_value(profile)}).layers, profile.layers);
+}
+
 TEST(LayerSearch, TheSimulatorChargesWhatTheSearchDoes) {
   std::mt19937 random(1);
   const Profile profile = testing::random_operators(6, random);
@@ -56,7 +91,7 @@ TEST(LayerSearch, TheSimulatorChargesWhatTheSearchDoes) {
     internal::Strategy strategy;
     for (int op = 0; op < 6; ++op) {
       strategy.push_back(testing::random_configuration(problem, op, true, random));
-      if (strategy.back().degrees[internal::kChannels] == 4) {
+      if (strategy.back().degrees.channels == 4) {
         strategy.back().devices.clear();  // as in the search
       }
       plan.layer_splits[profile.layers[op].name] = internal::layer_split_of(strategy.back(), 4);
@@ -72,6 +107,7 @@ TEST(LayerSearch, APlanFileNamesTheSplitThatCannotRun) {
   for (const auto& [splits, message] : std::map<std::string, std::string>{
            {R"({"layer": "a", "samples": 3, "channels": 2})", "exceeds split_parts = 4"},
            {R"({"layer": "a", "channels": 2, "ranks": [1, 1]})", "2 different ranks"},
+           {R"({"layer": "a", "sequence": 2, "channels": 2})", "by sequence and by channels"},
            {R"({"layer": "a", "ranks": []})", "different ranks"},
            {R"({"layer": "a", "ranks": [4]})", "from 0 to 3"},
            {R"({"layer": "a", "samples": 2, "rows": 3})", "exceeds split_parts = 4"},

@@ -54,9 +54,15 @@ kernels::Attention prepare_attention(AttentionCall& call) {
     attention.live_queries = call.live_queries.const_data_ptr<bool>();
   }
   if (call.keep < 1) {
+    const AttentionBlock block = call.block.value_or(AttentionBlock{});
     attention.dropout = kernels::AttentionDropout{
         uniform_draws(call.draw_sizes(), call.batch_dim, call.site, call.random_key),
-        static_cast<float>(call.keep), call.parts * attention.heads, call.part * attention.heads};
+        static_cast<float>(call.keep),
+        call.parts * attention.heads,
+        call.part * attention.heads,
+        block.length,
+        block.first_query,
+        block.first_key};
   }
   return attention;
 }
@@ -99,8 +105,7 @@ bool accepts_attention(const KernelCall& kernel_call) {
 
 template <auto kRead>
 Tensors cpu_attention(const KernelCall& kernel_call) {
-  AttentionCall call = kRead(kernel_call.arguments);
-  return call.is_backward() ? cpu_attention_backward(call) : cpu_attention_forward(call);
+  return kernel_attention(kRead(kernel_call.arguments));
 }
 
 template <auto kRead>
@@ -116,4 +121,9 @@ CpuKernel attention_kernel(const char* name) {
         "aten::_scaled_dot_product_flash_attention_for_cpu_backward")};
 
 }  // namespace
+
+Tensors kernel_attention(AttentionCall call) {
+  return call.is_backward() ? cpu_attention_backward(call) : cpu_attention_forward(call);
+}
+
 }  // namespace millrace::internal

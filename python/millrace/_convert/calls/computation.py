@@ -20,8 +20,9 @@ from ..ir.model_format import Header
 from ..ir.trace import Trace
 from ..module import autocast, state
 from ..passes import pipeline, shares
+from ..passes.sequence import add_sequence_graphs
 from . import checks
-from .graphs import CallGraphs, build
+from .graphs import CallGraphs, PassThrough, build
 
 _NEVER = 1 << 30
 
@@ -48,18 +49,24 @@ class Computation:
         seeded: Collection[Value],
         example: Sequence[Tensor],
         tensors: Mapping[str, Tensor],
+        splits_sequence: bool = False,
     ) -> CallGraphs:
         """Builds checked graphs for some outputs. This also works after the module has changed."""
         trace = self.trace
         numbers = {
             value: index for index, value in enumerate(v for node in trace.nodes for v in node.results)
         }
-        key = cache.digest([self.key, [(numbers[value], value in seeded) for value in outputs]])
+        key = cache.digest(
+            [self.key, [(numbers[value], value in seeded) for value in outputs], splits_sequence]
+        )
 
         def checked(program: shares.MicrobatchProgram) -> CallGraphs:
-            layers = pipeline.layers_of(replace(trace, tensors=dict(tensors)), program)
+            with_tensors = replace(trace, tensors=dict(tensors))
+            layers = pipeline.layers_of(with_tensors, program)
             built = build(trace, self.header, self.trained, outputs, seeded, program, layers)
             checks.check_graphs(built, example, tensors, self.trained, seeded)
+            if splits_sequence:
+                add_sequence_graphs(built.manifest, with_tensors, program, (), PassThrough)
             return built
 
         if stored := cache.load(key):

@@ -124,7 +124,7 @@ def build(
     """Writes the layers that compute ``outputs``. Those that are ``seeded`` get a gradient."""
     if seeded:
         flows = [value in seeded for value in outputs]
-        entries = manifest.differentiate(trace, program, layers, trained, flows, _PassThrough(trace.hints))
+        entries = manifest.differentiate(trace, program, layers, trained, flows, PassThrough(trace.hints))
     else:
         entries = manifest.forward_layers(program, layers, [])
         for layer, entry in zip(layers, entries, strict=True):
@@ -148,7 +148,7 @@ def _joins(trace: Trace, outputs: list[Value], program: shares.MicrobatchProgram
     return list(map(join, outputs, program.partial))
 
 
-class _PassThrough(Differentiator):
+class PassThrough(Differentiator):
     """Hides what a layer only hands on, such as earlier keys and values, so that blocks stay alike."""
 
     def graphs(

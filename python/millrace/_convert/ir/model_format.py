@@ -65,6 +65,20 @@ class LayerEntry(TypedDict):
     weight_gradient: NotRequired[GraphEntry]
 
 
+class SequenceLayerEntry(TypedDict):
+    token_dims: list[int]
+    whole: NotRequired[str]  # why the layer needs all tokens; it then has none of the rest
+    key_value_bytes: NotRequired[JsonExpr]
+    forward: NotRequired[GraphEntry]
+    input_gradient: NotRequired[GraphEntry]
+    weight_gradient: NotRequired[GraphEntry]
+
+
+class SequenceEntry(TypedDict):
+    length: str
+    layers: list[SequenceLayerEntry]
+
+
 class Header(TypedDict):
     artifact: str
     version: int
@@ -75,6 +89,7 @@ class Header(TypedDict):
     example: dict[str, int]
     guards: list[GuardEntry]
     quantized: NotRequired[dict[str, list[str]]]
+    sequence: NotRequired[SequenceEntry]
 
 
 class Manifest(Header):
@@ -86,6 +101,14 @@ class Manifest(Header):
 
 def can_divide(manifest: Manifest) -> bool:
     return not manifest["whole_batch"]
+
+
+def whole_sequences(manifest: Manifest) -> dict[str, str]:
+    """Returns the layers that cannot run on a part of each sequence, with the reasons."""
+    if "sequence" not in manifest:
+        return {layer["name"]: "its inputs have no length that may vary" for layer in manifest["layers"]}
+    pairs = zip(manifest["layers"], manifest["sequence"]["layers"], strict=True)
+    return {layer["name"]: entry["whole"] for layer, entry in pairs if "whole" in entry}
 
 
 def has_batch_norm(manifest: Manifest) -> bool:

@@ -43,13 +43,14 @@ def _keep_unfused(trace: Trace, program: MicrobatchProgram, layers: list[Layer])
     return [replace(layer, unfused=layer.nodes) for layer in layers]
 
 
-PASSES = [
-    # The analysis of dead rows knows attention only in its fused form.
+# The analyses of dead rows and of sequences know attention only in its fused form.
+BEFORE_ROWS = [
     LayerPass(
         "convert.attention",
         _patterns(attention.drop_empty_cache, attention.fuse_flash, attention.fuse_decomposed),
     ),
-    LayerPass("convert.dead_rows", skip_dead_rows),
+]
+AFTER_ROWS = [
     LayerPass("convert.keep_unfused", _keep_unfused, is_optional=False),
     # The other fusions come last, so that no pass above needs rules for their operators.
     LayerPass("convert.narrow_factor", _patterns(pointwise.scale_narrow_factor)),
@@ -58,6 +59,8 @@ PASSES = [
     LayerPass("convert.gelu", _patterns(pointwise.fuse_gelu)),
     LayerPass("convert.delay_activations", _each_layer(pointwise.delay_activations)),
 ]
+# The graphs for a part of a sequence have their own rewrite in place of the one in the middle.
+PASSES = [*BEFORE_ROWS, LayerPass("convert.dead_rows", skip_dead_rows), *AFTER_ROWS]
 
 
 def _selected(variable: str, names: set[str], known: list[str]) -> list[str]:
@@ -80,11 +83,22 @@ def switches() -> tuple[list[str], list[str], bool]:
 switches()  # a misspelt name must fail now, because later the model would fall back
 
 
-def layers_of(trace: Trace, program: MicrobatchProgram, like: Sequence[LayerEntry] = ()) -> list[Layer]:
+def layers_of(
+    trace: Trace,
+    program: MicrobatchProgram,
+    like: Sequence[LayerEntry] = (),
+    passes: Sequence[LayerPass] = PASSES,
+) -> list[Layer]:
     """Cuts the program into layers, which are those of ``like`` if it has any, and runs the passes."""
     layers = cuts.cut_like(trace, program, like) if like else cuts.cut(trace, program)
+    return rewritten(trace, program, layers, passes)
+
+
+def rewritten(
+    trace: Trace, program: MicrobatchProgram, layers: list[Layer], passes: Sequence[LayerPass]
+) -> list[Layer]:
     disabled, dumped, verifies = switches()
-    for name, run, _ in (each for each in PASSES if each.name not in disabled):
+    for name, run, _ in (each for each in passes if each.name not in disabled):
         before, layers = layers, run(trace, program, layers)
         for old, new in zip(before, layers, strict=True):
             title = f"layer '{new.name}'"

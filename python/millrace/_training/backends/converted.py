@@ -33,7 +33,16 @@ def convert_whole(run: RunContext, batch: object, plan: Plan | None = None) -> G
     trained = [name for group in run.updates.optimizer.find_parameters() for name in group]
     balanced = run.config.parallel.get("assignment") == "balanced"
     with run.fallback.on_failure("train", batch):
-        graphs = Graphs(run.eager, batch, trained, run.weights, run.engine, run.fallback, balanced)
+        graphs = Graphs(
+            run.eager,
+            batch,
+            trained,
+            run.weights,
+            run.engine,
+            run.fallback,
+            balanced,
+            run.config.split_from(),
+        )
         if plan is not None:
             check_replacement(graphs.training, plan)
         run.fallback.check_division(graphs.training.manifest["whole_batch"])

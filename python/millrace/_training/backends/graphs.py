@@ -12,7 +12,7 @@ from ..._config import check_replacement
 from ..._convert import Conversion, convert_evaluation, convert_prediction, convert_training, write_folder
 from ..._convert.capture.extensions import reject_in_other_processes
 from ..._convert.check.repeats import find_mismatch
-from ..._convert.conversion import repeat_check
+from ..._convert.conversion import repeat_check, split_like
 from ..._convert.conversion_cache import OTHER_ARGUMENTS, OTHER_SIZE
 from ..._convert.ir.model_format import Manifest
 from ..._convert.module.batch import copy_batch, without_targets
@@ -43,6 +43,7 @@ class Graphs:
         engine: Engine,
         fallback: Fallback,
         trims_padding: bool,
+        split_from: float,
     ) -> None:
         model, loss = eager.model, eager.loss
         self._eager, self._engine, self._fallback = eager, engine, fallback
@@ -50,7 +51,10 @@ class Graphs:
         self.example, self.columns = batch, Columns(model)
         can_fall_back = fallback.is_possible("train")
         self.training = self.columns.convert(
-            batch, lambda b: convert_training(model, b, loss, trained, weights, can_fall_back=can_fall_back)
+            batch,
+            lambda b: convert_training(
+                model, b, loss, trained, weights, can_fall_back=can_fall_back, split_from=split_from
+            ),
         )
         self._check_operators(self.training)
         self.changes = ModelChanges(model)
@@ -226,7 +230,15 @@ class Graphs:
         for like in (None, first):  # its own cuts send the least between stages
             with self._eager.training_modes():
                 new = convert_training(
-                    model, batch, loss, self._optimized, first.weights, earlier, like, can_fall_back
+                    model,
+                    batch,
+                    loss,
+                    self._optimized,
+                    first.weights,
+                    earlier,
+                    like,
+                    can_fall_back,
+                    split_like(first),
                 )
             if _weights_by_layer(new.manifest) == _weights_by_layer(first.manifest):
                 check_replacement(new, plan)
@@ -264,7 +276,10 @@ def _weights_by_layer(manifest: Manifest) -> list[tuple[str, set[str], list[str]
 
 def _order_like(first: Manifest, manifest: Manifest) -> None:
     """Orders each layer's parameters as in ``first``, which has fixed their places in the flat buffers."""
-    for original, layer in zip(first["layers"], manifest["layers"], strict=True):
-        gradients = dict(zip(layer["parameters"], layer["weight_gradient"]["outputs"], strict=True))
+    parts = manifest["sequence"]["layers"] if "sequence" in manifest else []
+    for index, (original, layer) in enumerate(zip(first["layers"], manifest["layers"], strict=True)):
+        of_part = parts[index].get("weight_gradient") if parts else None
+        for graph in filter(None, (layer["weight_gradient"], of_part)):
+            gradients = dict(zip(layer["parameters"], graph["outputs"], strict=True))
+            graph["outputs"] = [gradients[name] for name in original["parameters"]]
         layer["parameters"] = list(original["parameters"])
-        layer["weight_gradient"]["outputs"] = [gradients[name] for name in original["parameters"]]

@@ -67,7 +67,7 @@ def can_pack(shape: Sequence[Expr], axes: Axes, grid: Grid) -> bool:
     return _elements([shape[dim] for dim in {axis.dim for axis in axes}]) == _elements(grid)
 
 
-def row_operands(node: Node, axes: Axes, grid: Grid) -> list[Operand] | None:
+def row_operands(node: Node, axes: Axes, grid: Sequence[Expr]) -> list[Operand] | None:
     """Finds the operands with rows, for results with these axes. None unless the node keeps rows apart."""
     values = [*node.inputs, *node.results]
     if node.is_extension or any(sizes.depends_on_data(value.shape) or 0 in value.shape for value in values):
