@@ -124,7 +124,6 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
   unbind();
 }
 
-// The layers share these tensor objects, so replacing their data reaches every graph.
 void CallProgram::make_codecs(const CallOptions& options,
                               const std::vector<std::vector<int>>& layers) {
   if (!options.link_ratios.empty() && options.link_ratios.size() != model_.layers.size()) {
@@ -151,6 +150,7 @@ std::string CallProgram::codec_warning() const {
   return codec_warning_;
 }
 
+// The layers share these tensor objects, so replacing their data reaches every graph.
 CallProgram::Binding::Binding(const CallProgram& program, const StateDict& tensors)
     : program_(program) {
   for (const auto& [name, own] : program.model_.converted->tensors) {

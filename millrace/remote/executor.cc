@@ -3,6 +3,7 @@
 #include <utility>
 
 #include "millrace/base/heap.h"
+#include "millrace/call/call_trace.h"
 #include "millrace/model/convert/signature.h"
 #include "millrace/remote/eager_operator.h"
 #include "millrace/runtime/failure.h"
@@ -198,7 +199,9 @@ void Executor::run(const RunPhase& command) {
                      "a worker cannot start the call: " + failure.find("message")->string));
     throw;
   }
-  answers_.push(store_result(job_.runner().run(*call, command.phase, gradients), store_));
+  Value answer = store_result(job_.runner().run(*call, command.phase, gradients), store_);
+  answer.set("trace", Value::of(to_json(to_value(last_phase_trace(*call)), -1)));
+  answers_.push(std::move(answer));
 }
 
 void Executor::run(const Exit& /*command*/) { is_dismissed_ = true; }

@@ -174,13 +174,16 @@ std::string describe(const ResolvedRun& job) {
     text += fmt::format("threads   {} per worker\n", job.plan.threads);
   }
   text += fmt::format("plan      {} (by {})\n\n", describe(job.plan), job.plan.planner);
-  TextTable alternatives({"predicted", "step", "samples/s", "formula", "stages"});
+  TextTable alternatives({"predicted", "step", "samples/s", "stages"});
   for (const Alternative& row : job.alternatives) {
     const bool simulated = row.predicted_s > 0;
     alternatives.row(
-        {row.name, simulated ? format_seconds(row.predicted_s) : "-",
+        {row.name,
+         simulated             ? format_seconds(row.predicted_s)
+         : row.objective_s > 0 ? "about " + format_seconds(row.objective_s)
+                               : "-",
          simulated ? format_rate(static_cast<double>(config.train.batch) / row.predicted_s) : "-",
-         row.objective_s > 0 ? format_seconds(row.objective_s) : "-", row.plan});
+         row.plan});
   }
   text += alternatives.str() + "\n";
   if (const std::string range = describe_step_range(job.predicted.trace); !range.empty()) {

@@ -127,6 +127,12 @@ class Listener:
                 self._after_event(kind)
         self._in_event = is_nested
 
+    def reword(self, text: str) -> str:
+        """Returns a note for the run folder, as ``event`` shows it."""
+        with self.keeping_errors():
+            return for_trainer(text)
+        return text
+
     def call_back(self, kind: str, event: Event) -> None:
         if functions := self._functions(kind):
             around = self.around_callbacks if kind in _BETWEEN_STEPS else contextlib.nullcontext

@@ -20,6 +20,7 @@ void bind_hosts(py::module_& module);
 void bind_layout(py::module_& module);
 void bind_model(py::module_& module);
 void bind_remote(py::module_& module);
+void bind_report(py::module_& module);
 void bind_trainer(py::module_& module);
 
 // Shares the tensor's memory, on any device. None gives an undefined tensor.

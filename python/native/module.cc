@@ -124,5 +124,6 @@ PYBIND11_MODULE(_native, module) {
   millrace::bind_launchers_and_cores(module);
   millrace::bind_model(module);
   millrace::bind_remote(module);
+  millrace::bind_report(module);
   millrace::bind_trainer(module);
 }

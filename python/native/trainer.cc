@@ -136,6 +136,12 @@ std::function<Result()> python_getter(py::handle listener, const char* method) {
   return [listener, method] { return call_method<Result>(listener, method); };
 }
 
+std::function<std::string(const std::string&)> python_wording(py::handle listener) {
+  return [listener](const std::string& text) {
+    return call_method<std::string>(listener, "reword", text);
+  };
+}
+
 // Passes each event to `listener.event(kind, fields as JSON, text, its short form)`.
 Callback python_callback(py::handle listener) {
   const auto tell = [listener](const char* kind, const Value& fields, const std::string& text,
@@ -206,7 +212,8 @@ BoundTrainer make_trainer(const std::string& config, const std::string& manifest
                          .resume = resume,
                          .backend = backend,
                          .profile_s = kProfileS,
-                         .optimizer_state = optimizer_state};
+                         .optimizer_state = optimizer_state,
+                         .reword = python_wording(listener)};
   if (place && std::holds_alternative<LocalPlace>(*place)) {
     options.place = world_place(std::get<LocalPlace>(*place));
   } else if (place) {
@@ -250,9 +257,10 @@ ExternalModel python_model(const std::string& name, py::handle listener) {
 BoundTrainer make_external_trainer(const std::string& config, const std::string& name,
                                    const std::string& run_dir, const std::string& resume,
                                    py::handle listener) {
-  return with_listener(Trainer(config_from_json(config), python_model(name, listener),
-                               {.run_dir = run_dir, .resume = resume}),
-                       listener);
+  return with_listener(
+      Trainer(config_from_json(config), python_model(name, listener),
+              {.run_dir = run_dir, .resume = resume, .reword = python_wording(listener)}),
+      listener);
 }
 
 void use_external_model(BoundTrainer& self, const std::string& config, const std::string& name) {

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "millrace/base/clock.h"
 #include "millrace/model/device.h"
 #include "millrace/runtime/failure.h"
 
@@ -30,7 +31,8 @@ RankPass::RankPass(const Call& call, Communicator& communicator)
         .window = program.num_microbatches(),
         .recompute = program.plan().recompute,
         .batch_norm_ranks = synchronizes ? schedule.stage_ranks[index] : std::vector<int>(),
-        .codecs = &program.codecs()};
+        .codecs = &program.codecs(),
+        .recorder = &*recorder_};
     LocalStage& own =
         stages_.emplace(index, LocalStage{planned, {setup, *this, communicator}}).first->second;
     for (auto& [earlier, producer] : stages_) {
@@ -44,6 +46,12 @@ void RankPass::run(CallPhase phase, const std::vector<Tensors>& gradients,
   phase_ = phase;
   peers_ = std::move(peers);
   gradients_ = &gradients;
+  std::vector<int> held;
+  for (const auto& [index, own] : stages_) {
+    held.push_back(index);
+  }
+  recorder_.emplace(rank_, std::move(held), monotonic_s(),
+                    call_.program->schedule().ranks[rank_].size());
   const WeightCasts::Scope scope(casts_);
   UnwrittenSums unwritten;
   for (auto& [index, own] : stages_) {
@@ -174,6 +182,13 @@ void RankPass::await_weights(const Action& action) {
   }
 }
 
+// A pass that has just ended. Until `ready_s` it waited for its weights.
+void RankPass::record(const Action& action, double start_s, double ready_s) {
+  if (is_in_phase(action)) {
+    recorder_->add(action, start_s, monotonic_s(), stream_ ? ready_s - start_s : 0, 0);
+  }
+}
+
 Batch RankPass::load(int stage, int64_t microbatch, bool backward_follows,
                      LayerContext& context) const {
   const Call::Microbatch& part = call_.microbatches[microbatch];
@@ -183,7 +198,9 @@ Batch RankPass::load(int stage, int64_t microbatch, bool backward_follows,
 }
 
 void RankPass::forward(const Action& action) {
+  const double start_s = monotonic_s();
   await_weights(action);
+  const double ready_s = monotonic_s();
   LocalStage& own = stages_.at(action.stage);
   PassParameters& parameters = own.pass_parameters();
   const bool follows = phase_ == CallPhase::kBoth && own.planned.backward_follows;
@@ -202,10 +219,13 @@ void RankPass::forward(const Action& action) {
     });
     own.passes.pass_outputs(slot);
   }
+  record(action, start_s, ready_s);
 }
 
 void RankPass::backward(const Action& action) {
+  const double start_s = monotonic_s();
   await_weights(action);
+  const double ready_s = monotonic_s();
   LocalStage& own = stages_.at(action.stage);
   const Stage& stage = own.planned.stage;
   PassParameters& parameters = own.pass_parameters();
@@ -233,9 +253,11 @@ void RankPass::backward(const Action& action) {
     own.passes.pass_gradients(slot);
     own.passes.end(action.kind, slot);
   }
+  record(action, start_s, ready_s);
 }
 
 void RankPass::weight_gradient(const Action& action) {
+  const double start_s = monotonic_s();
   LocalStage& own = stages_.at(action.stage);
   PassParameters& parameters = own.pass_parameters();
   for (int64_t m = action.first; is_in_phase(action) && m <= action.last; ++m) {
@@ -244,6 +266,7 @@ void RankPass::weight_gradient(const Action& action) {
     own.passes.weight_gradient({&slot}, parameters, [] { return LayerDone(); });
     own.passes.end(action.kind, slot);
   }
+  record(action, start_s, start_s);
 }
 
 void RankPass::send(const Action& action) {

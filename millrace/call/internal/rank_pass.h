@@ -10,12 +10,14 @@
 #include <functional>
 #include <map>
 #include <optional>
+#include <utility>
 #include <vector>
 
 #include "millrace/call/call.h"
 #include "millrace/call/internal/call_gradients.h"
 #include "millrace/call/internal/weight_stream.h"
 #include "millrace/model/weight_casts.h"
+#include "millrace/runtime/recorder.h"
 #include "millrace/runtime/stage_passes.h"
 #include "millrace/schedule/interpret.h"
 
@@ -35,6 +37,8 @@ class RankPass final : public ActionHandler, public RankMicrobatches {
   int64_t num_filled(int stage) const;
   // Appends the result of each stage, ascending. Throws instead what a failed computation threw.
   void take_results(std::vector<CallResult>& results);
+
+  RankTrace trace() const { return recorder_->trace({}); }  // of the last phase
 
   void forward(const Action& action) override;
   void backward(const Action& action) override;
@@ -83,6 +87,7 @@ class RankPass final : public ActionHandler, public RankMicrobatches {
   bool reads_weights(const Action& action) const;
   std::vector<const CallStage*> streamed_visits() const;
   void await_weights(const Action& action);
+  void record(const Action& action, double start_s, double ready_s);
   Batch load(int stage, int64_t microbatch, bool backward_follows, LayerContext& context) const;
 
   const Call& call_;
@@ -94,6 +99,8 @@ class RankPass final : public ActionHandler, public RankMicrobatches {
   bool repeats_weights_ = false;                     // several passes read each weight
   bool stopped_ = false;                             // by a failure here or on another rank
   std::exception_ptr failure_;
+  // Renewed for each phase.
+  std::optional<Recorder> recorder_{std::in_place, rank_, std::vector<int>(), 0, 1};
   WeightCasts casts_;
   std::optional<WeightStream> stream_;  // during a phase
 };

@@ -200,6 +200,8 @@ class _Interceptor:
         was_inside, thread.is_inside = thread.is_inside, True
         try:
             if around is None:
+                if not distributed.is_in_backward():
+                    runtime.report.timeline.begin_call(torch.is_grad_enabled())
                 return self._call_entry(choice, module, callback, args, kwargs)
             with around.suspended():  # another parallelized model calls this one
                 around.flush()

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from .. import _torch
+from .._convert.calls.graphs import CallResult
 from .._convert.check import reference
 from .._convert.ir import sizes
 from .._convert.ir.graph import Value
@@ -22,6 +23,7 @@ from . import nodes
 from .deferred import Forward
 from .distributed import is_in_backward
 from .layout import CallPlan
+from .timeline import PhaseTrace
 from .variant import PlannedProgram, Variant, is_fatal
 from .workers import PendingCall
 
@@ -118,12 +120,23 @@ class ConvertedCall:
             self._assumed_scale = scale.value if scale else 1.0
             (loss,) = self._seeded
             seeds = {loss: torch.full((), self._assumed_scale, dtype=loss.dtype, device=self._device)}
-            result = pending.run(Phase.BOTH, graphs.split(seeds, self._parts, self._symbols))
+            result = self._run_phase(pending, Phase.BOTH, graphs.split(seeds, self._parts, self._symbols))
             self._unscaled = graphs.gradients(result)
         else:
-            result = pending.run(Phase.FORWARD, [])
+            result = self._run_phase(pending, Phase.FORWARD, [])
             self._saved = (program, pending)
         return moved(graphs.join(result.outputs, self._parts, self._symbols), self._output_device)
+
+    def _run_phase(
+        self, pending: PendingCall, phase: Phase, gradients: list[list[Tensor | None]]
+    ) -> CallResult:
+        runtime, start_s = self.variant.runtime, time.monotonic()
+        result = pending.run(phase, gradients)
+        is_on_gpu = self._device.type != "cpu" or runtime.workers.has_gpus
+        runtime.report.timeline.add(
+            PhaseTrace(start_s, time.monotonic(), pending.traces, pending.lanes, is_on_gpu)
+        )
+        return result
 
     def _free_cores(self, plan: CallPlan, pending: PendingCall) -> None:
         """Ends this thread's OpenMP team before a long pass, so that it does not spin beside the workers."""
@@ -235,7 +248,7 @@ class ConvertedCall:
             (program, pending), phase = self._start(seeded, deferred), Phase.BOTH
         variant.seeded = seeded
         self._free_cores(program.plan, pending)
-        result = pending.run(phase, program.graphs.split(seeds, self._parts, self._symbols))
+        result = self._run_phase(pending, phase, program.graphs.split(seeds, self._parts, self._symbols))
         return program.graphs.gradients(result)
 
     def _checksums(self) -> dict[str, str]:

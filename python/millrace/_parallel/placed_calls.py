@@ -1,8 +1,9 @@
 """Runs a converted call on the sites of its layers."""
 
+import itertools
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -19,6 +20,7 @@ from .._remote.link import Command, WorkerLink, encode_batch
 from .._remote.operands import StoredView, current_values, operands_at
 from .._remote.storage import fetch
 from .._remote.tensor import RemoteTensor
+from .timeline import Lane
 
 Gradients = list[list[Tensor | None]]
 
@@ -46,6 +48,17 @@ def _in_reach(tensor: Tensor, fleet: Fleet) -> Tensor:
     return tensor if tensor.is_cpu or tensor.device in fleet.gpus else tensor.to(fleet.home.device)
 
 
+def _lanes_of(sites: Sequence[Site], fleet: Fleet) -> dict[int, Lane]:
+    """Numbers ranks and stages as the plan does, in which streamed layers are no stages of their own."""
+    lanes = {
+        site.rank: Lane(index, [], site.name, site.link is not None)
+        for index, site in enumerate(fleet.live_sites)
+    }
+    for stage, (site, _) in enumerate(itertools.groupby(sites)):
+        lanes[site.rank].stages.append(stage)
+    return lanes
+
+
 class PlacedProgram:
     """A program in the processes of its layers. ``reads`` has each one's tensors, and their sites."""
 
@@ -62,6 +75,7 @@ class PlacedProgram:
     ) -> None:
         self.streamed, self.warn_of_codec = streamed, warn_of_codec
         self.fleet, self.sites, self.number, self._epoch = fleet, sites, next(fleet.numbers), fleet.epoch
+        self.lanes = _lanes_of(sites, fleet)
         manifest, statistics = graphs.manifest, graphs.manifest["statistics"]
         self.reads: dict[WorkerLink | None, dict[str, Site]] = defaultdict(dict, {None: {}})
         self.inputs: dict[WorkerLink | None, set[int]] = defaultdict(lambda: inputs_read(statistics))
@@ -137,6 +151,8 @@ class PlacedCall:
         self._native = _native.Call(program.native, here, inputs, [], seed, max_filled)
         self.sizes, self._number = self._native.sizes, next(fleet.numbers)
         self.runs_on_caller = program.native.runs_on_caller()
+        self.traces: list[object] = []
+        self.lanes: Mapping[int, Lane] = program.lanes
         _forget_with(self, program.links, self._number)
         for link in program.links:
             operands: dict[str, StoredView] = {}
@@ -180,6 +196,7 @@ class PlacedCall:
             refs = [[each.ref if each else None for each in part] for part in seeds if link is last.link]
             runs[link] = {"do": "run", "call": self._number, "phase": int(phase), "gradients": refs}
         failures: list[Exception] = []
+        self.traces = []
         try:
             requests = {link.process: link.single_request(command) for link, command in runs.items()}
             own = fleet.job.run(requests, self._native, phase, [] if last.link else gradients)
@@ -192,6 +209,7 @@ class PlacedCall:
             try:
                 (answer,) = fleet.reply(link).answers
                 parts.append(self._result_of(link, answer))
+                self.traces.append(answer["trace"])
                 codec_warnings.append(answer["codec_warning"])
             except Regrouped:
                 raise
@@ -201,6 +219,7 @@ class PlacedCall:
             raise failures[0]
         for warning in (own.codec_warning, *codec_warnings):
             program.warn_of_codec(warning)
+        self.traces.append(_native.last_phase_trace(self._native))
         return self._joined([JoinedResult(own.outputs, own.weight_gradients, own.input_gradients), *parts])
 
     def _result_of(self, link: WorkerLink, answer: dict[str, Any]) -> JoinedResult:

@@ -1,10 +1,12 @@
 """Tells the user where calls run: once when it happens, and in ``explain``."""
 
+import os
 import re
 import textwrap
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from torch import Tensor
 
@@ -13,6 +15,8 @@ from .._convert.rejection import module_name, without_advice
 from .._errors import Error, warn
 from .._wording import counted
 from .layout import CallPlan, elements
+from .page import PageSource
+from .timeline import Timeline
 
 FASTER_IN_PYTHON = "that is faster on this machine; give a layout to use the workers"
 TOO_SLOW_TO_CONVERT = "converting its many small operators would not pay; give a layout to use the workers"
@@ -22,7 +26,7 @@ _MAX_ROWS = 8  # of one kind
 
 @dataclass(frozen=True, repr=False)
 class Explanation:
-    """The result of ``millrace.explain``. Prints as a table.
+    """The result of ``millrace.explain``. Prints as a table, and shows its report in a notebook.
 
     It describes the calls with gradients enabled, or the others if there were none. The table also has a
     row for those without gradients.
@@ -46,6 +50,19 @@ class Explanation:
     native_share: float
     fallbacks: dict[str, str]
     _table: str
+    _source: PageSource = field(default=PageSource(), compare=False)
+
+    def save_report(self, path: str | os.PathLike[str] = "report.html") -> Path:
+        """Writes a web page that needs no other file, and returns its path.
+
+        For a parallelized module it has the timeline by host and each worker's times, from the last 32
+        calls before ``explain``. For a ``Trainer`` it is the report of its run folder.
+        """
+        Path(path).write_text(self._source.page(self._table), encoding="utf-8")
+        return Path(path)
+
+    def _repr_html_(self) -> str:
+        return self._source.notebook_cell(self._table)
 
     def __repr__(self) -> str:
         return self._table
@@ -96,6 +113,7 @@ class Report:
         self.forbids_fallback = forbids_fallback
         self.warns = True  # about calls that run in Python
         self.is_called = False
+        self.timeline = Timeline()
         self._name, self.verbose, self._copies = name, verbose, copies
         self._work = {True: _Work(), False: _Work()}  # with and without gradients
         self._fallbacks: dict[str, list[str]] = defaultdict(list)
@@ -124,8 +142,10 @@ class Report:
         self._say_once(*(("", "converting its blocks") if is_block else (path, "converting")))
         self._again.update([cause] if path in self._conversions else [])
         self._conversions[path] += 1
+        self.timeline.note_extra_work()
 
     def planned(self, path: str, graphs: CallGraphs, plan: CallPlan, is_block: bool) -> None:
+        self.timeline.note_new_plan()
         path, note = ("", "") if is_block else (path, plan.note)
         if graphs.mixes_samples and plan.normalizes_parts:
             note = (
@@ -266,7 +286,10 @@ class Report:
             )
         rows += [("note", note) for note in self._notes]
         fallbacks = {path: "\n".join(reasons) for path, reasons in self._fallbacks.items()}
-        return Explanation(*layout, work.calls, self._conversions.total(), share, fallbacks, table(rows))
+        source = PageSource(self._name, self.timeline.calls(work is self._work[True]))
+        return Explanation(
+            *layout, work.calls, self._conversions.total(), share, fallbacks, table(rows), source
+        )
 
 
 def table(rows: Sequence[tuple[str, str]]) -> str:

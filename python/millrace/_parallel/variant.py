@@ -86,6 +86,7 @@ class Runtime:
     mismatch: str = ""  # a difference from PyTorch that a repeated check found; all calls then run in Python
 
     def repeat_check(self, path: str, compare: Callable[[], None]) -> None:
+        self.report.timeline.note_extra_work()
         if reason := find_mismatch(compare):
             self.report.check_fallback(path, reason)
             self.report.mismatch(path, reason)

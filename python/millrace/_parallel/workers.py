@@ -20,6 +20,7 @@ from .._errors import Error, invalid, is_process_loss, warn
 from .._processes import Follower, LocalProcesses
 from .layout import CallPlan, Layout
 from .shared_memory import Segment, SharedWeights, pack
+from .timeline import Lane
 
 _START_S = 300  # importing PyTorch on a busy machine
 _numbers = itertools.count()
@@ -35,6 +36,8 @@ class PendingCall(Protocol):
 
     sizes: list[int]  # the samples of each microbatch
     runs_on_caller: bool  # on its thread and OpenMP team
+    traces: list[object]  # of the last phase; this and the next are as in PhaseTrace
+    lanes: Mapping[int, Lane]
 
     def run(self, phase: _native.Phase, gradients: list[list[Tensor | None]]) -> CallResult: ...
 
@@ -46,6 +49,12 @@ class LoadedProgram(Protocol):
         self, tensors: dict[str, Tensor], inputs: list[Tensor], seed: int, max_filled: int | None
     ) -> PendingCall:
         """At most ``max_filled`` microbatches get samples."""
+
+
+def _run_phase(
+    runner: _native.Runner, call: _native.Call, phase: _native.Phase, gradients: list[list[Tensor | None]]
+) -> tuple[_native.Result, object]:
+    return runner.run(call, phase, gradients), _native.last_phase_trace(call)
 
 
 class RunnerFollower(Follower):
@@ -66,10 +75,10 @@ class RunnerFollower(Follower):
 
     def run(
         self, number: int, start: _Start | None, phase: _native.Phase, gradients: list[list[Tensor | None]]
-    ) -> _native.Result:
+    ) -> tuple[_native.Result, object]:
         if start is not None:
             self._calls[number] = _native.Call(self._programs[start[0]], *start[1:], None)
-        return self._runner.run(self._calls[number], phase, gradients)
+        return _run_phase(self._runner, self._calls[number], phase, gradients)
 
     def forget(self, numbers: list[int]) -> None:
         for number in numbers:
@@ -278,18 +287,21 @@ class Pending:
         self._native = _native.Call(program.native, tensors, inputs, [], seed, max_filled)
         self.sizes, self._number = self._native.sizes, self._workers.number_for(self)
         self._start: _Start | None = (program.number, tensors, inputs, self.sizes, seed)
+        self.traces: list[object] = []
+        self.lanes: Mapping[int, Lane] = {}
 
     def run(self, phase: _native.Phase, gradients: list[list[Tensor | None]]) -> _native.Result:
         """Runs a phase in all processes. Of its result, only the weights' gradients outlast the next one."""
         start, self._start = self._start, None
-        results = self._workers.everywhere(
-            lambda runner: runner.run(self._native, phase, gradients),
+        replies = self._workers.everywhere(
+            lambda runner: _run_phase(runner, self._native, phase, gradients),
             RunnerFollower.run,
             self._number,
             start,
             phase,
             gradients,
         )
+        results, self.traces = [result for result, _ in replies], [trace for _, trace in replies]
         result = _native.join_results(results) if len(results) > 1 else results[0]
         self._workers.warn_of_codec(result.codec_warning)
         return result

@@ -6,6 +6,7 @@ import textwrap
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
+from dataclasses import replace
 
 from torch import Tensor
 
@@ -156,7 +157,8 @@ class Run(RunContext):
 
     def explanation(self) -> Explanation:
         parts = self.backend.explain() if self.started else explain_plan(type(self.model).__name__, None, 0)
-        return with_fallbacks(parts, self.steps, self.fallback)
+        source = replace(parts._source, title=type(self.model).__name__, run_dir=self.listener.run_dir)
+        return with_fallbacks(replace(parts, _source=source), self.steps, self.fallback)
 
     def write_explanation(self) -> None:
         """Writes what ran in Python into the run folder, for the report."""
