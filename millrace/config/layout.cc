@@ -123,8 +123,9 @@ ChosenLayout leave_to_planner(ParallelKeys keys, const LayoutRequest& request,
     }
   }
   // A first batch that is too small for the layout leaves microbatches empty, as a last one may.
-  const int64_t replicas =
-      keys.most_replicas(workers / (keys.count("stages", 1) * keys.count("split_parts", 1)));
+  const int64_t of_stage = std::max<int64_t>(1, workers / keys.count("stages", 1));
+  const int64_t replicas = keys.most_replicas(
+      of_stage / keys.count("split_parts", keys.splits_sequence() ? of_stage : 1));
   return {keys.table, std::max(model.samples, keys.count("microbatches", 1) * replicas)};
 }
 

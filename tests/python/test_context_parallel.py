@@ -229,6 +229,13 @@ def test_a_layer_that_mixes_tokens_stays_whole():
     assert re.search(r"all tokens in 1 of 4 layers.*'cumsum'", " ".join(repr(plan).split()))
 
 
+def test_all_workers_share_a_single_sample():
+    batch = tuple(each[:1] for each in mixer_batches()[0])
+    plan = assert_trains_alike(Mixer, F.cross_entropy, [batch], {"split": "sequence", "workers": 2})
+    assert plan.to_dict()["split_parts"] == 2
+    assert re.search(r"batch +1 = ", repr(plan))
+
+
 def test_each_layer_may_have_its_own_parts(tmp_path):
     splits = {
         "tokens": {"sequence": 3, "ranks": [3, 0, 2]},
@@ -270,3 +277,21 @@ def test_the_planner_divides_a_sequence_that_fits_no_worker():
     assert "layer_splits" not in whole
     assert divided["layer_splits"][0]["sequence"] == divided["split_parts"] > 1
     assert loss == pytest.approx(expected, abs=1e-5)
+
+
+@only_with_full
+def test_a_model_folder_has_the_graphs_on_request(tmp_path):
+    for asked in (False, True):
+        millrace.convert(Mixer(), mixer_batches()[0], tmp_path, F.cross_entropy, split_sequence=asked)
+        for name in ("model", "evaluate", "predict"):
+            assert ("sequence" in json.loads((tmp_path / f"{name}.json").read_text())) == asked
+
+
+@only_with_full
+def test_mixed_precision():
+    def losses(parallel):
+        model = llama(torch.float32)
+        with millrace.Trainer(model, sgd(model), parallel=parallel, train={"precision": "bf16"}) as trainer:
+            return [trainer.step(text(2, 19, 0)) for _ in range(3)]
+
+    assert losses(by_sequence(2)) == pytest.approx(losses({"workers": 1}), rel=2**-8)  # bfloat16's step
