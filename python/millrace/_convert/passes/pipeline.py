@@ -87,11 +87,14 @@ def layers_of(
     trace: Trace,
     program: MicrobatchProgram,
     like: Sequence[LayerEntry] = (),
-    passes: Sequence[LayerPass] = PASSES,
+    passes: Sequence[LayerPass] = (),
 ) -> list[Layer]:
-    """Cuts the program into layers, which are those of ``like`` if it has any, and runs the passes."""
+    """Cuts the program into layers, which are those of ``like`` if it has any, and runs the passes.
+
+    These are all, unless ``passes`` names some.
+    """
     layers = cuts.cut_like(trace, program, like) if like else cuts.cut(trace, program)
-    return rewritten(trace, program, layers, passes)
+    return rewritten(trace, program, layers, passes or PASSES)
 
 
 def rewritten(
