@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Times Millrace's methods and PyTorch's DDP to a target accuracy or loss, over rate-limited links.
+"""Times Millrace and PyTorch to a target accuracy or loss, on two hosts with a rate-limited link.
 
-Each runs as two one-thread processes in two network namespaces; docs/time-to-accuracy.md has the settings.
-Finished runs are kept, so the same command continues. Remove the folder to measure again. Needs root, ip,
-tc, tcmalloc and Open MPI, and downloads distilgpt2. Exits with status 77 without the right to make
-namespaces. MILLRACE names the program (default: build/release/bin/millrace).
+The hosts are network namespaces with one core each; docs/time-to-accuracy.md has the settings. Finished
+parts are kept, so the same command continues. Remove the folder to measure again. Needs root, ip, tc,
+tcmalloc and 16 GB of memory, and downloads distilgpt2. Exits with status 77 without the right to make
+namespaces.
 """
 
 import argparse
@@ -14,28 +14,46 @@ from pathlib import Path
 
 from speed.processes import RunError
 from speed.program import ROOT
-from until.measure import measure
-from until.published import publish
-from until.studies import STUDIES
+from until.measure import measure, measure_curves, measure_times, prepare
+from until.published import publish, steps_table, times_table
+from until.results import Results
+from until.studies import EARLIER_NAMES, STUDIES
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("studies", nargs="*", metavar="STUDY", help=f"{', '.join(STUDIES)}; default: all")
     parser.add_argument("--folder", type=Path, default=ROOT / "build/time-to-accuracy", help="for the runs")
+    part = parser.add_mutually_exclusive_group()
+    part.add_argument("--times", action="store_true", help="only time the steps, on an idle machine")
+    part.add_argument("--curves", nargs="+", metavar="NAME", help="only count these curves' steps")
     mode = parser.add_mutually_exclusive_group()
-    mode.add_argument("--smoke", action="store_true", help="two steps of each candidate")
+    mode.add_argument("--smoke", action="store_true", help="a few steps of each side")
     mode.add_argument("--publish", action="store_true", help="also update the README and the manual")
     args = parser.parse_args()
-    if unknown := sorted(set(args.studies) - set(STUDIES)):
-        parser.error(f"unknown study {unknown[0]}; choose from {', '.join(STUDIES)}")
+    names = list(dict.fromkeys(EARLIER_NAMES.get(name, name) for name in args.studies or STUDIES))
+    for name in names:
+        if name not in STUDIES:
+            parser.error(f"unknown study {name}; choose from {', '.join(STUDIES)}")
+        if unknown := sorted(set(args.curves or ()) - set(STUDIES[name].curves)):
+            parser.error(f"{name} has no curve {unknown[0]}; choose from {', '.join(STUDIES[name].curves)}")
+    if args.publish and (args.curves or args.times):
+        parser.error("--publish needs the whole study; leave out --curves and --times")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the namespaces are removed
-    work = args.folder.resolve() / ("smoke" if args.smoke else "full")
-    for name in args.studies or STUDIES:
+    for name in names:
+        study = STUDIES[name].as_smoke() if args.smoke else STUDIES[name]
+        folder = args.folder.resolve() / ("smoke" if args.smoke else "full") / name
         try:
-            links = measure(name, STUDIES[name].as_smoke() if args.smoke else STUDIES[name], work)
-            if args.publish:
-                publish(name, links, work)
+            prepare(study, folder)
+            if args.curves:
+                measure_curves(study, folder, args.curves)
+            elif args.times:
+                measure_times(study, folder)
+            else:
+                results = Results(study, measure(study, folder))
+                print(steps_table(results), times_table(results), sep="\n\n")
+                if args.publish:
+                    publish(results)
         except RunError as error:
             sys.exit(f"{name}: {error}")
 

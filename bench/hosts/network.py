@@ -36,11 +36,12 @@ class Network:
         words += ["unshare", "--uts", "--ipc", "--mount", "sh", "-c", _PREPARE, f"host{host}"]
         return [*words, "taskset", "--cpu-list", str(self._cores[host % len(self._cores)]), *command]
 
-    def job(self, hosts: int, is_millrace: bool, limits: Sequence[Limits] = ()) -> ResidentJob:
-        """Runs ``hosts.scripts``: once under ``millrace run``, or else on every host, with tcmalloc."""
+    def job(self, hosts: int, is_millrace: bool, limits: Sequence[Limits] = (), module: str = "hosts.scripts", on_every_host: bool = False) -> ResidentJob:
+        """PyTorch runs the module on every host, with tcmalloc. Millrace by default runs it only once."""
+        runs_once = is_millrace and not on_every_host
         folder = Path(tempfile.mkdtemp(dir=self.folder))
-        launcher = ["-m", "millrace", "run"] if is_millrace and hosts > 1 else []
-        command = [sys.executable, *launcher, "-m", "hosts.scripts", socket_in(folder)]
+        launcher = ["-m", "millrace", "run"] if runs_once and hosts > 1 else []
+        command = [sys.executable, *launcher, "-m", module, socket_in(folder)]
         world = {"WORLD_SIZE": str(hosts), "LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
         world |= {"MASTER_ADDR": ADDRESSES[0], "MASTER_PORT": str(next(self._ports))}
         world |= {"MILLRACE_SECRET": secrets.token_hex(32)}
@@ -50,7 +51,7 @@ class Network:
             variables = {"MILLRACE_CACHE": str(own / "cache"), "TMPDIR": str(own), "PYTHONUNBUFFERED": "1"}
             variables |= world | {"RANK": str(host)} if hosts > 1 else {}
             launches.append(Launch(self._on(host, command, limits[host] if limits else None), own, variables))
-        return ResidentJob(launches, 1 if is_millrace else hosts, folder, tcmalloc=not is_millrace)
+        return ResidentJob(launches, 1 if runs_once else hosts, folder, tcmalloc=not is_millrace)
 
     @contextmanager
     def at_half_speed(self, host: int) -> Iterator[None]:

@@ -18,7 +18,11 @@ def command(text: str) -> None:
 
 def throttle(space: str, device: str, rate: str) -> None:
     command(f"ip -n {space} link set {device} gso_max_size 16384 up")
-    command(f"tc -n {space} qdisc add dev {device} root tbf rate {rate} burst 32kb latency 50ms")
+    set_rate(space, device, rate)
+
+
+def set_rate(space: str, device: str, rate: str) -> None:
+    command(f"tc -n {space} qdisc replace dev {device} root tbf rate {rate} burst 32kb latency 50ms")
 
 
 def route(space: str, device: str) -> None:

@@ -1,1 +1,1 @@
-"""The parts of time_to_accuracy.py. Only `tasks` and `ddp` import PyTorch."""
+"""The parts of time_to_accuracy.py. Only `tasks`, `learners` and `pipeline` import PyTorch."""

@@ -1,105 +1,124 @@
 """The published results, and the parts of the README and the manual that are generated from them."""
 
 import json
-import os
+import math
 import re
-import shutil
+import statistics
 from pathlib import Path
 from typing import Any
 
-from speed.machine import describe_machine
 from speed.processes import RunError
 from speed.program import ROOT
+from speed.report import Row, table
 
-from .measure import link_folder
-from .studies import STUDIES
+from .results import Results
+from .studies import STUDIES, Side, System
 
 RESULTS = "bench/until/results.json"
-Link = dict[str, Any]  # the result of `summary`
+ONE_LINE = (System.ONE_HOST, System.ACROSS_HOSTS, System.AS_DDP)
 
 
-def summary(link: dict[str, Any]) -> Link:
-    candidates = {
-        each["name"]: {
-            "lr": each["runs"][0]["lr"],
-            "median_s": each["median_s"],
-            "speedup": each["speedup"],
-            "reached_s": [run["reached_s"] for run in each["runs"]],
-            "steps": [run["points"][-1]["step"] for run in each["runs"]],
-        }
-        for each in link["candidates"]
-    }
-    return {"mbit": link["mbit"], "candidates": candidates}
+def _read(root: Path) -> dict[str, Any]:
+    return dict(json.loads((root / RESULTS).read_text())) if (root / RESULTS).exists() else {}
 
 
-def read_results(root: Path = ROOT) -> Any:
-    return json.loads((root / RESULTS).read_text()) if (root / RESULTS).exists() else {}
-
-
-def published_links(name: str) -> list[Link]:
-    """The fastest link first."""
-    if name not in (results := read_results()):
+def published(name: str, root: Path = ROOT) -> Results:
+    if name not in (raw := _read(root)):
         raise RunError(f"run `bench/time_to_accuracy.py {name} --publish` first")
-    return list(results[name]["links"])
+    return Results(STUDIES[name], raw[name])
 
 
-def gains(link: Link, ours: str, baseline: str) -> list[float]:
-    """The baseline's time over ours for each seed; 0 where either missed the target."""
-    pairs = zip(*(link["candidates"][name]["reached_s"] for name in (ours, baseline)), strict=True)
-    return [theirs / own if own and theirs else 0.0 for own, theirs in pairs]
+def link_name(mbit: int) -> str:
+    return f"{mbit} Mbit/s" if mbit < 1000 else f"{mbit // 1000} Gbit/s"
 
 
-def _cell(candidate: dict[str, Any]) -> str:
-    if candidate["median_s"] is None:
+def _lead(results: Results, side: Side, mbit: int) -> str:
+    if not math.isfinite(seconds := results.seconds(side, mbit)):
         return "not reached"
-    seconds = [each for each in candidate["reached_s"] if each is not None]
-    slowest = "never" if None in candidate["reached_s"] else f"{max(seconds):.1f}"
-    speedup = f", {candidate['speedup']:.2f}x" if candidate["speedup"] else ""
-    return f"{candidate['median_s']:.1f} s ({min(seconds):.1f} to {slowest}){speedup}"
+    return f"{seconds:.{1 if seconds < 100 else 0}f} s, {results.seconds(results.best_baseline(mbit), mbit) / seconds:.2f}x"
 
 
-def _section(name: str, result: dict[str, Any]) -> str:
-    study, links = STUDIES[name], result["links"][::-1]
-    rows = [["Method", "Learning rate", *(f"{link['mbit']:,} Mbit/s" for link in links)]]
-    rows.append(["---"] * len(rows[0]))
-    for label, candidate in links[0]["candidates"].items():
-        rows.append([label, f"{candidate['lr']:g}", *(_cell(link["candidates"][label]) for link in links)])
-    caption = f"{study.title} to a test {study.metric} of {study.target} ([plot](images/until-{name}.svg))"
-    return f"{caption}, on {result['machine']}:\n\n" + "\n".join(f"| {' | '.join(row)} |" for row in rows)
+def _times_row(results: Results, row: str) -> Row:
+    cells = {}
+    for mbit in results.links_mbit:
+        side = results.tuned(row, mbit)
+        text = _lead(results, side, mbit)
+        text = f"**{text}**" if side == results.fastest(results.study.sides, mbit) else text
+        cells[link_name(mbit)] = f"{text} ({side.tuning})" if side.tuning else text
+    return cells
 
 
-def _headline(links: list[Link]) -> str:
-    def times(link: Link) -> str:
-        medians = {name: link["candidates"][name]["median_s"] for name in ("PipeDream", "PyTorch DDP")}
-        parts = (f"{name} takes {s:.1f} s" if s else f"{name} misses it" for name, s in medians.items())
-        return f"At {link['mbit']:,} Mbit/s, {' and '.join(parts)}."
+def _steps_row(results: Results, side: Side) -> Row:
+    missed = f"over {results.study.max_steps}"
+    steps = ", ".join(f"{each:.0f}" if math.isfinite(each) else missed for each in results.steps(side))
+    lr = results.runs(side)[0]["lr"]
+    rates = ", ".join(f"**{each:g}**" if each == lr else f"{each:g}" for each in sorted(side.curve.rates))
+    return {"Batch": str(side.curve.batch), "Learning rates": rates, "Steps, by seed": steps}
 
-    return (
-        "![Test accuracy against training time on the slow link](docs/images/until-pipedream.svg)\n\n"
-        f"Two processes train a narrow VGG-16 to {STUDIES['pipedream'].target:.0%} on Fashion-MNIST.\n"
-        + " ".join(map(times, links[::-1]))
+
+def times_table(results: Results) -> str:
+    rows = {side.row: _times_row(results, side.row) for side in results.study.sides}
+    order = sorted(results.study.sides, key=lambda side: side.system.is_millrace)
+    return table(f"{results.study.title}:", {side.row: rows[side.row] for side in order}, "Side", pad=False)
+
+
+def steps_table(results: Results) -> str:
+    study = results.study
+    turns = [each for side in study.sides for mbit in results.links_mbit if len(each := results.step_s(side, mbit)) > 1]
+    spread = statistics.median([max(each) / min(each) - 1 for each in turns] or [0])
+    title = (
+        f"{study.title}, on {results.raw['machine']}. First losses agree within "
+        f"{results.check_first_losses():.0e}. A side's slowest turn is typically {spread:.0%} longer than its fastest."
     )
+    rows = {name: _steps_row(results, side) for name, side in study.curves.items()}
+    return table(title, rows, "Curve", pad=False)
 
 
-def _fill(page: Path, text: str) -> None:
-    pattern = r"(?s)(<!-- generated: until -->\n).*?(<!-- end -->)"
-    content, count = re.subn(pattern, lambda found: f"{found[1]}\n{text}\n\n{found[2]}", page.read_text())
-    if count != 1:
-        raise RunError(f"{page} must have one generated section named `until`")
-    page.write_text(content)
+def _headline_row(results: Results, mbit: int) -> Row:
+    """Only sides that compute the same update as PyTorch would."""
+    sides = [side for side in results.study.sides if side.system in ONE_LINE and not side.settings]
+    across = results.fastest((side for side in sides if side.system is System.ACROSS_HOSTS), mbit)
+    other = results.fastest((side for side in sides if side.system is not System.ACROSS_HOSTS), mbit)
+    baseline = results.best_baseline(mbit)
+
+    def cell(side: Side, omitted: str) -> str:
+        return f"{_lead(results, side, mbit)}: {side.row.removeprefix(omitted).strip(', ')}".rstrip(": ")
+
+    return {
+        "Fastest PyTorch": f"{results.seconds(baseline, mbit):.1f} s: {baseline.row.removeprefix('PyTorch, ')}",
+        "The one line, as a pipeline": cell(across, System.ACROSS_HOSTS.value),
+        "The one line, otherwise": cell(other, "`parallelize`"),
+    }
 
 
-def publish(name: str, links: list[dict[str, Any]], work: Path, root: Path = ROOT) -> None:
-    machine = describe_machine(len(os.sched_getaffinity(0)))
-    results = read_results(root) | {name: {"machine": machine, "links": list(map(summary, links))}}
-    (root / RESULTS).write_text(json.dumps(results, indent=1) + "\n")
-    if not STUDIES[name].in_manual:
-        return
-    plot = link_folder(work, name, links[-1]["mbit"]) / "curves.svg"
-    shutil.copyfile(plot, root / f"docs/images/until-{name}.svg")
-    sections = [
-        _section(each, results[each]) for each in STUDIES if each in results and STUDIES[each].in_manual
-    ]
-    _fill(root / "docs/choosing.md", "\n\n".join(sections))
-    if name == "pipedream":
-        _fill(root / "README.md", _headline(results[name]["links"]))
+def headline(studies: list[Results]) -> str:
+    rows = {
+        f"{results.study.model}, {link_name(mbit)}": _headline_row(results, mbit)
+        for results in studies
+        for mbit in results.links_mbit
+    }
+    return table("", rows, "Model, link", pad=False).strip()
+
+
+def generate_pages(root: Path = ROOT) -> dict[Path, str]:
+    """Returns each page with its generated section renewed."""
+    studies = [published(name, root) for name in STUDIES if name in _read(root)]
+    sections = {
+        root / "README.md": headline(studies),
+        root / "docs/choosing.md": "\n\n".join(map(times_table, studies)),
+        root / "docs/time-to-accuracy.md": "\n\n".join(map(steps_table, studies)),
+    }
+    pages = {}
+    for page, text in sections.items():
+        parts = re.split(r"(?s)(?<=<!-- generated: until -->\n).*?(?=<!-- end -->)", page.read_text())
+        if len(parts) != 2:
+            raise RunError(f"{page} must have one generated section named `until`")
+        pages[page] = f"\n{text}\n\n".join(parts)
+    return pages
+
+
+def publish(results: Results, root: Path = ROOT) -> None:
+    raw = _read(root) | {results.study.task: results.raw}
+    (root / RESULTS).write_text(json.dumps(raw, indent=1) + "\n")
+    for page, text in generate_pages(root).items():
+        page.write_text(text)

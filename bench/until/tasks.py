@@ -12,7 +12,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.optim.optimizer import ParamsT
 
-DISTILGPT2 = "distilbert/distilgpt2"
+from .studies import DISTILGPT2
+
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 TEST_IMAGES = 2000
 TEST_SEQUENCES = 128

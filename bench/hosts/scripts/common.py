@@ -43,7 +43,7 @@ def parallelized(model: Any, setup: Setup) -> Any:
     """The setup's ``speeds``, one per host, take the place of all measurements of the hosts."""
     import millrace
 
-    parallel = {}
+    parallel = dict(setup.get("parallel", {}))
     if speeds := setup.get("speeds"):
         level = f"size = {len(speeds)}\nbandwidth_bytes_per_s = {_ASSUMED_BYTES_PER_S}"
         memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") * _FREE_SHARE // len(speeds)
@@ -53,10 +53,10 @@ def parallelized(model: Any, setup: Setup) -> Any:
     return millrace.parallelize(model, parallel=parallel)
 
 
-def lora_config() -> Any:
+def lora_config(rank: int = 8) -> Any:
     import peft
 
-    return peft.LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM")
+    return peft.LoraConfig(r=rank, lora_alpha=rank, target_modules="all-linear", task_type="CAUSAL_LM")
 
 
 def tokens(shape: Shape, step: int) -> Tensor:
@@ -67,5 +67,5 @@ def tokens(shape: Shape, step: int) -> Tensor:
 
 def await_workers(model: Any) -> None:
     """Reads a value of every block, so that the workers' queued updates count in this step."""
-    norms = (each for name, each in model.named_parameters() if "input_layernorm" in name)
-    torch.stack([each.detach()[0] for each in norms]).tolist()
+    vectors = (each for each in model.parameters() if each.ndim == 1)
+    torch.stack([each.detach()[0] for each in vectors]).tolist()
