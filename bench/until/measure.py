@@ -101,7 +101,7 @@ def measure_seed(study: Study, hosts: Hosts, side: Side, rates: Sequence[float],
     for lr in rates:
         setup = Setup(study.task, study.smoke, side, lr, seed, is_timed=False)
         run: Run = {"seed": seed, "lr": lr, "diverged": False, "points": []}
-        _extend(study, hosts, setup, run, min([study.max_steps, *(order(trial)[0] for trial in trials)]))
+        _extend(study, hosts, setup, run, min([study.step_limit(side.curve), *(order(trial)[0] for trial in trials)]))
         run["layout"] = hosts.ask(setup, "layout")[0]
         hosts.ask(setup, "close")
         trials.append(run)

@@ -34,7 +34,7 @@ def link_name(mbit: int) -> str:
 
 def _lead(results: Results, side: Side, mbit: int) -> str:
     if not math.isfinite(seconds := results.seconds(side, mbit)):
-        return "not reached"
+        return f"over {results.study.step_limit(side.curve) * statistics.median(results.step_s(side, mbit)):.0f} s"
     return f"{seconds:.{1 if seconds < 100 else 0}f} s, {results.seconds(results.best_baseline(mbit), mbit) / seconds:.2f}x"
 
 
@@ -49,7 +49,7 @@ def _times_row(results: Results, row: str) -> Row:
 
 
 def _steps_row(results: Results, side: Side) -> Row:
-    missed = f"over {results.study.max_steps}"
+    missed = f"over {results.study.step_limit(side.curve)}"
     steps = ", ".join(f"{each:.0f}" if math.isfinite(each) else missed for each in results.steps(side))
     lr = results.runs(side)[0]["lr"]
     rates = ", ".join(f"**{each:g}**" if each == lr else f"{each:g}" for each in sorted(side.curve.rates))

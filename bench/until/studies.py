@@ -31,13 +31,14 @@ class System(Enum):
 
 @dataclass(frozen=True)
 class Curve:
-    """A sequence of updates. The first side that names it measures its steps to the target."""
+    """A sequence of updates. One of the sides that compute them counts the steps to the target."""
 
     name: str
     batch: int
     rates: tuple[float, ...]  # the likeliest first, because a rate is given up once it cannot win
     eval_steps: int = 20
     lora: bool = False
+    max_steps: int | None = None  # below the study's, if it would be the fastest on no link with more
 
 
 @dataclass(frozen=True)
@@ -110,6 +111,9 @@ class Study:
             found.setdefault(side.curve.name, side)
         return found
 
+    def step_limit(self, curve: Curve) -> int:
+        return min(self.max_steps, curve.max_steps or self.max_steps)
+
     def shortfall(self, point: dict[str, float]) -> float:
         """0 or less if an evaluation meets the target."""
         return self.target - point["accuracy"] if self.metric == "accuracy" else point["loss"] - self.target
@@ -159,8 +163,8 @@ def _vgg16() -> Study:
     )
     sides = (
         Side(System.ONE_PROCESS, plain),
-        *_ddp({1: plain, 4: Curve("4 batches", 512, (0.02, 0.01), 10)}, bucket_mb=1),
-        _powersgd_hook(Curve("PowerSGD hook", 128, (0.01, 0.005))),
+        *_ddp({1: plain, 4: Curve("4 batches", 512, (0.02, 0.01), 10, max_steps=140)}, bucket_mb=1),
+        _powersgd_hook(Curve("PowerSGD hook", 128, (0.01, 0.005), max_steps=400)),
         *_pipelines(plain, cuts=(5, 10, 17)),  # after each of the first three poolings
         Side(System.ONE_HOST, plain),
         Side(System.ACROSS_HOSTS, plain),
@@ -212,8 +216,8 @@ def _distilgpt2() -> Study:
         *(replace(side, system=System.AS_DDP) for side in lora_ddp),
     )
     replicas = (
-        *_ddp({1: plain, 4: Curve("4 batches", 32, (4e-4,), 10)}, bucket_mb=25),
-        _powersgd_hook(Curve("PowerSGD hook", 8, (2e-4,))),
+        *_ddp({1: plain, 4: Curve("4 batches", 32, (4e-4,), 10, max_steps=60)}, bucket_mb=25),
+        _powersgd_hook(Curve("PowerSGD hook", 8, (2e-4,), max_steps=120)),
     )
     return Study(
         task="distilgpt2",
