@@ -1,20 +1,26 @@
-"""PipeDream: time to an accuracy against DDP, as bench/time_to_accuracy.py has published it."""
+"""PipeDream: time to an accuracy against data parallelism, as bench/time_to_accuracy.py has published it."""
 
-from until.baseline import DDP
-from until.published import gains, published_links
+from until.published import link_name, published
+from until.studies import System
 
 from .harness import Context, Criterion, Experiment, Outcome, times
 
+JUDGED_MBIT = 1000
+
 
 def run(_: Context) -> Outcome:
-    fast, slow = published_links("pipedream")
-    ratios = gains(slow, "PipeDream", DDP)
+    results = published("vgg16")
+    ours = results.with_method("PipeDream")
+    replicas = [side for side in results.study.sides if side.system is System.DDP]
+    replicas.append(results.with_method("overlapped bsp"))
+    gains = {mbit: results.gains(ours, results.fastest(replicas, mbit), mbit) for mbit in results.links_mbit}
+    figures = ", ".join(f"{times(each)} at {link_name(mbit)}" for mbit, each in gains.items())
+    flushed = results.gains(ours, results.with_method("1F1B"), JUDGED_MBIT)
     return Outcome(
-        figure=f"80% accuracy {times(ratios)} as fast as DDP, and "
-        f"{times(gains(slow, 'PipeDream', 'overlapped bsp'))} as bsp; "
-        f"{times(gains(fast, 'PipeDream', DDP))} DDP at 10 Gbit/s",
-        setting=f"[A narrow VGG-16](time-to-accuracy.md), 2 hosts at {slow['mbit']} Mbit/s, momentum 0.9",
-        gains=ratios,
+        figure=f"speed to {results.study.target:.0%} accuracy over the fastest data parallelism: {figures}; "
+        f"over synchronous 1F1B: {times(flushed)} at {link_name(JUDGED_MBIT)}",
+        setting="[A narrow VGG-16](time-to-accuracy.md), 2 hosts, momentum 0.9",
+        gains=gains[JUDGED_MBIT],
     )
 
 
@@ -23,8 +29,9 @@ EXPERIMENT = Experiment(
     claim="VGG-16 on 4 x 4 V100 at 10 Gbit/s reaches its accuracy 5.3x as fast as data parallelism, "
     "with layout 15-1",
     kind="real",
-    criterion=Criterion("speed to the accuracy over DDP", paper=5.3),
-    differences="No stage is replicated. The link's rate is derived from the paper's result.",
+    criterion=Criterion("speed to the accuracy over the fastest data parallelism, at 1 Gbit/s", paper=5.3),
+    differences="No stage is replicated.",
     run=run,
-    chosen_after="batch norm",
+    sound_baseline="the fastest of overlapped bsp and DDP with its hooks and accumulation",
+    chosen_after="the initial weights and the target, from a trial in PyTorch",
 )

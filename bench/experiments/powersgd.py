@@ -1,7 +1,7 @@
-"""PowerSGD: the published time to a loss against DDP, and the accuracy of a longer run."""
+"""PowerSGD: the published time to an accuracy against DDP, and the accuracy of a longer run."""
 
-from until.baseline import DDP
-from until.published import gains, published_links
+from until.published import published
+from until.studies import POWERSGD_RANK
 
 from .harness import Context, Criterion, Experiment, Outcome, Settings, times
 from .harness.accuracy import MOMENTUM, Study
@@ -10,13 +10,16 @@ POWERSGD: Settings = {"parallel.rule": "powersgd", "rule.rank": 2}
 
 
 def run(context: Context) -> Outcome:
-    fast, slow = (gains(link, "PowerSGD", DDP) for link in published_links("distilgpt2"))
+    results = published("vgg16")
+    ours = results.with_method("PowerSGD")
+    slow, fast = (results.gains(ours, results.fastest_dense_ddp(mbit), mbit) for mbit in (100, 10_000))
     study = Study.of(context)
     accuracies = study.accuracies({"powersgd": POWERSGD, "bsp": {}})
     return Outcome(
-        figure=f"distilgpt2's target loss {times(slow)} as fast as DDP, {times(fast)} at 10 Gbit/s; "
-        f"an MLP's accuracy: {accuracies}",
-        setting="[distilgpt2](time-to-accuracy.md), 2 hosts at 100 Mbit/s, AdamW, rank 4; tuned MLP, rank 2, "
+        figure=f"{results.study.target:.0%} accuracy {times(slow)} as fast as DDP, "
+        f"{times(fast)} at 10 Gbit/s; an MLP's accuracy: {accuracies}",
+        setting="[A narrow VGG-16](time-to-accuracy.md), 2 hosts at 100 Mbit/s, "
+        f"rank {POWERSGD_RANK}; tuned MLP, rank 2, "
         f"momentum {MOMENTUM}, {study.steps} steps",
         gains=slow,
         condition_met=accuracies.within(1, "powersgd", "bsp"),
@@ -27,10 +30,11 @@ EXPERIMENT = Experiment(
     paper="PowerSGD",
     claim="at rank 2, ResNet-18 on 16 GPUs keeps its CIFAR-10 accuracy with 23% less time per batch",
     kind="real",
-    criterion=Criterion("speed to the loss over DDP", paper=None, condition="accuracy within 1 point"),
-    differences="Our link is far slower, so the ratios are not comparable. Timed runs have at most 24 steps.",
+    criterion=Criterion("speed to the accuracy over DDP", paper=None, condition="accuracy within 1 point"),
+    differences="Our link is far slower, so the ratios are not comparable.",
     run=run,
     two_models=True,
     confirmed=False,
-    chosen_after="the target loss",
+    sound_baseline="DDP has its fp16 hook and accumulation where they help",
+    chosen_after="the initial weights and the target, from a trial in PyTorch",
 )

@@ -36,7 +36,14 @@ class Network:
         words += ["unshare", "--uts", "--ipc", "--mount", "sh", "-c", _PREPARE, f"host{host}"]
         return [*words, "taskset", "--cpu-list", str(self._cores[host % len(self._cores)]), *command]
 
-    def job(self, hosts: int, is_millrace: bool, limits: Sequence[Limits] = (), module: str = "hosts.scripts", on_every_host: bool = False) -> ResidentJob:
+    def job(
+        self,
+        hosts: int,
+        is_millrace: bool,
+        limits: Sequence[Limits] = (),
+        module: str = "hosts.scripts",
+        on_every_host: bool = False,
+    ) -> ResidentJob:
         """PyTorch runs the module on every host, with tcmalloc. Millrace by default runs it only once."""
         runs_once = is_millrace and not on_every_host
         folder = Path(tempfile.mkdtemp(dir=self.folder))

@@ -84,7 +84,9 @@ def _extend(study: Study, hosts: Hosts, setup: Setup, run: Run, limit: float) ->
         if step * setup.side.curve.batch < study.untested_samples and step < limit:
             continue
         metrics = hosts.evaluate(setup)
-        print(f"{setup.side.curve.name}, seed {setup.seed}, lr {setup.lr:g}, step {step}: {metrics}", flush=True)
+        print(
+            f"{setup.side.curve.name}, seed {setup.seed}, lr {setup.lr:g}, step {step}: {metrics}", flush=True
+        )
         if math.isfinite(metrics["loss"]):
             run["points"].append({"step": step, **metrics})
         else:
@@ -95,13 +97,21 @@ def measure_seed(study: Study, hosts: Hosts, side: Side, rates: Sequence[float],
     """Tries every learning rate, and keeps the one that needs the fewest steps."""
 
     def order(run: Run) -> tuple[float, float]:
-        return steps_to_target(study, run), math.inf if run["diverged"] else study.shortfall(run["points"][-1])
+        return steps_to_target(study, run), math.inf if run["diverged"] else study.shortfall(
+            run["points"][-1]
+        )
 
     trials: list[Run] = []
     for lr in rates:
         setup = Setup(study.task, study.smoke, side, lr, seed, is_timed=False)
         run: Run = {"seed": seed, "lr": lr, "diverged": False, "points": []}
-        _extend(study, hosts, setup, run, min([study.step_limit(side.curve), *(order(trial)[0] for trial in trials)]))
+        _extend(
+            study,
+            hosts,
+            setup,
+            run,
+            min([study.step_limit(side.curve), *(order(trial)[0] for trial in trials)]),
+        )
         run["layout"] = hosts.ask(setup, "layout")[0]
         hosts.ask(setup, "close")
         trials.append(run)
@@ -167,7 +177,7 @@ def measure_curves(study: Study, folder: Path, names: Sequence[str]) -> dict[str
         for name in names:
             side, parts = study.curves[name], []
             rates = side.curve.rates[: 1 if study.smoke else None]
-            for seed in range(1, study.seeds + 1):
+            for seed in range(1, (side.curve.seeds or study.seeds) + 1):
                 path = folder / f"curve {name} {seed}.json"
                 parts.append(_kept(path, partial(measure_seed, study, hosts, side, rates, seed)))
                 rates = (parts[0]["runs"][0]["lr"],)  # only the first seed tunes
@@ -180,7 +190,9 @@ def measure_times(study: Study, folder: Path) -> list[dict[str, Any]]:
     records = []
     for number, sides in enumerate(study.groups):
         for links in study.links_mbit:
-            records += _kept(folder / f"times {number} {links[0]}.json", partial(time_sides, study, sides, links))
+            records += _kept(
+                folder / f"times {number} {links[0]}.json", partial(time_sides, study, sides, links)
+            )
     return records
 
 

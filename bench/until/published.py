@@ -32,10 +32,14 @@ def link_name(mbit: int) -> str:
     return f"{mbit} Mbit/s" if mbit < 1000 else f"{mbit // 1000} Gbit/s"
 
 
+def _duration(seconds: float) -> str:
+    return f"{seconds:.1f} s" if seconds < 100 else f"{seconds:,.0f} s"
+
+
 def _lead(results: Results, side: Side, mbit: int) -> str:
-    if not math.isfinite(seconds := results.seconds(side, mbit)):
-        return f"over {results.study.step_limit(side.curve) * statistics.median(results.step_s(side, mbit)):.0f} s"
-    return f"{seconds:.{1 if seconds < 100 else 0}f} s, {results.seconds(results.best_baseline(mbit), mbit) / seconds:.2f}x"
+    if math.isfinite(seconds := results.seconds(side, mbit)):
+        return f"{_duration(seconds)}, {results.seconds(results.best_baseline(mbit), mbit) / seconds:.2f}x"
+    return f"over {_duration(results.least_seconds(side, mbit))}"
 
 
 def _times_row(results: Results, row: str) -> Row:
@@ -64,11 +68,17 @@ def times_table(results: Results) -> str:
 
 def steps_table(results: Results) -> str:
     study = results.study
-    turns = [each for side in study.sides for mbit in results.links_mbit if len(each := results.step_s(side, mbit)) > 1]
+    turns = [
+        each
+        for side in study.sides
+        for mbit in results.links_mbit
+        if len(each := results.step_s(side, mbit)) > 1
+    ]
     spread = statistics.median([max(each) / min(each) - 1 for each in turns] or [0])
     title = (
         f"{study.title}, on {results.raw['machine']}. First losses agree within "
-        f"{results.check_first_losses():.0e}. A side's slowest turn is typically {spread:.0%} longer than its fastest."
+        f"{results.check_first_losses():.0e}. "
+        f"A side's slowest turn is typically {spread:.0%} longer than its fastest."
     )
     rows = {name: _steps_row(results, side) for name, side in study.curves.items()}
     return table(title, rows, "Curve", pad=False)
@@ -80,12 +90,13 @@ def _headline_row(results: Results, mbit: int) -> Row:
     across = results.fastest((side for side in sides if side.system is System.ACROSS_HOSTS), mbit)
     other = results.fastest((side for side in sides if side.system is not System.ACROSS_HOSTS), mbit)
     baseline = results.best_baseline(mbit)
+    name = baseline.row.removeprefix("PyTorch, ")
 
     def cell(side: Side, omitted: str) -> str:
         return f"{_lead(results, side, mbit)}: {side.row.removeprefix(omitted).strip(', ')}".rstrip(": ")
 
     return {
-        "Fastest PyTorch": f"{results.seconds(baseline, mbit):.1f} s: {baseline.row.removeprefix('PyTorch, ')}",
+        "Fastest PyTorch": f"{_duration(results.seconds(baseline, mbit))}: {name}",
         "The one line, as a pipeline": cell(across, System.ACROSS_HOSTS.value),
         "The one line, otherwise": cell(other, "`parallelize`"),
     }

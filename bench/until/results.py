@@ -38,6 +38,10 @@ class Results:
         """The median steps to the target, times the median step."""
         return statistics.median(self.steps(side)) * statistics.median(self.step_s(side, mbit))
 
+    def least_seconds(self, side: Side, mbit: int) -> float:
+        """A lower bound, for a side that has missed the target."""
+        return self.study.step_limit(side.curve) * statistics.median(self.step_s(side, mbit))
+
     def fastest(self, sides: Iterable[Side], mbit: int) -> Side:
         return min(sides, key=lambda side: self.seconds(side, mbit))
 

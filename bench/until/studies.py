@@ -38,6 +38,7 @@ class Curve:
     rates: tuple[float, ...]  # the likeliest first, because a rate is given up once it cannot win
     eval_steps: int = 20
     lora: bool = False
+    seeds: int | None = None  # instead of the study's
     max_steps: int | None = None  # below the study's, if it would be the fastest on no link with more
 
 
@@ -119,7 +120,9 @@ class Study:
         return self.target - point["accuracy"] if self.metric == "accuracy" else point["loss"] - self.target
 
     def as_smoke(self) -> "Study":
-        return replace(self, links_mbit=((10_000, 1000),), smoke=True, max_steps=3, seeds=1, timed_steps=1, rounds=1)
+        return replace(
+            self, links_mbit=((10_000, 1000),), smoke=True, max_steps=3, seeds=1, timed_steps=1, rounds=1
+        )
 
 
 def _ddp(curves: dict[int, Curve], bucket_mb: float) -> list[Side]:
@@ -155,15 +158,24 @@ _ASA = (_REPLICAS, "parallel.bucket_bytes=0", "parallel.collective=asa")
 
 def _vgg16() -> Study:
     plain = Curve("plain", 128, (0.01, 0.02))
-    diloco = _trainer(Curve("DiLoCo", 128, (0.01,)), "DiLoCo", _REPLICAS, "parallel.rule=diloco", f"rule.tau={ROUND_STEPS}")
+    diloco = _trainer(
+        Curve("DiLoCo", 128, (0.01,)), "DiLoCo", _REPLICAS, "parallel.rule=diloco", f"rule.tau={ROUND_STEPS}"
+    )
     # As in the paper, its minibatch is that of one data-parallel worker.
-    pipedream = _trainer(Curve("PipeDream", 64, (0.005, 0.01), 40), "PipeDream", *_STAGES, "parallel.schedule=pipedream")
+    pipedream = _trainer(
+        Curve("PipeDream", 64, (0.005, 0.01), 40), "PipeDream", *_STAGES, "parallel.schedule=pipedream"
+    )
     easgd = _trainer(
-        Curve("EASGD", 128, (0.01,)), "EASGD", _REPLICAS, "parallel.rule=easgd", f"rule.tau={ROUND_STEPS}", "rule.alpha=0.5"
+        Curve("EASGD", 128, (0.01,)),
+        "EASGD",
+        _REPLICAS,
+        "parallel.rule=easgd",
+        f"rule.tau={ROUND_STEPS}",
+        "rule.alpha=0.5",
     )
     sides = (
         Side(System.ONE_PROCESS, plain),
-        *_ddp({1: plain, 4: Curve("4 batches", 512, (0.02, 0.01), 10, max_steps=140)}, bucket_mb=1),
+        *_ddp({1: plain, 4: Curve("4 batches", 512, (0.02, 0.01), 10, seeds=1, max_steps=140)}, bucket_mb=1),
         _powersgd_hook(Curve("PowerSGD hook", 128, (0.01, 0.005), max_steps=400)),
         *_pipelines(plain, cuts=(5, 10, 17)),  # after each of the first three poolings
         Side(System.ONE_HOST, plain),
@@ -175,7 +187,13 @@ def _vgg16() -> Study:
         _trainer(plain, "asa", *_ASA),
         _trainer(plain, "asa with fp16", *_ASA, "parallel.codec=fp16"),
         replace(easgd, needs_fit=True, timed_steps=3 * ROUND_STEPS + 1),
-        _trainer(Curve("PowerSGD", 128, (0.01,)), "PowerSGD", _REPLICAS, "parallel.rule=powersgd", f"rule.rank={POWERSGD_RANK}"),
+        _trainer(
+            Curve("PowerSGD", 128, (0.01,)),
+            "PowerSGD",
+            _REPLICAS,
+            "parallel.rule=powersgd",
+            f"rule.rank={POWERSGD_RANK}",
+        ),
         replace(diloco, timed_steps=ROUND_STEPS),
     )
     return Study(

@@ -51,10 +51,10 @@ class Task(ABC):
         inputs, targets = self.train
         generator, epochs = torch.Generator().manual_seed(seed), steps.stop * size // len(inputs) + 1
         order = torch.cat([torch.randperm(len(inputs), generator=generator) for _ in range(epochs)])
-        return [(inputs[rows], targets[rows]) for rows in order.split(size)[steps.start : steps.stop]]
+        return [(inputs[rows], targets[rows]) for rows in torch.split(order, size)[steps.start : steps.stop]]
 
     def test_batches(self) -> list[Batch]:
-        inputs, targets = (each.split(self.test_batch) for each in self.test)
+        inputs, targets = (torch.split(each, self.test_batch) for each in self.test)
         return list(zip(inputs, targets, strict=True))
 
     def evaluate(self, model: Any, part: int = 0, parts: int = 1) -> dict[str, float]:
