@@ -157,7 +157,7 @@ _ASA = (_REPLICAS, "parallel.bucket_bytes=0", "parallel.collective=asa")
 
 
 def _vgg16() -> Study:
-    plain = Curve("plain", 128, (0.01, 0.02))
+    plain = Curve("plain", 128, (0.01, 0.005))
     diloco = _trainer(
         Curve("DiLoCo", 128, (0.01,)), "DiLoCo", _REPLICAS, "parallel.rule=diloco", f"rule.tau={ROUND_STEPS}"
     )
