@@ -33,5 +33,5 @@ EXPERIMENT = Experiment(
     differences="No stage is replicated.",
     run=run,
     sound_baseline="the fastest of overlapped bsp and DDP with its hooks and accumulation",
-    chosen_after="the initial weights and the target, from a trial in PyTorch",
+    chosen_after="the initial weights, the target and the baseline's learning rates, from trials in PyTorch",
 )

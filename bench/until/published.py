@@ -90,7 +90,7 @@ def _headline_row(results: Results, mbit: int) -> Row:
     across = results.fastest((side for side in sides if side.system is System.ACROSS_HOSTS), mbit)
     other = results.fastest((side for side in sides if side.system is not System.ACROSS_HOSTS), mbit)
     baseline = results.best_baseline(mbit)
-    name = baseline.row.removeprefix("PyTorch, ")
+    name = baseline.name.removeprefix("PyTorch, ")
 
     def cell(side: Side, omitted: str) -> str:
         return f"{_lead(results, side, mbit)}: {side.row.removeprefix(omitted).strip(', ')}".rstrip(": ")

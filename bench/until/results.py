@@ -70,6 +70,8 @@ class Results:
         """Returns the largest relative difference between a side's first losses and those of its curve."""
         largest = 0.0
         for side in self.study.sides:
+            if side.depends_on_cut:
+                continue
             runs = self.runs(side) + self.raw["curves"][side.curve.name]["rejected"]
             expected = next(run["first_losses"] for run in runs if run["lr"] == side.curve.rates[0])
             for mbit in self.links_mbit:

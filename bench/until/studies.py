@@ -56,6 +56,7 @@ class Side:
     cut: int = 0  # of PyTorch's pipeline, as is the next
     microbatches: int = 0
     needs_fit: bool = False  # `Trainer.step` would drain the pipeline or end the round
+    depends_on_cut: bool = False  # so its losses differ between two plans
     timed_steps: int = 0  # per turn, if not the study's
 
     @property
@@ -202,7 +203,7 @@ def _vgg16() -> Study:
         metric="accuracy",
         target=0.75,
         max_steps=600,
-        untested_samples=12_800,
+        untested_samples=7680,
         seeds=3,
         groups=(sides,),
         links_mbit=tuple((mbit,) for mbit in LINKS_MBIT),
@@ -225,6 +226,7 @@ def _distilgpt2() -> Study:
             Curve("8-bit boundaries", 8, (2e-4,)),
             "8-bit boundaries",
             settings=("parallel.boundary_codec=quantize8",),
+            depends_on_cut=True,
         ),
         Side(System.ONE_PROCESS, lora),
         *lora_ddp,
