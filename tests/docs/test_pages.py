@@ -30,6 +30,8 @@ def test_marks_take_effect(page):
     for index, block in enumerate(blocks):
         place = f"{page}:{block.line}"
         assert block.mark in ("", "run", "slow", "title", "output"), place
+        if block.language == "python" and page.startswith("docs/"):
+            assert block.mark, f"{place}: no test runs this block"
         if block.mark in ("run", "slow"):
             assert block.language in ("python", "sh"), place
         elif block.mark == "title":
