@@ -92,15 +92,13 @@ def measure_loss(options: argparse.Namespace) -> dict[str, Any]:
             losses = [model(input_ids=each, labels=each, use_cache=False).loss for each in test]
         return float(torch.stack(losses).mean())
 
-    results = {}
-    for kernels in KERNELS:
-        model, step = lora_model(PRETRAINED, kernels, options.seed)
-        before = test_loss(model)
-        for index in order:
-            step(training[index])
-        results[kernels] = {"before": before, "after": test_loss(model)}
-        print(f"{kernels}: test loss from {before:.4f} to {results[kernels]['after']:.4f}", flush=True)
-    return {"steps": options.steps, "test_loss": results}
+    model, step = lora_model(PRETRAINED, options.kernels, options.seed)
+    before = test_loss(model)
+    for index in order:
+        step(training[index])
+    after = test_loss(model)
+    print(f"test loss from {before:.4f} to {after:.4f}")
+    return {"steps": options.steps, "test_loss": {"before": before, "after": after}}
 
 
 def main() -> None:
@@ -108,13 +106,14 @@ def main() -> None:
     parser.add_argument("measure", choices=["speed", "loss"])
     parser.add_argument("--pairs", type=int, default=5, help="for speed")
     parser.add_argument("--steps", type=int, default=200, help="for loss")
+    parser.add_argument("--kernels", choices=KERNELS, default="int8", help="for loss")
     parser.add_argument("--seed", type=int, default=0, help="for loss: of the adapters and the order")
     parser.add_argument("--results", type=Path, help="a JSON file to which the raw results are added")
     options = parser.parse_args()
     found = (measure_speed if options.measure == "speed" else measure_loss)(options)
     if options.results:
         known = json.loads(options.results.read_text()) if options.results.exists() else {}
-        name = f"loss, seed {options.seed}" if options.measure == "loss" else options.measure
+        name = f"loss, {options.kernels}, seed {options.seed}" if options.measure == "loss" else options.measure
         known[name] = {"machine": describe_machine(len(os.sched_getaffinity(0))), **found}
         options.results.write_text(json.dumps(known, indent=1) + "\n")
 
