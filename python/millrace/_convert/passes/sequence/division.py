@@ -59,7 +59,7 @@ def divided(layer: Layer, length: str, positions: Value) -> Layer:
     """Returns the layer for a part of the tokens. Raises ``StaysWhole``."""
     if layer.updates:
         raise StaysWhole("it updates a buffer")
-    return _Divider(layer, length, positions).run()
+    return _TokenDivider(layer, length, positions).run()
 
 
 def _has_tokens(size: Expr, length: str) -> bool:
@@ -96,7 +96,7 @@ def _summed_operands(node: Node, length: str) -> _Operands | None:
     return None if is_elementwise and len(places) > 1 else operands
 
 
-class _Divider:
+class _TokenDivider:
     def __init__(self, layer: Layer, length: str, positions: Value) -> None:
         self._layer, self._length, self._positions = layer, length, positions
         self._activations = {value for value in layer.previous if self._boundary_axis(value)}
