@@ -113,7 +113,7 @@ def main() -> None:
     found = (measure_speed if options.measure == "speed" else measure_loss)(options)
     if options.results:
         known = json.loads(options.results.read_text()) if options.results.exists() else {}
-        name = f"loss, {options.kernels}, seed {options.seed}" if options.measure == "loss" else options.measure
+        name = f"loss, {options.kernels}, seed {options.seed}" if options.measure == "loss" else "speed"
         known[name] = {"machine": describe_machine(len(os.sched_getaffinity(0))), **found}
         options.results.write_text(json.dumps(known, indent=1) + "\n")
 
