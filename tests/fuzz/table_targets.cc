@@ -57,8 +57,8 @@ std::vector<std::string> table_seeds() {
           "3,3,a,b\n1,2,3,0\n4,5,6,1\n7,8,9,1.0\n",
           "\"x\" \"y\"\n\"1\" 0.5 \"a\"\n\"2\" 1.5 \"b\"\n",
           ",0,1\n0,\"1,000\",u\n1,$2,v\n",
-          "day,at,on,n_visits\n2024-02-01T10:30:00.5+01:00,13/2/24,True,0\n1 Feb 2024,1/2/24 6:00 "
-          "pm,FALSE,3\n2024-03,NaT,,9\n",
+          "day,on,n_visits\n2024-02-01T10:30:00.5+01:00,True,0\n1 Feb 2024,FALSE,3\n2024-03,,9\n",
+          "at,y\n13/2/24,a\n1/2/24 6:00 pm,b\nNaT,a\n",
           "x\ttext\ty\n1\t\"so\ta\n2\tit\tb\n",
           "p|x|s\ne|x|y\np|b|s\ne|b|y\n"};
 }
