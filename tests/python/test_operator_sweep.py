@@ -11,6 +11,7 @@ SWEEP = [sys.executable, Path(__file__).with_name("operator_sweep.py")]
 # Each has a case by size, a check of values, or an unusual result.
 SLICE = [
     "_segment_reduce.offsets",
+    "chalf",
     "cumprod",
     "fft.ifft",
     "linalg.inv",
@@ -22,7 +23,8 @@ SLICE = [
 
 
 def test_some_operators_match_pytorch_on_later_batches():
-    subprocess.run([*SWEEP, *SLICE, f"--on-workers={len(SLICE)}"], check=True, timeout=1200)
+    on_workers = len(SLICE) - 1  # the runtime has no complex32, so chalf runs in Python
+    subprocess.run([*SWEEP, *SLICE, f"--on-workers={on_workers}"], check=True, timeout=1200)
 
 
 @pytest.mark.skipif(os.environ.get("MILLRACE_FULL") != "1", reason="runs in the full check")

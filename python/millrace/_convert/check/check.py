@@ -165,7 +165,7 @@ def running_graphs(path: str = "", also: type[Exception] = Error) -> Iterator[No
     try:
         yield
     except (Error, also) as error:
-        if isinstance(error, Error) and error.code == "invalid-argument" and error.key:  # a wrong setting
+        if isinstance(error, Error) and (error.key or "").startswith("MILLRACE_"):  # a wrong variable
             raise
         raise Mismatch(path, f"its graphs fail ({error})") from error
 
