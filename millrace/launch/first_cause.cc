@@ -4,18 +4,25 @@
 
 #include <algorithm>
 #include <csignal>
-#include <cstring>
 #include <functional>
+#include <map>
 
 namespace millrace {
 namespace {
 
 using How = ProcessEnd::How;
 
+// Knows the signals that can end a process. sigabbrev_np() would need glibc 2.32.
 std::string signal_name(int signal) {
-  const char* name = ::sigabbrev_np(signal);
-  return name == nullptr ? fmt::format("signal {}", signal)
-                         : fmt::format("signal {} ({})", signal, name);
+  static const std::map<int, const char*> names = {
+      {SIGHUP, "HUP"},   {SIGINT, "INT"},   {SIGQUIT, "QUIT"},     {SIGILL, "ILL"},
+      {SIGTRAP, "TRAP"}, {SIGABRT, "ABRT"}, {SIGBUS, "BUS"},       {SIGFPE, "FPE"},
+      {SIGKILL, "KILL"}, {SIGUSR1, "USR1"}, {SIGSEGV, "SEGV"},     {SIGUSR2, "USR2"},
+      {SIGPIPE, "PIPE"}, {SIGALRM, "ALRM"}, {SIGTERM, "TERM"},     {SIGSTKFLT, "STKFLT"},
+      {SIGXCPU, "XCPU"}, {SIGXFSZ, "XFSZ"}, {SIGVTALRM, "VTALRM"}, {SIGPROF, "PROF"},
+      {SIGPOLL, "POLL"}, {SIGPWR, "PWR"},   {SIGSYS, "SYS"}};
+  return names.contains(signal) ? fmt::format("signal {} ({})", signal, names.at(signal))
+                                : fmt::format("signal {}", signal);
 }
 
 // " while training, after step 120"

@@ -56,11 +56,13 @@ StateDict Trainer::Impl::read_state(const std::vector<std::string>& names) {
 
 std::function<Tensors()> Trainer::Impl::prediction_of(const Tensors& inputs) {
   const IndexedInput* indexed = find_indexed_input(run().model());
-  BatchList checked =
-      indexed != nullptr
-          ? BatchList(
-                {StepInput{batch_of({indexed->checked_indices(*run().data().train, inputs)})}})
-          : internal::prediction_batches(inputs, run().model(), run().config.train.batch);
+  BatchList checked = [&] {
+    if (indexed == nullptr) {
+      return internal::prediction_batches(inputs, run().model(), run().config.train.batch);
+    }
+    return BatchList(
+        {StepInput{batch_of({indexed->checked_indices(*run().data().train, inputs)})}});
+  }();
   return [this, batches = std::move(checked)]() mutable {
     const std::vector<Tensors> outputs = loop().evaluator().predict(batches);
     if (outputs.empty()) {

@@ -8,7 +8,6 @@
 #include <fmt/format.h>
 #include <sys/prctl.h>
 #include <sys/socket.h>
-#include <sys/syscall.h>
 #include <sys/un.h>
 #include <unistd.h>
 
@@ -83,12 +82,10 @@ bool has_poll_event(int fd, int16_t events) {
 }
 
 // Becomes readable when the process ends. Not open before Linux 5.3, or if a sandbox forbids it.
-Descriptor open_pidfd([[maybe_unused]] pid_t pid) {
-#ifdef SYS_pidfd_open
-  return Descriptor(static_cast<int>(::syscall(SYS_pidfd_open, pid, 0)));
-#else
-  return {};
-#endif
+Descriptor open_pidfd(pid_t pid) {
+  constexpr int kPidfdOpen =
+      434;  // on x86-64 and aarch64; the wheel's kernel headers lack the name
+  return Descriptor(static_cast<int>(::syscall(kPidfdOpen, pid, 0)));
 }
 
 class Supervisor {

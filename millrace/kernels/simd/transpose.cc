@@ -28,12 +28,16 @@ Vector load_quads(const SourceRows& rows, int64_t first, int64_t column) {
 #endif
 }
 
+template <int kLane, int... kPattern>
+constexpr int kSourceLane =
+    static_cast<int>(std::array{kPattern % 4 + kPattern / 4 * kLanes...}[kLane % 4]) + kLane / 4 *
+                                                                                           4;
+
 // In each group of four lanes, those that the pattern names: 0 to 3 of `a`, 4 to 7 of `b`.
 template <int... kPattern>
 Vector shuffle_quads(Vector a, Vector b) {
   return [&]<int... kLane>(std::integer_sequence<int, kLane...>) {
-    constexpr std::array kSource = {kPattern % 4 + kPattern / 4 * kLanes...};
-    return __builtin_shufflevector(a, b, kSource[kLane % 4] + kLane / 4 * 4 ...);
+    return __builtin_shufflevector(a, b, kSourceLane<kLane, kPattern...>...);
   }
   (std::make_integer_sequence<int, kLanes>());
 }

@@ -46,8 +46,10 @@ class Emulated final : public Layer {
   std::vector<ParameterSpec> parameters() const override {
     // Small enough that the product of many layers stays near 1.
     constexpr double kBound = 0.1;
-    return parameters_ == 0 ? std::vector<ParameterSpec>{}
-                            : std::vector<ParameterSpec>{{"weight", {parameters_}, kBound}};
+    if (parameters_ == 0) {
+      return {};
+    }
+    return {{"weight", {parameters_}, kBound}};
   }
 
   at::Tensor forward(const LayerContext& context, at::TensorList inputs, const Tensors& weights,
