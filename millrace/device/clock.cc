@@ -15,7 +15,8 @@ DeviceClock::DeviceClock(c10::Device device)
       last_s_(monotonic_s()) {}
 
 c10::Event DeviceClock::record() const {
-  c10::Event event(stream_.device_type(), c10::EventFlag::TIMING);
+  constexpr c10::EventFlag kTiming{1};  // BACKEND_DEFAULT in libtorch 2.15, and TIMING in 2.16
+  c10::Event event(stream_.device_type(), kTiming);
   event.record(stream_);
   return event;
 }

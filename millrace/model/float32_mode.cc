@@ -5,6 +5,8 @@
 #include <atomic>
 #include <cstddef>
 #include <mutex>
+#include <utility>
+#include <vector>
 
 namespace millrace {
 namespace {
@@ -14,7 +16,18 @@ constexpr std::array kFloat32Operations = {at::Float32Op::MATMUL, at::Float32Op:
 
 std::atomic<int> num_exact_scopes{0};
 std::mutex exact_scopes_mutex;
-Float32Mode mode_outside_scopes{};
+std::vector<std::pair<at::Float32Op, at::Float32Precision>> settings_outside_scopes;
+
+// CUDA's setting for all operations as it is stored: NONE if it follows that of all backends.
+at::Float32Precision stored_cuda_precision() {
+  at::Context& context = at::globalContext();
+  constexpr auto kAll = at::Float32Op::ALL;
+  const auto generic = context.float32Precision(at::Float32Backend::GENERIC, kAll);
+  context.setFloat32Precision(at::Float32Backend::GENERIC, kAll, at::Float32Precision::NONE);
+  const auto stored = context.float32Precision(at::Float32Backend::CUDA, kAll);
+  context.setFloat32Precision(at::Float32Backend::GENERIC, kAll, generic);
+  return stored;
+}
 
 }  // namespace
 
@@ -39,18 +52,28 @@ ExactFloat32::ExactFloat32() {
   if (++num_exact_scopes > 1) {
     return;
   }
-  for (std::size_t i = 0; i < mode_outside_scopes.size(); ++i) {
-    mode_outside_scopes[i] = static_cast<int>(
-        at::globalContext().rawFloat32Precision(at::Float32Backend::CUDA, kFloat32Operations[i]));
+  const auto make_exact = [](at::Float32Op operation, at::Float32Precision before) {
+    if (before != at::Float32Precision::IEEE) {
+      settings_outside_scopes.emplace_back(operation, before);
+      at::globalContext().setFloat32Precision(at::Float32Backend::CUDA, operation,
+                                              at::Float32Precision::IEEE);
+    }
+  };
+  // Operations that inherit this setting are left alone: libtorch 2.15 cannot restore their
+  // default.
+  make_exact(at::Float32Op::ALL, stored_cuda_precision());
+  for (const at::Float32Op operation : kFloat32Operations) {
+    make_exact(operation,
+               at::globalContext().float32Precision(at::Float32Backend::CUDA, operation));
   }
-  constexpr int kExact = static_cast<int>(at::Float32Precision::IEEE);
-  set_float32_mode({kExact, kExact, kExact});
 }
 
 ExactFloat32::~ExactFloat32() {
   const std::lock_guard lock(exact_scopes_mutex);
   if (--num_exact_scopes == 0) {
-    set_float32_mode(mode_outside_scopes);
+    for (const auto& [operation, precision] : std::exchange(settings_outside_scopes, {})) {
+      at::globalContext().setFloat32Precision(at::Float32Backend::CUDA, operation, precision);
+    }
   }
 }
 

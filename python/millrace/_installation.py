@@ -24,11 +24,16 @@ def _find_torch() -> Path:
         if match and match[2] == _build.TORCH_VERSION:
             return folder
         found = f"{folder} holds {f'PyTorch {match[1]}' if match else 'an unknown version'}"
-    raise ImportError(
+    message = (
         f"millrace {_build.VERSION} was built for PyTorch {_build.TORCH_VERSION}, but {found}. "
-        f"Run `pip install 'torch=={_build.TORCH_VERSION}.*'`, or build Millrace from source for your "
-        "PyTorch with `pip install --no-build-isolation .`"
+        f"Run `pip install 'torch=={_build.TORCH_VERSION}.*'`, or install the wheel for your PyTorch, "
+        "or build Millrace for it with `pip install --no-build-isolation .`"
     )
+    if (
+        sys.argv and Path(sys.argv[0]).name == "millrace"
+    ):  # the command imports this before it can catch errors
+        sys.exit(message)
+    raise ImportError(message)
 
 
 TORCH = _find_torch()

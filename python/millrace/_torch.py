@@ -116,8 +116,6 @@ is_autocast_enabled, set_autocast_enabled = _C.is_autocast_enabled, _C.set_autoc
 get_autocast_dtype, set_autocast_dtype = _C.get_autocast_dtype, _C.set_autocast_dtype
 DisableAutocast, autocast_devices = _C._DisableAutocast, _C._autocast_supported_devices
 is_region_enabled: Callable[[torch.autocast], bool] = attrgetter("_enabled")
-get_fp32_precision_state: Callable[[], object] = torch.backends._get_fp32_precision_state
-set_fp32_precision_state: Callable[..., None] = torch.backends._set_fp32_precision_state
 
 # Autograd.
 FUNCTION_CLASS = "_forward_cls"
@@ -208,6 +206,29 @@ def is_fullgraph() -> bool:
     from torch._dynamo.symbolic_convert import InstructionTranslator  # importing Dynamo takes seconds
 
     return bool(InstructionTranslator.current_tx().one_graph)
+
+
+@contextlib.contextmanager
+def restoring_fp32_precision() -> Iterator[None]:
+    """Undoes the block's changes to the ``allow_tf32`` flags of cuBLAS and cuDNN."""
+    backends: Any = torch.backends
+    with contextlib.ExitStack() as undo:
+        if torch.__version__ >= "2.16.0.dev0":
+            undo.callback(backends._set_fp32_precision_state, backends._get_fp32_precision_state())
+        else:  # it tells each setting's value, but not whether that is inherited
+            for each in (
+                backends.cuda.matmul,
+                backends.mkldnn.matmul,
+                backends.cudnn.conv,
+                backends.cudnn.rnn,
+            ):
+                undo.callback(setattr, each, "fp32_precision", each.fp32_precision)
+            # Reading one of these older flags raises if it disagrees with the settings above.
+            with contextlib.suppress(RuntimeError):
+                undo.callback(torch.set_float32_matmul_precision, torch.get_float32_matmul_precision())
+            with contextlib.suppress(RuntimeError):
+                undo.callback(setattr, backends.cudnn, "allow_tf32", backends.cudnn.allow_tf32)
+        yield
 
 
 @contextlib.contextmanager

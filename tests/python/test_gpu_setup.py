@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import millrace
-from millrace import _native
+from millrace import _native, _torch
 from millrace._training.state import pinned_weights
 
 HERE = Path(__file__).resolve().parent
@@ -78,19 +78,19 @@ def test_tf32_is_off_only_while_verifying():
             each.fp32_precision for each in (backends.cuda.matmul, backends.cudnn.conv, backends.cudnn.rnn)
         ]
 
-    original = torch.backends._get_fp32_precision_state()
-    try:
+    stored = getattr(torch.backends, "_get_fp32_precision_state", settings)  # new in PyTorch 2.16
+    original = stored()
+    with _torch.restoring_fp32_precision():
         torch.backends.cuda.matmul.allow_tf32 = True
-        chosen = torch.backends._get_fp32_precision_state()
+        chosen = stored()
         assert _native.call_exactly(settings) == ["ieee"] * 3
         model = torch.nn.Linear(4, 2)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
         with millrace.Trainer(model, optimizer, loss=torch.nn.MSELoss(), verbose=False) as trainer:
             assert trainer.verify((torch.randn(8, 4), torch.randn(8, 2)))
         assert settings() == ["tf32"] * 3
-        assert torch.backends._get_fp32_precision_state() == chosen
-    finally:
-        torch.backends._set_fp32_precision_state(original)
+        assert stored() == chosen
+    assert stored() == original
 
 
 def test_modules_and_batches_on_a_device():

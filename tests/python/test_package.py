@@ -66,6 +66,9 @@ def test_another_pytorch_is_an_import_error(tmp_path):
     assert message.startswith("ImportError: millrace")
     assert "PyTorch 2.1.2+cpu" in message
     assert "--no-build-isolation" in message
+    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
+    done = subprocess.run([COMMAND, "list"], env=environment, capture_output=True, text=True, timeout=60)
+    assert (done.returncode, f"ImportError: {done.stderr}") == (1, f"{message}\n")
 
 
 def test_one_and_two_processes_end_with_the_commands_weights():

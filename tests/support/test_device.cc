@@ -17,6 +17,7 @@
 #include <c10/core/impl/alloc_cpu.h>
 #include <sys/mman.h>
 #include <torch/library.h>
+#include <torch/version.h>
 
 #include <algorithm>
 #include <array>
@@ -287,18 +288,25 @@ class Guard final : public c10::impl::DeviceGuardImplInterface {
   void synchronizeStream(const c10::Stream& stream) const override {
     wait_on_host(record_clock(key_of(stream)), "stream");
   }
+#if TORCH_VERSION_MINOR >= 16
   void waitStream(const c10::Stream& waiter, const c10::Stream& source) const override {
     wait_on_stream(waiter, record_clock(key_of(source)));
   }
+#endif
   void recordDataPtrOnStream(const c10::DataPtr& data, const c10::Stream& stream) const override {
     record_block(data, stream);
   }
 
   void record(void** event, const c10::Stream& stream, c10::DeviceIndex index,
               c10::EventFlag flag) const override {
+#if TORCH_VERSION_MINOR >= 16
+    constexpr auto kTiming = c10::EventFlag::TIMING;
+#else
+    constexpr auto kTiming = c10::EventFlag::BACKEND_DEFAULT;
+#endif
     destroyEvent(*event, index);
     *event = new MockEvent{record_clock(key_of(stream)), std::chrono::steady_clock::now(),
-                           flag & c10::EventFlag::TIMING};
+                           flag == kTiming};
   }
   void destroyEvent(void* event, c10::DeviceIndex /*index*/) const noexcept override {
     delete static_cast<MockEvent*>(event);

@@ -21,12 +21,14 @@
 namespace millrace {
 namespace {
 
+using NcclGroup = c10d::nccl2::ProcessGroupNCCL;
+
 // Makes a group that survives an error. By default PyTorch ends the process, before it can tell the
 // others why. The constructor reads the mode from a variable, which torchrun always sets and which
 // must keep its value for the script's own groups.
-c10::intrusive_ptr<c10d::nccl2::ProcessGroupNCCL> make_nccl_group(
+c10::intrusive_ptr<NcclGroup> make_nccl_group(
     const c10::intrusive_ptr<c10d::Store>& store, const BackendPlace& place,
-    const c10::intrusive_ptr<c10d::NCCLOptions>& options) {
+    const c10::intrusive_ptr<NcclGroup::Options>& options) {
   constexpr const char* kVariable = "TORCH_NCCL_ASYNC_ERROR_HANDLING";
   static std::mutex variable_mutex;
   const std::lock_guard lock(variable_mutex);
@@ -39,15 +41,14 @@ c10::intrusive_ptr<c10d::nccl2::ProcessGroupNCCL> make_nccl_group(
     }
   });
   c10::utils::set_env(kVariable, std::to_string(c10d::CleanUpOnly).c_str());
-  return c10::make_intrusive<c10d::nccl2::ProcessGroupNCCL>(
-      c10::make_intrusive<c10d::PrefixStore>(place.name, store), place.member, place.num_members,
-      options);
+  return c10::make_intrusive<NcclGroup>(c10::make_intrusive<c10d::PrefixStore>(place.name, store),
+                                        place.member, place.num_members, options);
 }
 
 std::shared_ptr<c10d::Backend> connect_nccl(const c10::intrusive_ptr<c10d::Store>& store,
                                             at::Device device, const BackendPlace& place) {
   const c10::DeviceGuard guard(device);
-  auto options = c10d::NCCLOptions::create(/*is_high_priority_stream=*/true);
+  auto options = NcclGroup::Options::create(/*is_high_priority_stream=*/true);
   options->timeout = to_milliseconds(std::max(place.timeout_s, place.connect_timeout_s));
   options->group_name = "millrace " + place.name;
   options->config.blocking = 0;  // so that the timeout covers calls that wait for a peer

@@ -42,13 +42,10 @@ class _Draws(_torch.DispatchMode):
 
 def verify_attached(try_step: TryStep, eager: EagerModel, report: Report) -> Verification:
     backends: Any = torch.backends
-    before = _torch.get_fp32_precision_state()
-    try:
+    with _torch.restoring_fp32_precision():
         # The model may read these older flags, which raises if they disagree with the newer ones.
         backends.cuda.matmul.allow_tf32 = backends.cudnn.allow_tf32 = False
         result: Verification = _native.call_exactly(lambda: _compare(try_step, eager, report))
-    finally:
-        _torch.set_fp32_precision_state(before)
     return result
 
 
