@@ -70,12 +70,13 @@ std::string prediction_advice(const ResolvedRun& run, const TrainResult& result)
       text, 100 * difference(quiet_s));
 }
 
-// A caller that passes its own batches has no command line.
+// A caller that passes its own batches has no command line. Any other may be millrace.train().
 std::string for_caller(const ResolvedRun& run, std::string advice) {
   constexpr std::string_view kFlag = "--fresh";
-  if (const std::size_t at = advice.find(kFlag);
-      at != std::string::npos && run.workload->streamed) {
-    advice.replace(at, kFlag.size(), "an empty folder as MILLRACE_CACHE");
+  if (const std::size_t at = advice.find(kFlag); at != std::string::npos) {
+    advice.replace(at, kFlag.size(),
+                   run.workload->streamed ? "an empty folder as MILLRACE_CACHE"
+                                          : "--fresh (in Python, fresh=True)");
   }
   return advice;
 }
