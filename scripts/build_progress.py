@@ -6,6 +6,7 @@ so progress is counted in expected compile time, which is scaled by the speed of
 """
 
 import json
+import math
 import re
 import sys
 import threading
@@ -14,7 +15,8 @@ from pathlib import Path
 
 STEP = re.compile(r"\[(\d+)/(\d+)\] (?:Building CXX object (\S+)|Linking|Generating)")
 SHIPPED = re.compile(r"CMakeFiles/(millrace_(folder_\w+|simd_\w+|model_setup|mpi)|_native)\.dir/\S+\.o")
-PRIOR_S = 30  # how much work the expected speed counts for, against the observed speed
+MEASURED_S = 60  # of expected compile time, after which the machine's pace is known
+TORCH_WORK = 1.6  # the compile time of the sources that need libtorch, over that of the others
 
 
 def expected_seconds(source: Path, command: str) -> float:
@@ -42,6 +44,7 @@ class Progress:
         self.build, self.jobs = build, jobs
         self.pending: dict[str, float] = {}
         self.step = self.steps = 0
+        self.is_first_part = False
         self.total_s = self.done_s = 0.0  # expected compile time
         self.began_s = self.updated_s = 0.0  # elapsed time
 
@@ -51,6 +54,7 @@ class Progress:
             return
         if not self.steps:
             self.pending = missing_objects(self.build)
+            self.is_first_part = "-DUSE_DISTRIBUTED" not in (self.build / "compile_commands.json").read_text()
             self.began_s = elapsed_s
             # The times of a rebuild are unknown, because its objects may come from the compiler cache.
             if 2 * len(self.pending) >= int(step[2]):
@@ -64,12 +68,14 @@ class Progress:
         if self.step == self.steps:
             return "finishing"
         count = f"step {self.step} of {self.steps}"
-        if not self.total_s:
+        if not self.total_s or self.done_s < MEASURED_S:
             return count
-        slowdown = (self.updated_s - self.began_s + PRIOR_S) / (self.done_s / self.jobs + PRIOR_S)
+        slowdown = (self.updated_s - self.began_s) / (self.done_s / self.jobs)
         left_s = slowdown * (self.total_s - self.done_s) / self.jobs - (elapsed_s - self.updated_s)
         left = f"about {round(left_s / 60)} min" if left_s > 45 else "under a minute"
-        return f"{self.done_s / self.total_s:.0%}, {count}, {left} left"
+        rest_s = slowdown * TORCH_WORK * self.total_s / self.jobs
+        rest = f", then about {math.ceil(rest_s / 60)} min for the rest" if self.is_first_part else ""
+        return f"{self.done_s / self.total_s:.0%}, {count}, {left} left{rest}"
 
 
 def main() -> None:

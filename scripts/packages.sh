@@ -13,6 +13,18 @@ check_packages=(
 # The launchers of ./check --full. Debian starts a service for most of these.
 launcher_packages=(openmpi-bin iproute2 openssh-client openssh-server slurmctld slurmd slurm-client munge)
 
+packages_log=build/packages.log
+
+# logged_install COMMAND...: adds an installer's output to the log, and shows its end if it fails.
+logged_install() {
+  mkdir -p build
+  if ! "$@" >> "$packages_log" 2>&1; then
+    tail -n 30 "$packages_log" >&2
+    echo "The whole log: $packages_log" >&2
+    return 1
+  fi
+}
+
 # Installs those of the named packages that are missing. Asks nothing; does nothing when all are here.
 install_packages() {
   if ! command -v dpkg-query > /dev/null; then
@@ -21,7 +33,8 @@ install_packages() {
   fi
   local missing=() package sudo=()
   for package in "$@"; do
-    if [[ $(dpkg-query -W -f='${db:Status-Status}' "$package" 2> /dev/null) != installed ]]; then
+    # A package may be listed for several architectures.
+    if [[ $(dpkg-query -W -f='(${db:Status-Status})' "$package" 2> /dev/null) != *'(installed)'* ]]; then
       missing+=("$package")
     fi
   done
@@ -36,8 +49,8 @@ install_packages() {
     sudo=(sudo)
   fi
   echo "Installing ${missing[*]}"
-  "${sudo[@]}" apt-get -qq update &&
-    "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive \
+  logged_install "${sudo[@]}" apt-get -qq update &&
+    logged_install "${sudo[@]}" env DEBIAN_FRONTEND=noninteractive \
       apt-get -qq install --yes --no-install-recommends "${missing[@]}"
 }
 
@@ -53,7 +66,7 @@ num_build_jobs() {
 install_requirements() {
   [[ -x .venv/bin/pip ]] || python3 -m venv .venv
   source .venv/bin/activate
-  pip install --quiet --disable-pip-version-check --no-compile -r "$1"
+  logged_install pip install --disable-pip-version-check --no-compile -r "$1"
 }
 
 # logged_build COMMAND...: runs a build of build/release and shows its progress, or its log if it fails.

@@ -1,9 +1,14 @@
 """The examples that download nothing. test_examples_slow.py runs the others."""
 
 import ast
+import os
+import re
+import subprocess
+import sys
 from pathlib import Path
 
 import nbformat
+import pytest
 from example_versions import each_version
 from nbclient import NotebookClient
 
@@ -24,6 +29,18 @@ def test_every_example_is_under_60_lines():
     notebook = read_notebook(EXAMPLES / "tour.ipynb")
     sources["tour.ipynb"] = "\n".join(cell.source for cell in code_cells(notebook))
     assert [name for name, source in sources.items() if len(source.splitlines()) >= 60] == []
+
+
+def test_the_quickstarts_script_has_the_same_losses_on_two_processes(monkeypatch):
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    command = [EXAMPLES.parents[1] / "scripts/compare_one_line.sh", "--steps", "10"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stderr
+    assert len(re.findall(r"^  host ", done.stdout, re.MULTILINE)) == 2 and "no layers" not in done.stdout
+    losses = list(map(float, re.findall(r"loss (\S+)", done.stdout)))
+    without, placed = losses[::2], losses[1::2]
+    assert placed == pytest.approx(without, abs=0.0011)  # the last printed digit
+    assert placed[1] < 0.8 * placed[0]
 
 
 @each_version("tour.ipynb")
