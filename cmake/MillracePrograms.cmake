@@ -61,7 +61,7 @@ millrace_shell_tests(processes LABELS torch)
 millrace_shell_tests(launchers LABELS full torch)
 millrace_shell_tests(packages LABELS full torch)
 if(TEST packages.install_test)
-  # It builds in this folder, and compiles Millrace once more.
+  # It compiles Millrace once more.
   set_tests_properties(packages.install_test PROPERTIES RUN_SERIAL ON TIMEOUT 3600)
 endif()
 millrace_method_test_files(fuzz_targets "fuzz/*.cc")

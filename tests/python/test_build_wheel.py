@@ -1,8 +1,9 @@
-"""What a wheel bundles, and where it runs. tests/packages installs the real one."""
+"""What a wheel bundles, and where it runs. tests/portability installs the real one."""
 
 import importlib.metadata
 import os
 import re
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -19,7 +20,7 @@ def link(name, *needed):
 
 
 def test_the_script_bundles_no_library_of_pytorch_nccl_or_mpi(tmp_path, monkeypatch):
-    """A stand-in for pip supplies a tiny wheel."""
+    """Stand-ins for pip and the toolchain supply a tiny wheel."""
     monkeypatch.chdir(tmp_path)
     for name in (needed := [*PROVIDED, "libother.so.1"]):
         link(name)
@@ -30,20 +31,23 @@ def test_the_script_bundles_no_library_of_pytorch_nccl_or_mpi(tmp_path, monkeypa
         wheel.writestr("tiny-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: tiny\nVersion: 1\n")
         wheel.writestr("tiny-1.dist-info/WHEEL", f"Wheel-Version: 1.0\nRoot-Is-Purelib: false\nTag: {tag}\n")
         wheel.writestr("tiny-1.dist-info/RECORD", "".join(f"{name},,\n" for name in wheel.namelist()))
-    Path("pip").write_text(
-        f'#!/bin/sh -e\nwhile [ "$1" != --wheel-dir ]; do shift; done\ncp "{plain}" "$2"\n'
+    Path("pip.py").write_text(
+        f"import shutil, sys\nshutil.copy({plain.name!r}, sys.argv[sys.argv.index('--wheel-dir') + 1])"
     )
-    Path("pip").chmod(0o755)
-    monkeypatch.setenv("PATH", f"{tmp_path}:{Path(sys.executable).parent}", prepend=":")
-    monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path), prepend=":")
-    subprocess.run([ROOT / "scripts/build_wheel.sh", "dist"], check=True, timeout=120)
+    shutil.copytree(ROOT / "scripts", "scripts")
+    Path("scripts/toolchain.sh").write_text(
+        "toolchain=$PWD; use_toolchain() { :; }; link_oldest_libstdcxx() { :; }"
+    )
+    Path("lib").symlink_to(".")
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
+    subprocess.run(["scripts/build_wheel.sh", "dist"], check=True, timeout=120)
     (repaired,) = Path("dist").glob("*manylinux*.whl")
     with zipfile.ZipFile(repaired) as wheel:
         assert re.findall(r"tiny\.libs/(\w+)", " ".join(wheel.namelist())) == ["libother"]
 
 
 def test_releases_need_no_newer_glibc_than_pytorch():
-    workflow = (ROOT / ".github/workflows/release.yml").read_text()
-    (ours,) = re.findall(r"BUILD_IMAGE: \S+/manylinux_2_(\d+)", workflow)
+    script = (ROOT / "scripts/build_wheel.sh").read_text()
+    (ours,) = re.findall(r"--plat manylinux_2_(\d+)", script)
     theirs = re.findall(r"manylinux_2_(\d+)", importlib.metadata.distribution("torch").read_text("WHEEL"))
     assert int(ours) <= min(map(int, theirs))

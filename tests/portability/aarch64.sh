@@ -1,0 +1,28 @@
+#!/usr/bin/env bash
+# Cross-compiles libmillrace_core, which holds the kernels, for aarch64, and runs its unit tests under qemu.
+set -euo pipefail
+source scripts/packages.sh
+install_packages g++-aarch64-linux-gnu qemu-user
+libraries=$PWD/build/aarch64-libraries
+
+# Unpacks Debian's arm64 packages, with package lists of their own, so that the system gains no architecture.
+if [[ ! -e $libraries/complete ]]; then
+  mkdir -p "$libraries/lists/partial"
+  apt=(env -C "$libraries" apt-get -qq -oAPT::Architecture{,s}=arm64 "-oDir::State::Lists=$libraries/lists"
+       "-oDir::Cache=$libraries" -oDir::State::status=/dev/null)
+  logged_install "${apt[@]}" update
+  logged_install "${apt[@]}" download '^lib(fmt|metis)([0-9]+|-dev)$' zlib1g{,-dev} libg{test,mock}-dev
+  for package in "$libraries"/*.deb; do
+    dpkg-deb --extract "$package" "$libraries"
+  done
+  touch "$libraries/complete"
+fi
+
+cmake -S . -B build/aarch64 -G Ninja -DMILLRACE_TORCH=OFF -DMILLRACE_TESTS=ON \
+  -DCMAKE_SYSTEM_NAME=Linux -DCMAKE_SYSTEM_PROCESSOR=aarch64 -DCMAKE_CXX_COMPILER=aarch64-linux-gnu-g++ \
+  -DCMAKE_CXX_FLAGS=-Wno-psabi "-DCMAKE_PREFIX_PATH=$libraries/usr" \
+  "-DZLIB_LIBRARY=$(find "$libraries" -name libz.so.1)" \
+  '-DCMAKE_CROSSCOMPILING_EMULATOR=qemu-aarch64;-cpu;neoverse-n1;-L;/usr/aarch64-linux-gnu'
+cmake --build build/aarch64 -- -k 0
+# The tests labelled `cli` are shell scripts, which cannot start a program for another processor.
+ctest --test-dir build/aarch64 --parallel "$(nproc)" --no-tests=error --output-on-failure -LE 'full|cli'
