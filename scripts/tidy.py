@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs clang-tidy on the C++ files that changed since the last full lint, or with --all on every file.
+"""Runs clang-tidy on the C++ files that changed since a commit that passed, or with --all on every file.
 
 Run it in the repository root. Sources are read in the build's unity batches, because most of the time goes
 to third-party headers. A batch can cause false findings, so a file with findings is checked again alone.
@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 EXEMPT = Path("scripts/tidy_exempt.txt")
-LAST_FULL_LINT = Path("scripts/tidy_commit.txt")
+LINTED_COMMIT = Path("scripts/tidy_commit.txt")
 SETTINGS = Path(".clang-tidy")
 INCLUDE = re.compile(r'^ *# *include *(["<])([^">]+)', re.MULTILINE)
 FINDING = re.compile(r"^(.+?):\d+:\d+: error: ", re.MULTILINE)
@@ -38,11 +38,11 @@ def selected_files(everything: bool) -> set[Path]:
     files -= set(map(Path, listed(EXEMPT)))
     if everything:
         return files
-    commit = listed(LAST_FULL_LINT)[0]
+    commit = listed(LINTED_COMMIT)[0]
     try:
         changed = git_paths("diff", "--name-only", commit, "--")
     except subprocess.CalledProcessError:
-        print(f"   {commit} of {LAST_FULL_LINT} is not in this clone; checking all files")
+        print(f"   {commit} of {LINTED_COMMIT} is not in this clone; checking all files")
         return files
     changed |= git_paths("ls-files", "-o", "--exclude-standard")
     return files if SETTINGS in changed else files & changed
@@ -158,7 +158,7 @@ def main(build_dir: Path, everything: bool) -> int:
         failed = sum(pool.map(check, plan_batches(pending, build_dir, includes)))
     print(f"   {len(files)} selected, {len(files) - len(pending)} passed before, {failed} with findings")
     if everything and not failed:
-        print(f"   Record this commit in {LAST_FULL_LINT}, so that ./check lints only later changes.")
+        print(f"   Record this commit in {LINTED_COMMIT}, so that ./check lints only later changes.")
     return 1 if failed else 0
 
 
