@@ -78,6 +78,10 @@ find_package(PNG REQUIRED)
 find_package(JPEG REQUIRED)
 set(MPI_CXX_SKIP_MPICXX ON)
 find_package(MPI QUIET COMPONENTS CXX)
+if(MPI_CXX_FOUND)
+  # Options such as -pthread would make Clang reject the precompiled header.
+  set_property(TARGET MPI::MPI_CXX PROPERTY INTERFACE_COMPILE_OPTIONS)
+endif()
 
 # Defines millrace_cuda for a CUDA build of PyTorch, if CUDA's and NCCL's headers are there. PyPI's
 # PyTorch installs them beside itself, except CUDA's crt/, which Triton has.

@@ -10,7 +10,7 @@ namespace {
 // Shuffles within groups of four lanes are the cheap ones, so 4 x 4 blocks are transposed side by
 // side.
 constexpr int64_t kQuad = 4;
-using Quad = float __attribute__((vector_size(16), aligned(4)));
+using Quad [[gnu::aligned(4)]] = float __attribute__((vector_size(16)));
 using SourceRows = std::array<const float*, kLanes>;
 
 // Four elements each of rows `first`, `first` + 4, and so on.

@@ -46,7 +46,8 @@ inline IntVector lane_numbers() {
 }
 
 // Unlike memcpy, access through this type tells the compiler that only floats change.
-using UnalignedVector = float __attribute__((vector_size(4 * kLanes), aligned(4)));
+using UnalignedVector [[gnu::aligned(4)]] = float __attribute__((vector_size(4 * kLanes)));
+static_assert(alignof(UnalignedVector) == 4);  // Clang ignores an alignment after the "="
 inline Vector load(const float* from) { return *reinterpret_cast<const UnalignedVector*>(from); }
 inline void store(float* to, Vector value) { *reinterpret_cast<UnalignedVector*>(to) = value; }
 
