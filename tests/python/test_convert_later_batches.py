@@ -50,7 +50,8 @@ def test_the_table_names_existing_operators_once():
     names = [name for row in traits._ROWS for name in row[0].split()]
     assert len(names) == len(set(names))
     exists = [name for name in names if hasattr(torch.ops.aten, name) or hasattr(torch.ops.millrace, name)]
-    assert set(names) - set(exists) == {"custom_gradient"}
+    newer = {"_upsample_inter_area2d"} if torch.__version__ < "2.16" else set()
+    assert set(names) - set(exists) == {"custom_gradient", *newer}
 
 
 def rows(h):
