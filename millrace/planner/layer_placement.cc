@@ -207,16 +207,15 @@ class FirstCut {
   std::vector<double> bytes_ = {0};
 };
 
-// Moves layers from one run to another while that improves `best`, whose microbatches and
-// recomputation stay. If a few do not help it tries more, because the next cut with smaller
-// activations may be far away. Returns whether anything moved.
+// Moves a few layers at a time from one run to another while that improves `best`, whose
+// microbatches and recomputation stay. Returns whether anything moved.
 bool move_layers(const PlacementRequest& request, const RunLengths& least, RunLengths& runs,
                  LayerPlacement& best) {
   constexpr double kLeastGain = 0.002;
   constexpr int kMostSimulations = 1500;
   bool has_moved = false;
   int simulations = 0;
-  for (int count = 1; count <= std::ranges::max(runs) && simulations < kMostSimulations;) {
+  for (int count = 1; count <= 2 && simulations < kMostSimulations;) {
     const RunLengths before = runs;
     for (std::size_t pair = 0; pair < runs.size() * runs.size(); ++pair) {
       const std::size_t from = pair / runs.size();
@@ -236,7 +235,7 @@ bool move_layers(const PlacementRequest& request, const RunLengths& least, RunLe
         has_moved = true;
       }
     }
-    count = runs == before ? count + 1 + count / 4 : 1;
+    count = runs == before ? count + 1 : 1;
   }
   return has_moved;
 }
