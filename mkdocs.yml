@@ -60,6 +60,8 @@ nav:
           - reference/parallelism.md
           - reference/machines.md
           - reference/gpus.md
+          - reference/verification.md
+          - reference/tuning.md
       - formats.md
       - model-folder.md
       - schedule-language.md

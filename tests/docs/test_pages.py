@@ -4,7 +4,8 @@ import re
 from pathlib import Path
 
 import pytest
-from pages import PAGES, blocks_of, marks_of, missing_lines, run_page
+from markdown_it import MarkdownIt
+from pages import PAGES, ROOT, blocks_of, marks_of, missing_lines, run_page
 
 pytestmark = pytest.mark.usefixtures("isolated")
 
@@ -39,6 +40,22 @@ def test_marks_take_effect(page):
             assert any(block.title in each.code for each in users), f"{place}: no command uses this file"
         elif block.mark == "output":
             assert any(each.mark in ("run", "slow") for each in blocks[:index]), place
+
+
+def test_every_guide_page_opens_with_tested_code():
+    guide = (ROOT / "docs/index.md").read_text().partition("## Guide")[2].partition("\n## ")[0]
+    pages = re.findall(r"\((\S+\.md)\)", guide)
+    assert pages
+    assert [page for page in pages if not next(blocks_of(f"docs/{page}")).mark] == []
+
+
+def test_the_prose_stays_within_its_limit():
+    """Tables and generated pages count. Code, numbers and link targets do not."""
+    parser = MarkdownIt().enable("table")
+    paragraphs = [each.children or [] for page in PAGES for each in parser.parse((ROOT / page).read_text())]
+    text = " ".join(each.content for paragraph in paragraphs for each in paragraph if each.type == "text")
+    words = len(re.findall(r"\S*[A-Za-z]\S*", text))
+    assert words <= 65_000
 
 
 def test_output_is_compared_without_its_quantities():

@@ -38,6 +38,12 @@ def _usual_machine(published: Published) -> str:
     return str(mode(result["machine"] for result in published.values()))
 
 
+def _other_machines(published: Published) -> Iterable[str]:
+    for machine in sorted({result["machine"] for result in published.values()} - {_usual_machine(published)}):
+        names = (f"`{name}`" for name in sorted(published) if published[name]["machine"] == machine)
+        yield f"On {machine}: {', '.join(names)}."
+
+
 def _summary(published: Published) -> str:
     kinds = _counts(published, "kind", ["real", "emulated", "simulated"])
     dates = sorted({result["date"] for result in published.values()})
@@ -54,7 +60,7 @@ def _remarks(experiment: Experiment) -> str:
         "Not the paper's method": experiment.variant,
         "Chosen after seeing results": experiment.chosen_after,
     }
-    models = " The gain and the condition come from different models." if experiment.two_models else ""
+    models = " The condition uses another model." if experiment.two_models else ""
     return experiment.differences + models + "".join(f" {k}: {text}." for k, text in remarks.items() if text)
 
 
@@ -70,13 +76,11 @@ def generate_page(page: str, published: Published) -> str:
             "run": result["kind"],
             "verdict": result["verdict"],
         }
-        machine = "" if result["machine"] == _usual_machine(published) else f"; on {result['machine']}"
-        notes.append(
-            f"`{name}`: {result['setting']}{machine}. Gain: {result['criterion']}.\n  {_remarks(experiment)}"
-        )
+        notes.append(f"`{name}`: {result['setting']}. Gain: {result['criterion']}.\n  {_remarks(experiment)}")
     parts = [
         table(f"## Figures\n\n{_summary(published)}", escaped(rows), "paper", pad=False),
         listing("## Settings and differences", notes),
+        listing("## Other machines", _other_machines(published)),
         listing("## Not run yet", (f"`{name}`" for name in experiment_names() if name not in published)),
     ]
     return f"{page.partition(MARKER)[0]}{MARKER}\n" + "\n\n".join(filter(None, parts)) + "\n"
