@@ -1,14 +1,6 @@
 #include "millrace/profiler/fixed_costs.h"
 
-#include <cstdlib>
-#include <string_view>
-
 namespace millrace {
-
-bool uses_fixed_costs() {
-  const char* value = std::getenv("MILLRACE_TEST_FIXED_COSTS");
-  return value != nullptr && std::string_view(value) == "1";
-}
 
 Profile with_fixed_costs(Profile profile) {
   constexpr double kOverheadS = 1e-5;

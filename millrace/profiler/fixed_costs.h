@@ -3,13 +3,11 @@
 // measure, such as `millrace profile`, ignore them.
 #pragma once
 
+#include "millrace/base/environment.h"
 #include "millrace/core/cluster.h"
 #include "millrace/core/profile.h"
 
 namespace millrace {
-
-// Whether MILLRACE_TEST_FIXED_COSTS is 1. Whatever is cached under it needs a key of its own.
-bool uses_fixed_costs();
 
 // Fills in the times of a profile that was made without timing.
 Profile with_fixed_costs(Profile profile);

@@ -6,13 +6,13 @@
 
 #include <algorithm>
 #include <array>
-#include <fstream>
 #include <limits>
 #include <memory>
 #include <vector>
 
 #include "millrace/base/clock.h"
 #include "millrace/base/cores.h"
+#include "millrace/base/environment.h"
 #include "millrace/base/host_memory.h"
 #include "millrace/base/median.h"
 #include "millrace/base/text.h"
@@ -244,15 +244,7 @@ NetworkLevel measure_link(World& world, int from, int to) {
 }
 
 std::string machine_name() {
-  std::ifstream cpuinfo("/proc/cpuinfo");
-  std::string name = "unknown processor";
-  for (std::string line; std::getline(cpuinfo, line);) {
-    if (line.rfind("model name", 0) == 0) {
-      name = trim(line.substr(line.find(':') + 1));
-      break;
-    }
-  }
-  return name + ", " + std::to_string(num_usable_cores()) + " cores";
+  return processor_name() + ", " + std::to_string(num_usable_cores()) + " cores";
 }
 
 double machine_memory_bytes() { return host_memory_bytes(); }

@@ -3,7 +3,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <cstdlib>
 #include <exception>
 #include <string>
 #include <utility>
@@ -308,17 +307,6 @@ ResolvedRun fastest_run(std::vector<ResolvedRun> runs) {
 }
 
 }  // namespace
-
-std::string default_cache_dir() {
-  for (const auto& [variable, suffix] : {std::pair("MILLRACE_CACHE", ""),
-                                         {"XDG_CACHE_HOME", "/millrace"},
-                                         {"HOME", "/.cache/millrace"}}) {
-    if (const char* value = std::getenv(variable); value != nullptr && *value != '\0') {
-      return std::string(value) + suffix;
-    }
-  }
-  return "";
-}
 
 ResolvedRun prepare(const RunConfig& config, const PrepareOptions& options,
                     std::shared_ptr<Workload> workload) {

@@ -16,6 +16,7 @@
 #include <string>
 #include <vector>
 
+#include "millrace/base/environment.h"
 #include "millrace/comm/joined/joined.h"
 #include "millrace/core/checkpoint.h"
 #include "millrace/core/cluster.h"
@@ -94,10 +95,6 @@ struct ResolvedRun {
   const Model& model() const { return workload->model; }
   const DataSplits& data() const { return workload->data; }
 };
-
-// Where measurements are cached: MILLRACE_CACHE, XDG_CACHE_HOME/millrace or ~/.cache/millrace;
-// empty if none of these variables is set.
-std::string default_cache_dir();
 
 // Measures, plans and predicts. Errors come before the first measurement where they can. Without a
 // `workload`, the one that `config` names is loaded. [train] init_weights and the choice of kernels

@@ -4,21 +4,16 @@
 
 #include <utility>
 
+#include "millrace/base/environment.h"
 #include "millrace/comm/world_collectives.h"
 #include "millrace/kernels/kernel.h"
 #include "millrace/model/ops/cpu/product_choice.h"
-#include "millrace/profiler/measure_cluster.h"
 #include "millrace/train/coordination.h"
 
 namespace millrace {
 namespace {
 
 std::string own_instruction_set() { return kernels::name_of(kernels::instruction_sets().back()); }
-
-std::string own_processor() {
-  const std::string machine = machine_name();  // ends with the usable cores, which do not matter
-  return machine.substr(0, machine.rfind(','));
-}
 
 KernelChoices kernels_of_process_0(ResolvedRun& job, const Model& model,
                                    const PrepareOptions& options) {
@@ -70,10 +65,10 @@ bool records_kernels(const RunConfig& config, const Model& model) {
 
 tune::TuningCache tuning_cache(const std::string& cache_dir,
                                std::function<void(const std::string&)> warn) {
-  return {cache_dir, own_processor(), own_instruction_set(), std::move(warn)};
+  return {cache_dir, processor_name(), own_instruction_set(), std::move(warn)};
 }
 
-tune::CodeCache code_cache(const std::string& cache_dir) { return {cache_dir, own_processor()}; }
+tune::CodeCache code_cache(const std::string& cache_dir) { return {cache_dir, processor_name()}; }
 
 KernelSchedules cached_schedules(const RunConfig& config, const Model& model,
                                  const std::string& cache_dir,

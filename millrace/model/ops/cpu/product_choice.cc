@@ -3,16 +3,21 @@
 #include <ATen/ops/full.h>
 #include <ATen/ops/mm.h>
 #include <fmt/format.h>
+#include <torch/version.h>
 
 #include <algorithm>
 #include <array>
 #include <cstdlib>
+#include <fstream>
 #include <limits>
+#include <optional>
 #include <string>
 #include <vector>
 
 #include "millrace/base/cores.h"
+#include "millrace/base/environment.h"
 #include "millrace/base/error.h"
+#include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ops/cpu/tensors.h"
@@ -43,11 +48,11 @@ double time_product(ProductKernel kernel, const at::Tensor& left, const at::Tens
 }
 
 // Times the three products of a linear layer on a pipeline's microbatch. A later candidate must be
-// clearly faster, so that noise does not change the bits from one run to the next.
+// clearly faster, so that equal machines mostly agree.
 ProductKernel measure_products(const std::vector<ProductKernel>& candidates) {
   constexpr int64_t kRows = 128;
   constexpr int64_t kWidth = 448;
-  constexpr int kRounds = 5;
+  constexpr int kRounds = 10;
   constexpr double kClearRatio = 1.2;
   const at::Tensor rows = at::full({kRows, kWidth}, 0.3, at::kFloat);
   const at::Tensor weight = at::full({kWidth, kWidth}, 0.7, at::kFloat);
@@ -71,25 +76,64 @@ ProductKernel measure_products(const std::vector<ProductKernel>& candidates) {
   return candidates[best];
 }
 
+std::string product_names(const std::vector<ProductKernel>& candidates) {
+  std::vector<std::string> names(candidates.size());
+  std::ranges::transform(candidates, names.begin(),
+                         [](ProductKernel each) { return to_string(each); });
+  return join(names, ", ");
+}
+
+std::optional<ProductKernel> find_product_kernel(const std::vector<ProductKernel>& candidates,
+                                                 const std::string& name) {
+  const auto found =
+      std::ranges::find_if(candidates, [&](ProductKernel each) { return name == to_string(each); });
+  return found == candidates.end() ? std::nullopt : std::optional(*found);
+}
+
+// The kernels round differently, so every run on a machine uses the first measurement's winner.
+ProductKernel cached_or_measured_products(const std::vector<ProductKernel>& candidates) {
+  const std::string folder = default_cache_dir();
+  const std::string key = fmt::format("{} {} {} {}", processor_name(),
+                                      kernels::name_of(kernels::instruction_sets().back()),
+                                      product_names(candidates), TORCH_VERSION);
+  const std::string path =
+      fmt::format("{}/products-{:08x}.txt", folder, crc32_of(key.data(), key.size()));
+  const auto cached = [&] {
+    std::string name;
+    if (!folder.empty()) {
+      std::ifstream(path) >> name;
+    }
+    return find_product_kernel(candidates, name);
+  };
+  if (const auto kernel = cached()) {
+    return *kernel;
+  }
+  ProductKernel fastest = candidates.front();
+  run_on_one_thread([&] { fastest = measure_products(candidates); });
+  if (!folder.empty() && !cached()) {  // another process may have finished first
+    try {
+      make_directories(folder);
+      write_file_atomically(path, fmt::format("{}\n", to_string(fastest)));
+    } catch (const Error&) {
+      return fastest;  // training needs no cache
+    }
+  }
+  return cached().value_or(fastest);
+}
+
 ProductKernel choose_products() {
   const std::vector<ProductKernel> candidates = product_candidates();
   const char* wanted = std::getenv("MILLRACE_PRODUCTS");
   if (wanted == nullptr || *wanted == '\0') {
-    ProductKernel fastest = candidates.front();
-    if (candidates.size() > 1) {
-      run_on_one_thread([&] { fastest = measure_products(candidates); });
-    }
-    return fastest;
+    return candidates.size() == 1 || uses_fixed_costs() ? candidates.front()
+                                                        : cached_or_measured_products(candidates);
   }
-  std::vector<std::string> names;
-  for (const ProductKernel each : candidates) {
-    if (names.emplace_back(to_string(each)) == wanted) {
-      return each;
-    }
+  if (const auto kernel = find_product_kernel(candidates, wanted)) {
+    return *kernel;
   }
   throw Error(ErrorCode::kInvalidArgument,
               fmt::format("expected one of this machine's kernels ({}), found {}",
-                          join(names, ", "), in_quotes(wanted)))
+                          product_names(candidates), in_quotes(wanted)))
       .at_key("MILLRACE_PRODUCTS");
 }
 

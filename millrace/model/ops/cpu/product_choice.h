@@ -5,7 +5,7 @@
 
 namespace millrace {
 
-// Measured once per process, in some tens of milliseconds, unless MILLRACE_PRODUCTS names one.
+// Measured once per machine and cached, unless MILLRACE_PRODUCTS names one.
 // Throws Error(kInvalidArgument) if that is not one that this machine has.
 ProductKernel fastest_product_kernel();
 
