@@ -20,6 +20,7 @@ torch=$(python3 -c 'from importlib.metadata import version; print(*version("torc
 site_packages=$(python3 -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
 use_toolchain g++
 link_oldest_libstdcxx
+copy_licenses build/bundled cli11 fmt libjpeg-turbo libpng metis nlohmann_json openssl tomlplusplus
 export CMAKE_BUILD_PARALLEL_LEVEL=${CMAKE_BUILD_PARALLEL_LEVEL:-$(num_build_jobs)}
 
 for version in ${PYTHONS:-active}; do
@@ -31,7 +32,8 @@ for version in ${PYTHONS:-active}; do
   rm -f "build/wheel-$torch/CMakeCache.txt"  # it has the last Python and options; the objects stay
   # The build imports only pure Python from site-packages, and libtorch is the same for every Python.
   PYTHONPATH=$site_packages "$python" -m pip wheel --disable-pip-version-check --no-build-isolation --no-deps \
-    --wheel-dir "$plain" --config-settings={build-dir="build/wheel-$torch",wheel.build-tag="$torch"} "${@:2}" .
+    --wheel-dir "$plain" --config-settings={build-dir="build/wheel-$torch",wheel.build-tag="$torch"} \
+    --config-settings=wheel.license-files='LICENSE;build/bundled/**/LICENSE*' "${@:2}" .
 done
 AUDITWHEEL_LD_LIBRARY_PATH=$toolchain/lib auditwheel repair --plat manylinux_2_28_x86_64 --only-plat --wheel-dir "$out" \
   --exclude={'libtorch*.so','libc10*.so','libnccl.so*','libcudart.so*','libmpi*.so*'} "$plain"/*.whl

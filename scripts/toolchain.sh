@@ -27,6 +27,17 @@ use_toolchain() {
   export CXX=$toolchain/bin/x86_64-conda-linux-gnu-$1 CXXFLAGS='' LDFLAGS=-Wl,-rpath-link,$toolchain/lib
 }
 
+# copy_licenses FOLDER PACKAGE...: gives the folder these packages' licenses, which conda leaves in its cache.
+copy_licenses() {
+  local package unpacked
+  for package in "${@:2}"; do
+    unpacked=$(python3 -c 'import json, sys; print(json.load(sys.stdin)["link"]["source"])' \
+      < "$(echo "$toolchain/conda-meta/$package"-[0-9]*.json)")
+    mkdir -p "$1"
+    [[ -d $1/$package ]] || cp -r "$unpacked/info/licenses" "$1/$package"
+  done
+}
+
 # After `use_toolchain g++`: links with the libstdc++ of GCC 8, which every manylinux_2_28 system has, and takes
 # only the newer functions from the static library. A whole static copy would have streams, locales and
 # exception state that differ from libtorch's.

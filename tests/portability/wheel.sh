@@ -19,6 +19,7 @@ done
 packages=$work/env/lib/python$version/site-packages
 ls "$packages/millrace.libs" > bundled
 grep -q libfmt bundled
+ls "$packages"/millrace-*.dist-info/licenses/{,build/bundled/fmt/}LICENSE
 if grep -E '^lib(torch|c10|mpi|gomp|nccl|cu|stdc|gcc)' bundled; then
   echo "the wheel bundles libtorch, CUDA, NCCL, MPI or the C++ runtime" >&2
   exit 1
