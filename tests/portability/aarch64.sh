@@ -24,5 +24,15 @@ cmake -S . -B build/aarch64 -G Ninja -DMILLRACE_TORCH=OFF -DMILLRACE_TESTS=ON \
   "-DZLIB_LIBRARY=$(find "$libraries" -name libz.so.1)" \
   '-DCMAKE_CROSSCOMPILING_EMULATOR=qemu-aarch64;-cpu;neoverse-n1;-L;/usr/aarch64-linux-gnu'
 cmake --build build/aarch64 -- -k 0
-# The tests labelled `cli` are shell scripts, which cannot start a program for another processor.
-ctest --test-dir build/aarch64 --parallel "$(nproc)" --no-tests=error --output-on-failure -LE 'full|cli'
+
+# The tuner compiles its generated kernels with the `c++` of the PATH.
+mkdir -p build/aarch64/compiler
+ln -sf "$(type -P aarch64-linux-gnu-g++)" build/aarch64/compiler/c++
+left_out=(
+  '^launch\..*_multiproc_test'  # start aarch64 programs without the emulator, as those labelled `cli` do
+  'ACompilerThatIsMissing'  # under qemu, posix_spawn does not report that a program is missing
+  '^tune\.Search\.(EachTries|TransferGuides)'  # need XGBoost
+  'LargeFilesEndInReasonableTime|RunAsLoweredForAnyNumberOfSteps'  # emulation exceeds their time limits
+)
+PATH=$PWD/build/aarch64/compiler:$PATH ctest --test-dir build/aarch64 --parallel "$(nproc)" --no-tests=error \
+  --output-on-failure -LE 'full|cli' -E "$(IFS='|'; echo "${left_out[*]}")"
