@@ -29,9 +29,8 @@ def _find_torch() -> Path:
         f"Run `pip install 'torch=={_build.TORCH_VERSION}.*'`, or install the wheel for your PyTorch, "
         "or build Millrace for it with `pip install --no-build-isolation .`"
     )
-    if (
-        sys.argv and Path(sys.argv[0]).name == "millrace"
-    ):  # the command imports this before it can catch errors
+    # The command imports this before it can catch errors.
+    if sys.argv and Path(sys.argv[0]).name == "millrace":
         sys.exit(message)
     raise ImportError(message)
 

@@ -83,8 +83,8 @@ bool has_poll_event(int fd, int16_t events) {
 
 // Becomes readable when the process ends. Not open before Linux 5.3, or if a sandbox forbids it.
 Descriptor open_pidfd(pid_t pid) {
-  constexpr int kPidfdOpen =
-      434;  // on x86-64 and aarch64; the wheel's kernel headers lack the name
+  // The number on x86-64 and aarch64. The wheel's kernel headers lack its name.
+  constexpr int kPidfdOpen = 434;
   return Descriptor(static_cast<int>(::syscall(kPidfdOpen, pid, 0)));
 }
 
