@@ -26,7 +26,7 @@ add_compile_options(-Wall -Wextra -Wpedantic -ffp-contract=off -fno-math-errno)
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
   # In a unity build every source counts as a header, so this would flag each file-local member type.
   add_compile_options(-Wno-subobject-linkage)
-  # GCC first collects its garbage at twice this many kB. Its default costs a tenth of the build's time.
+  # GCC first collects its garbage at twice this many kB. Its default compiles more slowly.
   add_compile_options(--param=ggc-min-heapsize=700000)
   # GCC 12 reports overlapping and out-of-bounds copies in std::string that are not there (its bug
   # 105329).

@@ -1,4 +1,4 @@
-# The two shared libraries, and the functions that add a folder's sources to them.
+# The two shared libraries, the Python module, and the functions that add a folder's sources to a library.
 
 add_library(millrace_core SHARED)
 target_link_libraries(millrace_core PRIVATE millrace_common ZLIB::ZLIB ${CMAKE_DL_LIBS})
@@ -12,6 +12,17 @@ if(MILLRACE_HAVE_TORCH)
   target_link_libraries(millrace_library
     PUBLIC millrace_core millrace::torch
     PRIVATE millrace_common OpenSSL::Crypto PNG::PNG JPEG::JPEG ZLIB::ZLIB ${CMAKE_DL_LIBS})
+endif()
+
+# The Python module is the longest batch. Ninja starts targets in the order of their definition, so a later
+# one would compile alone at the end.
+if(MILLRACE_HAVE_TORCH AND MILLRACE_PYTHON)
+  # pybind11's headers come with libtorch.
+  file(GLOB native_sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/python/native/*.cc")
+  Python_add_library(_native MODULE WITH_SOABI ${native_sources})
+  millrace_unity(_native ${native_sources})
+  target_compile_options(_native PRIVATE -fvisibility=hidden -Og)
+  target_link_libraries(_native PRIVATE millrace_torch millrace::millrace)
 endif()
 
 # millrace_objects(NAME [TORCH] [VECTORIZE] [SETUP] SOURCES file...)

@@ -1,4 +1,4 @@
-# The command line, the Python extension module, the examples and the micro-benchmarks. The target
+# The command line, the examples and the micro-benchmarks. The target
 # millrace_shipped builds what is installed.
 
 set(cli "${PROJECT_SOURCE_DIR}/millrace/cli")
@@ -36,12 +36,6 @@ foreach(backend millrace_mpi millrace_nccl)
 endforeach()
 
 if(MILLRACE_PYTHON)
-  # pybind11's headers come with libtorch.
-  file(GLOB native_sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/python/native/*.cc")
-  Python_add_library(_native MODULE WITH_SOABI ${native_sources})
-  millrace_unity(_native ${native_sources})
-  target_compile_options(_native PRIVATE -fvisibility=hidden -Og)
-  target_link_libraries(_native PRIVATE millrace_torch millrace::millrace)
   add_dependencies(millrace_shipped _native)
 endif()
 
