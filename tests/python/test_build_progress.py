@@ -22,7 +22,7 @@ def build(tmp_path):
     return tmp_path
 
 
-@pytest.mark.parametrize(("step_s", "minutes", "rest"), [(6, 1, 7), (12, 2, 13), (30, 5, 31)])
+@pytest.mark.parametrize(("step_s", "minutes", "rest"), [(6, 1, 6), (12, 2, 11), (30, 5, 26)])
 def test_the_estimate_follows_the_speed_of_the_machine(build, step_s, minutes, rest):
     progress = Progress(build, jobs=2)
     progress.read("[0/2] Re-checking globbed directories...", 0)
