@@ -36,7 +36,7 @@ def test_the_script_bundles_no_library_of_pytorch_nccl_or_mpi(tmp_path, monkeypa
     )
     shutil.copytree(ROOT / "scripts", "scripts")
     Path("scripts/toolchain.sh").write_text(
-        "toolchain=$PWD; use_toolchain() { :; }; link_oldest_libstdcxx() { :; }"
+        "toolchain=$PWD; use_toolchain() { :; }; link_oldest_libstdcxx() { :; }; copy_licenses() { :; }"
     )
     Path("lib").symlink_to(".")
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
