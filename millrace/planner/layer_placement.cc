@@ -148,11 +148,23 @@ RunLengths least_runs(const PlacementRequest& request) {
   return runs;
 }
 
+// Where a run may end, as the number of layers before it.
+std::vector<int> possible_cuts(const Profile& profile, const RunLengths& least) {
+  std::vector<int> cuts(profile.layers.size() + 1 - least.front() - least.back());
+  std::iota(cuts.begin(), cuts.end(), least.front());
+  return cuts;
+}
+
+// One before each other device that gets layers, and one after the last.
+int needed_cuts(const RunLengths& least) {
+  return 1 + std::reduce(least.begin() + 1, least.end() - 1);
+}
+
 // Balances the layers' time and their weights' memory, without regard to links and activations.
 class FirstCut {
  public:
-  FirstCut(const PlacementRequest& request, RunLengths least)
-      : cluster_(request.cluster), least_(std::move(least)) {
+  FirstCut(const PlacementRequest& request, RunLengths least, std::vector<int> cuts)
+      : cluster_(request.cluster), least_(std::move(least)), cuts_(std::move(cuts)) {
     for (const LayerProfile& layer : request.profile.layers) {
       seconds_.push_back(seconds_.back() + layer.compute_s());
       bytes_.push_back(bytes_.back() +
@@ -187,25 +199,56 @@ class FirstCut {
 
   RunLengths fill(double limit_s) const {
     RunLengths runs = least_;
-    int spare = num_layers() - std::reduce(runs.begin(), runs.end());
-    int begin = runs.front();
-    for (int device = 1; device + 1 < std::ssize(runs); begin += runs[device++]) {
-      for (; spare > 0; --spare, ++runs[device]) {
-        const int end = begin + runs[device] + 1;
+    int spare = static_cast<int>(cuts_.size()) - needed_cuts(least_);
+    auto cut = cuts_.begin();
+    runs.front() = *cut;
+    for (int device = 1; device + 1 < std::ssize(runs); ++device) {
+      const int begin = *cut;
+      for (cut += least_[device]; spare > 0; --spare, ++cut) {
+        const int end = cut[1];
         if (!takes(device, seconds_[end] - seconds_[begin], bytes_[end] - bytes_[begin], limit_s)) {
           break;
         }
       }
+      runs[device] = *cut - begin;
     }
-    runs.back() += spare;
+    runs.back() = num_layers() - *cut;
     return runs;
   }
 
   const Cluster& cluster_;
   const RunLengths least_;
+  const std::vector<int> cuts_;        // to choose from, in order
   std::vector<double> seconds_ = {0};  // of all layers before each cut
   std::vector<double> bytes_ = {0};
 };
+
+// The best first cut among those at smaller activations than `runs`, if any. In a convolutional
+// network, small activations are too far apart for move_layers to reach.
+std::optional<RunLengths> first_cut_with_less_traffic(const PlacementRequest& request,
+                                                      const RunLengths& least, RunLengths runs) {
+  const auto bytes_at = [&](int cut) {
+    return cut == 0 ? 0 : request.profile.layers[cut - 1].output_bytes;
+  };
+  std::vector<int> cuts = possible_cuts(request.profile, least);
+  std::optional<LayerPlacement> best;
+  std::optional<RunLengths> best_runs;
+  while (true) {
+    std::vector<int> used(runs.size() - 1);
+    std::partial_sum(runs.begin(), runs.end() - 1, used.begin());
+    const int64_t largest = bytes_at(std::ranges::max(used, {}, bytes_at));
+    std::erase_if(cuts, [&](int cut) { return bytes_at(cut) >= largest; });
+    if (std::ssize(cuts) < needed_cuts(least)) {
+      return best_runs;
+    }
+    runs = FirstCut(request, least, cuts).find();
+    LayerPlacement found = schedule_placed_layers(request, devices_of_runs(runs));
+    if (!best || is_better_placement(found, *best, 0)) {
+      best = std::move(found);
+      best_runs = runs;
+    }
+  }
+}
 
 // Moves a few layers at a time from one run to another while that improves `best`, whose
 // microbatches and recomputation stay. Returns whether anything moved.
@@ -238,6 +281,16 @@ bool move_layers(const PlacementRequest& request, const RunLengths& least, RunLe
     count = runs == before ? count + 1 : 1;
   }
   return has_moved;
+}
+
+LayerPlacement improve_cut(const PlacementRequest& request, const RunLengths& least,
+                           RunLengths runs) {
+  constexpr int kMostRounds = 3;
+  LayerPlacement best = schedule_placed_layers(request, devices_of_runs(runs));
+  for (int round = 0; round < kMostRounds && move_layers(request, least, runs, best); ++round) {
+    best = schedule_placed_layers(request, best.devices);
+  }
+  return best;
 }
 
 }  // namespace
@@ -277,12 +330,16 @@ LayerPlacement schedule_placed_layers(const PlacementRequest& request,
 }
 
 LayerPlacement place_layers(const PlacementRequest& request) {
-  constexpr int kMostRounds = 3;
+  constexpr double kGainOverBalanced = 0.02;
   const RunLengths least = least_runs(request);
-  RunLengths runs = FirstCut(request, least).find();
-  LayerPlacement best = schedule_placed_layers(request, devices_of_runs(runs));
-  for (int round = 0; round < kMostRounds && move_layers(request, least, runs, best); ++round) {
-    best = schedule_placed_layers(request, best.devices);
+  const RunLengths balanced =
+      FirstCut(request, least, possible_cuts(request.profile, least)).find();
+  LayerPlacement best = improve_cut(request, least, balanced);
+  if (const auto runs = first_cut_with_less_traffic(request, least, balanced)) {
+    LayerPlacement other = improve_cut(request, least, *runs);
+    if (is_better_placement(other, best, kGainOverBalanced)) {
+      best = std::move(other);
+    }
   }
   if (best.plan.recompute != Recompute::kNothing && !request.recompute) {
     PlacementRequest without = request;  // another cut may fit without it

@@ -54,6 +54,29 @@ TEST(LayerPlacement, IsWithinTwoPercentOfTheBestCutOnUnequalDevices) {
   }
 }
 
+// As in a convolutional network, activations shrink only every few layers.
+TEST(LayerPlacement, FindsDistantCutsWithSmallActivationsOnASlowLink) {
+  constexpr int kLayers = 30;
+  std::vector<testing::Layer> layers(kLayers);
+  for (int layer = 0; layer < kLayers; ++layer) {
+    layers[layer] = {1, 1000, int64_t{64000} >> (layer / 6)};
+  }
+  const Profile profile = testing::chain(layers);
+  for (const double bandwidth : {1e2, 1e3, 1e4}) {
+    const Cluster cluster = testing::flat(2, bandwidth);
+    const PlacementRequest request{profile, cluster, 8, kPlacedOneFOneB, 8};
+    double best_s = std::numeric_limits<double>::infinity();
+    for (int begin = 1; begin < kLayers; ++begin) {
+      for (int end = begin + 1; end < kLayers; ++end) {
+        std::vector<int> devices(kLayers);
+        std::fill(devices.begin() + begin, devices.begin() + end, 1);
+        best_s = std::min(best_s, schedule_placed_layers(request, devices).step_s);
+      }
+    }
+    EXPECT_LE(place_layers(request).step_s, 1.02 * best_s) << bandwidth;
+  }
+}
+
 TEST(LayerPlacement, TwoDevicesThatShareTheEndsAreNearlyTwiceAsFast) {
   const Profile profile = placed_transformer();
   const Cluster cluster = testing::flat(2, 1e3);  // a message takes as long as a block's forward
