@@ -2,9 +2,11 @@
 
 import copy
 import functools
+import inspect
 import io
 import json
 import re
+from collections import Counter
 
 import pytest
 import torch
@@ -60,6 +62,35 @@ def test_optimizers_with_clipping_and_accumulation():
 
     (explanation,) = assert_same_on_hosts(script)
     assert (explanation.native_share, explanation.stages) == (1, 4)
+
+
+def all_optimizers():
+    """Yields each of PyTorch's dense optimizers without a closure, in each of its implementations."""
+    for name, kind in inspect.getmembers(torch.optim, inspect.isclass):
+        if name not in ("Optimizer", "LBFGS", "SparseAdam"):
+            known = inspect.signature(kind).parameters
+            momentum = {"momentum": 0.9} if "momentum" in known else {}
+            for keys in ({}, {"foreach": True}, {"fused": True}, {"fused": True, "lr": torch.tensor(1e-3)}):
+                if keys.keys() <= known.keys():
+                    yield functools.partial(kind, **keys, **momentum)
+
+
+def test_no_optimizer_moves_weights_or_gradients(fleet, monkeypatch):  # noqa: F811
+    traffic, moved = Traffic(fleet, monkeypatch), Counter()
+
+    def script(wrap):
+        model = wrap(LanguageModel(width=WIDE))
+        model(tokens())[0].backward()
+        weights = [block.up.weight for block in model.blocks]
+        for make in all_optimizers():
+            before, optimizer = traffic.tensor_bytes, make(weights)
+            optimizer.step()
+            optimizer.step()
+            yield torch.tensor([each.norm().item() for each in weights])
+            moved[repr(make)] += traffic.tensor_bytes - before
+
+    assert_same_on_hosts(script)
+    assert {make: size for make, size in moved.items() if not 0 < size < 10_000} == {}
 
 
 def test_the_scripts_own_loss_and_logits_that_are_read_after_the_update(monkeypatch):

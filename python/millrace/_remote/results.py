@@ -12,7 +12,8 @@ from .._convert.ir.graph import bind, invoke, leaves, map_leaves
 from .handle import DTYPE_NAMES, Handle, View
 
 _MAX_PREDICTIONS = 1 << 14
-_LISTWISE = ("_foreach_", "_fused_adam", "_fused_sgd", "_fused_adagrad", "_amp_foreach_")
+_FUSED_OPTIMIZERS = ("_fused_adam", "_fused_sgd", "_fused_adagrad")
+_LISTWISE = ("_foreach_", "_amp_foreach_", *_FUSED_OPTIMIZERS)
 
 
 class OperatorInfo:
@@ -38,6 +39,7 @@ class OperatorInfo:
         computes = self.returns_tensors and bool(schema.returns or self.written)
         self.runs_on_workers = computes and op.namespace in ("aten", "millrace")
         self.is_listwise = name.startswith(_LISTWISE)
+        self.is_fused_update = name.startswith(_FUSED_OPTIMIZERS) and name.endswith("_")
         self.changes_view = torch.Tag.inplace_view in op.tags or name in ("set_", "resize_", "resize_as_")
         self.is_random = torch.Tag.nondeterministic_seeded in op.tags
         self.ignores_values = name.endswith("_like") or name.startswith("new_")
@@ -128,7 +130,9 @@ def _predict(info: OperatorInfo, values: list[Any], tensors: Sequence[Tensor]) -
             raise OverflowError
         return None if isinstance(leaf, torch.Generator) else leaf
 
-    found = invoke(info.op, map_leaves(values, argument))
+    arguments = map_leaves(values, argument)
+    # Several fused optimizers have no kernel for the meta device.
+    found: Any = None if info.is_fused_update else invoke(info.op, arguments)
     if list(map(View.of, metas)) != list(map(View.of, tensors)):
         return None
     operands = {_torch.storage_id(each): index for index, each in enumerate(metas)}
