@@ -53,7 +53,8 @@ def test_fsdp_trades_traffic_for_memory(context, replicas):
     tables["model"]["depth"] = 12
     ddp, fsdp = (context.train(tables, ovi.MODES[mode]) for mode in ["DDP", "FSDP"])
     assert fsdp.bytes_in("") == 1.5 * ddp.bytes_in("") > 0
-    model_bytes, largest_unit_bytes = memory(ddp, "weight_bytes"), (28 * 28 + 1) * 520 * 4
+    model_bytes, largest_unit_bytes = memory(ddp, "gradient_bytes"), (28 * 28 + 1) * 520 * 4
+    assert memory(ddp, "weight_bytes") == model_bytes / replicas  # replicas in one process share them
     assert memory(fsdp, "optimizer_bytes") == model_bytes / replicas
     expected = model_bytes / replicas + largest_unit_bytes
     assert memory(fsdp, "weight_bytes") == pytest.approx(expected, rel=1e-3)  # tensors are padded
