@@ -86,8 +86,9 @@ def test_no_optimizer_moves_weights_or_gradients(fleet, monkeypatch):  # noqa: F
             before, optimizer = traffic.tensor_bytes, make(weights)
             optimizer.step()
             optimizer.step()
-            yield torch.tensor([each.norm().item() for each in weights])
+            yield torch.tensor([each.norm().item() for each in weights])  # waits for the updates
             moved[repr(make)] += traffic.tensor_bytes - before
+            yield from (torch.tensor(each[0].tolist()) for each in weights)
 
     assert_same_on_hosts(script)
     assert {make: size for make, size in moved.items() if not 0 < size < 10_000} == {}
