@@ -5,6 +5,9 @@
 # MILLRACE_FULL=1. The tests of *_mpirun_test.cc run in every process that mpirun starts.
 
 set(MILLRACE_TEST_TIMEOUT_S 600)
+if(MILLRACE_SANITIZE)  # tests run up to 30 times slower
+  set(MILLRACE_TEST_TIMEOUT_S 1800)
+endif()
 # The XML reports of GoogleTest and pytest, which scripts/report_skips.py reads.
 set(MILLRACE_TEST_RESULTS "${PROJECT_BINARY_DIR}/test-results")
 if(MILLRACE_TESTS)
