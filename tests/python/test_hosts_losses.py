@@ -2,6 +2,7 @@
 
 import gc
 import signal
+import time
 
 import pytest
 import torch
@@ -52,14 +53,14 @@ def test_an_operator_runs_once_although_the_workers_regroup_and_ctrl_c_arrives(m
     moves.move(fleet, [moves.Move(counts, fleet.sites[1])])
     assert counts.add_(1).sum() == 12
     kill_worker(1)
-    with pytest.raises(millrace.Error):  # until the script's connection has noticed
-        while True:
-            fleet.job.receive(1, 1)
-    rejoin = fleet.links[0].rejoin
+    rejoin, additions = fleet.links[0].rejoin, 1
     monkeypatch.setattr(fleet.links[0], "rejoin", lambda to: (signal.raise_signal(signal.SIGINT), rejoin(to)))
     with pytest.raises(KeyboardInterrupt):
-        counts.add_(1).tolist()
-    assert counts.add_(1).sum() == 36 and model(tokens())[0].isfinite()
+        for _ in range(300):  # the other worker answers until it notices the loss, which it does when idle
+            additions += 1
+            counts.add_(1).tolist()
+            time.sleep(0.1)
+    assert counts.add_(1).sum() == 12 * (additions + 1) and model(tokens())[0].isfinite()
     millrace.release(model)
 
 
