@@ -1,4 +1,4 @@
-"""The entry points of docs/methods.md follow the constraint table. The slow file trains with each."""
+"""The entry points of docs/methods.md follow the constraint table. test_method_index_slow.py trains them."""
 
 import json
 
