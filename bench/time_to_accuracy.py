@@ -29,7 +29,7 @@ def main() -> None:
     part.add_argument("--curves", nargs="+", metavar="NAME", help="only count these curves' steps")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--smoke", action="store_true", help="a few steps of each side")
-    mode.add_argument("--publish", action="store_true", help="also update the README and the manual")
+    mode.add_argument("--publish", action="store_true", help="also update the manual")
     args = parser.parse_args()
     names = list(dict.fromkeys(EARLIER_NAMES.get(name, name) for name in args.studies or STUDIES))
     for name in names:

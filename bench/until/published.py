@@ -1,4 +1,4 @@
-"""The published results, and the parts of the README and the manual that are generated from them."""
+"""The published results, and the parts of the manual that are generated from them."""
 
 import json
 import math
@@ -47,7 +47,7 @@ def _times_row(results: Results, row: str) -> Row:
     for mbit in results.links_mbit:
         side = results.tuned(row, mbit)
         text = _lead(results, side, mbit)
-        text = f"**{text}**" if side == results.fastest(results.study.sides, mbit) else text
+        text = f"**{text}**" if side == results.fastest(results.study.ranked_sides, mbit) else text
         cells[link_name(mbit)] = f"{text} ({side.tuning})" if side.tuning else text
     return cells
 
@@ -61,8 +61,8 @@ def _steps_row(results: Results, side: Side) -> Row:
 
 
 def times_table(results: Results) -> str:
-    rows = {side.row: _times_row(results, side.row) for side in results.study.sides}
-    order = sorted(results.study.sides, key=lambda side: side.system.is_millrace)
+    rows = {side.row: _times_row(results, side.row) for side in results.study.ranked_sides}
+    order = sorted(results.study.ranked_sides, key=lambda side: side.system.is_millrace)
     return table(f"{results.study.title}:", {side.row: rows[side.row] for side in order}, "Side", pad=False)
 
 
@@ -115,8 +115,7 @@ def generate_pages(root: Path = ROOT) -> dict[Path, str]:
     """Returns each page with its generated section renewed."""
     studies = [published(name, root) for name in STUDIES if name in _read(root)]
     sections = {
-        root / "README.md": headline(studies),
-        root / "docs/choosing.md": "\n\n".join(map(times_table, studies)),
+        root / "docs/choosing.md": "\n\n".join([headline(studies), *map(times_table, studies)]),
         root / "docs/time-to-accuracy.md": "\n\n".join(map(steps_table, studies)),
     }
     pages = {}

@@ -58,6 +58,7 @@ class Side:
     needs_fit: bool = False  # `Trainer.step` would drain the pipeline or end the round
     depends_on_cut: bool = False  # so its losses differ between two plans
     timed_steps: int = 0  # per turn, if not the study's
+    is_ranked: bool = True  # false if it has an advantage that no baseline was given
 
     @property
     def row(self) -> str:
@@ -104,6 +105,10 @@ class Study:
     @property
     def sides(self) -> list[Side]:
         return [side for group in self.groups for side in group]
+
+    @property
+    def ranked_sides(self) -> list[Side]:
+        return [side for side in self.sides if side.is_ranked]
 
     @property
     def curves(self) -> dict[str, Side]:
@@ -162,7 +167,7 @@ def _vgg16() -> Study:
     diloco = _trainer(
         Curve("DiLoCo", 128, (0.01,)), "DiLoCo", _REPLICAS, "parallel.rule=diloco", f"rule.tau={ROUND_STEPS}"
     )
-    # As in the paper, its minibatch is that of one data-parallel worker.
+    # As in the paper, its minibatch is that of one data-parallel worker. No other side has that batch.
     pipedream = _trainer(
         Curve("PipeDream", 64, (0.005, 0.01), 40), "PipeDream", *_STAGES, "parallel.schedule=pipedream"
     )
@@ -183,7 +188,7 @@ def _vgg16() -> Study:
         Side(System.ACROSS_HOSTS, plain),
         Side(System.AS_DDP, plain),
         _trainer(plain, "1F1B", *_STAGES, "parallel.schedule=1f1b", "parallel.microbatches=4"),
-        replace(pipedream, needs_fit=True, timed_steps=31),
+        replace(pipedream, needs_fit=True, timed_steps=31, is_ranked=False),
         _trainer(plain, "overlapped bsp", _REPLICAS, "parallel.bucket_bytes=1048576"),
         _trainer(plain, "asa", *_ASA),
         _trainer(plain, "asa with fp16", *_ASA, "parallel.codec=fp16"),

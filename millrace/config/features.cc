@@ -245,7 +245,10 @@ std::string compatibility_page() {
       "whole.\n"
       "Fewer apply where [`Trainer` runs the model in "
       "Python](python.md#models-that-do-not-convert-whole),\n"
-      "and under [`parallelize`](parallelize.md). A key belongs to the first row that matches "
+      "and under [`parallelize`](parallelize.md). With hosts, devices or streamed weights, the "
+      "latter\n"
+      "ignores `workers`, `stages`, `replicas`, `chunks`, `plan` and `schedule`, with a warning.\n"
+      "A key belongs to the first row that matches "
       "it.\n\n" +
       paths_table() +
       "\n## Combinations that are rejected\n\n"

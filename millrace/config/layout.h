@@ -1,6 +1,7 @@
 // Chooses the layout of a run from the keys that the user gave and from what the model allows.
 // run.toml, Trainer and parallelize all call choose_layout(). It fills in keys of [parallel]; a
-// planner then decides what they leave open. Pure functions.
+// planner then decides what they leave open. A model that is placed on hosts or GPUs uses
+// planner/layer_placement.h instead. Pure functions.
 #pragma once
 
 #include <cstdint>

@@ -76,7 +76,9 @@ def parallelize(
         parallel: These keys of the ``[parallel]`` table: ``stages``, ``replicas``, ``workers``, ``threads``,
             ``microbatches``, ``microbatch_size``, ``schedule`` (any with a flush), ``chunks``, ``recompute``,
             ``plan``, ``cluster``, ``memory_bytes``, ``boundary_codec``, ``timeout_s``, and
-            ``split="sequence"`` with ``split_parts``. What it leaves open is planned.
+            ``split="sequence"`` with ``split_parts``. What it leaves open is planned. With hosts, devices
+            or streamed weights, ``stages``, ``replicas``, ``workers``, ``schedule``, ``chunks`` and ``plan``
+            are ignored, with a warning.
         train: ``{"fallback": "error"}`` raises instead of running a call in Python. Also ``kernels``, and
             ``trained_weights``: whether ``"script"`` or ``"workers"`` hold them across hosts.
         processes: Local processes, this one included. They share the weights' memory.
