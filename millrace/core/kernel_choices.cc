@@ -7,6 +7,7 @@
 
 #include "millrace/base/text.h"
 #include "millrace/core/limits.h"
+#include "millrace/core/product_classes.h"
 
 namespace millrace {
 namespace {
@@ -84,6 +85,22 @@ Enum read_kernel_enum(Reader& reader, const char* key, std::initializer_list<Enu
       key, fmt::format("expected one of {}, found {}", join(names, ", "), in_quotes(text)));
 }
 
+ProductClasses read_product_classes(Reader& reader, const char* key) {
+  ProductClasses classes;
+  for (const std::string& name : reader.texts(key)) {
+    std::size_t index = 0;
+    while (index < kNumProductClasses && product_class_name(index) != name) {
+      ++index;
+    }
+    if (index == kNumProductClasses) {
+      throw reader.error(key, "expected a class of products such as " +
+                                  in_quotes(product_class_name(0)) + ", found " + in_quotes(name));
+    }
+    classes.set(index);
+  }
+  return classes;
+}
+
 }  // namespace
 
 const char* to_string(TunedOperator op) {
@@ -143,6 +160,9 @@ KernelChoices kernel_choices_from(Reader reader) {
         reader, "products",
         {ProductKernel::kLibrary, ProductKernel::kVector, ProductKernel::kMatrixUnit});
   }
+  if (reader.raw("library_products") != nullptr) {
+    choices.library_products = read_product_classes(reader, "library_products");
+  }
   if (reader.raw("schedules") != nullptr) {
     for (Reader& item : reader.objects("schedules")) {
       const KernelTask task = kernel_task_from(item);
@@ -163,6 +183,14 @@ Value to_value(const KernelChoices& choices) {
   object.set("instruction_set", Value::of(choices.instruction_set));
   if (choices.products) {
     object.set("products", Value::of(to_string(*choices.products)));
+  }
+  if (choices.library_products.any()) {
+    Value& names = object.set("library_products", Value::list());
+    for (std::size_t each = 0; each < kNumProductClasses; ++each) {
+      if (choices.library_products.test(each)) {
+        names.push(Value::of(product_class_name(each)));
+      }
+    }
   }
   if (!choices.schedules.empty()) {
     Value& list = object.set("schedules", Value::list());

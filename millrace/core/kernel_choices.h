@@ -3,6 +3,7 @@
 #pragma once
 
 #include <array>
+#include <bitset>
 #include <compare>
 #include <cstdint>
 #include <functional>
@@ -37,11 +38,15 @@ enum class ProductKernel {
 };
 const char* to_string(ProductKernel kernel);  // "library", "vector", "amx"
 
+// A set of classes of matrix products, by the indices of core/product_classes.h.
+using ProductClasses = std::bitset<64>;
+
 struct KernelChoices {
   CpuKernels setting = CpuKernels::kAuto;
   std::string instruction_set{};
   KernelSchedules schedules{};
   std::optional<ProductKernel> products{};  // plans of earlier releases have none
+  ProductClasses library_products{};        // these run on the library, whatever `products` is
   bool operator==(const KernelChoices&) const = default;
 };
 
@@ -50,6 +55,7 @@ struct KernelTuning {
   KernelSchedules schedules{};
   std::function<void(const KernelTask&)> on_lookup{};  // called from every rank's thread
   std::optional<ProductKernel> products{};             // none: the fastest on this machine
+  ProductClasses library_products{};                   // as in KernelChoices; needs `products`
 
   bool is_active() const { return !schedules.empty() || on_lookup != nullptr || products; }
   const KernelKnobs* find(const KernelTask& task) const;  // null: the default schedule

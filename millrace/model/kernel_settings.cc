@@ -1,7 +1,9 @@
 #include "millrace/model/kernel_settings.h"
 
-#include <array>
 #include <initializer_list>
+#include <map>
+#include <mutex>
+#include <utility>
 
 #include "millrace/base/error.h"
 #include "millrace/core/run_config.h"
@@ -11,6 +13,19 @@ namespace millrace {
 #define MATRIX_PRODUCT(symbol) extern const MatrixProductHook symbol;
 #include "millrace/methods/registered.def"
 #undef MATRIX_PRODUCT
+
+namespace {
+
+// Returns a tuning that has only this choice of products, and lasts as long as the process.
+const KernelTuning& without_schedules(ProductKernel kernel, const ProductClasses& on_library) {
+  static std::mutex mutex;
+  static std::map<std::pair<ProductKernel, uint64_t>, KernelTuning> known;
+  const std::scoped_lock lock(mutex);
+  const KernelTuning tuning{.products = kernel, .library_products = on_library};
+  return known.try_emplace({kernel, on_library.to_ullong()}, tuning).first->second;
+}
+
+}  // namespace
 
 void set_kernel_settings(Model& model, const TrainConfig& config) {
   model.kernels = config.kernels;
@@ -26,17 +41,12 @@ void set_kernel_settings(Model& model, const Model& from) {
 void set_kernel_settings(LayerContext& context, const Model& model) {
   context.kernels = model.kernels;
   context.out_of_core = context.training && model.out_of_core ? &*model.out_of_core : nullptr;
-  static const std::array<KernelTuning, 3> kWithoutSchedules = {
-      {{.products = ProductKernel::kLibrary},
-       {.products = ProductKernel::kVector},
-       {.products = ProductKernel::kMatrixUnit}}};
   const KernelTuning& tuning = model.tuning;
   if (context.training) {
     context.tuning = tuning.is_active() ? &tuning : nullptr;
   } else {
-    context.tuning = tuning.products
-                         ? &kWithoutSchedules.at(static_cast<std::size_t>(*tuning.products))
-                         : nullptr;
+    context.tuning =
+        tuning.products ? &without_schedules(*tuning.products, tuning.library_products) : nullptr;
   }
 }
 

@@ -107,6 +107,7 @@ class BoundRunner {
     if (plan.kernels) {
       model.tuning.schedules = plan.kernels->schedules;
       model.tuning.products = plan.kernels->products;
+      model.tuning.library_products = plan.kernels->library_products;
     }
     return std::make_shared<CallProgram>(std::move(model), std::move(plan), world_->local_ranks(),
                                          CallOptions{boundary_codec_of(config_.parallel)});

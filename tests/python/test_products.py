@@ -122,37 +122,43 @@ def train(folder, name, products, *options):
     )
 
 
+def choice_in(kernels):
+    return kernels["products"], kernels.get("library_products", [])
+
+
 def products_of(run):
-    return json.loads((run / "plan.json").read_text())["kernels"]["products"]
+    return choice_in(json.loads((run / "plan.json").read_text())["kernels"])
 
 
 def test_later_runs_take_the_product_kernel_from_the_cache(tmp_path, monkeypatch):
     if torch.backends.cpu.get_cpu_capability() not in ("AVX2", "AVX512"):
         pytest.skip("this processor has only one product kernel")
 
-    def chosen(name):
-        assert train(tmp_path, name, "", "--set=parallel.workers=1").returncode == 0
+    def chosen(name, *options):
+        assert train(tmp_path, name, "", "--set=parallel.workers=1", *options).returncode == 0
         return products_of(tmp_path / name)
 
     monkeypatch.setenv("MILLRACE_CACHE", str(tmp_path / "cache"))
     monkeypatch.delenv("MILLRACE_TEST_FIXED_COSTS")
     first = chosen("first")
-    (file,) = tmp_path.glob("cache/products-*.txt")
-    assert file.read_text() == f"{first}\n"
-    other = "vector" if first == "library" else "library"
-    file.write_text(other)
+    (file,) = tmp_path.glob("cache/products-*.json")
+    stored = json.loads(file.read_text())
+    assert choice_in(stored) == first
+    other = "vector", ["forward/few-rows/wide", "weight-gradient/many-rows/thin"]
+    file.write_text(json.dumps(stored | dict(zip(("products", "library_products"), other, strict=True))))
     assert chosen("cached") == other
     file.write_bytes(b"\xff\0")
-    assert chosen("damaged") == file.read_text().strip()
-    file.write_text("library")
+    assert chosen("damaged") == choice_in(json.loads(file.read_text()))
+    assert chosen("planned", "--set=parallel.plan=cached/plan.json") == other
+    file.write_text(json.dumps(stored | {"products": "library"}))
     monkeypatch.setenv("MILLRACE_TEST_FIXED_COSTS", "1")
-    assert chosen("fixed") != "library"
+    assert chosen("fixed") in (("vector", []), ("amx", []))
 
 
 def test_a_plan_keeps_its_product_kernel(tmp_path):
     assert train(tmp_path, "first", "library").returncode == 0
     assert train(tmp_path, "again", "", "--set=parallel.plan=first/plan.json").returncode == 0
-    assert products_of(tmp_path / "first") == products_of(tmp_path / "again") == "library"
+    assert products_of(tmp_path / "first") == products_of(tmp_path / "again") == ("library", [])
     refused = train(tmp_path, "third", "abacus")
     assert refused.returncode != 0
     assert "MILLRACE_PRODUCTS" in refused.stdout

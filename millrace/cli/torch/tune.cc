@@ -178,7 +178,8 @@ class TuneCommand {
   // Generated convolutions take channels-first images, and a converted model's are channels-last.
   tune::TaskCandidates candidates_of(const KernelTask& task) {
     const bool fits = task.op == TunedOperator::kMatmul || model_.converted == nullptr;
-    return {task, product_kernel_of(&model_.tuning), library_, fits ? generation_ : no_generation_};
+    return {task, product_choice_of(&model_.tuning).kernel, library_,
+            fits ? generation_ : no_generation_};
   }
 
   tune::TuningRecord tuned(tune::TaskCandidates& candidates, int64_t trials,

@@ -259,7 +259,8 @@ std::string Measurements::profile_file(int64_t samples, int busy_ranks,
     others += " kernels " + to_string(config.train.kernels);
   }
   if (const std::optional<ProductKernel> products = job_.model().tuning.products) {
-    others += fmt::format(" on {}", to_string(*products));
+    others += fmt::format(" on {} {:x}", to_string(*products),
+                          job_.model().tuning.library_products.to_ullong());
   }
   if (const std::set<std::string> off = read_pass_switches().disabled; !off.empty()) {
     others += fmt::format(" without passes {:08x}",

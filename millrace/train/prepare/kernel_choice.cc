@@ -36,8 +36,12 @@ KernelChoices kernels_of_process_0(ResolvedRun& job, const Model& model,
   if (choices.setting == CpuKernels::kLibtorch) {
     choices.schedules.clear();
   } else {
-    const KernelTuning wanted{.products = recorded ? recorded->products : std::nullopt};
-    choices.products = product_kernel_of(&wanted);
+    const KernelTuning wanted{
+        .products = recorded ? recorded->products : std::nullopt,
+        .library_products = recorded ? recorded->library_products : ProductClasses()};
+    const ProductChoice chosen = product_choice_of(&wanted);
+    choices.products = chosen.kernel;
+    choices.library_products = chosen.library_classes;
     if (wanted.products && wanted.products != choices.products) {
       job.add_important_note(fmt::format(
           "the plan's products ran on \"{}\" and now run on \"{}\", which rounds differently",
@@ -119,6 +123,7 @@ std::optional<KernelChoices> choose_kernels(ResolvedRun& job, Model& model,
   }
   model.tuning.schedules = choices.schedules;
   model.tuning.products = choices.products;
+  model.tuning.library_products = choices.library_products;
   // Processes may differ in what their caches hold, because generated code changes no bits.
   if (const int64_t count =
           load_generated_kernels(model, options.cache_dir, options.callback.on_note);

@@ -50,7 +50,8 @@ class LstmDirection {
         .states = states_.data_ptr<float>()};
     lstm_ = {input_.size(0), input_.size(1), {layer}};
     lstm_.threads = intra_op_threads();
-    lstm_.uses_matrix_unit = product_kernel_of(rnn.context.tuning) == ProductKernel::kMatrixUnit;
+    lstm_.uses_matrix_unit =
+        product_choice_of(rnn.context.tuning).kernel == ProductKernel::kMatrixUnit;
   }
 
   RnnDirection forward() const {

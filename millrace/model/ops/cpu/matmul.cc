@@ -57,20 +57,32 @@ bool has_tuned_schedule(const LayerContext& context, const at::Tensor& left,
   return context.tuning->find(kernels::kernel_task(task)) != nullptr;
 }
 
+// Whether the library is the chosen kernel. The classes do not apply to batched products, which in
+// attention are full of subnormal numbers that only Millrace's kernel skips.
+bool prefers_library(const LayerContext& context, const at::Tensor& left, const at::Tensor& right) {
+  const ProductChoice choice = product_choice_of(context.tuning);
+  if (left.dim() > 2) {
+    return choice.kernel == ProductKernel::kLibrary;
+  }
+  return choice.uses_library({.rows = left.size(0),
+                              .columns = right.size(1),
+                              .depth = left.size(1),
+                              .is_left_transposed = left.stride(1) != 1,
+                              .is_right_transposed = right.stride(1) != 1});
+}
+
 // Batched products never go to a hook.
 bool can_multiply(const LayerContext& context, const at::Tensor& left, const at::Tensor& right,
                   int64_t dims, const at::Tensor* sum = nullptr) {
   const bool has_hook = dims == 2 && find_matrix_product_hook(context) != nullptr;
   return is_cpu_float(left, dims) && is_cpu_float(right, dims) && left.size(-1) == right.size(-2) &&
-         (has_hook ||
-          (product_kernel_of(context.tuning) != ProductKernel::kLibrary &&
-           suits_own_matmul(left, right)) ||
+         (has_hook || (!prefers_library(context, left, right) && suits_own_matmul(left, right)) ||
           has_tuned_schedule(context, left, right, sum));
 }
 
 bool suits_matrix_unit(const LayerContext& context, const kernels::ProductSize& size) {
   return kernels::pays_for_encoding(size) &&
-         product_kernel_of(context.tuning) == ProductKernel::kMatrixUnit;
+         product_choice_of(context.tuning).kernel == ProductKernel::kMatrixUnit;
 }
 
 kernels::Matmul scheduled(const LayerContext& context, kernels::Matmul product) {
@@ -307,7 +319,10 @@ std::vector<int64_t> group_bounds(const at::Tensor& ends, int64_t groups, int64_
 bool accepts_grouped_mm(const KernelCall& call) {
   const at::Tensor& left = call.tensor(0);
   const at::Tensor& right = call.tensor(1);
-  return is_cpu_float(right, 3) && can_multiply(call.context, left, right.select(0, 0), 2) &&
+  // With classes, each group chooses its kernel by its own rows.
+  const bool has_classes = product_choice_of(call.context.tuning).library_classes.any();
+  return is_cpu_float(right, 3) && is_cpu_float(left, 2) && left.size(1) == right.size(1) &&
+         (has_classes || can_multiply(call.context, left, right.select(0, 0), 2)) &&
          call.arguments[3].isNone() && call.arguments[4].isNone() &&
          right.size(2) % 4 == 0 &&  // libtorch pads other rows, and its backward pass needs that
          !group_bounds(tensor_or_undefined(call.arguments[2]), right.size(0), left.size(0)).empty();
@@ -319,10 +334,17 @@ Tensors cpu_grouped_mm(const KernelCall& call) {
   const std::vector<int64_t> bounds = group_bounds(call.tensor(2), right.size(0), left.size(0));
   at::Tensor out = new_matrix(left.size(0), right.size(2), left);
   for (std::size_t g = 0; g + 1 < bounds.size(); ++g) {
-    if (bounds[g] < bounds[g + 1]) {
-      run_product(call.context, product_of_tensors(left.slice(0, bounds[g], bounds[g + 1]),
-                                                   right.select(0, static_cast<int64_t>(g)),
-                                                   out.slice(0, bounds[g], bounds[g + 1])));
+    if (bounds[g] == bounds[g + 1]) {
+      continue;
+    }
+    const at::Tensor rows = left.slice(0, bounds[g], bounds[g + 1]);
+    const at::Tensor matrix = right.select(0, static_cast<int64_t>(g));
+    at::Tensor result = out.slice(0, bounds[g], bounds[g + 1]);
+    if (prefers_library(call.context, rows, matrix) &&
+        !can_multiply(call.context, rows, matrix, 2)) {
+      at::mm_out(result, rows, matrix);
+    } else {
+      run_product(call.context, product_of_tensors(rows, matrix, result));
     }
   }
   out.slice(0, bounds.back()).zero_();

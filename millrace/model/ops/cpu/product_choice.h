@@ -2,16 +2,20 @@
 #pragma once
 
 #include "millrace/core/kernel_choices.h"
+#include "millrace/core/product_classes.h"
 
 namespace millrace {
 
-// Measured once per machine and cached, unless MILLRACE_PRODUCTS names one.
-// Throws Error(kInvalidArgument) if that is not one that this machine has.
-ProductKernel fastest_product_kernel();
+struct ProductChoice {
+  ProductKernel kernel = ProductKernel::kLibrary;
+  ProductClasses library_classes{};  // the exceptions
 
-bool has_product_kernel(ProductKernel kernel);
+  bool uses_library(const ProductShape& shape) const;
+};
 
-// The one that `tuning` names if this machine has it, or else the fastest. `tuning` may be null.
-ProductKernel product_kernel_of(const KernelTuning* tuning);
+// Returns the choice of `tuning`, which may be null, if this machine has its kernel. Otherwise it
+// is the kernel that MILLRACE_PRODUCTS names, or else is measured once per machine and cached.
+// Throws Error(kInvalidArgument) if that variable names no kernel of this machine.
+ProductChoice product_choice_of(const KernelTuning* tuning);
 
 }  // namespace millrace
