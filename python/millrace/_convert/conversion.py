@@ -64,6 +64,12 @@ class Conversion:
             self._trace.sizes_of(tensors), lambda: on_cpu and not self._from_device
         )
 
+    @property
+    def fixed_integers(self) -> list[int]:
+        """The integers in the batch whose values the conversion depends on."""
+        signature = self._signature
+        return [each for index, each in enumerate(signature.integers) if index not in signature.unread]
+
     def flatten(self, batch: object) -> list[Tensor]:
         """Returns the batch's tensors, in the order of the manifest's inputs."""
         return self._signature.flatten(batch)
@@ -261,6 +267,7 @@ def _task(
             loss=loss,
             purpose=purpose,
             signature=signature,
+            unread=signature.unread,
             example=example,
             weights=weights,
             from_device=from_device,
@@ -277,8 +284,11 @@ def _convert(
     """Converts with symbolic lengths, or with fixed ones if the model cannot be traced otherwise."""
     task = replace(task, earlier_shapes=earlier_shapes, tolerates_effects=not can_fall_back)
     with torch.inference_mode(False), autocast.disabled():
-        with contextlib.suppress(TraceError, Mismatch):
-            return _attempt(task, training, split_from, dynamic=True)
+        try:
+            with contextlib.suppress(TraceError):
+                return _attempt(task, training, split_from, dynamic=True)
+        except Mismatch:
+            task.unread.clear()  # a stand-in may have led the model to another branch
         try:
             return _attempt(task, training, split_from, dynamic=False)
         except (TraceError, Mismatch) as error:

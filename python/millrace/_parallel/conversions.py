@@ -1,15 +1,16 @@
 """A module's recent conversions and rejections, and which of them holds for a call."""
 
+import functools
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import NamedTuple
+from dataclasses import dataclass, field
 
 import torch
 from torch.nn import Module
 
 from .._convert.calls import arguments, objects
 from .._convert.calls.conversion import CallConversion, Rejected, convert_call, reject_module
+from .._convert.calls.integer_arguments import can_be_size
 from .._convert.calls.tracing import Surroundings
 from .._convert.capture import budget
 from .._convert.conversion_cache import MAX_CONVERSIONS, OTHER_ARGUMENTS, OTHER_SIZE, ConversionCache
@@ -18,6 +19,7 @@ from .._convert.module.guards import Guards
 from .._convert.rejection import is_installed_module, without_advice
 from .._devices import device_of
 from .._errors import Error
+from . import changing_arguments
 from .distributed import is_in_backward
 from .invocation import Args, Invocation, Kwargs, match
 from .layout import Layout
@@ -27,10 +29,14 @@ from .variant import Runtime, Variant
 _CALLS_PER_BUDGET = 1024  # after so many calls in Python, a conversion may take twice as long
 
 
-class _Form(NamedTuple):
+@dataclass
+class _Form:
     mode: tuple[object, ...]  # the module's class and the gradient mode, then other settings
     arguments: arguments.Form
     orders: list[list[int]]  # the memory order of each tensor's dimensions, if this is a block
+    # Each conversion decides which of these it accepts.
+    integers: list[int] = field(compare=False)
+    shapes: list[torch.Size] = field(compare=False)
 
 
 @dataclass
@@ -46,6 +52,9 @@ class Rejection:
     form: _Form
     guards: Guards
     reason: str
+
+    def is_for(self, form: _Form) -> bool:
+        return self.form == form and self.form.integers == form.integers
 
 
 class InPython(Exception):
@@ -66,6 +75,7 @@ class Conversions:
         self.cache = ConversionCache[_Converted](lambda entry: entry.conversion.forget_module())
         self._first_shapes: deque[tuple[_Form, list[torch.Size]]] = deque(maxlen=MAX_CONVERSIONS)
         self._opens_sizes = True
+        self._fixed_integers: list[tuple[_Form, int]] = []  # those that could not be sizes
         self._over_budget: dict[
             object, int
         ] = {}  # the call at which to try again, by class and gradient mode
@@ -91,7 +101,8 @@ class Conversions:
                 if not isinstance(found, str):
                     self.cache.use(entry)
                     return found
-                causes.append(found)
+                if found != OTHER_ARGUMENTS:
+                    causes.append(found)
         if self.cache.is_paused(OTHER_SIZE) and not self.cache:  # Trainer made the earlier conversions
             causes.append(OTHER_SIZE)
         causes = [*self._check_rejections(form), *causes, OTHER_ARGUMENTS]
@@ -100,9 +111,12 @@ class Conversions:
         self._runtime.report.converting(self._path, causes[0], is_block=around is not None)
         first = next((shapes for other, shapes in self._first_shapes if other == form), [])
         earlier = first if OTHER_SIZE in causes and self._opens_sizes else []
+        convert = functools.partial(
+            convert_call, module, args, kwargs, around, earlier, self.must_divide(module)
+        )
         try:
             with budget.limited(self._budget()):
-                conversion = convert_call(module, args, kwargs, around, earlier, self.must_divide(module))
+                conversion = self._convert(form, convert)
         except Rejected as rejected:
             reason = _for_script(module, str(rejected))
             raise InPython(reason, True, Rejection(form, rejected.guards, reason)) from None
@@ -117,8 +131,28 @@ class Conversions:
         found = match(conversion, variant, args, kwargs)
         if isinstance(found, str):
             raise InPython(f"its conversion does not hold for {found}")
-        self.cache.use(_Converted(form, conversion, variant, bool(earlier)))
+        self.cache.use(_Converted(form, conversion, variant, bool(earlier or conversion.integers.sizes)))
         return found
+
+    def _convert(self, form: _Form, convert: Callable[[set[int]], CallConversion]) -> CallConversion:
+        """Converts with symbolic sizes for the integer arguments that have changed, where that works."""
+        sized = {
+            index
+            for entry in self.cache
+            if entry.form == form and self._opens_sizes
+            for index, (old, new) in enumerate(zip(entry.form.integers, form.integers, strict=True))
+            if old != new and can_be_size(new) and index not in entry.conversion.integers.unread
+        }
+        while sized := {index for index in sized if (form, index) not in self._fixed_integers}:
+            try:
+                conversion = convert(sized)
+            except Rejected:
+                fixed = sized
+            else:
+                if not (fixed := conversion.fixed_integers()):
+                    return conversion
+            self._fixed_integers += [(form, index) for index in fixed]
+        return convert(set())
 
     def _budget(self) -> float | None:
         """Returns the scale of the conversion's budget, or None if the script has asked for the workers."""
@@ -148,10 +182,10 @@ class Conversions:
         causes, reasons = [], set[str]()
         has_converted = any(entry.form.mode == form.mode for entry in self.cache)
         for rejection in self.rejections:
-            if rejection.form == form or (rejection.form.mode == form.mode and not has_converted):
+            if rejection.is_for(form) or (rejection.form.mode == form.mode and not has_converted):
                 if change := next(rejection.guards.changes(), ""):
                     causes.append(change)
-                elif rejection.form == form or without_numbers(rejection.reason) in reasons:
+                elif rejection.is_for(form) or without_numbers(rejection.reason) in reasons:
                     raise InPython(rejection.reason, opens=True)
                 else:
                     reasons.add(without_numbers(rejection.reason))
@@ -178,13 +212,26 @@ class Conversions:
             self.cache.count_conversion(cause)
             return
         for rejection in self.rejections:
-            if rejection.form == form or not self.cache:
+            if rejection.is_for(form) or not self.cache:
                 raise InPython(rejection.reason, opens=True)
-        advice = (
-            "pad the inputs to a few lengths" if cause == OTHER_SIZE else "keep a changing number in a tensor"
+        raise InPython(self._describe_pause(module, form, cause))
+
+    def _describe_pause(self, module: Module, form: _Form, cause: str) -> str:
+        """Says what keeps changing, and how the script can avoid that."""
+        text = "{} changes with almost every call, and each change needs a conversion; {}"
+        if cause not in (OTHER_SIZE, OTHER_ARGUMENTS):
+            return _for_script(module, text.format(cause, "keep a changing number in a tensor"))
+        alike = [entry for entry in self.cache if entry.form.mode == form.mode]
+        for entry in sorted(alike, key=lambda entry: entry.form != form):
+            if cause == OTHER_SIZE and entry.form == form:
+                change = changing_arguments.size(module, entry.conversion, form.integers, form.shapes)
+            else:
+                change = changing_arguments.value(module, entry.conversion, form.arguments, form.integers)
+            if change:
+                return text.format(*change)
+        return text.format(
+            cause, "pad the inputs to a few lengths" if cause == OTHER_SIZE else "vary it less"
         )
-        reason = f"{cause} changes with almost every call, and each change needs a conversion; {advice}"
-        raise InPython(reason if cause == OTHER_SIZE else _for_script(module, reason))
 
 
 def _for_script(module: Module, reason: str) -> str:
@@ -205,8 +252,10 @@ def _form_of(module: Module, args: Args, kwargs: Kwargs, around: Surroundings | 
     settings = around and (objects.settings_in(around.context), around.checkpoints)
     mode = (type(module), torch.is_grad_enabled(), torch.get_default_dtype(), autocast.settings(), settings)
     try:
-        form = arguments.flatten((args, kwargs), tensors := list[torch.Tensor](), [] if around else None)
-        return _Form(mode, form, list(map(arguments.memory_order, tensors)) if around else [])
+        tensors, integers = list[torch.Tensor](), list[int]()
+        form = arguments.flatten((args, kwargs), tensors, [] if around else None, integers)
+        orders = list(map(arguments.memory_order, tensors)) if around else []
+        return _Form(mode, form, orders, integers, [each.shape for each in tensors])
     except Error as error:
         # Without gradients, such a call of the model is a step of generation, which is too small to divide.
         opens = around is not None or torch.is_grad_enabled()

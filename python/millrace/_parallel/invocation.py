@@ -9,7 +9,7 @@ from torch import Tensor
 
 from .._convert.calls import arguments, results
 from .._convert.calls.conversion import CallConversion
-from .._convert.conversion_cache import OTHER_SIZE
+from .._convert.conversion_cache import OTHER_ARGUMENTS, OTHER_SIZE
 from .._convert.ir import sizes
 from .._errors import invalid
 from .._quantized import codes_of
@@ -84,10 +84,13 @@ class Invocation:
 
 def match(conversion: CallConversion, variant: Variant, args: Args, kwargs: Kwargs) -> Invocation | str:
     """Binds a conversion to these arguments, or returns the name of what keeps it from holding."""
-    tensors, objects = list[Tensor](), list[Any]()
+    tensors, objects, integers = list[Tensor](), list[Any](), list[int]()
     carried = tuple(holder.get(name) for holder, name in conversion.carried)
-    if arguments.flatten((args, kwargs, carried), tensors, objects) != conversion.form:
+    if arguments.flatten_call((args, kwargs), carried, tensors, objects, integers) != conversion.form:
         return "a tensor in an attribute"
+    if conversion.integers.first_mismatch(integers) is not None:
+        return OTHER_ARGUMENTS
+    tensors += conversion.integers.inputs_for(integers)
     if (symbols := conversion.symbols(tensors)) is None:
         return OTHER_SIZE
     if (things := conversion.structure.use.match(objects)) is None:

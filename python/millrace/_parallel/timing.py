@@ -89,7 +89,8 @@ def _speedup(module: Module, invocation: Invocation) -> float:
         return ConvertedCall(variant, own.inputs(), tensors, own.symbols, 0).run(dict)
 
     def in_python(own: Invocation) -> Values:
-        given = arguments.unflatten(conversion.form, own.given, own.objects)
+        integers = conversion.integers.read_from(own.given)
+        given = arguments.unflatten(conversion.form, own.given, own.objects, integers)
         for (holder, name), value in zip(conversion.carried, given[2], strict=True):
             holder[name] = value
         return tracing.run_eagerly(module, given, own.objects, conversion.trace)

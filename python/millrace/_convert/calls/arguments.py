@@ -15,7 +15,7 @@ from ..module.elsewhere import plain_type
 from ..rejection import unsupported
 
 Form = tuple[object, ...]
-"""A type, followed by a constant, by a tensor's properties, or by keys and the forms of their values."""
+"""A type, followed by a constant, an index, a tensor's properties, or keys and the forms of their values."""
 
 CONSTANTS = (
     type(None),
@@ -103,8 +103,10 @@ def _number(part: _T, known: list[_T]) -> int:
     return index
 
 
-def flatten(part: Any, tensors: list[Tensor], objects: list[object] | None = None) -> Form:
-    """Describes ``part``, and appends its tensors and objects. Raises for what no guard would follow."""
+def flatten(
+    part: Any, tensors: list[Tensor], objects: list[object] | None = None, integers: list[int] | None = None
+) -> Form:
+    """Describes ``part``, and appends its tensors, objects and integers. Raises for what no guard follows."""
     kind = type(part)
     if isinstance(part, Tensor):
         if not is_plain(part) or part.numel() == 0:
@@ -119,22 +121,45 @@ def flatten(part: Any, tensors: list[Tensor], objects: list[object] | None = Non
         index = _number(part, tensors)
         # Code treats a size of 1 specially, as squeeze() and broadcasting do.
         return Tensor, index, part.dtype, part.requires_grad, tuple([size == 1 for size in part.shape])
+    if kind is int and integers is not None:
+        integers.append(part)
+        return numbers.Integral, len(integers) - 1
     if isinstance(part, CONSTANTS) or part is _TEXTS:
         return kind, part
     if kind in (tuple, list) or (isinstance(part, tuple) and hasattr(part, "_fields")):
-        return kind, None, tuple(flatten(item, tensors, objects) for item in part)
+        return kind, None, tuple(flatten(item, tensors, objects, integers) for item in part)
     if isinstance(part, dict | UserDict) and not hasattr(part, "default_factory"):
         counts = {item.shape[:1] for item in part.values() if isinstance(item, Tensor) and not item.is_nested}
         items = [_TEXTS if _is_texts(item) and (len(item),) in counts else item for item in part.values()]
-        return kind, tuple(part), tuple(flatten(item, tensors, objects) for item in items)
+        return kind, tuple(part), tuple(flatten(item, tensors, objects, integers) for item in items)
     if dataclasses.is_dataclass(kind) and hasattr(part, "__dict__"):
-        return kind, tuple(vars(part)), tuple(flatten(item, tensors, objects) for item in vars(part).values())
+        return (
+            kind,
+            tuple(vars(part)),
+            tuple(flatten(item, tensors, objects, integers) for item in vars(part).values()),
+        )
     if objects is not None and is_object(part):
         return object, _number(part, objects), kind
     raise unsupported("", f"an argument is a {kind.__name__}", "pass tensors, in tuples, lists or dicts")
 
 
-def unflatten(form: tuple[Any, ...], tensors: Sequence[Tensor], objects: Sequence[object]) -> Any:
+def flatten_call(
+    given: Sequence[object],
+    carried: object,
+    tensors: list[Tensor],
+    objects: list[object],
+    integers: list[int],
+) -> Form:
+    """Describes positional and keyword arguments with ``carried`` attributes, whose integers are fixed."""
+    parts = [flatten(part, tensors, objects, integers) for part in given]
+    return tuple, None, (*parts, flatten(carried, tensors, objects))
+
+
+def unflatten(
+    form: tuple[Any, ...], tensors: Sequence[Tensor], objects: Sequence[object], integers: Sequence[int]
+) -> Any:
+    if form[0] is numbers.Integral:
+        return integers[form[1]]
     if form[0] is object:
         return objects[form[1]]
     if form[0] is Tensor:
@@ -142,7 +167,7 @@ def unflatten(form: tuple[Any, ...], tensors: Sequence[Tensor], objects: Sequenc
     if len(form) == 2:
         return form[1]
     kind, keys, forms = form
-    items = [unflatten(item, tensors, objects) for item in forms]
+    items = [unflatten(item, tensors, objects, integers) for item in forms]
     if keys is None:
         return kind(*items) if hasattr(kind, "_fields") else kind(items)
     named = dict(zip(keys, items, strict=True))

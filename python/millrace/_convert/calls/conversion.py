@@ -2,7 +2,7 @@
 
 import contextlib
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -29,6 +29,7 @@ from ..rejection import rejecting_failures, unsupported
 from . import arguments, checks
 from .arguments import BatchDim, graph_inputs
 from .computation import Computation, converting
+from .integer_arguments import IntegerArguments
 from .tracing import Attribute, CallTask, Structure, Surroundings
 
 ONE_SAMPLE = "it has one sample"
@@ -58,7 +59,9 @@ class CallConversion:
             [(vars(model.get_submodule(path)), name) for path, name in attributes]
             for attributes in (task.carried, self.structure.assigned)
         )
-        self.shapes = [tensor.shape for tensor in task.tensors]
+        self.integers = replace(task.integers, unread=frozenset(task.unread))
+        own = task.tensors[: len(task.tensors) - len(self.integers.sizes)]
+        self.shapes = [tensor.shape for tensor in own]
         self._places: dict[str, tuple[dict[str, Any], str]] = {}
         for path, module in model.named_modules():
             for holder in (_torch.parameters(module), _torch.buffers(module)):
@@ -148,6 +151,11 @@ class CallConversion:
                 return False
         return True
 
+    def fixed_integers(self) -> set[int]:
+        """Returns the integers that were to be sizes, but whose value the trace depends on."""
+        inputs = zip(self.integers.sizes, self.trace.inputs[1 + len(self.shapes) :], strict=True)
+        return {index for index, value in inputs if isinstance(value.shape[0], int)}
+
     def symbols(self, tensors: Sequence[Tensor]) -> dict[str, int] | None:
         """Returns the sizes of a call of this form, if the trace holds for them."""
         found: dict[str, int] = {}
@@ -191,13 +199,15 @@ def convert_call(
     around: Surroundings | None,
     earlier: Sequence[torch.Size],
     must_divide: bool,
+    sized: Collection[int] = (),
 ) -> CallConversion:
     """Converts a call in the present modes of the module and of autograd. Raises ``Rejected``.
 
     ``earlier`` are the shapes of an earlier conversion's tensors. Sizes that differ from them stay open.
-    ``must_divide`` rejects a trace whose samples depend on each other.
+    ``must_divide`` rejects a trace whose samples depend on each other. ``sized`` are the indices of the
+    integer arguments to treat as sizes.
     """
-    search = _Search(model, (args, kwargs), around, earlier, must_divide)
+    search = _Search(model, (args, kwargs), around, earlier, must_divide, sorted(sized))
     with converting():
         try:
             with rejecting_failures(), _on_host(model, _torch.tree_leaves((args, kwargs))) as copies:
@@ -279,8 +289,9 @@ class _Search:
         around: Surroundings | None,
         earlier: Sequence[torch.Size],
         must_divide: bool,
+        sized: Sequence[int],
     ) -> None:
-        self._must_divide = must_divide
+        self._must_divide, self._sized = must_divide, sized
         self.watched = Guards()
         self._model, self._given, self._around = model, given, around
         self._earlier = [torch.empty(shape, device="meta") for shape in earlier]
@@ -291,9 +302,13 @@ class _Search:
     def run(self, carried: list[Attribute]) -> CallConversion:
         model, tensors, objects = self._model, list[Tensor](), list[object]()
         values = tuple(vars(model.get_submodule(path))[name] for path, name in carried)
-        form = arguments.flatten((*self._given, values), tensors, objects)
-        self.flattened = tensors, objects
+        integers = IntegerArguments(sizes=self._sized)
+        form = arguments.flatten_call(self._given, values, tensors, objects, integers.values)
+        unread = set(range(len(integers.values))) - set(self._sized)
         has_earlier = [t.dim() for t in self._earlier] == [t.dim() for t in tensors]
+        of_sizes = integers.inputs_for(integers.values)
+        tensors, earlier = tensors + of_sizes, self._earlier + of_sizes
+        self.flattened = tensors, objects
         named = (*model.named_parameters(), *model.named_buffers())
         trained = {name for name, tensor in named if tensor.requires_grad and self._records_gradients}
         undivided, dependence = None, ""
@@ -312,8 +327,10 @@ class _Search:
                 carried=carried,
                 tensors=tensors,
                 objects=objects,
+                integers=integers,
+                unread=unread,
                 around=self._around,
-                earlier_shapes=[t.shape for t in graph_inputs(self._earlier, dims)] if has_earlier else (),
+                earlier_shapes=[t.shape for t in graph_inputs(earlier, dims)] if has_earlier else (),
                 batch_dims=dims,
                 orders=list(map(arguments.memory_order, tensors)) if self._around else [],
                 records_gradients=self._records_gradients,
@@ -329,6 +346,7 @@ class _Search:
                 try:
                     conversion = CallConversion(task, trace, reason)
                 except Mismatch as error:
+                    unread.clear()  # a stand-in may have led the model to another branch
                     self._failures.append(error.rejection)
                     continue
                 if not reason:

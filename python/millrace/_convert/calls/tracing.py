@@ -17,6 +17,7 @@ from torch.nn import TransformerEncoder
 from ..capture import capture
 from ..capture.changes import Setting
 from ..capture.fake_results import SYMBOLIC
+from ..capture.integers import stand_ins_for
 from ..capture.recorder import Recorder
 from ..capture.tracer import Traceable, Tracer
 from ..capture.watcher import Watcher
@@ -28,6 +29,7 @@ from ..module import autocast, threads
 from ..module.guards import CONTAINERS, Guards
 from ..rejection import unsupported
 from . import arguments, objects, results
+from .integer_arguments import IntegerArguments
 
 _ARGUMENT = "an argument"
 
@@ -86,6 +88,7 @@ class CallTask(Traceable):
     carried: list[Attribute]
     tensors: list[Tensor]
     objects: list[object]
+    integers: IntegerArguments
     around: Surroundings | None
     batch_dims: Sequence[arguments.BatchDim | None]
     orders: list[list[int]]  # of the tensors' dimensions in memory; for a block only
@@ -103,14 +106,16 @@ class CallTask(Traceable):
 
     @property
     def names(self) -> list[str]:
-        args, kwargs, carried = arguments.unflatten(self.form, self.tensors, self.objects)
+        args, kwargs, carried = arguments.unflatten(
+            self.form, self.tensors, self.objects, self.integers.values
+        )
         parts = [*(("input", arg) for arg in args), *kwargs.items(), *(("attribute", c) for c in carried)]
         names, tensors = ["(samples)"], list[Tensor]()
         for name, part in parts:
             arguments.flatten(part, tensors, [])
             while len(names) <= len(tensors):
                 names.append(f"{name}.{len(names)}" if name in names else name)
-        return names
+        return names + [f"(integer {index})" for index in self.integers.sizes]
 
     @property
     def batched(self) -> list[bool]:
@@ -120,14 +125,16 @@ class CallTask(Traceable):
     def main_input(self) -> Tensor:
         return self.example[1 if self.tensors else 0]
 
-    def place(self, inputs: Sequence[Tensor]) -> tuple[Given, list[Tensor]]:
+    def place(self, inputs: Sequence[Tensor], is_traced: bool = False) -> tuple[Given, list[Tensor]]:
         """Sets the carried attributes. Returns them with the arguments, and the tensors of both."""
         pairs = zip(inputs[1:], self.batch_dims, strict=True)
         tensors = [dim.from_graph(tensor) if dim else tensor for tensor, dim in pairs]
         for index, order in enumerate(self.orders):  # they decide the results' own
             if order:
                 tensors[index] = tensors[index].permute(order).contiguous().movedim(sorted(order), order)
-        given = arguments.unflatten(self.form, tensors, self.objects)
+        integers = self.integers.read_from(tensors)
+        integers = stand_ins_for(integers, self.unread) if is_traced else integers
+        given = arguments.unflatten(self.form, tensors, self.objects, integers)
         for (path, name), value in zip(self.carried, given[2], strict=True):
             vars(self.model.get_submodule(path))[name] = value
         return given, tensors
@@ -242,7 +249,7 @@ class _TracedCall:
         for fake, tensor in zip(fakes[1:], task.tensors, strict=True):
             fake.requires_grad_(tensor.requires_grad)
         with recorder:
-            given, tensors = task.place(fakes)
+            given, tensors = task.place(fakes, is_traced=True)
 
         labels = [_ARGUMENT] * 2 + [f"model.{p}.{name}".replace("..", ".") for p, name in task.carried]
 

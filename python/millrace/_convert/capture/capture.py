@@ -76,6 +76,8 @@ def run(
             output = forward()
     finally:
         changed, settings = watcher.changes.undo()
+    if watcher.tests_for_int:
+        task.unread.clear()
     effects.raise_first()
     changed += filter(None, map(watcher.label_of, tracer.written_constants()))
     report_changes(tracer, changed)

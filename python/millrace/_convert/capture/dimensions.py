@@ -11,6 +11,7 @@ from ..ir import sizes
 from ..ir.sizes import Expr, Shape
 from ..ir.trace import Trace, symbol_values
 from ..rejection import unsupported
+from .integers import without_reads
 from .task import Task
 from .tracer import Traceable, TraceError
 
@@ -77,7 +78,7 @@ def _candidates(task: Traceable, dynamic: bool, changed: Sequence[set[int]] = ()
 
 def _attempt(task: Traceable, shapes: Shapes, hints: Mapping[str, int]) -> tuple[Trace, dict[str, Expr]]:
     """Traces, and finds the symbols that the guards equate with a number or with an earlier symbol."""
-    result = task.trace(shapes, hints)
+    result = without_reads(task.unread, lambda: task.trace(shapes, hints))
 
     def varies(group: list[str]) -> bool:
         hint = hints[group[0]]

@@ -15,6 +15,7 @@ from ..module.guards import Guards
 from ..rejection import is_installed_module, unsupported
 from . import capture
 from .float32_regions import traced
+from .integers import UnreadInteger, stand_ins_for
 from .tracer import Traceable, Tracer
 
 _ADVICE = "keep state in a buffer, or pass it in the batch"
@@ -51,18 +52,22 @@ class Task(Traceable):
         outputs, structure = self._run(tracer)
         updates = tracer.updates()
         if any(before.changes()) or before.grown():
+            kept = [change.value for change in before.changes()]
+            if before.grown() or any(isinstance(each, UnreadInteger) for each in _torch.tree_leaves(kept)):
+                self.unread.clear()
             self._check_attributes(tracer, [*before.changes()])
         return tracer.result(outputs, structure, updates)
 
     def _run(self, tracer: Tracer) -> tuple[list[Value], object]:
         fakes = [tracer.recorder.given(value) for value in tracer.inputs]
+        integers = stand_ins_for(self.signature.integers, self.unread)
 
         def forward() -> object:
-            output = self.signature.call(self.model, fakes)
+            output = self.signature.call(self.model, fakes, integers)
             if self.purpose == "predict":
                 return output
             tracer.enter((ModuleCall("loss", "", 0),))
-            return self.signature.loss(output, self.loss, fakes)
+            return self.signature.loss(output, self.loss, fakes, integers)
 
         done = capture.run(tracer, forward)
         for holder, name, setting in done.settings:

@@ -53,6 +53,7 @@ class Traceable(abc.ABC):
     trained: set[str] = field(default_factory=set)
     weights: Weights = field(default_factory=Weights)
     earlier_shapes: Sequence[Sequence[int]] = ()  # of ``example``, in an earlier conversion of this structure
+    unread: set[int] = field(default_factory=set)  # the integer arguments that no trace has used so far
     tolerates_effects: bool = False
     regions: Regions | None = None  # which finds where the model turns autocast off
 

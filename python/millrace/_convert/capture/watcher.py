@@ -70,6 +70,7 @@ class Watcher:
         self.assigned: dict[tuple[int, str], tuple[Module, str]] = {}
         self._own = {each for root in roots.values() if isinstance(root, Module) for each in root.modules()}
         self.changes = Changes()
+        self.tests_for_int = False  # some code may ask `type(x) is int`, which no stand-in can answer
         self._imports: set[str] = set()
         self._is_reading_all = False
         self._guards, self._roots = guards, roots
@@ -275,6 +276,7 @@ class Watcher:
         if is_library(scope):
             return
         names, parts = names_in(code), Computed(functools.partial(getattr, function))
+        self.tests_for_int |= {"type", "int"} <= {*names.variables}
         with state.patched(self, "_in_package", is_package(scope) and not self._is_block):
             if not is_package(scope):
                 self._guards.add(f"the code of {function.__qualname__}", parts, "__code__")

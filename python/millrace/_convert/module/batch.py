@@ -27,6 +27,12 @@ class _Place:
     name: str
 
 
+@dataclass(frozen=True)
+class _Integer:
+    index: int
+    value: int
+
+
 class Signature:
     """The example batch with a name in place of each tensor. ``names`` is the manifest's order."""
 
@@ -34,6 +40,8 @@ class Signature:
         self._has_target = has_target
         self._order = [getattr(model, "main_input_name", ""), *inspect.signature(model.forward).parameters]
         self.names: list[str] = []
+        self.integers: list[int] = []
+        self.unread: set[int] = set()  # the indices of the integers that may change; tracing removes some
         reject_graphs(batch)
         inputs, target = split_batch(batch, self._has_target)
         if isinstance(inputs, tuple | list):
@@ -49,15 +57,17 @@ class Signature:
     def flatten(self, batch: object) -> list[Tensor]:
         found: dict[str, Tensor] = {}
         inputs, target = split_batch(batch, self._has_target)
-        _collect(self._inputs, inputs, "the inputs", found)
-        _collect(self._target, target, "the target", found)
+        _collect(self._inputs, inputs, "the inputs", found, self.unread)
+        _collect(self._target, target, "the target", found, self.unread)
         return [found[name] for name in self.names]
 
-    def call(self, model: torch.nn.Module, tensors: Sequence[Tensor]) -> object:
-        return call_model(model, self._fill(self._inputs, tensors))
+    def call(self, model: torch.nn.Module, tensors: Sequence[Tensor], integers: Sequence[int] = ()) -> object:
+        return call_model(model, self._fill(self._inputs, tensors, integers or self.integers))
 
-    def loss(self, output: object, loss: Loss | None, tensors: Sequence[Tensor]) -> Tensor:
-        return loss_of(output, loss, self._fill(self._target, tensors))
+    def loss(
+        self, output: object, loss: Loss | None, tensors: Sequence[Tensor], integers: Sequence[int] = ()
+    ) -> Tensor:
+        return loss_of(output, loss, self._fill(self._target, tensors, integers or self.integers))
 
     def _describe(self, part: object, name: str) -> object:
         if isinstance(part, Tensor):
@@ -73,15 +83,21 @@ class Signature:
             return {key: self._describe(part[key], f"{name}.{key}".lstrip(".")) for key in keys}
         if isinstance(part, tuple | list):
             return _like(part, [self._describe(item, f"{name}.{index}") for index, item in enumerate(part)])
+        if type(part) is int:
+            self.unread.add(len(self.integers))
+            self.integers.append(part)
+            return _Integer(len(self.integers) - 1, part)
         if part is None or isinstance(part, bool | int | float | str):
             return part
         raise invalid(f"'{name}' in the batch is {_kind(part)}; convert it to a tensor")
 
-    def _fill(self, part: object, tensors: Sequence[Tensor]) -> object:
+    def _fill(self, part: object, tensors: Sequence[Tensor], integers: Sequence[int]) -> object:
+        if isinstance(part, _Integer):
+            return integers[part.index]
         if isinstance(part, dict):
-            return {key: self._fill(item, tensors) for key, item in part.items()}
+            return {key: self._fill(item, tensors, integers) for key, item in part.items()}
         if isinstance(part, tuple | list):
-            return _like(part, [self._fill(item, tensors) for item in part])
+            return _like(part, [self._fill(item, tensors, integers) for item in part])
         return tensors[self.names.index(part.name)] if isinstance(part, _Place) else part
 
 
@@ -179,14 +195,16 @@ def _kind(part: object) -> str:
     return repr(part) if plain else f"of type {type(part).__name__}"
 
 
-def _collect(expected: object, part: object, place: str, found: dict[str, Tensor]) -> None:
+def _collect(expected: object, part: object, place: str, found: dict[str, Tensor], unread: set[int]) -> None:
+    if isinstance(expected, _Integer):
+        expected = part if type(part) is int and expected.index in unread else expected.value
     if isinstance(expected, _Place) and isinstance(part, Tensor):
         found[expected.name] = part
     elif isinstance(expected, dict) and isinstance(part, Mapping) and expected.keys() == set(part):
         for key, item in expected.items():
-            _collect(item, part[key], f"{place}[{key!r}]", found)
+            _collect(item, part[key], f"{place}[{key!r}]", found, unread)
     elif isinstance(expected, tuple | list) and isinstance(part, tuple | list) and len(part) == len(expected):
         for index, item in enumerate(expected):
-            _collect(item, part[index], f"{place}[{index}]", found)
+            _collect(item, part[index], f"{place}[{index}]", found, unread)
     elif type(part) is not type(expected) or isinstance(part, dict | tuple | list) or part != expected:
         raise invalid(f"{place}: expected {_kind(expected)}, as in earlier batches, but got {_kind(part)}")

@@ -193,7 +193,8 @@ class Graphs:
             fallback.check_batch(purpose, batch, objection)
             if variants.is_paused(cause) and fallback.is_possible(purpose):
                 fallback.record(purpose, f"nearly every batch needs another conversion ({objection})")
-                fallback.pauses |= variants.pauses() if purpose == "train" else {}
+                if purpose == "train" and cause == OTHER_SIZE:  # a call can still make an integer a size
+                    fallback.pauses |= variants.pauses()
                 return None
         with fallback.on_failure(purpose, batch), self._reading_initial_weights():
             variant = GraphVariant(self._convert(purpose, adapted, earlier, plan), adapted)

@@ -19,12 +19,12 @@ Shapes = Sequence[Sequence[int]]
 
 
 def _outline(part: object) -> object:
-    """Returns the structure of a batch without its tensors."""
+    """Returns the structure of a batch without its tensors and integers."""
     if isinstance(part, Mapping):
         return {key: _outline(part[key]) for key in sorted(part, key=str)}
     if isinstance(part, list | tuple):
         return list(map(_outline, part))
-    return ... if isinstance(part, Tensor) else part
+    return ... if isinstance(part, Tensor) or type(part) is int else part
 
 
 class GraphVariant:
@@ -33,7 +33,8 @@ class GraphVariant:
     def __init__(self, conversion: Conversion, batch: object) -> None:
         self.conversion = conversion
         self.shapes: Shapes = [tuple(tensor.shape) for tensor in conversion.flatten(batch)]
-        self.structure = f"{zlib.crc32(repr(_outline(batch)).encode()):08x}"
+        outline = _outline(batch), conversion.fixed_integers
+        self.structure = f"{zlib.crc32(repr(outline).encode()):08x}"
         self.padding = PaddingCheck(conversion)
 
     @functools.cached_property
