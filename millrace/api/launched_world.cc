@@ -1,5 +1,6 @@
 #include "millrace/api/launched_world.h"
 
+#include <algorithm>
 #include <cstdlib>
 
 #include "millrace/api/internal/checkpoint_agreement.h"
@@ -36,6 +37,19 @@ auto LaunchedWorld::or_abort(const Work& work) {
     abort(error);
     throw Error(error);
   }
+}
+
+std::vector<std::string> LaunchedWorld::exchange_status(const std::string& status,
+                                                        const std::function<bool()>& should_stop) {
+  return membership_->exchange_status(status, parallel_.timeout().seconds, [&should_stop] {
+    if (should_stop()) {
+      throw Error(ErrorCode::kInterrupted, "stopped waiting for the other processes");
+    }
+  });
+}
+
+double LaunchedWorld::join_timeout_s() const {
+  return std::max(parallel_.timeout().seconds, place_.join_timeout_s);
 }
 
 void LaunchedWorld::join() {

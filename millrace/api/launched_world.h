@@ -6,9 +6,11 @@
 // one thread at a time, and not during a call of the trainer.
 #pragma once
 
+#include <functional>
 #include <memory>
 #include <optional>
 #include <string>
+#include <vector>
 
 #include "millrace/api/trainer.h"
 
@@ -30,6 +32,11 @@ class LaunchedWorld {
   // those that the trainer will get.
   LaunchedWorld(const RunConfig& config, const std::string& backend);
   ~LaunchedWorld();
+
+  // See Membership::exchange_status(). Throws kInterrupted as soon as `should_stop` returns true.
+  std::vector<std::string> exchange_status(const std::string& status,
+                                           const std::function<bool()>& should_stop);
+  double join_timeout_s() const;
 
   // These four are collective. The first waits for the other processes, at most the join timeout.
   void join();

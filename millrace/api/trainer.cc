@@ -432,7 +432,6 @@ void Trainer::set_external_model(ExternalModel model) {
         "set_external_model() needs both functions, and a trainer that was given an example batch");
   }
   impl_->control().external = std::move(model);
-  impl_->control().update = nullptr;
 }
 
 void Trainer::set_user_state(std::function<std::string()> text,

@@ -93,6 +93,11 @@ std::shared_ptr<ControlPlane> meet_processes(WorldPlace place, RendezvousOptions
   if (place.engine == "nccl" && !load_torch_cuda().empty()) {
     throw Error(ErrorCode::kUnsupported, "backend `nccl` needs a GPU, but " + why_no_gpu());
   }
+  return std::make_shared<ControlPlane>(
+      launcher_rendezvous(std::move(place), std::move(options), timeout_s), timeout_s);
+}
+
+Rendezvous launcher_rendezvous(WorldPlace place, RendezvousOptions options, double timeout_s) {
   if (place.started_by == "torchrun") {
     // Without the count of restarts at its end, which each host's agent keeps for itself.
     place.job_id = place.job_id.substr(0, place.job_id.rfind('.'));
@@ -101,7 +106,7 @@ std::shared_ptr<ControlPlane> meet_processes(WorldPlace place, RendezvousOptions
     use_launcher_store(place, timeout_s, options);
     place.store_port = 0;
   }
-  return std::make_shared<ControlPlane>(rendezvous(place, options, timeout_s), timeout_s);
+  return rendezvous(place, options, timeout_s);
 }
 
 std::unique_ptr<JoinedWorld> join_world(const WorldPlace& place,

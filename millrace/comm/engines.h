@@ -18,6 +18,9 @@ namespace millrace {
 std::shared_ptr<ControlPlane> meet_processes(WorldPlace place, RendezvousOptions options,
                                              double timeout_s);
 
+// Calls rendezvous(), and finds process 0's port in the launcher's store if there is one.
+Rendezvous launcher_rendezvous(WorldPlace place, RendezvousOptions options, double timeout_s);
+
 // The world of the current generation of `control`, which meet_processes() returned for `place`.
 // Blocks at most options.timeout_s. `link_delay_s` is added to the time of everything that passes
 // between processes (joined/delayed_wire.h); the same on all. Throws kUnsupported if MPI or NCCL

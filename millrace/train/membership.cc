@@ -4,6 +4,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <atomic>
 #include <cstdio>
 #include <cstdlib>
 #include <set>
@@ -46,13 +47,13 @@ std::string variable_or_empty(const char* name) {
   return value == nullptr ? "" : value;
 }
 
-// Warns if there is none. MPI admits its processes itself.
-std::string secret_of(const WorldPlace& place) {
-  std::string secret = find_secret(place, std::getenv);
-  if (secret.empty() && place.process == 0 && place.engine != "mpi") {
+// Warns once if the job has no secret. MPI admits its processes itself.
+void warn_without_secret(const WorldPlace& place) {
+  static std::atomic_flag has_warned;
+  if (place.secret.empty() && place.process == 0 && place.engine != "mpi" &&
+      !has_warned.test_and_set()) {
     print_launcher_line(secret_warning(place.started_by));
   }
-  return secret;
 }
 
 }  // namespace
@@ -92,21 +93,35 @@ void Membership::connect(int num_ranks, Timeout timeout, double link_delay_s) {
   timeout_ = timeout;
   link_delay_s_ = link_delay_s;
   RendezvousOptions options;
+  const WorldPlace place = prepare_rendezvous(options);
+  warn_without_secret(place);
+  control_ = meet_processes(place, options, timeout.seconds);
+  enter_world(num_ranks);
+}
+
+std::vector<std::string> Membership::exchange_status(const std::string& status, double timeout_s,
+                                                     const std::function<void()>& on_wait) {
+  MILLRACE_CHECK(!status.empty() && place_.engine != "mpi");
+  RendezvousOptions options{.on_wait = on_wait, .status = status};
+  const WorldPlace place = prepare_rendezvous(options);
+  return launcher_rendezvous(place, options, timeout_s).statuses;
+}
+
+WorldPlace Membership::prepare_rendezvous(RendezvousOptions& options) {
   if (board_) {
     options.publish_port = [this](int port) { board_->set_port(port); };
     options.find_port = [this] { return board_->port(); };
   }
   options.interfaces = variable_or_empty("GLOO_SOCKET_IFNAME");
   WorldPlace place = place_;
-  place.secret = secret_of(place_);
+  place.secret = find_secret(place_, std::getenv);
   if (const std::optional<bool> one_host = runs_on_one_host(place_, std::getenv)) {
     options.several_hosts = !*one_host;
     if (*one_host && !is_loopback(place.store_host)) {
       place.store_host = "127.0.0.1";
     }
   }
-  control_ = meet_processes(place, options, timeout.seconds);
-  enter_world(num_ranks);
+  return place;
 }
 
 void Membership::enter_world(int num_ranks) {

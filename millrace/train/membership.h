@@ -3,6 +3,7 @@
 // thread.
 #pragma once
 
+#include <functional>
 #include <memory>
 #include <optional>
 #include <string>
@@ -18,6 +19,7 @@
 namespace millrace {
 
 class ControlPlane;
+struct RendezvousOptions;
 
 // Who goes on after a failure. The same in all survivors.
 struct Regrouping {
@@ -40,6 +42,12 @@ class Membership {
   // as text). `link_delay_s` as join_world() takes it. All pass the same `timeout`, usually
   // ParallelConfig::timeout(). A second call only compares the configurations.
   void join(int num_ranks, Timeout timeout, const std::string& config, double link_delay_s = 0);
+
+  // Waits until every process is in this call or in join(), and returns their statuses, which are
+  // empty for the latter. It joins no world, and a failure affects no other process. `on_wait` is
+  // as in RendezvousOptions. Not for MPI.
+  std::vector<std::string> exchange_status(const std::string& status, double timeout_s,
+                                           const std::function<void()>& on_wait);
 
   // After a step or an exchange failed with kPeerLost or kTimeout, in every process that is left,
   // once nothing uses the world any more. Destroys that world. The survivors keep their order and
@@ -76,6 +84,8 @@ class Membership {
  private:
   void print_row();  // for a launcher on another host
   void show_ranks(const std::vector<int>& ranks);
+  // Completes `options`, and returns the place at which the processes meet.
+  WorldPlace prepare_rendezvous(RendezvousOptions& options);
   void connect(int num_ranks, Timeout timeout, double link_delay_s);
   void enter_world(int num_ranks);  // that of control_'s current generation
   void abandon_world(const Error& error);

@@ -81,10 +81,12 @@ def train(
     with _config_file(config) as file:
         if processes is None and hosts is None and _runs_in_this_process(file, settings):
             from . import _native
+            from ._checkpoint_lookup import lookup
 
-            answer: dict[str, Any] = json.loads(
-                _native.train(file, settings, os.fspath(run_dir), os.fspath(resume), backend, fresh, verbose)
-            )
+            with lookup().starting():
+                folders = os.fspath(run_dir), os.fspath(resume)
+                text = _native.train(file, settings, *folders, backend, fresh, verbose)
+            answer: dict[str, Any] = json.loads(text)
         else:
             options = {
                 "processes": "" if processes is None else str(processes),

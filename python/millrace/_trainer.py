@@ -22,6 +22,7 @@ from ._events import Event, Listener
 from ._optimizer import OptimizerReader, Optimizers
 from ._placement import place_trainer
 from ._plan import Plan
+from ._remote.moves import bring_home
 from ._training import closing
 from ._training.agreement import agree_on, fail_between_calls
 from ._training.backends.attached_weights import copy_of_module
@@ -137,6 +138,7 @@ class Trainer:
             raise invalid(f"the backend {backend} needs a launcher; local processes use gloo or nccl")
         if resume == "auto" and not run_dir:
             raise invalid('resume="auto" needs run_dir: it resumes or starts the run in that folder')
+        bring_home(model)
         reader = OptimizerReader(model, optimizer)
         updates = Updates(model, reader, Schedulers(lr_scheduler, lr_interval, reader.optimizers))
         train, forbids_fallback = split_fallback(train)
@@ -210,8 +212,8 @@ class Trainer:
     def global_step(self) -> int:
         """The steps made so far, including those before ``resume``.
 
-        With ``resume`` under a launcher, reading this or ``epoch`` before the first batch waits for the other
-        processes, because any of their hosts may have the checkpoint.
+        With ``resume`` under a launcher, reading this or ``epoch`` before the first batch asks the other
+        hosts, because any of them may have the checkpoint. One process may read it alone.
         """
         self._single_steps.knows_position = True
         return self._run.agreed_position().step

@@ -264,6 +264,7 @@ BoundTrainer make_external_trainer(const std::string& config, const std::string&
 }
 
 void use_external_model(BoundTrainer& self, const std::string& config, const std::string& name) {
+  self.set_update({});  // the listener's step runs the optimizer
   self.replace_model(config_from_json(config), python_model(name, self.listener));
 }
 
@@ -298,6 +299,15 @@ void bind_launched_world(py::module_& module) {
       }))
       .def("backend", [](const LaunchedWorld& self) { return self.place().engine; })
       .def("is_on_one_host", &LaunchedWorld::is_on_one_host)
+      .def("join_timeout_s", &LaunchedWorld::join_timeout_s)
+      .def("exchange_status",
+           [](LaunchedWorld& self, const std::string& status, const py::function& should_stop) {
+             const py::gil_scoped_release released;
+             return self.exchange_status(status, [&should_stop] {
+               const py::gil_scoped_acquire gil;
+               return should_stop().cast<bool>();
+             });
+           })
       .def("join", &LaunchedWorld::join, without_gil)
       .def(
           "find_checkpoint",

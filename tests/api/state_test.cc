@@ -35,6 +35,24 @@ TEST_F(TrainerState, ACustomUpdateEqualsTheBuiltinOne) {
   }
 }
 
+TEST_F(TrainerState, ACustomUpdateLastsUntilAnExternalModelTakesOverWithAWarning) {
+  const RunConfig config = config_of({"workers=1"});
+  Trainer trainer(config, classifier(), labelled(0));
+  int updates = 0;
+  trainer.set_update([&updates](const StepGradients&) {
+    ++updates;
+    return StateDict();
+  });
+  trainer.set_external_model({[](double) { return StepEvent(); }, [] { return StateDict(); }});
+  trainer.step(labelled(0));
+  EXPECT_EQ(updates, 1);
+  ::testing::internal::CaptureStderr();
+  trainer.replace_model(config, classifier(), labelled(0));
+  EXPECT_THAT(::testing::internal::GetCapturedStderr(), HasSubstr("set_update() is no longer"));
+  trainer.step({});
+  EXPECT_EQ(updates, 1);
+}
+
 TEST_F(TrainerState, AnExternalModelTrainsAndResumesWithoutAProfile) {
   const TemporaryFolder folder;
   const RunConfig config = config_of({"workers=1"});

@@ -10,6 +10,7 @@ def test_resuming():
         cases.fit_moves_with_its_best_checkpoint,
         cases.checkpoints_that_cannot_be_resumed,
         cases.scripts_with_their_own_barriers,
+        cases.a_position_read_alone,
     )
 
 
@@ -17,8 +18,9 @@ def test_processes_that_do_different_things():
     cases.launch(
         2,
         cases.a_reader_alone,
-        cases.a_position_read_alone,
-        cases.a_position_read_before_a_barrier,
+        cases.folders_with_other_names,
+        cases.a_late_host_with_a_finished_run,
+        cases.a_late_host_with_the_checkpoint,
         cases.init_weights_in_one_process,
         cases.a_base_that_a_callback_edits,
     )

@@ -2,13 +2,12 @@
 
 #include <fmt/format.h>
 #include <torch/version.h>
-#include <unistd.h>
 
 #include <algorithm>
 #include <cstdlib>
-#include <filesystem>
 #include <utility>
 
+#include "millrace/base/cache_folder.h"
 #include "millrace/base/clock.h"
 #include "millrace/base/cores.h"
 #include "millrace/base/cuda.h"
@@ -72,18 +71,6 @@ std::shared_ptr<ControlPlane> meet_for_standby(WorldPlace place, std::function<v
   return meet_processes(place, options, std::min(place.join_timeout_s, kStandbySilenceS));
 }
 
-double writable_bytes(const std::string& folder) {
-  std::error_code error;
-  std::filesystem::path existing = std::filesystem::absolute(folder, error);
-  while (existing.has_relative_path() && !std::filesystem::exists(existing, error)) {
-    existing = existing.parent_path();
-  }
-  const std::filesystem::space_info space = std::filesystem::space(existing, error);
-  const bool is_usable = !folder.empty() && !error && ::access(existing.c_str(), W_OK) == 0 &&
-                         std::filesystem::is_directory(existing, error);
-  return is_usable ? static_cast<double>(space.available) : 0;
-}
-
 HostReport own_report(const TcpSocket& listener) {
   HostReport report;
   report.millrace = MILLRACE_VERSION;
@@ -96,7 +83,7 @@ HostReport own_report(const TcpSocket& listener) {
     report.gpus.push_back(gpu.name);
   }
   report.cache = default_cache_dir();
-  report.free_cache_bytes = writable_bytes(report.cache);
+  report.free_cache_bytes = static_cast<double>(writable_bytes(report.cache));
   return report;
 }
 

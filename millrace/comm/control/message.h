@@ -17,10 +17,12 @@ struct ControlMessage {
   enum class Kind : uint8_t {
     kHeartbeat,
     // Rendezvous.
-    kHello,     // number: the process; texts: job, number of processes, frame layout, host
-    kAccepted,  // texts: process 0's proof of the secret
+    kHello,     // number: the process; texts: job, number of processes, frame layout, host,
+                // and perhaps a status
+    kAccepted,  // number: 1 if process 0 has a status; texts: its proof of the secret
     kRefused,   // texts: an error
-    kStart,     // texts: the address to use (empty: that of this connection), then all hosts
+    kStart,     // texts: the address to use (empty: that of this connection), then all hosts,
+                // then all statuses if there is any
     // While a world lasts.
     kConnect,  // number: the process at the other end of the connection that is wanted
     kRequest,  // number: chosen by the sender; texts: see KeyValueStore

@@ -48,6 +48,13 @@ struct JoinHandshake {
 
 bool is_nonce(const std::string& text) { return text.size() == kRandomTokenLength; }
 
+// Ends the socket also in child processes that were forked while it was open.
+void shut_down(const TcpSocket& socket) {
+  if (socket.is_open()) {
+    ::shutdown(socket.fd(), SHUT_RDWR);
+  }
+}
+
 // Tells when to call RendezvousOptions::on_delay.
 class DelayNotice {
  public:
@@ -72,8 +79,24 @@ class RendezvousServer {
                                                              place.store_port)) {
     result_.hosts.resize(static_cast<std::size_t>(place.num_processes));
     result_.hosts[0] = own_host_name();
+    result_.statuses.resize(result_.hosts.size());
+    result_.statuses[0] = options.status;
     if (options.publish_port) {
       options.publish_port(listener_.local_port());
+    }
+  }
+  RendezvousServer(const RendezvousServer&) = delete;
+  RendezvousServer& operator=(const RendezvousServer&) = delete;
+
+  ~RendezvousServer() {
+    if (!options_.status.empty()) {
+      shut_down(listener_);
+      for (const Applicant& applicant : applicants_) {
+        shut_down(applicant.connection.socket());
+      }
+      for (const auto& [process, connection] : result_.connections) {
+        shut_down(connection.socket());
+      }
     }
   }
 
@@ -91,8 +114,7 @@ class RendezvousServer {
       drop_departed();
       accept_and_admit();
     }
-    // Before anybody can go on to another rendezvous at this port. The socket may have duplicates.
-    ::shutdown(listener_.fd(), SHUT_RDWR);
+    shut_down(listener_);  // before anybody can go on to another rendezvous at this port
     listener_ = {};
     start();
     return std::move(result_);
@@ -157,7 +179,8 @@ class RendezvousServer {
   void answer(Applicant& applicant, const ControlMessage& message) {
     JoinHandshake& handshake = applicant.handshake;
     const bool challenged = !handshake.server_nonce.empty();
-    if (!challenged && message.kind == ControlMessage::Kind::kHello && message.texts.size() == 4) {
+    if (!challenged && message.kind == ControlMessage::Kind::kHello &&
+        (message.texts.size() == 4 || message.texts.size() == 5)) {
       handshake.hello = message;
       handshake.server_nonce = random_token();
       applicant.connection.send(
@@ -185,9 +208,11 @@ class RendezvousServer {
       return;
     }
     connection.send({.kind = ControlMessage::Kind::kAccepted,
+                     .number = options_.status.empty() ? 0U : 1U,
                      .texts = {secret_proof(
                          place_.secret, handshake.statement(ControlMessage::Kind::kAccepted))}});
     result_.hosts[hello.number] = hello.texts[3];
+    result_.statuses[hello.number] = hello.texts.size() > 4 ? hello.texts[4] : "";
     result_.connections[static_cast<int>(hello.number)] = std::move(connection);
   }
 
@@ -238,7 +263,9 @@ class RendezvousServer {
                                   "was it started, with the same address and port?{}",
                                   place_.num_processes, missing_processes(), hint));
     for (auto& [process, connection] : result_.connections) {
-      connection.send(refusal(error));
+      if (options_.status.empty()) {  // otherwise the others keep their own deadlines
+        connection.send(refusal(error));
+      }
     }
     throw Error(error);
   }
@@ -260,6 +287,10 @@ class RendezvousServer {
     }
     ControlMessage message{.kind = ControlMessage::Kind::kStart, .texts = {""}};
     message.texts.insert(message.texts.end(), result_.hosts.begin(), result_.hosts.end());
+    if (std::ranges::all_of(result_.statuses, [](const auto& each) { return each.empty(); })) {
+      result_.statuses.clear();
+    }
+    message.texts.insert(message.texts.end(), result_.statuses.begin(), result_.statuses.end());
     for (auto& [process, connection] : result_.connections) {
       const bool here =
           is_on_this_host(process) || is_loopback(connection.socket().local_address());
@@ -282,10 +313,16 @@ class RendezvousClient {
  public:
   RendezvousClient(const WorldPlace& place, const RendezvousOptions& options)
       : place_(place), options_(options) {}
+  RendezvousClient(const RendezvousClient&) = delete;
+  RendezvousClient& operator=(const RendezvousClient&) = delete;
+  ~RendezvousClient() { shut_down(connection_.socket()); }
 
   Rendezvous run(double deadline_s) {
     DelayNotice notice;
     while (monotonic_s() < deadline_s) {
+      if (options_.on_wait) {
+        options_.on_wait();
+      }
       if (!accepted_) {
         connect(deadline_s);
       }
@@ -301,6 +338,8 @@ class RendezvousClient {
           throw error_from_text(message->texts[0]);
         }
         continue_handshake(*message);
+      } else if (accepted_ && !connection_.is_open() && server_may_leave_) {
+        accepted_ = false;
       } else if (accepted_ && !connection_.is_open()) {
         throw Error(ErrorCode::kPeerLost,
                     fmt::format("process 0 on {} ended before all processes had joined",
@@ -331,6 +370,9 @@ class RendezvousClient {
                           .number = static_cast<uint32_t>(place_.process),
                           .texts = {place_.job_id, std::to_string(place_.num_processes),
                                     frame_layout(), own_host_name()}};
+      if (!options_.status.empty()) {
+        handshake_.hello.texts.push_back(options_.status);
+      }
       connection_.send(handshake_.hello);
     }
   }
@@ -354,6 +396,7 @@ class RendezvousClient {
     if (!accepted_) {
       throw other_secret(place_.store_host, port_);
     }
+    server_may_leave_ = message.number != 0;
   }
 
   std::optional<ControlMessage> next_message() {
@@ -365,12 +408,14 @@ class RendezvousClient {
   }
 
   Rendezvous result_of(const ControlMessage& start) {
-    if (std::ssize(start.texts) != place_.num_processes + 1) {
+    const std::ptrdiff_t count = place_.num_processes;
+    if (std::ssize(start.texts) != 1 + count && std::ssize(start.texts) != 1 + 2 * count) {
       throw foreign_answer();
     }
     Rendezvous result;
     result.process = place_.process;
-    result.hosts.assign(start.texts.begin() + 1, start.texts.end());
+    result.hosts.assign(start.texts.begin() + 1, start.texts.begin() + 1 + count);
+    result.statuses.assign(start.texts.begin() + 1 + count, start.texts.end());
     result.address = start.texts[0].empty() ? connection_.socket().local_address() : start.texts[0];
     result.connections[0] = std::move(connection_);
     return result;
@@ -405,7 +450,8 @@ class RendezvousClient {
   JoinHandshake handshake_;
   int port_ = 0;
   bool accepted_ = false;
-  std::string problem_;  // of the last attempt
+  bool server_may_leave_ = false;  // it only exchanges statuses
+  std::string problem_;            // of the last attempt
 };
 
 }  // namespace
@@ -417,8 +463,11 @@ Rendezvous rendezvous(const WorldPlace& place, const RendezvousOptions& options,
   // Process 0 has a control connection and two for tensors to every other process. The others need
   // those three, and two for each neighbour in a pipeline.
   reserve_sockets(place.process == 0 ? 3 * (place.num_processes - 1) : 7, place.num_processes);
-  Rendezvous result = place.process == 0 ? RendezvousServer(place, options).run(deadline_s)
-                                         : RendezvousClient(place, options).run(deadline_s);
+  Rendezvous result;
+  do {
+    result = place.process == 0 ? RendezvousServer(place, options).run(deadline_s)
+                                : RendezvousClient(place, options).run(deadline_s);
+  } while (options.status.empty() && !result.statuses.empty());
   if (!address.empty()) {
     result.address = address;
   }

@@ -3,6 +3,9 @@
 //
 // Both ends of a connection prove that they know the job's secret, by an HMAC of the greeting and a
 // nonce from each. Later messages are neither authenticated nor encrypted.
+//
+// A process may also come only to exchange a status with the others. It may leave at any time, and
+// no job starts in that round: those that came to start one wait for the next.
 #pragma once
 
 #include <functional>
@@ -23,10 +26,11 @@ struct RendezvousOptions {
   std::function<int()> find_port{};
   std::string interfaces{};    // the value of GLOO_SOCKET_IFNAME; empty: not set
   bool several_hosts = false;  // known to be so, even if the place names a loopback address
-  // Process 0 calls it several times a second while it waits. It may throw to give up.
+  // Is called several times a second during the wait. It may throw to give up.
   std::function<void()> on_wait{};
   // Is called once if the wait is long, with a line that says for whom and at which port.
   std::function<void(const std::string&)> on_delay{};
+  std::string status{};  // if not empty, this process only exchanges statuses
 };
 
 struct Rendezvous {
@@ -35,6 +39,7 @@ struct Rendezvous {
   std::string address;             // at which this process is to accept connections for tensors
   // By process. Process 0 has one to every other process, the others one to process 0.
   std::map<int, ControlConnection> connections;
+  std::vector<std::string> statuses{};  // by process; none if no process gave one
 };
 
 // Blocks until all processes of `place` are there, at most the longer of `timeout_s` and its join

@@ -518,8 +518,11 @@ void Planning::note_ties() {
   const double transfer_s = world_ == nullptr ? 0 : tied_transfer_s(plan, whole_request(), *world_);
   if (transfer_s > kNotableShare * job_.predicted.step_s) {
     job_.add_important_note(fmt::format(
-        "{}; its gradient takes {} per step between the processes, unless you freeze it", tie,
-        format_seconds(transfer_s)));
+        "{}; its gradient takes {} per step between the processes, unless you freeze it{}", tie,
+        format_seconds(transfer_s),
+        parallel().stages && may_move_tied_ends()
+            ? "; without `stages`, one process may keep both layers"
+            : ""));
   } else if (plan.schedule == kPlacedOneFOneB && transfer_s == 0) {
     job_.add_important_note(tie + "; one process keeps both, so that its gradient crosses no link");
   } else {

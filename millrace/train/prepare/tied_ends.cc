@@ -30,11 +30,11 @@ double seconds_between_processes(const PlanRequest& request, const World& world,
              : static_cast<double>(bytes) / request.cluster.bandwidth_between(from, to);
 }
 
+// Whether the request allows one pipeline through all workers, with one stage more than workers.
+// A list of replicas per stage fixes the number of stages too.
 bool allows_one_pipeline(const PlanRequest& request) {
-  return request.workers <= kMostPlacedWorkers &&
-         request.stages.value_or(request.workers) == request.workers &&
-         std::ranges::all_of(request.replicas, [](int count) { return count == 1; }) &&
-         (request.replicas.size() <= 1 || std::ssize(request.replicas) == request.workers);
+  return request.workers <= kMostPlacedWorkers && !request.stages &&
+         (request.replicas.empty() || request.replicas == std::vector{1});
 }
 
 // A cluster file may list more devices than the run has, and so does the cluster after a loss.

@@ -7,6 +7,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from pathlib import Path
 
 from torch import Tensor
 
@@ -32,6 +33,10 @@ open_runs: "weakref.WeakSet[Run]" = weakref.WeakSet()
 
 def run_of(model: object) -> "Run | None":
     return _runs.get(id(model))
+
+
+def _folder_of(checkpoint: Checkpoint | None) -> Path | None:
+    return checkpoint.folder.resolve() if checkpoint and checkpoint.folder else None
 
 
 class Run(RunContext):
@@ -78,9 +83,7 @@ class Run(RunContext):
             self.checkpoint.load_weights(self.model)
 
     def close_unused(self) -> None:
-        """Gives the model the checkpoint's weights, from process 0 if this host lacks them. Collective."""
-        if self.resume.has_met:
-            self.meet()
+        """Gives the model the checkpoint's weights, from process 0 if this host lacks them."""
         self.resume.check_close()
         if not self.live:
             self.load_checkpoint_weights()
@@ -89,19 +92,22 @@ class Run(RunContext):
 
     def meet(self) -> None:
         """Joins a launcher's other processes and agrees on the checkpoint, unless that has been done."""
-        if self.resume.is_agreed:
-            return
+        if not self.resume.is_agreed:
+            self._follow_checkpoint(self.resume.agree)
+
+    def _follow_checkpoint(self, find: Callable[[], None]) -> None:
+        """Calls ``find``, and continues from the checkpoint that it has chosen."""
         own = self.checkpoint
-        self.resume.agree()
+        find()
         self._position = self.resume.progress
-        if self.live and (own and own.folder) != (self.checkpoint and self.checkpoint.folder):
+        if self.live and _folder_of(own) != _folder_of(self.checkpoint):
             self.load_checkpoint_weights()
 
     def agreed_position(self) -> Progress:
         """Returns the position for the script, which must be the same in all processes of a launcher."""
         is_open = not self.closed and os.getpid() == self.pid  # not in a forked loader worker
-        if is_open and not self.resume.is_agreed and self.resume.await_others():
-            self.meet()
+        if is_open and not self.resume.is_agreed:
+            self._follow_checkpoint(self.resume.look_up)
         return self.position
 
     def load_resumed_weights(self) -> None:

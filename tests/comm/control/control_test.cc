@@ -119,6 +119,43 @@ TEST(Rendezvous, TheJoinTimeoutOutlastsThatOfSteps) {
   EXPECT_EQ(thrown(errors), "");
 }
 
+TEST(Rendezvous, AnExchangeOfStatusesStartsNoJob) {
+  for (const int asker : {0, 1}) {
+    std::atomic<int> port{0};
+    const auto errors = run_ranks(3, [&](int process) {
+      const WorldPlace place = loopback_place(process, 3);
+      if (process == asker) {
+        RendezvousOptions options = shared_port(port);
+        options.status = "step 4";
+        std::vector<std::string> expected(3);
+        expected[asker] = options.status;
+        EXPECT_EQ(rendezvous(place, options, kLongS).statuses, expected);
+      }
+      EXPECT_TRUE(rendezvous(place, shared_port(port), kLongS).statuses.empty());
+    });
+    EXPECT_EQ(thrown(errors), "");
+  }
+}
+
+TEST(Rendezvous, AProcess0ThatGivesUpAnExchangeEndsNoOtherWait) {
+  std::atomic<int> port{0};
+  std::atomic<bool> has_given_up{false};
+  const auto errors = run_ranks(3, [&](int process) {
+    const WorldPlace place = loopback_place(process, 3);
+    if (process == 0) {
+      RendezvousOptions options = shared_port(port);
+      options.status = "step 4";
+      EXPECT_THROW(rendezvous(place, options, 0.3), Error);
+      has_given_up = true;
+      has_given_up.notify_all();
+    } else if (process == 2) {
+      has_given_up.wait(false);
+    }
+    EXPECT_EQ(rendezvous(place, shared_port(port), kLongS).hosts.size(), 3U);
+  });
+  EXPECT_EQ(thrown(errors), "");
+}
+
 TEST(Rendezvous, TheMissingAreNamed) {
   EXPECT_THAT([] { rendezvous(loopback_place(0, 3), {}, 0.05); },
               testing::ThrowsMessage<Error>(HasSubstr("process 1, 2 has not joined")));

@@ -40,32 +40,30 @@ class Checkpoint:
 
     def read(self, with_optimizer: bool) -> dict[str, Tensor]:
         """Returns the weights, and perhaps the state of Millrace's optimizer."""
-        return dict(self._tensors(with_optimizer))
+        return dict(self.tensors(with_optimizer))
 
-    def weight_names(self) -> list[str]:
-        """Returns the names of the weights and buffers that ``load_weights`` sets."""
-        trained = [name for name in self._names if not self._is_optimizer_state(name)]
-        return list(dict.fromkeys([*trained, *self._state.get("frozen", {})]))
+    @property
+    def is_shared(self) -> bool:
+        """Whether several processes have written it, which they do only into a folder that all share."""
+        return self.folder is not None and any(self.folder.glob("tensors-*.safetensors"))
 
     def load_weights(self, model: torch.nn.Module) -> None:
         """Copies the weights into the model. If they are damaged or do not fit, it only warns."""
         own: dict[str, Any] = dict(model.named_parameters()) | dict(model.named_buffers())
         try:
-            fits = all(
-                is_lazy(own[name]) or own[name].shape == value.shape for name, value in self._tensors()
-            )
+            fits = all(is_lazy(own[name]) or own[name].shape == value.shape for name, value in self.tensors())
         except (Error, LookupError, TypeError, ValueError):
             fits = False
         if not fits:
             warn(f"the model has not received the weights of {self.folder}, which are damaged or do not fit")
             return
-        for name, value in self._tensors():  # read again, so that only one at a time takes memory
+        for name, value in self.tensors():  # read again, so that only one at a time takes memory
             copy_weight(own[name], value)
 
     def _is_optimizer_state(self, name: str) -> bool:
         return name.rpartition("/")[0] in self._names
 
-    def _tensors(self, with_optimizer: bool = False) -> Iterator[tuple[str, Tensor]]:
+    def tensors(self, with_optimizer: bool = False) -> Iterator[tuple[str, Tensor]]:
         """Yields the workers' tensors, and then the frozen ones that the run has changed."""
         assert self.folder is not None
         reader, file = _native.CheckpointReader(str(self.folder)), self.folder / "user.safetensors"
