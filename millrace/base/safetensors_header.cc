@@ -26,7 +26,7 @@ Error malformed(const std::string& file, const std::string& what) {
 
 int64_t read_element_bytes(Reader& reader, Fp8Codes fp8) {
   const std::string found = reader.text("dtype");
-  if (fp8 == Fp8Codes::kAccepted && found == "F8_E4M3") {
+  if (fp8 == Fp8Codes::kAccepted && (found == "F8_E4M3" || found == "F8_E8M0")) {
     return 1;
   }
   std::vector<std::string> names;

@@ -18,14 +18,18 @@ enum class CompactFormat {
   // those of elements i and i + 16.
   kInt8,
   kNf4,
-  // A block is a float32 scale and any fixed number of codes. Those of bitsandbytes' NF4 have the
-  // first of two elements in a byte's upper half. Those of kFp8 are float8_e4m3fn.
+  // A block is a float32 scale and any fixed number of codes. Those of bitsandbytes' NF4 and FP4
+  // have the first of two elements in a byte's upper half. Those of kFp8 are float8_e4m3fn.
   kBnbNf4,
+  kBnbFp4,
+  kBnbInt8,
   kFp8,
-  // The blocks of GGUF's Q8_0, Q5_0, Q4_K and Q6_K.
+  // The blocks of GGUF's Q8_0, Q5_0, Q5_1, Q4_K, Q5_K and Q6_K.
   kGgufQ8,
   kGgufQ5,
+  kGgufQ5Offset,
   kGgufQ4K,
+  kGgufQ5K,
   kGgufQ6K
 };
 
@@ -53,8 +57,14 @@ inline constexpr std::array<float, 16> kBnbNf4Levels = {-1.0F,
 inline constexpr std::array<int8_t, 16> kNf4Levels = {-127, -88, -67, -50, -36, -23, -12, 0,
                                                       10,   20,  31,  43,  56,  71,  92,  127};
 
+// bitsandbytes' 4-bit floating-point numbers, divided by the largest.
+inline constexpr std::array<float, 16> kBnbFp4Levels = {
+    0.0F, 0.0625F / 12,  8.0F / 12,  1.0F,  4.0F / 12,  0.5F,  2.0F / 12,  0.25F,
+    0.0F, -0.0625F / 12, -8.0F / 12, -1.0F, -4.0F / 12, -0.5F, -2.0F / 12, -0.25F};
+
 constexpr bool has_any_block(CompactFormat format) {
-  return format == CompactFormat::kBnbNf4 || format == CompactFormat::kFp8;
+  return format == CompactFormat::kBnbNf4 || format == CompactFormat::kBnbFp4 ||
+         format == CompactFormat::kBnbInt8 || format == CompactFormat::kFp8;
 }
 
 struct CompactBlock {
@@ -71,13 +81,19 @@ constexpr CompactBlock compact_block(CompactFormat format, int64_t elements = 0)
     case CompactFormat::kNf4:
       return {32, 18};
     case CompactFormat::kBnbNf4:
+    case CompactFormat::kBnbFp4:
       return {elements, 4 + (elements + 1) / 2};
+    case CompactFormat::kBnbInt8:
     case CompactFormat::kFp8:
       return {elements, 4 + elements};
     case CompactFormat::kGgufQ5:
       return {32, 22};
+    case CompactFormat::kGgufQ5Offset:
+      return {32, 24};
     case CompactFormat::kGgufQ4K:
       return {256, 144};
+    case CompactFormat::kGgufQ5K:
+      return {256, 176};
     case CompactFormat::kGgufQ6K:
       return {256, 210};
     default:

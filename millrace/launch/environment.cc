@@ -7,6 +7,7 @@
 #include <cstdlib>
 #include <string_view>
 
+#include "millrace/base/cache_folder.h"
 #include "millrace/base/error.h"
 #include "millrace/base/port_range.h"
 #include "millrace/launch/find_world.h"
@@ -46,7 +47,7 @@ std::vector<std::string> forwarded_variables(const std::vector<std::string>& cho
   return with_inherited(chosen, [](std::string_view name) {
     return name.starts_with("GLOO_") || name.starts_with("NCCL_") ||
            name.starts_with("TORCH_NCCL_") || is_thread_variable(name) ||
-           name == kJoinTimeoutVariable || name == kPortsVariable ||
+           name == kJoinTimeoutVariable || name == kPortsVariable || name == kCacheLimitVariable ||
            (name.starts_with("MILLRACE_") && name.ends_with("_PASSES"));
   });
 }

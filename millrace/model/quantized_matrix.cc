@@ -49,8 +49,9 @@ kernels::Rounding kernel_rounding(std::optional<at::ScalarType> dtype) {
 QuantizedFormat::QuantizedFormat(const std::string& name) {
   using enum kernels::CompactFormat;
   static const std::map<std::string, kernels::CompactFormat> kinds = {
-      {"int8", kInt8},   {"nf4", kNf4},     {"bnb_nf4", kBnbNf4}, {"fp8_e4m3", kFp8},
-      {"q8_0", kGgufQ8}, {"q5_0", kGgufQ5}, {"q4_k", kGgufQ4K},   {"q6_k", kGgufQ6K}};
+      {"int8", kInt8},         {"nf4", kNf4},      {"bnb_nf4", kBnbNf4}, {"bnb_fp4", kBnbFp4},
+      {"bnb_int8", kBnbInt8},  {"fp8_e4m3", kFp8}, {"q8_0", kGgufQ8},    {"q5_0", kGgufQ5},
+      {"q5_1", kGgufQ5Offset}, {"q4_k", kGgufQ4K}, {"q5_k", kGgufQ5K},   {"q6_k", kGgufQ6K}};
   const std::size_t slash = name.find('/');
   const auto found = kinds.find(name.substr(0, slash));
   bool is_valid =
@@ -63,7 +64,8 @@ QuantizedFormat::QuantizedFormat(const std::string& name) {
   if (!is_valid) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("expected the quantized format int8, nf4, bnb_nf4/BLOCK, "
-                            "fp8_e4m3/BLOCK, q8_0, q5_0, q4_k or q6_k, found {}",
+                            "bnb_fp4/BLOCK, bnb_int8/BLOCK, "
+                            "fp8_e4m3/BLOCK, q8_0, q5_0, q5_1, q4_k, q5_k or q6_k, found {}",
                             in_quotes(name)));
   }
   kind = found->second;

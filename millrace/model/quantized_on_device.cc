@@ -46,20 +46,23 @@ at::Tensor look_up_levels(const std::array<Level, 16>& levels, const at::Tensor&
   return table.to(at::kFloat).index_select(0, codes.flatten().to(at::kInt)).view(codes.sizes());
 }
 
-at::Tensor bnb_nf4_values(const at::Tensor& blocks, int64_t elements) {
+at::Tensor bnb_values(const std::array<float, 16>& levels, const at::Tensor& blocks,
+                      int64_t elements) {
   const at::Tensor bytes = blocks.slice(1, 4);
   const at::Tensor codes = at::stack({bit_field(bytes, 4, 4), bit_field(bytes, 0, 4)}, 2);
-  return look_up_levels(kernels::kBnbNf4Levels, codes.flatten(1).narrow(1, 0, elements)) *
+  return look_up_levels(levels, codes.flatten(1).narrow(1, 0, elements)) *
          numbers_in_blocks(blocks, 0, at::kFloat);
 }
 
-at::Tensor gguf_q5_values(const at::Tensor& blocks) {
-  const at::Tensor codes =
-      unpack_fields(blocks.slice(1, 6), 16, 4).add(unpack_fields(blocks.slice(1, 2, 6), 1, 1), 16);
-  return numbers_in_blocks(blocks, 0, at::kHalf) * codes.to(at::kFloat).sub(16);
+// Returns the codes of Q5_0 or Q5_1, which fill the last 20 bytes of a block.
+at::Tensor gguf_q5_codes(const at::Tensor& blocks) {
+  return unpack_fields(blocks.slice(1, -16), 16, 4)
+      .add(unpack_fields(blocks.slice(1, -20, -16), 1, 1), 16)
+      .to(at::kFloat);
 }
 
-at::Tensor gguf_q4_k_values(const at::Tensor& blocks) {
+// Decodes Q4_K, or with `has_fifth_bits` Q5_K.
+at::Tensor gguf_group_values(const at::Tensor& blocks, bool has_fifth_bits) {
   // Returns the scales (0) or the minima (1) of the groups, times their factor.
   const auto of_groups = [&blocks](int which) {
     const at::Tensor own = blocks.narrow(1, 4 + 4 * which, 4);
@@ -68,8 +71,11 @@ at::Tensor gguf_q4_k_values(const at::Tensor& blocks) {
     const at::Tensor all = at::cat({bit_field(own, 0, 6), later}, 1).to(at::kFloat);
     return (numbers_in_blocks(blocks, 2 * which, at::kHalf) * all).unsqueeze(2);
   };
-  const at::Tensor codes = unpack_fields(blocks.slice(1, 16), 32, 4).unflatten(1, {8, 32});
-  return (of_groups(0) * codes.to(at::kFloat)).sub_(of_groups(1)).flatten(1);
+  const at::Tensor codes = unpack_fields(blocks.slice(1, -128), 32, 4);
+  if (has_fifth_bits) {
+    codes.add_(unpack_fields(blocks.narrow(1, 16, 32), 32, 1), 16);
+  }
+  return (of_groups(0) * codes.unflatten(1, {8, 32}).to(at::kFloat)).sub_(of_groups(1)).flatten(1);
 }
 
 at::Tensor gguf_q6_k_values(const at::Tensor& blocks) {
@@ -90,14 +96,23 @@ at::Tensor decode_with_libtorch(const at::Tensor& blocks, const QuantizedFormat&
       return look_up_levels(kernels::kNf4Levels, unpack_fields(blocks.slice(1, 2), 16, 4)) *
              numbers_in_blocks(blocks, 0, at::kBFloat16);
     case kBnbNf4:
-      return bnb_nf4_values(blocks, elements);
+      return bnb_values(kernels::kBnbNf4Levels, blocks, elements);
+    case kBnbFp4:
+      return bnb_values(kernels::kBnbFp4Levels, blocks, elements);
+    case kBnbInt8:
+      return numbers_in_blocks(blocks, 4, at::kChar, elements) *
+             numbers_in_blocks(blocks, 0, at::kFloat);
     case kFp8:
       return numbers_in_blocks(blocks, 4, at::kFloat8_e4m3fn, elements) *
              numbers_in_blocks(blocks, 0, at::kFloat);
     case kGgufQ5:
-      return gguf_q5_values(blocks);
+      return numbers_in_blocks(blocks, 0, at::kHalf) * gguf_q5_codes(blocks).sub_(16);
+    case kGgufQ5Offset:
+      return (numbers_in_blocks(blocks, 0, at::kHalf) * gguf_q5_codes(blocks))
+          .add_(numbers_in_blocks(blocks, 2, at::kHalf));
     case kGgufQ4K:
-      return gguf_q4_k_values(blocks);
+    case kGgufQ5K:
+      return gguf_group_values(blocks, format.kind == kGgufQ5K);
     case kGgufQ6K:
       return gguf_q6_k_values(blocks);
     default:

@@ -146,7 +146,7 @@ void Executor::run(const OpenCached& command) {
 void Executor::run(const AddToCache& command) {
   const TransientMemory transient;  // or the heap would keep as much as all weights took
   const at::Tensor bytes = store_.bytes(command.storage);
-  const at::Tensor mapped = cache_.add(command.checksum, bytes.cpu());
+  const at::Tensor mapped = cache_.add(command.checksum, bytes.cpu(), command.is_required);
   if (!mapped.defined() && command.is_required) {
     store_.forget(command.storage);
     throw Error(ErrorCode::kNoSpace,

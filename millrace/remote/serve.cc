@@ -28,8 +28,7 @@ void obey_until_dismissed(remote::Job& job, remote::Executor& executor) {
 void serve_script(const WorldPlace& place, const std::vector<std::string>& devices) {
   remote::Job job(place, devices, kWorkerTimeout);
   set_intra_op_threads(job.threads());
-  const std::string cache = default_cache_dir();
-  remote::Executor executor(job, cache.empty() ? "" : cache + "/weights");
+  remote::Executor executor(job, default_cache_dir());
   while (!executor.is_dismissed()) {
     try {
       obey_until_dismissed(job, executor);

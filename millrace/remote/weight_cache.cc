@@ -1,18 +1,24 @@
 #include "millrace/remote/weight_cache.h"
 
-#include <ATen/ops/from_file.h>
+#include <ATen/ops/from_blob.h>
+#include <fcntl.h>
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 #include <openssl/evp.h>
+#include <sys/file.h>
+#include <sys/mman.h>
+#include <unistd.h>
 
 #include <array>
 #include <chrono>
-#include <map>
 #include <system_error>
 #include <utility>
 
+#include "millrace/base/cache_folder.h"
 #include "millrace/base/error.h"
 #include "millrace/base/file.h"
+#include "millrace/base/host_name.h"
+#include "millrace/base/secure_random.h"
 #include "millrace/model/mapped_tensor.h"
 
 namespace millrace::remote {
@@ -20,21 +26,27 @@ namespace {
 
 namespace fs = std::filesystem;
 
-constexpr std::chrono::days kKeptUnused(30);
-constexpr std::uintmax_t kSpareDiskBytes = std::uintmax_t{2} << 30U;
+constexpr int64_t kSpareDiskBytes = int64_t{2} << 30U;
 
-// The oldest first. Another process may delete one at any time.
-std::multimap<fs::file_time_type, fs::path> files_by_last_use(const fs::path& folder) {
-  std::multimap<fs::file_time_type, fs::path> files;
-  std::error_code ignored;
-  for (fs::directory_iterator file(folder, ignored), end; file != end; file.increment(ignored)) {
-    files.emplace(file->last_write_time(ignored), file->path());
+// Maps the file privately, with a shared lock that lasts as long as the mapping. Undefined if the
+// file cannot be read, or has another size.
+at::Tensor map_and_lock(const fs::path& path, int64_t size) {
+  const int file = ::open(path.c_str(), O_RDONLY | O_CLOEXEC);
+  if (file < 0) {
+    return {};
   }
-  return files;
-}
-
-at::Tensor map_privately(const fs::path& file, int64_t size) {
-  return at::from_file(file.string(), false, size, at::TensorOptions(at::kByte));
+  ::flock(file, LOCK_SH | LOCK_NB);  // some file systems have no locks
+  const auto length = static_cast<std::size_t>(size);
+  void* data = ::lseek(file, 0, SEEK_END) == size
+                   ? ::mmap(nullptr, length, PROT_READ | PROT_WRITE, MAP_PRIVATE, file, 0)
+                   : MAP_FAILED;
+  ::close(file);
+  if (data == MAP_FAILED) {
+    return {};
+  }
+  return at::from_blob(
+      data, {size}, [length](void* mapping) { ::munmap(mapping, length); },
+      at::TensorOptions(at::kByte));
 }
 
 }  // namespace
@@ -51,61 +63,94 @@ std::string checksum_of(const at::Tensor& tensor) {
 
 WeightCache::WeightCache(fs::path folder)
     : folder_(std::move(folder)),
-      start_(fs::file_time_type::clock::now() - std::chrono::minutes(1)) {
-  std::error_code ignored;
-  for (const auto& [used, file] : files_by_last_use(folder_)) {
-    if (used < start_ - kKeptUnused) {
-      fs::remove(file, ignored);
-    }
+      start_(fs::file_time_type::clock::now() - std::chrono::seconds(1)),
+      limit_bytes_(cache_limit_bytes()) {
+  if (!folder_.empty()) {
+    counted_bytes_ = trim_cache(folder_, limit_bytes_, start_);
   }
+}
+
+fs::path WeightCache::file_of(const std::string& checksum) const {
+  return folder_ / "weights" / checksum;
 }
 
 at::Tensor WeightCache::open(const std::string& checksum, int64_t size) const {
-  const fs::path file = folder_ / checksum;
+  const at::Tensor bytes = folder_.empty() ? at::Tensor() : map_and_lock(file_of(checksum), size);
+  if (!bytes.defined()) {
+    return {};
+  }
   std::error_code ignored;
-  if (folder_.empty() || fs::file_size(file, ignored) != static_cast<std::uintmax_t>(size)) {
-    return {};
-  }
-  fs::last_write_time(file, fs::file_time_type::clock::now(), ignored);
-  try {
-    const at::Tensor bytes = map_privately(file, size);
-    const bool is_intact = checksum_of(bytes) == checksum;
-    release_pages(bytes);  // all weights together may not fit
-    return is_intact ? bytes : at::Tensor();
-  } catch (const c10::Error&) {  // it is unreadable, or has just been deleted
-    return {};
-  }
+  fs::last_write_time(file_of(checksum), fs::file_time_type::clock::now(), ignored);
+  const bool is_intact = checksum_of(bytes) == checksum;
+  release_pages(bytes);  // all weights together may not fit
+  return is_intact ? bytes : at::Tensor();
 }
 
-at::Tensor WeightCache::add(const std::string& checksum, const at::Tensor& bytes) const {
+at::Tensor WeightCache::add(const std::string& checksum, const at::Tensor& bytes,
+                            bool is_required) {
   if (folder_.empty()) {
     return {};
   }
+  const int64_t size = bytes.numel();
+  const bool stays = make_room_within_limit(size);
+  if ((!stays && !is_required) || !make_room_on_disk(size)) {
+    return {};
+  }
+  warn_if_memory_backed();
+  const fs::path file = file_of(checksum);
+  const fs::path draft = file_of(checksum + "." + random_token());
   try {
-    make_directories(folder_);
-    fs::permissions(folder_, fs::perms::owner_all);
-    if (!make_room(bytes.nbytes())) {
-      return {};
-    }
-    write_file_atomically(folder_ / checksum,
+    make_directories(file.parent_path());
+    fs::permissions(file.parent_path(), fs::perms::owner_all);
+    write_file_atomically(draft,
                           {static_cast<const char*>(bytes.const_data_ptr()), bytes.nbytes()});
-    return map_privately(folder_ / checksum, bytes.numel());
   } catch (const std::exception&) {  // the weight stays in memory, and the next run sends it again
     return {};
   }
+  at::Tensor mapped;
+  std::error_code error;
+  if (stays) {
+    // Unlike a rename, a link replaces no file. On NFS, that would end a process that maps it.
+    fs::create_hard_link(draft, file, error);
+    mapped = error ? open(checksum, size) : map_and_lock(file, size);
+    if (!mapped.defined()) {  // the existing file is damaged, or the file system has no links
+      fs::rename(draft, file, error);
+      mapped = error ? at::Tensor() : map_and_lock(file, size);
+    }
+    added_bytes_ += size;
+  } else {
+    mapped = map_and_lock(draft, size);
+  }
+  fs::remove(draft, error);
+  return mapped;
 }
 
-bool WeightCache::make_room(std::uintmax_t bytes) const {
-  const auto has_room = [&] { return fs::space(folder_).available >= bytes + kSpareDiskBytes; };
-  if (has_room()) {
-    return true;
+bool WeightCache::make_room_on_disk(int64_t bytes) {
+  const auto lacking = [&] { return bytes + kSpareDiskBytes - writable_bytes(folder_); };
+  if (lacking() > 0) {
+    const int64_t held = counted_bytes_ + std::exchange(added_bytes_, 0);
+    counted_bytes_ = trim_cache(folder_, held - lacking(), start_);
   }
-  for (const auto& [used, file] : files_by_last_use(folder_)) {
-    if (used < start_ && !has_room()) {
-      fs::remove(file);
-    }
+  return lacking() <= 0;
+}
+
+bool WeightCache::make_room_within_limit(int64_t bytes) {
+  constexpr int64_t kCountsPerLimit = 64;  // other processes add files too
+  const auto fits = [&] { return counted_bytes_ + added_bytes_ + bytes <= limit_bytes_; };
+  if (bytes <= limit_bytes_ && (!fits() || added_bytes_ > limit_bytes_ / kCountsPerLimit)) {
+    counted_bytes_ = trim_cache(folder_, limit_bytes_ - bytes, start_);
+    added_bytes_ = 0;
   }
-  return has_room();
+  return fits();
+}
+
+void WeightCache::warn_if_memory_backed() {
+  if (!std::exchange(has_added_, true) && is_memory_backed(folder_)) {
+    fmt::print(stderr,
+               "millrace: the cache folder {} of {} is in memory (tmpfs), so its weights take "
+               "memory that no plan counts; set MILLRACE_CACHE there to a folder on a disk\n",
+               folder_.string(), own_host_name());
+  }
 }
 
 }  // namespace millrace::remote

@@ -15,21 +15,29 @@ std::string checksum_of(const at::Tensor& tensor);
 
 class WeightCache {
  public:
-  // Deletes the files that no run has used for 30 days. An empty `folder` caches nothing.
+  // `folder` is the cache folder, which this trims to its limit. An empty one caches nothing.
   explicit WeightCache(std::filesystem::path folder);
 
-  // Maps the file as uint8. Writes into the result do not reach the file. Undefined unless the file
-  // has `size` bytes and the checksum is right.
+  // Maps the file as uint8. Writes into the result do not reach the file, and no process deletes
+  // the file while it is mapped. Undefined unless it has `size` bytes and the checksum is right.
   at::Tensor open(const std::string& checksum, int64_t size) const;
   // Writes the file and maps it. It makes room by deleting the least recently used files of earlier
-  // runs. Undefined if the disk would be nearly full, or the file cannot be written.
-  at::Tensor add(const std::string& checksum, const at::Tensor& bytes) const;
+  // runs. Undefined if the disk would be nearly full, or the file cannot be written. Beyond the
+  // cache's limit, only a weight that `is_required` gets a file, which ends with its mapping.
+  at::Tensor add(const std::string& checksum, const at::Tensor& bytes, bool is_required = false);
 
  private:
-  bool make_room(std::uintmax_t bytes) const;
+  std::filesystem::path file_of(const std::string& checksum) const;
+  bool make_room_on_disk(int64_t bytes);
+  bool make_room_within_limit(int64_t bytes);
+  void warn_if_memory_backed();
 
   std::filesystem::path folder_;
   std::filesystem::file_time_type start_;
+  int64_t limit_bytes_;
+  int64_t counted_bytes_ = 0;  // in the cache, at the last count
+  int64_t added_bytes_ = 0;    // by this process since then
+  bool has_added_ = false;
 };
 
 }  // namespace millrace::remote

@@ -17,13 +17,13 @@ import tempfile
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 import torch
 from torch import Tensor
 
 from . import _native
-from ._cache_folder import cache_folder
+from ._cache_folder import cache_folder, spare_folders, warn_if_in_memory, warn_of_spare_folder
 from ._errors import Error
 
 LEAST_BYTES = 64 << 10  # a smaller tensor is not worth a mapping
@@ -127,15 +127,12 @@ def temporary_file(size: int, least_free: int = 0) -> Iterator[Path]:
     """Yields the path of a file with room for ``size`` bytes. Mappings of it outlive the block.
 
     It is in the cache folder, because /tmp often is memory itself. It has no name there, so a process that is
-    killed leaves nothing behind.
+    killed leaves nothing behind. If the folder has no room, the file goes to another disk, unless the caller
+    can do without it and asks for ``least_free`` bytes.
     """
     folder = cache_folder()
     try:
-        folder.mkdir(parents=True, exist_ok=True)
-        if shutil.disk_usage(folder).free < least_free:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        with tempfile.TemporaryFile(dir=folder) as file:
-            os.posix_fallocate(file.fileno(), 0, size)  # or a full disk would end the process later
+        with _new_file(folder, size, least_free) if least_free else _new_file_anywhere(folder, size) as file:
             yield path_of_descriptor(file.fileno())
     except OSError as error:
         raise Error(
@@ -145,25 +142,56 @@ def temporary_file(size: int, least_free: int = 0) -> Iterator[Path]:
         ) from error
 
 
+def _new_file(folder: Path, size: int, least_free: int = 0) -> IO[bytes]:
+    folder.mkdir(parents=True, exist_ok=True)
+    if shutil.disk_usage(folder).free < max(size, least_free):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+    with contextlib.ExitStack() as on_failure:
+        file = on_failure.enter_context(tempfile.TemporaryFile(dir=folder))
+        os.posix_fallocate(file.fileno(), 0, size)  # or a full disk would end the process later
+        on_failure.pop_all()
+    return file
+
+
+def _new_file_anywhere(folder: Path, size: int) -> IO[bytes]:
+    warn_if_in_memory(folder)
+    try:
+        return _new_file(folder, size)
+    except OSError as error:
+        for spare in spare_folders():
+            with contextlib.suppress(OSError):
+                file = _new_file(spare, size)
+                warn_of_spare_folder(folder, error.strerror, spare)
+                return file
+        raise
+
+
+def _map(path: Path, size: int, is_shared: bool) -> Tensor:
+    """Maps the file's bytes. ``multiprocessing`` would try to send a whole mapping by its closed file."""
+    whole = torch.from_file(str(path), shared=is_shared, size=size, dtype=torch.uint8, device="cpu")
+    return whole.new_empty(0).set_(whole.untyped_storage()[:size])
+
+
 def empty_in_file(size: int) -> Tensor:
-    """Returns ``size`` bytes, whose pages the system can reclaim also after they have been written."""
-    if size < LEAST_BYTES:
-        return torch.empty(size, dtype=torch.uint8, device="cpu")
-    with temporary_file(size) as path:
-        return torch.from_file(str(path), shared=True, size=size, dtype=torch.uint8, device="cpu")
+    """Returns ``size`` bytes, whose pages the system can reclaim also after they have been written.
+
+    If no disk has room they are in memory, so that a save can still fetch the workers' tensors.
+    """
+    if size >= LEAST_BYTES:
+        with contextlib.suppress(Error), temporary_file(size) as path:
+            return _map(path, size, is_shared=True)
+    return torch.empty(size, dtype=torch.uint8, device="cpu")
 
 
 def filled_in_file(shape: torch.Size, dtype: torch.dtype, fill: Callable[[Tensor], None]) -> Tensor:
     """Returns the tensor that ``fill`` writes, in a private mapping of which nothing is resident yet."""
-    count = shape.numel()
-    if count * dtype.itemsize < LEAST_BYTES:
+    size = shape.numel() * dtype.itemsize
+    if size < LEAST_BYTES:
         fill(small := torch.empty(shape, dtype=dtype, device="cpu"))
         return small
-    with temporary_file(count * dtype.itemsize) as path:
-        fill(torch.from_file(str(path), shared=True, size=count, dtype=dtype, device="cpu").view(shape))
-        return (
-            torch.from_file(str(path), shared=False, size=count, dtype=dtype, device="cpu").view(shape).data
-        )
+    with temporary_file(size) as path:
+        fill(_map(path, size, is_shared=True).view(dtype).view(shape))
+        return _map(path, size, is_shared=False).view(dtype).view(shape).data
 
 
 def is_in_file(tensor: Tensor) -> bool:
@@ -181,10 +209,7 @@ def in_file(values: Tensor, may_share: bool) -> Tensor:
     """Returns a copy of these bytes in a file, or else in memory. With ``may_share`` it may be no copy."""
     if may_share and values.is_cpu and (values.numel() < LEAST_BYTES or is_in_file(values)):
         return values
-    try:
-        return empty_in_file(values.numel()).copy_(values)
-    except Error:
-        return values.to("cpu", copy=not may_share)
+    return empty_in_file(values.numel()).copy_(values)
 
 
 def copies_in_file(

@@ -8,6 +8,7 @@ rejects such names in other files. Most keep PyTorch's spelling without the unde
 # mypy: implicit-reexport, allow-untyped-calls
 
 import contextlib
+import functools
 import types
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from operator import attrgetter
@@ -68,7 +69,7 @@ REGISTRIES = ("_parameters", "_buffers", "_modules")
 MODULE_HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 FORWARD_HOOKS, LOAD_HOOKS, LAZY_HOOK = "_forward_hooks", "_load_state_dict_pre_hooks", "_initialize_hook"
 CALL, COMPILED_CALL, ORIGINAL_MODULE = "_call_impl", "_compiled_call_impl", "_orig_mod"
-APPLY = "_apply"
+APPLY, LOAD_OWN_STATE = "_apply", "_load_from_state_dict"
 parameters: Callable[[Module], dict[str, Any]] = attrgetter("_parameters")
 buffers: Callable[[Module], dict[str, Any]] = attrgetter("_buffers")
 children: Callable[[Module], dict[str, Module | None]] = attrgetter("_modules")
@@ -206,6 +207,43 @@ def is_fullgraph() -> bool:
     from torch._dynamo.symbolic_convert import InstructionTranslator  # importing Dynamo takes seconds
 
     return bool(InstructionTranslator.current_tx().one_graph)
+
+
+@functools.cache
+def compile_as_plain(kind: type[Tensor]) -> None:
+    """Lets Dynamo trace tensors of this class as ordinary ones. A graph that takes one is not compiled.
+
+    PyTorch's own protocol for subclasses needs inner tensors that hold the values.
+    """
+    from torch._dynamo.output_graph import OutputGraph
+    from torch._dynamo.variables import builder
+
+    wrap, make_fake = builder.VariableBuilder._wrap, builder.wrap_to_fake_tensor_and_record
+    subclass_of, compile_graph = builder.infer_subclass_type, OutputGraph.call_user_compiler
+
+    def wrap_as_tensor(self: Any, value: Any) -> Any:
+        return self.wrap_tensor(value) if isinstance(value, kind) else wrap(self, value)
+
+    def make_plain_fake(value: Any, *args: Any, **kwargs: Any) -> Any:
+        if isinstance(value, kind):
+            like = torch.empty_strided(value.shape, value.stride(), dtype=value.dtype, device=value.device)
+            if isinstance(value, torch.nn.Parameter):
+                like = torch.nn.Parameter(like, value.requires_grad)
+            value = like.requires_grad_(value.requires_grad)
+        return make_fake(value, *args, **kwargs)
+
+    def compile_unless_indirect(self: Any, graph: Any, inputs: list[Tensor]) -> Any:
+        held = (*inputs, *graph.parameters(), *graph.buffers())
+        return (
+            graph.forward
+            if any(isinstance(each, kind) for each in held)
+            else compile_graph(self, graph, inputs)
+        )
+
+    builder.VariableBuilder._wrap = wrap_as_tensor  # type: ignore[method-assign]
+    builder.infer_subclass_type = lambda value: None if isinstance(value, kind) else subclass_of(value)
+    builder.wrap_to_fake_tensor_and_record = make_plain_fake  # type: ignore[assignment]
+    OutputGraph.call_user_compiler = compile_unless_indirect  # type: ignore[assignment, method-assign]
 
 
 @contextlib.contextmanager

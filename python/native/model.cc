@@ -183,7 +183,7 @@ void export_initial_weights(const Model& model, const std::string& path, int64_t
   exporter.commit();
 }
 
-// Maps one safetensors file as map_weights does, and accepts float8_e4m3fn tensors too.
+// Maps one safetensors file as map_weights does, and accepts FP8 codes and scales too.
 StateDict map_fp8_file(const std::string& path) {
   const MappedFile file(path);
   const auto read = [&file](uint64_t offset, std::size_t bytes, void* destination) {
@@ -195,8 +195,9 @@ StateDict map_fp8_file(const std::string& path) {
   for (const SafetensorsEntry& entry :
        read_safetensors_header(std::filesystem::file_size(path), read, path, Fp8Codes::kAccepted)) {
     const DtypeEntry* known = find_dtype_entry(&DtypeEntry::safetensors, entry.dtype);
+    const at::ScalarType fp8 = entry.dtype == "F8_E8M0" ? at::kFloat8_e8m0fnu : at::kFloat8_e4m3fn;
     const at::ScalarType dtype =
-        known == nullptr ? at::kFloat8_e4m3fn : static_cast<at::ScalarType>(known->number);
+        known == nullptr ? fp8 : static_cast<at::ScalarType>(known->number);
     tensors[entry.name] = file.tensor(entry.begin, entry.shape, dtype);
   }
   return tensors;

@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "millrace/api/trainer.h"
+#include "millrace/base/cache_folder.h"
 #include "millrace/base/cores.h"
 #include "millrace/base/heap.h"
 #include "millrace/launch/find_world.h"
@@ -90,6 +91,15 @@ void bind_launchers_and_cores(py::module_& module) {
   module.def("share_of_cores", &internal::share_of_cores);
 }
 
+void bind_cache_folder(py::module_& module) {
+  module.def("writable_bytes", &writable_bytes);
+  module.def("is_memory_backed", &is_memory_backed);
+  module.def("cache_limit_bytes", &cache_limit_bytes);
+  module.def("trim_cache", [](const std::string& folder) {
+    trim_cache(folder, cache_limit_bytes(), std::filesystem::file_time_type::clock::now());
+  });
+}
+
 // Raises millrace.Error, with the fields of the command line's JSON error.
 void raise_error(std::exception_ptr thrown) {
   try {
@@ -118,6 +128,7 @@ PYBIND11_MODULE(_native, module) {
     return std::tuple(disabled, dumped, verify);
   });
   millrace::bind_layout(module);
+  millrace::bind_cache_folder(module);
   millrace::bind_calls(module);
   millrace::bind_devices(module);
   millrace::bind_hosts(module);

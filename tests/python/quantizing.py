@@ -14,8 +14,9 @@ from torch.testing import assert_close
 import millrace
 from millrace._quantized import QuantizedTensor, packing, quantized_weight
 
-GGUF_SCALES = {"q8_0": [0], "q5_0": [0], "q4_k": [0, 2], "q6_k": [208]}  # the offsets of float16 fields
-FOREIGN = [*GGUF_SCALES, "fp8", "bnb_nf4"]
+# The offsets of each block's float16 fields.
+GGUF_SCALES = {"q8_0": [0], "q5_0": [0], "q5_1": [0, 2], "q4_k": [0, 2], "q5_k": [0, 2], "q6_k": [208]}
+FOREIGN = [*GGUF_SCALES, "fp8", "bnb_nf4", "bnb_fp4", "bnb_int8"]
 FORMATS = [*FOREIGN, "int8", "nf4"]
 VOCABULARY, WIDTH = 45, 256
 STRICT = {"train": {"fallback": "error"}, "verbose": False}
@@ -26,7 +27,7 @@ def gguf_codes(format, shape):
     kind = gguf.GGMLQuantizationType[format.upper()]
     elements, size = gguf.GGML_QUANT_SIZES[kind]
     blocks = torch.randint(256, (math.prod(shape) // elements, size), dtype=torch.uint8)
-    scale = {"q8_0": 1e-3, "q5_0": 1e-2, "q4_k": 2e-4, "q6_k": 5e-5}[format]
+    scale = {"q8_0": 1e-3, "q5_0": 1e-2, "q5_1": 3e-3, "q4_k": 2e-4, "q5_k": 1e-4, "q6_k": 5e-5}[format]
     for at in GGUF_SCALES[format]:
         blocks[:, at : at + 2] = (torch.randn(len(blocks), 1) * scale).half().view(torch.uint8)
     codes = blocks.view(*shape[:-1], -1)
@@ -40,14 +41,21 @@ def fp8_rows(shape, tile=(16, 128)):
     return packing.fp8_rows(values, scales, tile), values.float() * factors[: shape[0], : shape[1]]
 
 
-def bnb_rows(shape):
-    """Random codes, whose levels are those of the definition of NormalFloat."""
+def bnb_rows(shape, kind="nf4"):
+    """Random codes. The levels of NF4 are those of the definition of NormalFloat."""
+    if kind == "int8":
+        codes, absmax = torch.randint(-127, 128, shape, dtype=torch.int8), torch.rand(shape[0]) / 5
+        return packing.bnb_int8_rows(codes, absmax), codes * (absmax[:, None] * (1 / 127))
     quantiles = [torch.special.ndtri(torch.linspace(0.9677083, 0.5, count).double()) for count in (8, 9)]
     levels = torch.cat([-quantiles[0][:-1], quantiles[1].flip(0)]).div(quantiles[1][0]).float()
+    if kind == "fp4":
+        levels = (
+            torch.tensor([sign * each for sign in (1, -1) for each in (0, 0.0625, 8, 12, 4, 6, 2, 3)]) / 12
+        )
     codes, absmax = torch.randint(16, (math.prod(shape),)), torch.rand(math.prod(shape) // 64) / 5
     packed = (codes[::2] * 16 + codes[1::2]).byte()
     values = levels[codes].view(-1, 64) * absmax[:, None]
-    return packing.bnb_nf4_rows(packed, absmax, shape, 64), values.view(shape)
+    return packing.bnb_4bit_rows(packed, absmax, shape, 64, kind), values.view(shape)
 
 
 def random_weight(format, shape, dtype=torch.float32):
@@ -57,7 +65,7 @@ def random_weight(format, shape, dtype=torch.float32):
         codes, values = gguf_codes(format, shape)
         return quantized_weight(format, codes, shape, dtype), values
     if format in FOREIGN:
-        rows, values = fp8_rows(matrix) if format == "fp8" else bnb_rows(matrix)
+        rows, values = fp8_rows(matrix) if format == "fp8" else bnb_rows(matrix, format.removeprefix("bnb_"))
     else:
         rows, values = packing.quantized_rows(torch.randn(shape) / 16, format), None
     codes = packing.codes_in_file(rows, shape)

@@ -1,6 +1,5 @@
 """Cases that every process of a launcher runs, each in a folder of its own, as on hosts that share none."""
 
-import contextlib
 import importlib
 import json
 import multiprocessing
@@ -31,10 +30,10 @@ from training import (
 )
 
 import millrace
-from millrace._training.state import resume
 
 RANK, SIZE = 0, int(os.environ.get("WORLD_SIZE", 1))
 STAGES = {"stages": SIZE, "microbatches": 2}
+PIPELINE = {"replicas": 1, "microbatches": 4}
 BATCHES = [points(6, seed) for seed in range(8)]
 AUTO = {"run_dir": "run", "resume": "auto"}
 ROOT = Path.cwd()
@@ -151,9 +150,17 @@ def sent_bytes():
     return int(dict(line.split(": ") for line in Path("/proc/self/io").read_text().splitlines())["wchar"])
 
 
+def tied_model():
+    """Its blocks compute enough for a pipeline to beat one host."""
+    model = TiedModel(16, 8192)
+    blocks = (nn.Sequential(nn.Linear(16, 4096), nn.Tanh(), nn.Linear(4096, 16)) for _ in range(4))
+    model.blocks = nn.ModuleList(blocks).double()
+    return model
+
+
 def train_tied(parallel, first=0, **options):
     """Returns the plan, and the share of the embedding's bytes that this process sent in a step."""
-    model, expected = TiedModel(16, 8192), TiedModel(16, 8192)
+    model, expected = tied_model(), tied_model()
     generator = torch.Generator().manual_seed(0)
     batches = [tuple(torch.randint(8192, (2, 4, 5), generator=generator)) for _ in range(first + 2)]
     with trainer_of(model, parallel, token_loss, train={"clip_norm": 0.1}, **options) as trainer:
@@ -172,10 +179,11 @@ def train_tied(parallel, first=0, **options):
 def tied_ends():
     move_to("tied")
     Path("slow.toml").write_text(SLOW_CLUSTER)
-    plan, share = train_tied(STAGES | {"cluster": "slow.toml"})
+    plan, share = train_tied(PIPELINE | {"cluster": "slow.toml"})
     assert plan.schedule == "1f1b-placed" and share < 0.05, (plan, share)
-    plan, share = train_tied(STAGES | {"plan": "equal-layers"})
-    assert plan.schedule == "1f1b" and (share < 0.05 or RANK == SIZE - 1), (plan, share)
+    plan, share = train_tied(STAGES | {"cluster": "slow.toml"})
+    assert (plan.schedule, len(plan.stages)) == ("1f1b", SIZE), plan
+    assert share < 0.05 or RANK == SIZE - 1, share
 
 
 SLOW_CLUSTER = f"""
@@ -183,8 +191,8 @@ SLOW_CLUSTER = f"""
 memory_bytes = 4e9
 [[level]]
 size = {SIZE}
-bandwidth_bytes_per_s = 1e6
-latency_s = 1e-4
+bandwidth_bytes_per_s = 5e7
+latency_s = 1e-6
 """
 
 
@@ -192,17 +200,19 @@ def tied_ends_resume_and_shard():
     move_to("tied-again")
     Path("slow.toml").write_text(SLOW_CLUSTER)
     for first in (0, 2):
-        plan, _ = train_tied({"cluster": "slow.toml", "stages": SIZE}, first, **AUTO)
+        plan, _ = train_tied({"cluster": "slow.toml", "replicas": 1}, first, **AUTO)
         assert plan.schedule == "1f1b-placed"
+    plan, _ = train_tied({"cluster": "slow.toml", "stages": SIZE}, 4, **AUTO)
+    assert len(plan.stages) == SIZE
     train_tied({"stages": 2, "replicas": SIZE, "microbatches": 1, "shard": "zero-1"})
 
 
 def tied_ends_stay_together_after_a_loss():
     move_to("tied-loss")
     Path("slow.toml").write_text(SLOW_CLUSTER)
-    model, expected = TiedModel(16, 8192), TiedModel(16, 8192)
+    model, expected = tied_model(), tied_model()
     with trainer_of(
-        model, STAGES | {"cluster": "slow.toml", "chain_replication_steps": 2}, token_loss
+        model, PIPELINE | {"cluster": "slow.toml", "chain_replication_steps": 2}, token_loss
     ) as trainer:
         for step, batch in enumerate(TOKEN_BATCHES):
             if (step, RANK) == (3, 1):
@@ -251,21 +261,18 @@ def scripts_with_their_own_barriers():
     continue_loop(0, 2)
     if RANK == 0:
         trainer_of(mlp(), **AUTO).close()  # alone
-    resume._READ_WAIT_S = 0
     model = mlp()
     with trainer_of(model, **AUTO) as trainer:
-        if RANK == 0:
-            with pytest.warns(UserWarning, match="have not answered"):
-                assert trainer.global_step == 2
-        barrier("printed")
-        assert trainer.global_step == 2
+        for reader in reversed(range(SIZE)):
+            with warnings.catch_warnings(action="error"):
+                assert reader != RANK or (trainer.global_step, trainer.epoch) == (2, 0)
+            barrier(f"printed-{reader}")
         if RANK:
             with pytest.raises(millrace.Error, match="on another host"):
                 trainer.state_dict()
         barrier("read")
         trainer.step(BATCHES[2])
     assert_trained(model, BATCHES[:3])
-    resume._READ_WAIT_S = 120
     trainer = trainer_of(mlp(), resume=None if RANK else "run")
     with pytest.raises(millrace.Error, match=r"was given global_step 0 .* resumes at step 3"):
         trainer.step(BATCHES[trainer.global_step])
@@ -291,26 +298,65 @@ def a_reader_alone():
         assert_trained(model, BATCHES[:1])
 
 
-def a_position_read_alone(waits=True):
-    move_to(f"position-{waits}")
+def a_position_read_alone():
+    """Process 0 has a trainer of its own, while the others wait in their next one or at a barrier."""
+    move_to("position")
     continue_loop(0, 2)
-    resume._READ_WAIT_S = 120 if waits else 0
-    if RANK == 0:
-        with contextlib.suppress(millrace.Error), trainer_of(mlp(), **AUTO) as trainer:
-            assert trainer.global_step == 2
-    if not waits:
-        barrier("closed")
+    for index, options in enumerate([{}, {"resume": "auto"}, {}]):
+        if RANK == 0:
+            with trainer_of(model := mlp(), **AUTO) as trainer:
+                assert trainer.global_step == 2
+            assert_trained(model, BATCHES[:2])
+        if index == 2:
+            barrier("closed")
+        continue_loop(0, 1, **{"run_dir": f"new{index}", "resume": None} | options)
+    continue_loop(2, 3)
+
+
+def a_position_read_in_a_new_run():
+    move_to("new")
+    for reader in range(SIZE):
+        with trainer_of(mlp(), run_dir=f"run{reader}", resume="auto") as trainer:
+            barrier(f"created-{reader}")
+            with warnings.catch_warnings(action="error"):
+                assert reader != RANK or trainer.global_step == 0
+            barrier(f"new-{reader}")
+            trainer.step(BATCHES[0])
+
+
+def folders_with_other_names():
+    move_to("names")
+    for first in (0, 1):
+        continue_loop(first, first + 1, run_dir=f"run-of-{RANK}")
+
+
+def a_late_host_with_a_finished_run():
+    move_to("finished")
+    continue_loop(0, 2)
     if RANK:
-        with pytest.raises(millrace.Error, match="closed a trainer before its first batch"):
-            trainer_of(mlp(), run_dir="new").fit(BATCHES)
-    barrier(f"raised-{waits}")
-    with trainer_of(model := mlp()) as trainer:  # the port is free again
+        barrier("finished")
+    continue_loop(2, 2)
+    if not RANK:
+        barrier("finished")
+    barrier("loaded")
+
+
+def a_late_host_with_the_checkpoint():
+    """A new process 0 cannot tell it from a host that never comes. The first batch then raises."""
+    move_to("late")
+    continue_loop(0, 2)
+    move_to("replacement") if RANK == 0 else move_to("late", 1)
+    if RANK:
+        barrier("late")
+    trainer = trainer_of(mlp(), **AUTO)
+    if not RANK:
+        with pytest.warns(UserWarning, match="have not answered"):
+            assert trainer.global_step == 0
+        barrier("late")
+    with pytest.raises(millrace.Error, match=r"was given global_step 0 .* resumes at step 2"):
         trainer.step(BATCHES[0])
-    assert_trained(model, BATCHES[:1])
-
-
-def a_position_read_before_a_barrier():
-    a_position_read_alone(waits=False)
+    trainer.close()
+    continue_loop(2, 3)
 
 
 def init_weights_in_one_process():
@@ -392,7 +438,6 @@ def parallelize_needs_the_secret():
 
 
 if __name__ == "__main__":
-    resume._READ_WAIT_S = 120
     warnings.simplefilter("ignore")
     importlib.import_module("torch._dynamo")  # optimizers do, in every host
     failed = [name for name in sys.argv[1:] if not passes_on_all_hosts(globals()[name])]

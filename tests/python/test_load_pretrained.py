@@ -95,8 +95,7 @@ def test_an_unread_weight_in_a_custom_function_and_in_assignments():
     model, expected = both(dtype=torch.float32)
     alias = torch.zeros(1)
     alias.data = model.lm_head.weight.detach()  # which PyTorch does not tell the weight's class
-    with pytest.raises(RuntimeError, match=r"assign `weight\.data`"):
-        alias.sum()
+    assert torch.equal(alias, expected.lm_head.weight)
     for each in (model, expected):
         Square.apply(each.lm_head.weight).sum().backward()
         each.state_dict()["model.embed_tokens.weight"].mul_(2)

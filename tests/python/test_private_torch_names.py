@@ -85,7 +85,7 @@ OWNERS = {
     "_is_param": lambda: nn.Parameter(torch.ones(1).as_subclass(type("Subclass", (torch.Tensor,), {}))),
     "_parameters _buffers _modules _non_persistent_buffers_set _call_impl _compiled_call_impl": nn.Identity,
     "_forward_pre_hooks _forward_hooks _backward_pre_hooks _backward_hooks": nn.Identity,
-    "_apply _state_dict_pre_hooks _load_state_dict_pre_hooks": nn.Identity,
+    "_apply _load_from_state_dict _state_dict_pre_hooks _load_state_dict_pre_hooks": nn.Identity,
     "_initialize_hook": lambda: nn.LazyLinear(1),
     "_orig_mod": compiled_module,
     "_init_flat_weights": lambda: nn.RNNBase,

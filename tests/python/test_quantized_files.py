@@ -108,7 +108,7 @@ def test_gguf_gives_the_model_that_was_converted(model_type):
 
 def test_every_gguf_type_has_the_values_that_transformers_decodes():
     kinds = {"attn_q": "q4_k", "attn_k": "f16", "attn_v": "q5_0", "attn_output": "bf16", "ffn_gate": "f32"}
-    kinds |= {"ffn_up": "q8_0", "ffn_down": "q6_k", "token_embd": "q4_k", "output": "q6_k"}
+    kinds |= {"ffn_up": "q8_0", "ffn_down": "q6_k", "token_embd": "q5_k", "output": "q5_1"}
 
     def encode(name, values):
         kind = kinds[name.split(".")[-2]]
@@ -119,7 +119,7 @@ def test_every_gguf_type_has_the_values_that_transformers_decodes():
     source = random_model("llama", hidden_size=256, intermediate_size=512, head_dim=128)
     write_gguf("model.gguf", source, "llama", encode, {"rope.dimension_count": 128})
     model, expected = load("model.gguf"), LANGUAGE.from_pretrained(".", gguf_file="model.gguf")
-    assert set(quantized_names(model).values()) == {"q4_k", "q5_0", "q6_k", "q8_0"}
+    assert set(quantized_names(model).values()) == {"q4_k", "q5_0", "q5_1", "q5_k", "q6_k", "q8_0"}
     layer = model.model.layers[0]
     assert resident_bytes([layer.self_attn.q_proj.weight.codes]) == 0
     assert resident_bytes([layer.mlp.up_proj.weight.codes]) < 0.2 * Path("model.gguf").stat().st_size
@@ -212,6 +212,25 @@ def test_fp8_experts_stay_quantized(is_published):
     assert_same_state(LANGUAGE.from_pretrained("decoded"), expected)
     if is_published:
         assert_adapters_train(model, expected, TOKENS)
+
+
+@pytest.mark.parametrize(
+    ("suffix", "dtype"),
+    [("scale", torch.float8_e8m0fnu), ("weight_scale_inv", torch.uint8), ("qscale_weight", torch.float32)],
+)
+def test_fp8_scales_may_have_other_names_and_one_byte(suffix, dtype):
+    tensors, model = fp8_mixtral()
+    plain, other = dict(tensors), dict(tensors)
+    for key in (key for key in tensors if key.endswith("weight_scale_inv")):
+        exponents = other.pop(key).log2().round()
+        plain[key] = exponents.exp2()
+        stored = plain[key] if dtype == torch.float32 else (exponents + 127).byte().view(dtype)
+        other[key.replace("weight_scale_inv", suffix)] = stored
+    write_folder("plain", model.config, plain, fp8_settings(TILE))
+    write_folder("other", model.config, other, fp8_settings(TILE) | {"scale_fmt": "ue8m0"})
+    assert_same_state(load("other"), load("plain"))
+    write_folder("fp4", model.config, other | {EXPERT: other[EXPERT].view(torch.int8)}, fp8_settings(TILE))
+    assert_refused("is packed FP4", "fp4")
 
 
 def test_bad_fp8_files():

@@ -97,14 +97,15 @@ def test_smollm2_in_fp8():
 
 
 @pytest.mark.skipif(not os.environ.get("MILLRACE_LLAMA_CPP"), reason="MILLRACE_LLAMA_CPP is not set")
-@pytest.mark.parametrize("kind", ["Q8_0", "Q4_K_M"])
+@pytest.mark.parametrize("kind", ["Q8_0", "Q4_K_M", "Q5_K_M"])
 def test_smollm2_from_llama_cpp(kind):
-    """Rows that are no multiple of 256 get Q5_0 and Q8_0, so Q4_K_M has all four formats."""
+    """Rows that are no multiple of 256 get Q5_0, Q5_1 or Q8_0, so a mix has four formats."""
     source = LANGUAGE.from_pretrained(MODEL)
     write_gguf("f16.gguf", source, "llama", encoded_as(Type.F16), {"rope.dimension_count": 64})
     program = Path(os.environ["MILLRACE_LLAMA_CPP"], "llama-quantize")
     subprocess.run([program, "f16.gguf", "model.gguf", kind, "2"], check=True, timeout=600)
-    formats = {"q8_0"} if kind == "Q8_0" else {"q8_0", "q5_0", "q4_k", "q6_k"}
+    mixes = {"Q4_K_M": {"q5_0", "q4_k", "q6_k"}, "Q5_K_M": {"q5_1", "q5_k", "q6_k"}}
+    formats = {"q8_0", *mixes.get(kind, ())}
     decoded = LANGUAGE.from_pretrained(".", gguf_file="model.gguf", dtype=torch.float32)
     assert_trains(load(".", gguf_file="model.gguf"), decoded, formats, "model.gguf")
 

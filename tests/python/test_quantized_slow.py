@@ -50,7 +50,7 @@ def test_nf4_has_the_values_of_bitsandbytes(shape, dtype, is_nested):
     absmax = (
         bnb.dequantize_blockwise(state.absmax, state.state2) + state.offset if is_nested else state.absmax
     )
-    rows = packing.bnb_nf4_rows(packed, absmax, shape, state.blocksize)
+    rows = packing.bnb_4bit_rows(packed, absmax, shape, state.blocksize)
     weight = quantized_weight(rows.format, packing.codes_in_file(rows, shape), shape, torch.float32, dtype)
     with torch.compiler.set_stance("force_eager"):  # it would compile its code for odd shapes
         assert torch.equal(weight, bnb.dequantize_4bit(packed, state).float())

@@ -79,11 +79,11 @@ def test_sizes_that_do_not_fit_are_refused():
     codes, values = torch.zeros(4, 34, dtype=torch.uint8), torch.zeros(4, 32).to(torch.float8_e4m3fn)
     for message, make in {
         "takes 272 bytes of codes, not 136": lambda: quantized_weight("q8_0", codes, (8, 32), torch.float32),
-        "q4_k or q6_k, found .q2_k": lambda: quantized_weight("q2_k", codes, (4, 32), torch.float32),
+        "q5_k or q6_k, found .q2_k": lambda: quantized_weight("q2_k", codes, (4, 32), torch.float32),
         "found .bnb_nf4/0": lambda: quantized_weight("bnb_nf4/0", codes, (4, 32), torch.float32),
         "floating-point matrix": lambda: quantized_weight("q8_0", codes, (128,), torch.float32),
         "not 136": lambda: packing.codes_in_file(packing.CodeRows("q8_0", [codes]), (5, 32)),
-        "no NF4 matrix": lambda: packing.bnb_nf4_rows(codes, torch.ones(2), (4, 32), 64),
+        "no NF4 matrix": lambda: packing.bnb_4bit_rows(codes, torch.ones(2), (4, 32), 64),
         r"needs \[2, 2\] scales": lambda: packing.fp8_rows(values, torch.ones(1, 4), (2, 16)),
     }.items():
         with pytest.raises(millrace.Error, match=message):

@@ -36,7 +36,7 @@ def full(*values):
 
 
 def test_converted_calls_read_the_codes_of_every_format():
-    model, plain = model_in(FORMATS, blocks=5)
+    model, plain = model_in(FORMATS, blocks=7)
     assert len(set(quantized_names(model).values())) == len(FORMATS)
     millrace.parallelize(model, parallel=STAGES, **STRICT)
     assert_same_step(model, plain)

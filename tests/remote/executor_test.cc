@@ -1,13 +1,9 @@
 #include "millrace/remote/executor.h"
 
-#include <ATen/ops/arange.h>
 #include <fmt/format.h>
 #include <gmock/gmock.h>
 
 #include <string>
-
-#include "millrace/base/file.h"
-#include "millrace/base/scratch_folder.h"
 
 namespace millrace::remote {
 namespace {
@@ -98,18 +94,6 @@ TEST_F(WorkerCommands, AMalformedMessageThrows) {
     EXPECT_THROW(obey(1, command), Error) << command;
   }
   EXPECT_THROW(executor_.obey("ab"), Error);
-}
-
-TEST(WorkersWeightCache, ADamagedFileIsNotUsed) {
-  const ScratchFolder folder;
-  const WeightCache cache(folder.file("weights"));
-  const at::Tensor bytes = at::arange(200, at::kByte);
-  const std::string checksum = checksum_of(bytes);
-  EXPECT_FALSE(cache.open(checksum, bytes.numel()).defined());
-  cache.add(checksum, bytes).zero_();
-  EXPECT_TRUE(cache.open(checksum, bytes.numel()).equal(bytes));
-  write_file_atomically(folder.file("weights/" + checksum), std::string(200, 'x'));
-  EXPECT_FALSE(cache.open(checksum, bytes.numel()).defined());
 }
 
 }  // namespace

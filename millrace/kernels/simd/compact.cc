@@ -121,8 +121,8 @@ IntVector load_levels(const uint8_t* codes, int64_t first) {
 #endif
 }
 
-Vector bnb_nf4_levels(IntVector codes) {
-  const float* levels = kBnbNf4Levels.data();
+Vector bnb_levels(CompactFormat format, IntVector codes) {
+  const float* levels = (format == CompactFormat::kBnbNf4 ? kBnbNf4Levels : kBnbFp4Levels).data();
 #if defined(__AVX512F__)
   return _mm512_maskz_permutexvar_ps(0xffff, __m512i(codes), load(levels));
 #elif defined(__AVX2__)
@@ -147,24 +147,41 @@ Vector widen_float8(IntVector codes) {
 
 // The functions below decode a block's elements from `first` on, which is a multiple of kLanes.
 
-// A float16 scale, the fifth bit of each code, and the lower four bits as in kNf4.
-Vector decode_gguf_q5(const uint8_t* block, int64_t first) {
+// Reads 5-bit codes: the fifth bit of each, and then the lower four bits as in kNf4.
+IntVector load_gguf_q5_codes(const uint8_t* codes, int64_t first) {
   const int shift = first < kHalfBlock ? 0 : 4;
-  const IntVector low = (load_byte_lanes(block + 6 + first % kHalfBlock) >> shift) & 15;
-  const int fifth_bits = load_uint16(block + 2 + first / kHalfBlock * 2) >> (first % kHalfBlock);
+  const IntVector low = (load_byte_lanes(codes + 4 + first % kHalfBlock) >> shift) & 15;
+  const int fifth_bits = load_uint16(codes + first / kHalfBlock * 2) >> (first % kHalfBlock);
   const IntVector high = ((IntVector{} + fifth_bits) >> lane_numbers()) & 1;
-  return load_float16_scale(block) * to_floats((low | high << 4) - 16);
+  return low | high << 4;
 }
 
-// Two float16 factors, a 6-bit scale and minimum for each group of 32 elements, and the codes. Two
-// groups share 32 bytes. The products are exact, so a fused multiply-add changes no result.
-Vector decode_gguf_q4_k(const uint8_t* block, int64_t first) {
+// Q5_0 has a float16 scale before its codes.
+Vector decode_gguf_q5(const uint8_t* block, int64_t first) {
+  return load_float16_scale(block) * to_floats(load_gguf_q5_codes(block + 2, first) - 16);
+}
+
+// Q5_1 has a float16 scale and a float16 offset before its codes.
+Vector decode_gguf_q5_offset(const uint8_t* block, int64_t first) {
+  return load_float16_scale(block) * to_floats(load_gguf_q5_codes(block + 4, first)) +
+         load_float16_scale(block + 2);
+}
+
+// Q4_K has two float16 factors, a 6-bit scale and minimum for each group of 32 elements, and the
+// codes. Two groups share 32 bytes. Before the codes, Q5_K has 32 bytes with each group's fifth
+// bits. The products are exact, so a fused multiply-add changes no result.
+template <bool kHasFifthBits>
+Vector decode_gguf_groups(const uint8_t* block, int64_t first) {
   const int64_t group = first / 32;
   const uint8_t* packed = block + 4 + group % 4;
   const int scale = group < 4 ? packed[0] & 63 : (packed[8] & 15) | (packed[0] >> 6) << 4;
   const int minimum = group < 4 ? packed[4] & 63 : packed[8] >> 4 | (packed[4] >> 6) << 4;
   const int shift = group % 2 == 0 ? 0 : 4;
-  const IntVector codes = (load_byte_lanes(block + 16 + group / 2 * 32 + first % 32) >> shift) & 15;
+  const uint8_t* low = block + (kHasFifthBits ? 48 : 16);
+  IntVector codes = (load_byte_lanes(low + group / 2 * 32 + first % 32) >> shift) & 15;
+  if constexpr (kHasFifthBits) {
+    codes |= ((load_byte_lanes(block + 16 + first % 32) >> static_cast<int>(group)) & 1) << 4;
+  }
   return load_float16_scale(block) * static_cast<float>(scale) * to_floats(codes) -
          load_float16_scale(block + 2) * static_cast<float>(minimum);
 }
@@ -186,16 +203,21 @@ template <CompactFormat kFormat>
   using enum CompactFormat;
   if constexpr (kFormat == kInt8 || kFormat == kNf4) {
     return to_floats(load_levels<kFormat>(block + 2, first)) * widen_bfloat16(load_uint16(block));
-  } else if constexpr (kFormat == kBnbNf4) {
-    return bnb_nf4_levels(load_nibble_lanes(block + 4 + first / 2)) * load_float32_scale(block);
+  } else if constexpr (kFormat == kBnbInt8) {
+    return to_floats(load_levels<kInt8>(block + 4, first)) * load_float32_scale(block);
+  } else if constexpr (kFormat == kBnbNf4 || kFormat == kBnbFp4) {
+    return bnb_levels(kFormat, load_nibble_lanes(block + 4 + first / 2)) *
+           load_float32_scale(block);
   } else if constexpr (kFormat == kFp8) {
     return widen_float8(load_byte_lanes(block + 4 + first)) * load_float32_scale(block);
   } else if constexpr (kFormat == kGgufQ8) {
     return to_floats(load_levels<kInt8>(block + 2, first)) * load_float16_scale(block);
   } else if constexpr (kFormat == kGgufQ5) {
     return decode_gguf_q5(block, first);
-  } else if constexpr (kFormat == kGgufQ4K) {
-    return decode_gguf_q4_k(block, first);
+  } else if constexpr (kFormat == kGgufQ5Offset) {
+    return decode_gguf_q5_offset(block, first);
+  } else if constexpr (kFormat == kGgufQ4K || kFormat == kGgufQ5K) {
+    return decode_gguf_groups<kFormat == kGgufQ5K>(block, first);
   } else {
     return decode_gguf_q6_k(block, first);
   }
@@ -206,15 +228,20 @@ Vector decode_across_blocks(const CompactMatrix& matrix, const uint8_t* row, int
                             int64_t count) {
   const CompactBlock size = compact_block(matrix.format, matrix.block_elements);
   const bool is_fp8 = matrix.format == CompactFormat::kFp8;
+  const bool is_int8 = matrix.format == CompactFormat::kBnbInt8;
   IntVector codes{};
   Vector scales{};
   for (int64_t i = 0; i < count; ++i) {
     const uint8_t* block = row + (first + i) / size.elements * size.bytes;
     const int64_t place = (first + i) % size.elements;
-    codes[i] = is_fp8 ? block[4 + place] : (block[4 + place / 2] >> (place % 2 == 0 ? 4 : 0)) & 15;
+    codes[i] = is_fp8 || is_int8 ? block[4 + place]
+                                 : (block[4 + place / 2] >> (place % 2 == 0 ? 4 : 0)) & 15;
     scales[i] = load_float32_scale(block);
   }
-  return (is_fp8 ? widen_float8(codes) : bnb_nf4_levels(codes)) * scales;
+  if (is_int8) {
+    return to_floats((codes ^ 128) - 128) * scales;  // extends the sign
+  }
+  return (is_fp8 ? widen_float8(codes) : bnb_levels(matrix.format, codes)) * scales;
 }
 
 template <CompactFormat kFormat>
@@ -352,11 +379,12 @@ void quantize_row(CompactFormat format, const float* from, int64_t count, uint8_
 void decode_rows(const CompactMatrix& matrix, int64_t rows, int64_t count, float* to,
                  int64_t to_stride) {
   using enum CompactFormat;
-  static constexpr std::array kByFormat = {&decode_rows_of<kBfloat16>, &decode_rows_of<kFloat16>,
-                                           &decode_rows_of<kInt8>,     &decode_rows_of<kNf4>,
-                                           &decode_rows_of<kBnbNf4>,   &decode_rows_of<kFp8>,
-                                           &decode_rows_of<kGgufQ8>,   &decode_rows_of<kGgufQ5>,
-                                           &decode_rows_of<kGgufQ4K>,  &decode_rows_of<kGgufQ6K>};
+  static constexpr std::array kByFormat = {
+      &decode_rows_of<kBfloat16>, &decode_rows_of<kFloat16>,      &decode_rows_of<kInt8>,
+      &decode_rows_of<kNf4>,      &decode_rows_of<kBnbNf4>,       &decode_rows_of<kBnbFp4>,
+      &decode_rows_of<kBnbInt8>,  &decode_rows_of<kFp8>,          &decode_rows_of<kGgufQ8>,
+      &decode_rows_of<kGgufQ5>,   &decode_rows_of<kGgufQ5Offset>, &decode_rows_of<kGgufQ4K>,
+      &decode_rows_of<kGgufQ5K>,  &decode_rows_of<kGgufQ6K>};
   kByFormat[static_cast<std::size_t>(matrix.format)](matrix, rows, count, to, to_stride);
 }
 

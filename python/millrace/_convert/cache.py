@@ -12,7 +12,7 @@ from typing import Any
 import torch
 
 from .. import _native
-from .._cache_folder import cache_folder
+from .._cache_folder import cache_folder, trim_once
 from .._quantized import encoding_of
 from .capture.tracer import Traceable
 from .ir.graph import to_json
@@ -51,12 +51,15 @@ def load(name: str) -> Any:
     with contextlib.suppress(OSError, RuntimeError, ValueError, LookupError, TypeError):
         entry = json.loads(_file(name).read_text())
         if entry["digest"] == digest([name, entry["manifest"]]) and not dumped:
+            with contextlib.suppress(OSError):
+                _file(name).touch()  # the least recently used files are deleted first
             return entry["manifest"]
     return None
 
 
 def store(name: str, manifest: Mapping[str, object]) -> None:
     with contextlib.suppress(OSError, RuntimeError):
+        trim_once(cache_folder())
         file = _file(name)
         file.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=file.parent) as aside:

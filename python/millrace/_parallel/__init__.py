@@ -33,12 +33,12 @@ import torch
 
 from .._config import Config, Table, split_fallback, split_key
 from .._convert.module.state import check_module, uncompiled
-from .._convert.weights import quantization, unread
+from .._convert.weights import bnb_layers, quantization, unread
 from .._devices import gpus_of
 from .._errors import invalid
 from .._hosts import is_launched
-from .._native import ExecutionPath
-from .._remote import streaming
+from .._native import ExecutionPath, cache_limit_bytes
+from .._remote import moves, streaming
 from .._remote.start import device_names, fleet_for
 from . import world
 from .attachment import Attachment, attachment_of
@@ -93,6 +93,7 @@ def parallelize(
     """
     check_module(model)
     quantization.check_format(quantize)
+    cache_limit_bytes()  # raises here, and not in a worker, if its variable is malformed
     if type(processes) is not int or processes < 1:
         raise invalid(f"processes must be a whole number from 1, not {processes!r}")
     train, forbids_fallback = split_fallback(train)
@@ -125,6 +126,9 @@ def parallelize(
         raise invalid(
             "with hosts or devices, sequences are divided only by millrace.Trainer", "parallel.split"
         )
+    # On one GPU there is nothing to divide, and bitsandbytes has its own kernels.
+    if not gpus_of(model) or hosts is not None or is_launched() or keeps_map or names:
+        bnb_layers.adopt_all(model, is_for_cpu=names in ([], ["cpu"]))
     may_stream = (
         is_on_cpu
         and not splits_sequence
@@ -142,6 +146,8 @@ def parallelize(
     if fleet is not None:
         remove_device_map(uncompiled(model))
         layout.place(trained_weights, fleet.gpus, keeps_devices=keeps_map)
+    else:
+        moves.bring_home(model)
     attachment = Attachment(uncompiled(model), layout, verbose, fleet)
     if model is not uncompiled(model):
         attachment.compiler = vars(model)["dynamo_ctx"]
@@ -154,6 +160,7 @@ def release(model: torch.nn.Module) -> None:
     check_module(model)
     for attachment in filter(None, map(attachment_of, model.modules())):
         attachment.remove()
+    bnb_layers.restore_all(model)
     for attributes in map(vars, model.modules()):
         if isinstance(attributes.get("forward"), Bypass):
             attributes["forward"] = attributes["forward"].__wrapped__

@@ -14,7 +14,7 @@ from .._convert.ir import sizes
 from .._convert.ir.graph import Value
 from .._convert.module import autocast
 from .._devices import device_among, moved
-from .._errors import Error
+from .._errors import Error, invalid
 from .._native import Phase
 from .._openmp import end_own_team
 from .._remote.handle import Handle
@@ -50,6 +50,10 @@ class ConvertedCall:
     ) -> None:
         self.variant, self._own, self._symbols, self._seed = variant, tensors, symbols, seed
         self._trace = trace = variant.computation.trace
+        if not variant.runtime.layout.is_placed and any(
+            isinstance(each, Handle) for each in tensors.values()
+        ):
+            raise invalid("it shares weights with a model on other hosts; pass it the same hosts")
         gpus = variant.runtime.layout.gpus
         self._device = self._output_device = device_among([*tensors.values(), *(inputs if gpus else ())])
         if gpus and not variant.is_block and len(inputs) > 1:  # the first is a counter

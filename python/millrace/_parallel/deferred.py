@@ -23,6 +23,7 @@ from .._convert.ir import sizes
 from .._convert.ir.graph import Value
 from .._convert.module import autocast
 from .._errors import Error, warn
+from .._indirect import IndirectTensor
 from .._mapped import in_foreign_memory
 from .._remote.handle import Handle
 from .._remote.storage import RemoteStorage
@@ -197,21 +198,14 @@ def _plain_operators() -> Iterator[None]:
         yield
 
 
-def _of_values(name: str) -> Any:
-    """Returns a method that runs on the computed values. Tensor's own would read memory directly."""
-    return lambda self, *args, **kwargs: getattr(self.view_as(self), name)(*args, **kwargs)
-
-
-class DeferredTensor(StandIn):
+class DeferredTensor(IndirectTensor, StandIn):
     """Has the shape, strides and dtype of ``like``. Operators on it return ordinary tensors."""
 
     _source: Tensor | Callable[[], Tensor]
-    __torch_function__: Any = _torch.disabled_torch_function
+    own_attributes, keeps_local_tensor = ("_source",), True
 
     def __new__(cls, like: Tensor, compute: Callable[[], Tensor]) -> "DeferredTensor":
-        tensor = _torch.make_wrapper_subclass(
-            cls, like.shape, like.stride(), dtype=like.dtype, device=torch.device("cpu")
-        )
+        tensor = cls.without_memory(like.shape, like.stride(), dtype=like.dtype, device=torch.device("cpu"))
         tensor._source = compute
         return tensor
 
@@ -220,6 +214,15 @@ class DeferredTensor(StandIn):
             with _plain_operators():  # the result may be a view of a weight or of another output
                 source = self._source = source().new_empty_strided(self.shape, self.stride()).copy_(source())
         return source
+
+    def local_tensor(self) -> Tensor:
+        return self.computed()
+
+    def copy_values(self, memo: dict[Any, Any]) -> Tensor:
+        return self.computed().clone()
+
+    def describe_values(self) -> str:
+        return repr(self.view_as(self))
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
@@ -243,7 +246,3 @@ class DeferredTensor(StandIn):
         torch.utils.swap_tensors(self, parameter)  # type: ignore[no-untyped-call]
 
     _is_param = property(lambda self: False, _become_parameter)
-    __reduce_ex__, __repr__ = _of_values("__reduce_ex__"), _of_values("__repr__")
-    __deepcopy__, __dlpack__ = _of_values("__deepcopy__"), _of_values("__dlpack__")
-    data_ptr, untyped_storage = _of_values("data_ptr"), _of_values("untyped_storage")
-    numpy, tolist = _of_values("numpy"), _of_values("tolist")

@@ -295,7 +295,8 @@ class PlacedWorkers(Workers):
         for site, needed in plan.needed_bytes.items():
             layers = " and ".join(text for own, text in spans if own is site) or "no layers"
             text = f"{site.name}: {layers}; {byte_count(needed)} of {byte_count(memory[site])}"
-            text += f"; sends {byte_count(plan.sent_bytes[site])} per step" * (len(memory) > 1)
+            if plan.sent_bytes[site]:  # a plan does not count what Python code between blocks sends
+                text += f"; sends {byte_count(plan.sent_bytes[site])} per step"
             rows.append(("host" if self._fleet.links else "device", text))
         rows += [("note", note) for note in (*self._memory_notes(plan, given), *self._notes(plan, samples))]
         self._spare_bytes = self._bytes_for_copies(plan)

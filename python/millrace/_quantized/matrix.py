@@ -8,6 +8,8 @@ import torch
 from torch import Tensor
 
 from .. import _native
+from .._errors import Error
+from .._indirect import IndirectTensor
 
 DTYPES = (torch.bfloat16, torch.float16, torch.float32, torch.float64)
 
@@ -37,6 +39,27 @@ class Encoding(NamedTuple):
         return self._replace(dtype=dtype, roundings=self.roundings + (dtype,) * rounds)
 
 
+def read_only(writer: str) -> Error:
+    return Error(
+        f"{writer} cannot write into a quantized weight, or a view or cast of one; to merge "
+        "adapters or change weights, call millrace.dequantize(model) first, or write into weight.clone()",
+        code="unsupported",
+    )
+
+
+class Loan(NamedTuple):
+    """Decoded values whose address other code has been given, and their checksum at that time."""
+
+    values: Tensor
+    checksum: int
+
+    @classmethod
+    def of(cls, values: Tensor) -> "Loan":
+        checksum = _native.hash_contents(values)
+        _native.release_pages(values)
+        return cls(values, checksum)
+
+
 @dataclass(eq=False)
 class Matrix:
     """A matrix or a stack of matrices. ``codes`` are uint8 [..., rows, bytes per row], and never change."""
@@ -44,7 +67,15 @@ class Matrix:
     codes: Tensor
     encoding: Encoding
     transposed: bool = False  # in the last two dimensions
-    decoded_copy: "weakref.ref[Tensor] | None" = field(default=None, init=False)  # see `data_ptr`
+    decoded_copy: "weakref.ref[torch.UntypedStorage] | None" = field(default=None, init=False)
+    loan: Loan | None = field(default=None, init=False)
+
+    def end_loan(self) -> None:
+        """Raises if the lent values were written, because the codes cannot follow."""
+        loan, self.loan = self.loan, None
+        if loan is not None and Loan.of(loan.values).checksum != loan.checksum:
+            self.decoded_copy = None
+            raise read_only("code that takes data_ptr(), untyped_storage() or DLPack")
 
     def on_meta(self) -> Tensor:
         """Returns a tensor with the shape, strides and dtype that ``decode`` gives."""
@@ -68,10 +99,8 @@ class Matrix:
         return replace(self, codes=codes)
 
     def in_this_process(self) -> "Matrix":
-        """Returns it with plain codes. Those that a worker holds give the script's copy as their storage."""
-        codes, storage = self.codes, self.codes.untyped_storage()
-        plain = torch.empty(0, dtype=torch.uint8, device=storage.device)
-        return self.with_codes(plain.set_(storage, codes.storage_offset(), codes.shape, codes.stride()))
+        """Returns it with plain codes, also if a worker holds them."""
+        return self.with_codes(self.codes.local_tensor()) if isinstance(self.codes, IndirectTensor) else self
 
 
 def _dequantize(codes: Tensor, format: str, columns: int, *dtypes: torch.dtype | None) -> Tensor:

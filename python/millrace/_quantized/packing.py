@@ -79,16 +79,19 @@ def quantized_rows(values: Tensor, format: str, dtype: torch.dtype | None = None
     return CodeRows(format, chunks())
 
 
-def bnb_nf4_rows(packed: Tensor, absmax: Tensor, shape: Sequence[int], block_size: int) -> CodeRows:
-    """Repacks bitsandbytes' NF4, whose blocks run over the flattened matrix. ``absmax`` is not quantized.
+def bnb_4bit_rows(
+    packed: Tensor, absmax: Tensor, shape: Sequence[int], block_size: int, kind: str = "nf4"
+) -> CodeRows:
+    """Repacks bitsandbytes' NF4 or FP4, whose blocks run over the flattened matrix.
 
-    If rows end within blocks, the result has smaller blocks, which repeat their scale.
+    ``absmax`` is not quantized. If rows end within blocks, the result has smaller blocks, which repeat
+    their scale.
     """
     count, columns = math.prod(shape), shape[-1]
     packed, absmax = packed.reshape(-1).view(torch.uint8), absmax.reshape(-1)
     if block_size < 1 or (len(packed), len(absmax)) != (-(-count // 2), -(-count // block_size)):
         found = f"{len(packed):,} bytes and {len(absmax):,} scales"
-        raise invalid(f"{found} are no NF4 matrix of {list(shape)} in blocks of {block_size}")
+        raise invalid(f"{found} are no {kind.upper()} matrix of {list(shape)} in blocks of {block_size}")
     if not absmax.is_floating_point():
         raise invalid(f"expected floating-point scales, found {absmax.dtype}")
     block = math.gcd(columns, block_size)
@@ -103,7 +106,20 @@ def bnb_nf4_rows(packed: Tensor, absmax: Tensor, shape: Sequence[int], block_siz
                 codes = packed[first * columns // 2 : end * columns // 2]
             yield _blocks(absmax[starts // block_size], codes.view(end - first, columns // block, -1))
 
-    return CodeRows(f"bnb_nf4/{block}", chunks())
+    return CodeRows(f"bnb_{kind}/{block}", chunks())
+
+
+def bnb_int8_rows(values: Tensor, absmax: Tensor) -> CodeRows:
+    """Repacks bitsandbytes' int8, which has the largest magnitude of each row."""
+    rows, columns = values.shape
+    padding = -columns % _VECTOR
+
+    def chunks() -> Iterator[Tensor]:
+        for first, end in _row_ranges(rows, columns, values):
+            codes = torch.nn.functional.pad(values[first:end].view(torch.uint8), (0, padding))
+            yield _blocks(absmax[first:end] * (1 / 127), codes.unsqueeze(1))
+
+    return CodeRows(f"bnb_int8/{columns + padding}", chunks())
 
 
 def fp8_rows(values: Tensor, scales: Tensor, tile: Sequence[int]) -> CodeRows:

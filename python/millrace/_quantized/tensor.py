@@ -3,8 +3,9 @@
 import contextlib
 import copy
 import math
+import sys
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -13,20 +14,15 @@ from torch import Tensor
 from torch.nn import Parameter
 
 from .. import _mapped, _native, _torch
-from .._errors import Error, invalid, warn
-from .matrix import DTYPES, Encoding, Matrix
+from .._errors import invalid, warn
+from .._indirect import IndirectTensor, adapt_pytorch, ordinary, swap_contents, with_role_of
+from .matrix import DTYPES, Encoding, Loan, Matrix, read_only
 from .operators import RULES, aten
 
-_OWN_ATTRIBUTES = ("matrix", "is_whole", "decoded_copy", _torch.IS_PARAMETER)
 _CHUNK_ELEMENTS = 1 << 22
 
 
-def _of_values(name: str) -> Callable[..., Any]:
-    """Returns a method that runs on decoded values. Tensor's own would read memory directly."""
-    return lambda self, *args, **kwargs: getattr(self.clone(), name)(*args, **kwargs)
-
-
-class QuantizedTensor(Tensor):
+class QuantizedTensor(IndirectTensor):
     """A quantized weight, or a view or cast of one. Any other operator on it returns ordinary tensors.
 
     Unless it ``is_whole``, it is a view that cuts across blocks, and its strides refer to the decoded matrix.
@@ -35,14 +31,13 @@ class QuantizedTensor(Tensor):
     matrix: Matrix
     is_whole: bool
     decoded_copy: Tensor
-    __torch_function__: Any = _torch.disabled_torch_function
+    own_attributes = ("matrix", "is_whole", "decoded_copy")
 
     @classmethod
     def of(cls, matrix: Matrix, view: Tensor | None = None) -> "QuantizedTensor":
         with _torch.DisableTorchFunction(), _torch.disable_current_modes():
             like = matrix.on_meta() if view is None else view
-            tensor = _torch.make_wrapper_subclass(
-                cls,
+            tensor = cls.without_memory(
                 like.shape,
                 like.stride(),
                 like.storage_offset(),
@@ -111,6 +106,8 @@ class QuantizedTensor(Tensor):
         if any(isinstance(each, cls) for each in _torch.written_arguments(func, args, kwargs)):
             return _write(func, *args)
         own = [each for each in _torch.tree_leaves((args, kwargs)) if isinstance(each, cls)]
+        for each in own if func is not aten.detach.default else ():
+            each.matrix.end_loan()
         # A view is an inference tensor exactly if its base is one.
         is_other_kind = func.is_view and own[0].is_inference() != torch.is_inference_mode_enabled()
         with torch.inference_mode(own[0].is_inference()) if is_other_kind else contextlib.nullcontext():
@@ -148,60 +145,52 @@ class QuantizedTensor(Tensor):
         self.requires_grad = True
 
     def requires_grad_(self, requires_grad: bool = True) -> Tensor:
-        self._set_requires_grad(requires_grad)
+        """``Parameter`` needs this class from here, so it becomes ordinary only once it is a parameter."""
+        if requires_grad and sys._getframe(1).f_code is Parameter.__new__.__code__:
+            self._awaits_gradient = True
+        else:
+            self._set_requires_grad(requires_grad)
         return self
+
+    def __setattr__(self, name: str, value: object) -> None:
+        super().__setattr__(name, value)
+        if name == _torch.IS_PARAMETER and vars(self).pop("_awaits_gradient", False):
+            self._set_requires_grad(True)
 
     if not TYPE_CHECKING:
         data = property(_torch.get_data, _assign)
         requires_grad = property(lambda self: False, _set_requires_grad)
 
-    def untyped_storage(self) -> torch.UntypedStorage:
-        """Returns that of the codes, by which libraries find tied weights."""
-        return self.codes.untyped_storage()
+    def _decoded_matrix(self) -> Tensor:
+        """Returns a decoded copy of the whole matrix, which its aliases share while any keeps it."""
+        memory = self.matrix.decoded_copy() if self.matrix.decoded_copy else None
+        with torch.inference_mode(False):
+            if memory is None:
+                memory = self.of(self.matrix)._decode_into_file().untyped_storage()
+                self.matrix.decoded_copy = weakref.ref(memory)
+            return torch.empty(0, dtype=self.dtype, device="cpu").set_(memory)
 
-    def data_ptr(self) -> int:
-        """Returns the address of a decoded copy, which lives as long as this object. Savers read it."""
-        whole = self.matrix.decoded_copy() if self.matrix.decoded_copy else None
-        if whole is None:
-            whole = self.of(self.matrix)._decode_into_file().to(self.device)
-            self.matrix.decoded_copy = weakref.ref(whole)
-        self.decoded_copy = whole
-        return whole.data_ptr() + int(self.storage_offset()) * self.element_size()
+    def local_tensor(self) -> Tensor:
+        return self._in_own_layout(self._decoded_matrix())
 
-    const_data_ptr = data_ptr
-    numpy, tolist, __dlpack__ = _of_values("numpy"), _of_values("tolist"), _of_values("__dlpack__")
+    def lend(self) -> Tensor:
+        """The memory lives as long as this object. The weight's next use raises if it was written."""
+        if self.matrix.loan is None:
+            self.matrix.loan = Loan.of(self._decoded_matrix().to(self.device))
+        self.decoded_copy = self.matrix.loan.values
+        return self._in_own_layout(self.decoded_copy)
 
-    def __format__(self, format_spec: str) -> str:
-        return object.__format__(self, format_spec) if self.dim() else format(self.item(), format_spec)
+    def read_values(self) -> Tensor:
+        return ordinary(self._decode())
 
-    def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
-        place = "" if self.is_cpu else f", device='{self.device}'"
-        text = f"tensor(<{self.matrix.encoding.format}>, size={tuple(self.shape)}, dtype={self.dtype}{place})"
-        return f"Parameter containing:\n{text}" if isinstance(self, Parameter) else text
-
-    def __reduce_ex__(self, protocol: Any) -> Any:
-        """Pickles an ordinary tensor on the CPU, which loads without Millrace."""
-        values = self._decode_into_file()
-        plain = Parameter(values, requires_grad=False) if isinstance(self, Parameter) else values
-        vars(plain).update(_attributes(self))
-        return plain.__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
-
-    def __copy__(self) -> Tensor:
-        alias = self.detach()
-        vars(alias).update(vars(self))
-        return alias
-
-    def __deepcopy__(self, memo: dict[Any, Any]) -> Tensor:
-        result = memo[id(self)] = self.with_codes(copy.deepcopy(self.codes, memo))
-        if isinstance(self, Parameter):
-            setattr(result, _torch.IS_PARAMETER, True)
-        vars(result).update(copy.deepcopy(_attributes(self), memo))
+    def copy_values(self, memo: dict[Any, Any]) -> Tensor:
+        result = self.with_codes(copy.deepcopy(self.codes, memo))
+        adapt_pytorch(result.matrix)
         return result
 
-
-def _attributes(tensor: Tensor) -> dict[str, object]:
-    """Returns those that the script has set."""
-    return {name: value for name, value in vars(tensor).items() if name not in _OWN_ATTRIBUTES}
+    def describe_values(self) -> str:
+        place = "" if self.is_cpu else f", device='{self.device}'"
+        return f"tensor(<{self.matrix.encoding.format}>, size={tuple(self.shape)}, dtype={self.dtype}{place})"
 
 
 def _without_values(tensor: Tensor) -> Tensor:
@@ -216,34 +205,23 @@ def _write(func: Any, target: Any, source: Any = None, *rest: object) -> Any:
         return target
     if func is aten.copy_.default and target.shape == source.shape and torch.equal(target, source.to(target)):
         return target
-    raise Error(
-        f"{_torch.opname(func)} cannot write into a quantized weight, or a view or cast of one; to merge "
-        "adapters or change weights, call millrace.dequantize(model) first, or write into weight.clone()",
-        code="unsupported",
-    )
+    raise read_only(_torch.opname(func))
 
 
 def replace_in_place(tensor: Tensor, values: Tensor) -> None:
     """Makes a frozen tensor an alias of ``values``, of their class. It stays a parameter if it is one."""
-    is_parameter, attributes = isinstance(tensor, Parameter), _attributes(tensor)
-    if not isinstance(values, QuantizedTensor):
-        new = values.detach()
-        new = Parameter(new, requires_grad=False) if is_parameter else new
-    elif is_parameter and encoding_of(values) is not None:
-        new = _as_weight(values.matrix)
+    is_weight = isinstance(tensor, Parameter) and encoding_of(values) is not None
+    if is_weight and isinstance(values, QuantizedTensor):
+        swap_contents(tensor, _as_weight(values.matrix))
     else:
-        new = values.detach()
-        vars(new).update({_torch.IS_PARAMETER: True} if is_parameter else {})
-    with _torch.DisableTorchFunction():
-        _torch.swap_tensor_impl(tensor, new)
-    tensor.__class__, new.__class__ = type(new), type(tensor)
-    tensor.__dict__, new.__dict__ = attributes | vars(new), vars(tensor)
+        swap_contents(tensor, with_role_of(tensor, values.detach()))
 
 
 def _as_weight(matrix: Matrix) -> QuantizedTensor:
     """The codes are a parameter too, so that they count as weights wherever they are held."""
     if not isinstance(matrix.codes, Parameter):
         matrix = matrix.with_codes(Parameter(matrix.codes.contiguous(), requires_grad=False))
+    adapt_pytorch(matrix)
     weight = QuantizedTensor.of(matrix)
     setattr(weight, _torch.IS_PARAMETER, True)
     return weight
@@ -280,4 +258,7 @@ def encoding_of(tensor: Tensor) -> Encoding | None:
 
 def codes_of(tensor: Tensor) -> Tensor:
     """Returns the tensor that holds a weight's memory: its codes, or else the weight itself."""
-    return tensor.codes if isinstance(tensor, QuantizedTensor) else tensor
+    if not isinstance(tensor, QuantizedTensor):
+        return tensor
+    tensor.matrix.end_loan()
+    return tensor.codes

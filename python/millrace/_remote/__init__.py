@@ -7,6 +7,7 @@
 - ``operators`` runs an operator on handles: ``results`` predicts its results, ``sites`` chooses where it
   runs, and ``operands`` brings its operands there. The script waits only when it reads a value.
 - ``moves`` turns the script's tensors into handles and back, without changing their Python objects.
+  ``optimizers`` moves an optimizer's state to its weights.
 - ``placement`` gives each weight of a model a site, from a profile or from the estimates of ``structure``.
 - A weight on a GPU of the script's own process is an ordinary tensor. ``alignment`` brings the operands of
   Python code to it, and ``hooks`` keeps libraries from moving it away.

@@ -80,6 +80,7 @@ class Fleet:
         self.gpus = [site.device for site in self.sites if not site.link and site.device.type != "cpu"]
         self._ring: list[dict[str, float]] = hardware["links"]
         self.lock, self.numbers, self.epoch = threading.RLock(), itertools.count(1), 0
+        self.fetched_bytes = 0  # of all tensors that the script has read from its workers
         self._timeout_s, self._pid = timeout_s or _WHILE_ALIVE_S, os.getpid()
         self.close = weakref.finalize(self, _dismiss, self.job, self.links, hosts, self._pid)
         atexit.register(self.close)  # before the hosts' own handler, which would kill the workers

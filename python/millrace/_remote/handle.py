@@ -6,7 +6,7 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
-from .. import _mapped, _native, _torch
+from .. import _mapped, _native
 from .._convert.module.elsewhere import HeldElsewhere
 from .fleet import Fleet, Site
 from .storage import RemoteStorage
@@ -59,11 +59,11 @@ class Handle(HeldElsewhere):
     """It reports the device of the script's own stage, wherever its memory is."""
 
     held: RemoteStorage
+    own_attributes = ("held",)
 
     @classmethod
     def create(cls: type[_H], held: RemoteStorage, view: View) -> _H:
-        handle = _torch.make_wrapper_subclass(
-            cls,
+        handle = cls.without_memory(
             view.shape,
             view.strides,
             view.offset,

@@ -9,12 +9,14 @@ import torch
 from torch import Tensor
 
 from .. import _torch
-from .._mapped import in_foreign_memory
+from .._indirect import assign_data, swap_contents, with_role_of
+from .._mapped import in_file, in_foreign_memory
+from .._quantized import codes_of
 from .fleet import Fleet, Site
 from .handle import DTYPE_NAMES, Handle, View, bytes_of, site_of
 from .operators import accumulators
 from .storage import RemoteStorage, fetch, upload
-from .tensor import RemoteTensor, attributes_of
+from .tensor import RemoteTensor, fetched
 
 _USES_WITHOUT_ALIAS = 2  # of a storage: by its tensor and by its Python object
 
@@ -137,28 +139,40 @@ def _leave(fleet: Fleet, tensor: Tensor, site: Site, aliases: dict[int, list[Ten
 
 def become(tensor: Tensor, other: Tensor) -> None:
     """Gives a leaf the memory of ``other``, which is used up."""
-    gradient, version, attributes = tensor.grad, _torch.version(tensor), attributes_of(tensor)
+    gradient, version = tensor.grad, _torch.version(tensor)
     hooks = {name: own for name in _torch.ALL_TENSOR_HOOKS if (own := getattr(tensor, name)) is not None}
-    is_parameter, old_class = isinstance(tensor, torch.nn.Parameter), type(tensor)
-    old_own = {"held": tensor.held} if isinstance(tensor, Handle) else {}
     is_in_graph = tensor.requires_grad and _torch.use_count(tensor) > 1
     new = other.create(other.held, View.of(other)) if isinstance(other, Handle) else other.data
-    new.requires_grad_(tensor.requires_grad)
+    new = with_role_of(tensor, new)
     tensor.grad = None
     for name in hooks:  # or a graph from before would run them too
         setattr(tensor, name, {})
-    _torch.swap_tensor_impl(tensor, new)
-    if isinstance(new, Handle):
-        attributes |= {"held": new.held} | ({_torch.IS_PARAMETER: True} if is_parameter else {})
-    tensor.__class__ = torch.nn.Parameter if is_parameter and not isinstance(new, Handle) else type(new)
-    new.__class__ = old_class
-    tensor.__dict__, new.__dict__ = attributes, old_own
+    swap_contents(tensor, new)
     _torch.set_versions([tensor], [version])
     tensor.grad = None if gradient is None else gradient.to(tensor.device)
     for name, own in hooks.items():
         setattr(tensor, name, own)
     if is_in_graph:
         new.register_post_accumulate_grad_hook(_forwarder(tensor))  # type: ignore[no-untyped-call]
+
+
+@assign_data.register
+def _assign_handle(values: Handle, target: Tensor) -> None:
+    """Makes the target an alias of the handle, or else gives it a copy."""
+    if can_move(target):
+        with torch.inference_mode(False):
+            become(target, values)
+    else:
+        _torch.set_data(target, fetched(values.detach()))
+
+
+def bring_home(model: torch.nn.Module) -> None:
+    """Makes the model's handles ordinary tensors. A copy of a placed model has handles, but no placement."""
+    for weight in map(codes_of, (*model.parameters(), *model.buffers())):
+        for each in (weight, weight.grad) if isinstance(weight, Handle) else ():
+            if isinstance(each, Handle):
+                with (fleet := each.held.fleet).lock:
+                    move(fleet, [Move(each, fleet.home)])
 
 
 def _forwarder(tensor: Tensor) -> Callable[[Tensor], None]:
@@ -173,7 +187,10 @@ def _forwarder(tensor: Tensor) -> Callable[[Tensor], None]:
 
 
 def move_beside(fleet: Fleet, pairs: Iterable[tuple[Tensor, Tensor | RemoteStorage]]) -> None:
-    """Moves each first tensor to the site of the second, which it then follows. It is sent at once."""
+    """Moves each first tensor to the site of the second, which it then follows.
+
+    It leaves the script's memory at once: for its worker, or for a file if its leader has not been sent yet.
+    """
     leaders = [(each, leader.held if isinstance(leader, Handle) else leader) for each, leader in pairs]
     moves = [
         (Move(each, site), leader)
@@ -187,7 +204,10 @@ def move_beside(fleet: Fleet, pairs: Iterable[tuple[Tensor, Tensor | RemoteStora
     for (tensor, _), leader in moves:
         if isinstance(tensor, Handle) and isinstance(leader, RemoteStorage):
             tensor.held.follow(leader)
-            upload([tensor.held])
+            if leader.number:
+                upload([tensor.held])
+            else:  # the first plan may choose another site
+                tensor.held.copy = in_file(tensor.held.values(), may_share=False)
 
 
 def move_accumulators(fleet: Fleet) -> None:

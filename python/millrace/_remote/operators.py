@@ -11,6 +11,7 @@ from torch import Tensor
 
 from .. import _mapped, _torch
 from .._convert.ir.graph import aten, encode_argument, invoke, map_leaves
+from .._indirect import ordinary
 from .fleet import Fleet, Regrouped, Site
 from .handle import DTYPE_NAMES, Handle, View, bytes_of, site_of
 from .link import WorkerLink
@@ -345,7 +346,7 @@ def adopt_values(handle: Handle, values: Tensor) -> None:
     if isinstance(values, Handle):
         held = values.held
     else:
-        values = values.to(handle.device)
+        values = ordinary(values).to(handle.device)
         held = RemoteStorage(old.fleet, old.fleet.home, values.untyped_storage().nbytes())
         held.copy = bytes_of(values)
     with torch.inference_mode(handle.is_inference()):

@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.nn import Module
 
 from .. import _torch
+from .._cache_folder import check_room_to_save
 from .._devices import device_of
 from .._errors import Error, warn
 from .._mapped import is_in_file
@@ -34,6 +35,7 @@ from .streaming import StreamedWeights
 from .structure import LayerCosts, estimated_costs, own_weights, weights_of
 
 _TRAINING_COPIES = 4  # of a trained weight: itself, its gradient and two moments
+_SAVED_COPIES = 3  # the same without the gradient
 _COPYING_SHARE = 0.1  # of a step, that sending trained weights and their gradients may take
 _WORTH_MOVING = 0.9  # of the step's time, after weights that were sent have moved
 _LARGE_SHARE = 0.25  # of the script's memory
@@ -80,6 +82,7 @@ class Placement:
         self._known_trained = set[int]()  # weights that count as trained, even while they are frozen
         self._versions: dict[int, int] = {}  # of the weights that the last call with gradients could train
         self._live = fleet.live_sites
+        self._has_checked_room = False
         hooks.install_for(fleet)
         self._free_own_memory(model)
         self._place_by_structure(model)
@@ -243,9 +246,16 @@ class Placement:
                 raise
         moves.move_accumulators(fleet)
         self._apply(model)
+        if trains and not self._has_checked_room:
+            self._check_room_to_save()
         if torch.is_grad_enabled():
             trained = (tensor for tensor, _ in self._sites.values() if tensor.requires_grad)
             self._versions = {id(each): _torch.version(each) for each in trained}
+
+    def _check_room_to_save(self) -> None:
+        if trained := sum(size for site, size in self.trained_bytes().items() if site.link):
+            self._has_checked_room = True
+            check_room_to_save(_SAVED_COPIES * trained)
 
     def _cannot_train(self) -> bool:
         """Whether a streamed weight is trained, or the sites lack even the room for the gradients."""

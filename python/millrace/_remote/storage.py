@@ -295,6 +295,7 @@ def _fetch(storages: list[RemoteStorage]) -> None:
                 if offset == 0:
                     targets[storage] = _empty_copy(storage)
                 targets[storage][offset : offset + count] = piece
+                fleet.fetched_bytes += count
                 if offset + count == storage.size:
                     storage.copy = targets.pop(storage)
 

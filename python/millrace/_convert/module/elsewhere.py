@@ -6,12 +6,13 @@ import torch
 from torch import Tensor
 
 from ... import _torch
+from ..._indirect import IndirectTensor
 from ..._quantized import QuantizedTensor
 
 _T = TypeVar("_T")
 
 
-class HeldElsewhere(Tensor):
+class HeldElsewhere(IndirectTensor):
     def example(self) -> Tensor:
         """Returns a plain tensor with the values of now or of an earlier time. It is not to be written."""
         raise NotImplementedError

@@ -299,9 +299,8 @@ def reject_unsupported_state(model: torch.nn.Module, training: bool) -> None:
             raise unsupported(path, f"'{leaf}' is on meta", "pass its safetensors files as weights=")
         is_plain = plain_type(tensor) in (torch.Tensor, torch.nn.Parameter) and tensor.layout == torch.strided
         if not is_plain and encoding_of(tensor) is None:
-            raise unsupported(
-                path, f"'{leaf}' is not a plain dense tensor", "load the model without quantization"
-            )
+            advice = 'load the model without quantization, and pass quantize="int8" or "nf4" to save memory'
+            raise unsupported(path, f"'{leaf}' is not a plain dense tensor", advice)
         is_float8 = tensor.is_floating_point() and tensor.element_size() < 2
         if isinstance(tensor, torch.nn.Parameter) and (is_float8 or tensor.is_complex()):
             raise unsupported(path, f"'{leaf}' is {tensor.dtype}", "use real parameters of 16, 32 or 64 bits")

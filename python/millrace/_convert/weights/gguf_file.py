@@ -17,7 +17,7 @@ from .converters import Joined
 from .stored import Codes, PrivateMapping, QuantizedInFile, StoredTensor, reader_package
 
 _FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
-_QUANTIZED = ("Q8_0", "Q5_0", "Q4_K", "Q6_K")
+_QUANTIZED = ("Q8_0", "Q5_0", "Q5_1", "Q4_K", "Q5_K", "Q6_K")
 _PART = re.compile(r"(.*)-\d{5}-of-(\d{5})\.gguf")  # as llama-gguf-split names its files
 _LAYER = re.compile(r"blk\.(\d+)\.")
 
@@ -234,7 +234,8 @@ def _check_tensor(gguf: Any, path: str, name: str, sizes: list[int], type_number
     if kind is None or kind.name not in (*_QUANTIZED, *_FLOATS):
         raise Error(
             f"'{name}' has the GGUF type {type_number if kind is None else kind.name}, which Millrace cannot "
-            f"read; it reads {', '.join((*_QUANTIZED, *_FLOATS))}, as in files named Q4_K_M, Q6_K or Q8_0",
+            f"read; it reads {', '.join((*_QUANTIZED, *_FLOATS))}, as in files named Q4_K_M, Q5_K_M, "
+            "Q6_K or Q8_0",
             code="unsupported",
             file=path,
         )

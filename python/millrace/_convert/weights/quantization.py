@@ -83,7 +83,6 @@ def quantize_in_place(model: torch.nn.Module, wanted: str) -> None:
         if not isinstance(weight := frozen[name], QuantizedTensor):
             with torch.inference_mode(False):
                 replace_in_place(weight, _quantized(weight, format))
-            vars(weight).pop("unread", None)
 
 
 def _is_factor(path: str, module: torch.nn.Module, name: str, weight: Tensor) -> bool:

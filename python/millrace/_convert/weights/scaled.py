@@ -1,7 +1,9 @@
 """Reads the formats that store a weight as codes and scales under several keys: NF4 and block-scaled FP8."""
 
 import abc
+import sys
 from collections.abc import Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -13,6 +15,7 @@ from .stored import Codes, QuantizedInFile, RawTensor, StoredTensor, matrices_of
 _NF4_STATE, _FP4_STATE = ".quant_state.bitsandbytes__nf4", ".quant_state.bitsandbytes__fp4"
 _NF4_PARTS = (_NF4_STATE, ".absmax", ".quant_map", ".nested_absmax", ".nested_quant_map")
 _FP8_SCALES = "_scale_inv"
+_OTHER_FP8_SCALES = ("scale", "qscale_weight")  # in place of a key's "weight"
 
 
 def _mismatch(tensor: StoredTensor, reason: str) -> Error:
@@ -51,14 +54,19 @@ class Nf4(_Scaled):
     def _repack(self) -> list[packing.CodeRows]:
         copies = {each.keys[0]: each.read(each.dtype) for each in self._parts}  # aligned, and soon freed
         state = self._library.QuantState.from_dict(copies, torch.device("cpu"))
-        absmax = state.absmax
-        if state.nested:
-            inner = state.state2
-            found = absmax.dtype, inner.absmax.numel(), inner.code.numel()
-            if inner.blocksize < 1 or found != (torch.uint8, -(-absmax.numel() // inner.blocksize), 256):
-                raise Error("its scales do not fit their own scales")  # bitsandbytes would read past them
-            absmax = self._library.dequantize_blockwise(absmax, inner) + state.offset
-        return [packing.bnb_nf4_rows(self._packed.values, absmax, self.shape, state.blocksize)]
+        return [rows_of_4bit(self._packed.values, state)]
+
+
+def rows_of_4bit(packed: Tensor, state: Any) -> packing.CodeRows:
+    """Repacks a matrix of bitsandbytes. It and its ``QuantState`` are on the CPU."""
+    absmax = state.absmax
+    if state.nested:
+        inner = state.state2
+        found = absmax.dtype, inner.absmax.numel(), inner.code.numel()
+        if inner.blocksize < 1 or found != (torch.uint8, -(-absmax.numel() // inner.blocksize), 256):
+            raise Error("its scales do not fit their own scales")  # bitsandbytes would read past them
+        absmax = sys.modules["bitsandbytes.functional"].dequantize_blockwise(absmax, inner) + state.offset
+    return packing.bnb_4bit_rows(packed, absmax, state.shape, state.blocksize, state.quant_type)
 
 
 class Transposed(StoredTensor):
@@ -82,7 +90,10 @@ class _Fp8(_Scaled):
         self._values, self._scales, self._tile = values, scales, tile
 
     def _repack(self) -> list[packing.CodeRows]:
-        pairs = matrices_of(self._values.values), matrices_of(self._scales.read(self._scales.dtype))
+        factors = self._scales.read(self._scales.dtype)
+        if factors.dtype == torch.uint8:  # exponents, as with scale_fmt="ue8m0"
+            factors = factors.view(torch.float8_e8m0fnu)
+        pairs = matrices_of(self._values.values), matrices_of(factors)
         return [packing.fp8_rows(values, scales, self._tile) for values, scales in zip(*pairs, strict=True)]
 
 
@@ -110,8 +121,15 @@ def fp8_weights(raw: Mapping[str, RawTensor], tile: Sequence[int]) -> dict[str, 
     """Joins each FP8 weight with its scales. Activations are not quantized, so their scales go unused."""
     weights: dict[str, StoredTensor] = {}
     for key, each in raw.items():
-        if key + _FP8_SCALES in raw:
-            weights[key] = _Fp8(each, raw[key + _FP8_SCALES], tile)
+        names = [key + _FP8_SCALES]
+        if each.dtype.itemsize == 1 and key.endswith(".weight"):
+            names += [key.removesuffix("weight") + name for name in _OTHER_FP8_SCALES]
+        scales = next((raw[name] for name in names if name in raw), None)
+        if scales is not None and each.dtype in (torch.int8, torch.uint8):
+            message = f"'{key}' is packed FP4, which Millrace cannot read; use files in FP8, NF4 or GGUF"
+            raise Error(message, code="unsupported", file=each.file)
+        if scales is not None:
+            weights[key] = _Fp8(each, scales, tile)
         elif each.dtype == torch.float8_e4m3fn:
             raise _mismatch(each, f"the files lack '{key}{_FP8_SCALES}'")
         elif key.endswith(_FP8_SCALES) and key.removesuffix(_FP8_SCALES) not in raw:

@@ -5,15 +5,15 @@ and stays the same Python object.
 """
 
 import contextlib
-import copy
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
 
 from ... import _mapped, _torch
+from ..._indirect import IndirectTensor, adapt_pytorch, swap_contents, with_role_of
 from .stored import RawTensor, StoredTensor
 
 # The methods that need no values. Properties need none either, except those that return a view.
@@ -22,12 +22,8 @@ _METADATA = {
     *("is_conj", "is_contiguous", "is_floating_point", "is_inference", "is_neg", "ndimension", "nelement"),
     *("numel", "requires_grad_", "size", "storage_offset", "stride"),
 }
-_NO_MEMORY = (
-    "this tensor shares the memory of a weight that millrace.load_pretrained had not read yet, as after "
-    "`tensor.data = weight`; assign `weight.data` instead"
-)
 _CPU = torch.device("cpu")
-_VIEW_PROPERTIES = {"H", "T", "data", "imag", "mH", "mT", "real"}
+_VIEW_PROPERTIES = {"H", "T", "imag", "mH", "mT", "real"}
 _CASTS = {"bfloat16", "cpu", "double", "float", "half", "to"}
 
 
@@ -44,6 +40,7 @@ class _Values:
         self.source, self.dtype = source, dtype
         self.converted: Tensor | None = None
         self.lock = threading.RLock()
+        adapt_pytorch(self)
 
     def get(self) -> Tensor:
         with self.lock, _unobserved():
@@ -52,10 +49,11 @@ class _Values:
             return self.converted
 
 
-class UnreadTensor(Tensor):
+class UnreadTensor(IndirectTensor):
     """A CPU tensor without memory. Any function that needs its values turns it into an ordinary one."""
 
     unread: _Values
+    own_attributes, keeps_local_tensor = ("unread",), True
 
     @classmethod
     def of(cls, source: StoredTensor, dtype: torch.dtype) -> "UnreadTensor":
@@ -64,8 +62,7 @@ class UnreadTensor(Tensor):
     @classmethod
     def _sharing(cls, values: _Values) -> "UnreadTensor":
         with _unobserved():
-            tensor = _torch.make_wrapper_subclass(cls, values.source.shape, dtype=values.dtype, device=_CPU)
-            _torch.forbid_data_access(_torch.storage_id(tensor), _NO_MEMORY)  # or reading it would crash
+            tensor = cls.without_memory(values.source.shape, dtype=values.dtype, device=_CPU)
         tensor.unread = values
         return tensor
 
@@ -78,10 +75,6 @@ class UnreadTensor(Tensor):
             return cls._sharing(own.unread)
         if own is not None and _changes_nothing(own, name, args[1:], kwargs):
             return own
-        if own is not None and (name, field) == ("__set__", "data"):
-            if args[1] is not own:
-                _become(own, _values_of(args[1]))
-            return None
         if name not in _METADATA and (field is None or field in _VIEW_PROPERTIES):
             for each in _torch.tree_leaves((args, kwargs)):
                 _convert(each)
@@ -98,19 +91,22 @@ class UnreadTensor(Tensor):
         args, kwargs = _torch.tree_map_only(cls, _values_of, (args, kwargs or {}))
         return func(*args, **kwargs)
 
-    def __deepcopy__(self, memo: dict[Any, Any]) -> Tensor:
-        if self.unread.converted is None:
-            result: Tensor = self.of(self.unread.source, self.dtype)
-        else:
-            result = self.unread.get().clone()
-        memo[id(self)] = result = _like(self, result)
-        vars(result).update(copy.deepcopy(_attributes(self), memo))
-        return result
+    def local_tensor(self) -> Tensor:
+        values = self.unread.get()
+        _convert(self)
+        return values
 
-    def __reduce_ex__(self, protocol: Any) -> Any:
-        plain = _like(self, self.unread.get().detach())
-        vars(plain).update(_attributes(self))
-        return plain.__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
+    def copy_values(self, memo: dict[Any, Any]) -> Tensor:
+        if self.unread.converted is None:
+            return self.of(self.unread.source, self.dtype)
+        return self.unread.get().clone()
+
+    def _assign(self, values: Tensor) -> None:
+        if values is not self:
+            _become(self, _values_of(values))
+
+    if not TYPE_CHECKING:
+        data = property(lambda self: self.local_tensor().data, _assign)
 
 
 def _changes_nothing(tensor: Tensor, method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
@@ -125,16 +121,6 @@ def _values_of(tensor: Tensor) -> Tensor:
     return tensor.unread.get() if isinstance(tensor, UnreadTensor) else tensor
 
 
-def _like(tensor: Tensor, values: Tensor) -> Tensor:
-    if isinstance(tensor, torch.nn.Parameter):
-        return torch.nn.Parameter(values, tensor.requires_grad)
-    return values.requires_grad_(tensor.requires_grad)
-
-
-def _attributes(tensor: Tensor) -> dict[str, object]:
-    return {name: each for name, each in vars(tensor).items() if name not in ("unread", _torch.IS_PARAMETER)}
-
-
 def _convert(tensor: object) -> None:
     if isinstance(tensor, UnreadTensor) and (values := vars(tensor).get("unread")):
         with values.lock, _unobserved():
@@ -146,10 +132,8 @@ def _convert(tensor: object) -> None:
 def _become(tensor: UnreadTensor, values: Tensor) -> None:
     """Makes the tensor an ordinary alias of ``values``. What C++ still holds of it stays an unread one."""
     with _unobserved():
-        new, attributes, gradient = _like(tensor, values.detach()), _attributes(tensor), tensor.grad
-        _torch.swap_tensor_impl(tensor, new)
-        tensor.__class__, new.__class__ = type(new), UnreadTensor  # type: ignore[assignment]
-        tensor.__dict__, new.__dict__ = attributes, vars(tensor)
+        gradient = tensor.grad
+        swap_contents(tensor, with_role_of(tensor, values.detach()))
         if gradient is not None:
             tensor.grad = gradient
 

@@ -1,0 +1,146 @@
+"""Keeps the gradients and the state of the script's optimizers beside their weights."""
+
+import contextlib
+import functools
+import weakref
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim.optimizer import (
+    Optimizer,
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+from .. import _native
+from .._convert.module.state import patched
+from .._errors import warn
+from .._mapped import in_files
+from .._wording import byte_count
+from .fleet import Fleet
+from .handle import Handle
+from .moves import move_beside, move_to_devices
+from .sites import size_of
+from .storage import upload
+
+
+class _StepTraffic:
+    """Warns once if an optimizer's steps fetch the workers' weights, instead of updating them there."""
+
+    _WATCHED_STEPS = 2  # the first may fetch for other reasons, such as creating its state
+
+    def __init__(self) -> None:
+        self.steps = self._fetched_before = 0
+
+    def start(self, optimizer: Optimizer) -> None:
+        self.steps += 1
+        if self.steps == self._WATCHED_STEPS:
+            self._fetched_before = _fetched_bytes(_weights_on_workers(optimizer))
+
+    def finish(self, optimizer: Optimizer) -> None:
+        if self.steps != self._WATCHED_STEPS:
+            return
+        weights = _weights_on_workers(optimizer)
+        fetched = _fetched_bytes(weights) - self._fetched_before
+        if 2 * fetched > sum(map(size_of, weights)) > 0:
+            warn(
+                f"millrace: the workers cannot run the update of {type(optimizer).__name__}, so each step "
+                f"fetches {byte_count(fetched)} from them and sends the weights back; PyTorch's optimizers, "
+                "such as AdamW and Adafactor, move no weights"
+            )
+
+
+_traffic = weakref.WeakKeyDictionary[Optimizer, _StepTraffic]()
+
+
+@contextlib.contextmanager
+def following_weights(has_gpus: Callable[[], bool]) -> Iterator[None]:
+    """Moves an optimizer's tensors before each step, and after it loads a state dict."""
+    load = Optimizer.load_state_dict
+
+    @functools.wraps(load)
+    def load_state_dict(optimizer: Optimizer, state_dict: dict[str, Any]) -> None:
+        load(optimizer, state_dict)
+        _settle(optimizer, has_gpus(), is_loaded=True)
+        _traffic.pop(optimizer, None)  # the next step returns what the script frees until then
+
+    def before_step(optimizer: Optimizer, args: object, kwargs: object) -> None:
+        if not torch.compiler.is_compiling():
+            traffic = _traffic.setdefault(optimizer, _StepTraffic())
+            _settle(optimizer, has_gpus(), is_loaded=not traffic.steps)
+            traffic.start(optimizer)
+
+    def after_step(optimizer: Optimizer, args: object, kwargs: object) -> None:
+        if not torch.compiler.is_compiling() and optimizer in _traffic:
+            _traffic[optimizer].finish(optimizer)
+
+    with (
+        patched(Optimizer, "load_state_dict", load_state_dict),
+        register_optimizer_step_pre_hook(before_step),
+        register_optimizer_step_post_hook(after_step),
+    ):
+        yield
+
+
+def _settle(optimizer: Optimizer, has_gpus: bool, is_loaded: bool) -> None:
+    """Moves gradients and state to their weights. State that ``is_loaded`` may come from a checkpoint."""
+    pairs = [
+        (each, weight)
+        for weight in _weights(optimizer)
+        for each in (weight.grad, *(state for state in _state_of(optimizer, weight) if state.dim()))
+        if each is not None
+    ]
+    by_fleet = defaultdict(list)
+    for each, weight in pairs:  # the weight decides, because state may be from an earlier fleet
+        if isinstance(owner := weight if isinstance(weight, Handle) else each, Handle):
+            by_fleet[owner.held.fleet].append((each, weight))
+    for fleet, own in by_fleet.items():
+        with fleet.lock:
+            move_beside(fleet, own)
+            if is_loaded and optimizer.state:
+                _send_now(fleet, own)
+    if has_gpus:  # Lightning puts all state on the first GPU
+        on_gpus = ((each, leader.device) for each, leader in pairs if not (each.is_cpu or leader.is_cpu))
+        move_to_devices([(each, device) for each, device in on_gpus if each.device != device])
+    if is_loaded and optimizer.state:
+        _copy_mapped_state(optimizer)
+        _native.return_freed_memory()
+
+
+def _send_now(fleet: Fleet, pairs: list[tuple[Tensor, Tensor]]) -> None:
+    """Sends the state of the weights that are on workers. A link keeps its messages until a reply."""
+    handles = (each for each, weight in pairs if isinstance(weight, Handle) and weight.held.number)
+    storages = [each.held for each in handles if isinstance(each, Handle)]
+    upload(storages)
+    for link in {each.site.link for each in storages if each.site.link}:
+        fleet.ask(link)
+
+
+def _copy_mapped_state(optimizer: Optimizer) -> None:
+    """Copies the state that ``torch.load(mmap=True)`` has left in its file, which a save may truncate."""
+    states = (each for weight in _weights(optimizer) for each in _state_of(optimizer, weight))
+    dense = [each for each in states if type(each) is Tensor and each.is_cpu and each.layout == torch.strided]
+    for each, is_mapped in zip(dense, in_files(dense), strict=True):
+        if is_mapped and not each.is_shared():  # type: ignore[no-untyped-call]
+            each.data = each.detach().clone()
+
+
+def _weights(optimizer: Optimizer) -> Iterator[Tensor]:
+    return (each for group in optimizer.param_groups for each in group["params"])
+
+
+def _state_of(optimizer: Optimizer, weight: Tensor) -> list[Tensor]:
+    state = optimizer.state.get(weight)
+    return [each for each in state.values() if isinstance(each, Tensor)] if isinstance(state, dict) else []
+
+
+def _weights_on_workers(optimizer: Optimizer) -> list[Handle]:
+    handles = (each for each in _weights(optimizer) if isinstance(each, Handle))
+    return [each for each in handles if each.held.site.link and each.requires_grad]
+
+
+def _fetched_bytes(weights: list[Handle]) -> int:
+    return sum(fleet.fetched_bytes for fleet in {each.held.fleet for each in weights})
