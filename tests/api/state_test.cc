@@ -49,7 +49,7 @@ TEST_F(TrainerState, ACustomUpdateLastsUntilAnExternalModelTakesOverWithAWarning
   ::testing::internal::CaptureStderr();
   trainer.replace_model(config, classifier(), labelled(0));
   EXPECT_THAT(::testing::internal::GetCapturedStderr(), HasSubstr("set_update() is no longer"));
-  trainer.step({});
+  trainer.step(labelled(1));
   EXPECT_EQ(updates, 1);
 }
 
