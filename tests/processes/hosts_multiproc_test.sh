@@ -6,7 +6,7 @@ set -uo pipefail
 source "$(dirname "$0")/common.sh"
 
 # Passes on no environment, as ssh; but for what tells our processes from others', and the choice of
-# a BLAS kernel, which decides about last bits.
+# BLAS and product kernels, which decides about last bits.
 cat > "$work/ssh" << END
 #!/bin/bash
 [[ \$1 == -o && \$2 == BatchMode=yes ]] || exit 98
@@ -15,7 +15,7 @@ while [[ \$1 == -* ]]; do shift; done
 echo "\$1" >> "$work/reached"
 shift
 exec env -i PATH="$PATH" HOME="$HOME" MILLRACE_CACHE="$MILLRACE_CACHE" \
-  $(env | grep '^OPENBLAS_' | tr '\n' ' ') setsid -w sh -c "\$*"
+  $(env | grep -E '^(OPENBLAS_|MILLRACE_TEST_FIXED_COSTS=)' | tr '\n' ' ') setsid -w sh -c "\$*"
 END
 chmod +x "$work/ssh"
 export MILLRACE_SSH=$work/ssh
