@@ -253,6 +253,24 @@ function(millrace_test_programs)
   endforeach()
 endfunction()
 
+# The two libraries of tests/simulated_cuda, if PyTorch has the CUDA build that they imitate.
+function(millrace_simulated_cuda)
+  set(source "${PROJECT_SOURCE_DIR}/tests/simulated_cuda")
+  set(output "${PROJECT_BINARY_DIR}/tests/simulated_cuda")
+  if(NOT TARGET millrace_cuda)
+    return()
+  endif()
+  add_library(millrace_simulated_driver SHARED "${source}/runtime.cc")
+  target_include_directories(millrace_simulated_driver PRIVATE "${PROJECT_SOURCE_DIR}")
+  target_include_directories(millrace_simulated_driver SYSTEM PRIVATE ${cuda_includes})
+  set_target_properties(millrace_simulated_driver PROPERTIES OUTPUT_NAME cuda SOVERSION 1
+                        LIBRARY_OUTPUT_DIRECTORY "${output}")
+  add_library(millrace_simulated_operators MODULE "${source}/operators.cc")
+  millrace_precompiled(millrace_simulated_operators TORCH)
+  set_target_properties(millrace_simulated_operators PROPERTIES OUTPUT_NAME operators PREFIX ""
+                        LIBRARY_OUTPUT_DIRECTORY "${output}")
+endfunction()
+
 # Registers every tests/*/test_*.py. They use the package that is installed for the build's Python.
 # Importing PyTorch and Transformers takes seconds, so the files of tests/python share a few entries,
 # chosen by the start of their names and by whether they are sweeps. Slow files and those of other
@@ -265,6 +283,7 @@ function(millrace_python_tests)
   millrace_precompiled(millrace_mock_device TORCH)
   millrace_link_test_device(millrace_mock_device)
   set_property(TARGET millrace_mock_device PROPERTY LIBRARY_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}/tests")
+  millrace_simulated_cuda()
   file(GLOB files CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/*/test_*.py")
   millrace_method_test_files(method_files "test_*.py")
   set(tests)
@@ -272,7 +291,7 @@ function(millrace_python_tests)
     string(REGEX REPLACE ".*/tests/(.+)\\.py$" "\\1" test "${file}")
     string(REPLACE "/" "." test "${test}")
     if(test MATCHES "^python\\." AND NOT test MATCHES "_slow$")
-      if(test MATCHES "\\.test_(convert|parallel|trainer)")
+      if(test MATCHES "\\.test_(convert|gpu|hosts|parallel|trainer)")
         set(test python.${CMAKE_MATCH_1})
       else()
         set(test python.other)
