@@ -14,6 +14,9 @@ namespace {
 // Values of CUresult.
 constexpr int kCudaNoDevice = 100;
 constexpr int kCudaNotFound = 500;
+// Values of CUdevice_attribute.
+constexpr int kCapabilityMajor = 75;
+constexpr int kCapabilityMinor = 76;
 
 template <typename... Arguments>
 int call_driver(void* library, const char* name, Arguments... arguments) {
@@ -37,6 +40,11 @@ Gpu describe_gpu(void* library, int index) {
   if (call_driver(library, "cuDeviceGetUuid_v2", uuid.data(), handle) == 0) {
     for (const unsigned byte : uuid) {
       gpu.uuid += fmt::format("{:02x}", byte);
+    }
+  }
+  for (const int attribute : {kCapabilityMajor, kCapabilityMinor}) {
+    if (int part = 0; call_driver(library, "cuDeviceGetAttribute", &part, attribute, handle) == 0) {
+      gpu.capability.push_back(part);
     }
   }
   return gpu;

@@ -9,8 +9,9 @@
 namespace millrace {
 
 struct Gpu {
-  std::string name;  // such as "NVIDIA H100 PCIe"
-  std::string uuid;  // the same in every container; each MIG instance has its own
+  std::string name;               // such as "NVIDIA H100 PCIe"
+  std::string uuid;               // the same in every container; each MIG instance has its own
+  std::vector<int> capability{};  // such as {8, 6}
 };
 
 struct CudaDriver {

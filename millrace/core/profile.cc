@@ -23,6 +23,8 @@
 namespace millrace {
 namespace {
 
+constexpr double kLaunchBoundFactor = 1.5;
+
 const std::vector<std::string>& measured_fields() {
   static const std::vector<std::string> kFields = {
       "forward_s",          "input_gradient_s", "weight_gradient_s", "update_s",
@@ -111,6 +113,7 @@ LayerProfile layer_from(Reader& reader) {
   layer.input_gradient_s = bounded_seconds(reader, "input_gradient_s");
   layer.weight_gradient_s = bounded_seconds(reader, "weight_gradient_s");
   layer.update_s = bounded_seconds(reader, "update_s", 0.0);
+  layer.launch_s = bounded_seconds(reader, "launch_s", 0.0);
   layer.fixed_share = reader.quantity("fixed_share", 0.0);
   if (layer.fixed_share > 1) {
     throw reader.error("fixed_share", fmt::format("expected 0 to 1, found {}", layer.fixed_share));
@@ -280,7 +283,11 @@ void note_fixed_shares(Profile& profile, const Profile& fewer) {
                         static_cast<double>(profile.samples_per_microbatch);
   for (std::size_t l = 0; l < profile.layers.size(); ++l) {
     LayerProfile& layer = profile.layers[l];
-    if (layer.compute_s() > 0) {
+    // A pass that only waits for its launches shows nothing about the device's own fixed time.
+    const double launch_bound_s = kLaunchBoundFactor * layer.launch_s;
+    if (fewer.layers[l].compute_s() < launch_bound_s && launch_bound_s <= layer.compute_s()) {
+      layer.fixed_share = 0;
+    } else if (layer.compute_s() > 0) {
       const double ratio = fewer.layers[l].compute_s() / layer.compute_s();
       layer.fixed_share = std::clamp((ratio - factor) / (1 - factor), 0.0, 1.0);
     }
@@ -402,6 +409,9 @@ Value to_value(const Profile& profile) {
     item.set("weight_gradient_s", Value::of(layer.weight_gradient_s));
     item.set("update_s", Value::of(layer.update_s));
     item.set("fixed_share", Value::of(layer.fixed_share));
+    if (layer.launch_s > 0) {
+      item.set("launch_s", Value::of(layer.launch_s));
+    }
     item.set("output_bytes", Value::of(layer.output_bytes));
     item.set("parameter_bytes", Value::of(layer.parameter_bytes));
     write_frozen_bytes(layer, item);

@@ -90,6 +90,9 @@ struct LayerProfile {
   // that earlier layers read too.
   int64_t frozen_bytes = 0;
   std::vector<SharedFrozenBytes> shared_frozen{};
+  // On a GPU, the time in which the host launches the operators of the three passes. No microbatch
+  // is faster, however small it is. At most compute_s().
+  double launch_s = 0;
 
   bool is_in_block(int64_t degree) const { return std::ranges::count(block.degrees, degree) > 0; }
   bool can_split(int64_t degree) const { return degree <= most_parts || is_in_block(degree); }
@@ -97,7 +100,10 @@ struct LayerProfile {
   double backward_s() const { return input_gradient_s + weight_gradient_s; }
   double compute_s() const { return forward_s + backward_s(); }
   // What the first three are multiplied by for `factor` times the samples.
-  double time_factor(double factor) const { return fixed_share + (1 - fixed_share) * factor; }
+  double time_factor(double factor) const {
+    const double least = launch_s > 0 ? launch_s / std::max(launch_s, compute_s()) : 0;
+    return std::max(least, fixed_share + (1 - fixed_share) * factor);
+  }
   bool operator==(const LayerProfile&) const = default;
 };
 

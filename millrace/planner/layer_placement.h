@@ -32,6 +32,9 @@ struct PlacementRequest {
   std::vector<bool> streamed{};
   // By device, or empty: whether it could stream. Memory that must be lacking is lacking there.
   std::vector<bool> can_stream{};
+  // Whether a device's last layer is the first to stay resident. Code in Python may compute where
+  // a model's head is, which must not be the host of a GPU.
+  bool prefers_last_layer = false;
 };
 
 // The trained weights have gradients and two buffers of optimizer state.

@@ -43,7 +43,12 @@ void keep_layers(PlacementRequest& request, const std::vector<int>& devices, int
     return static_cast<double>(held_frozen_bytes(request.profile, devices, streamed, device));
   };
   const double most_bytes = held() + spare_bytes;
-  for (const std::size_t layer : spread_evenly(own)) {
+  std::vector<std::size_t> order = spread_evenly(own);
+  if (request.prefers_last_layer && !own.empty()) {
+    std::erase(order, own.back());
+    order.insert(order.begin(), own.back());
+  }
+  for (const std::size_t layer : order) {
     streamed[layer] = false;
     streamed[layer] = held() > most_bytes;
   }

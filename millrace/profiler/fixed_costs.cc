@@ -1,25 +1,34 @@
 #include "millrace/profiler/fixed_costs.h"
 
+#include <algorithm>
+
 namespace millrace {
 
 Profile with_fixed_costs(Profile profile) {
-  constexpr double kOverheadS = 1e-5;
+  constexpr double kFurtherThreadSpeed = 0.7;
+  constexpr double kGpuSpeed = 200;
   constexpr double kFlopsPerS = 4e10;
   constexpr double kBytesPerS = 5e9;
-  constexpr double kFurtherThreadSpeed = 0.7;
   constexpr double kSpread = 0.05;
-  const double speed = 1 + kFurtherThreadSpeed * (profile.threads - 1);
-  const auto seconds = [speed](double flops, int64_t bytes) {
-    return kOverheadS + (flops / kFlopsPerS + static_cast<double>(bytes) / kBytesPerS) / speed;
+  const bool is_gpu = std::ranges::any_of(
+      profile.layers, [](const LayerProfile& layer) { return layer.launch_s > 0; });
+  const double overhead_s = is_gpu ? 1e-6 : 1e-5;
+  const double speed = is_gpu ? kGpuSpeed : 1 + kFurtherThreadSpeed * (profile.threads - 1);
+  const auto seconds = [speed, overhead_s](double flops, int64_t bytes) {
+    return overhead_s + (flops / kFlopsPerS + static_cast<double>(bytes) / kBytesPerS) / speed;
   };
   for (LayerProfile& layer : profile.layers) {
     layer.forward_s = seconds(layer.forward_flops, layer.output_bytes + layer.stash_bytes);
-    layer.forward_spread_s = kSpread * layer.forward_s;
     layer.input_gradient_s = seconds(layer.input_gradient_flops, layer.stash_bytes);
     if (layer.parameter_bytes > 0) {
       layer.weight_gradient_s = seconds(layer.weight_gradient_flops, layer.parameter_bytes);
       layer.update_s = seconds(0, 2 * layer.parameter_bytes);
     }
+    const double stretch = std::max(1.0, layer.launch_s / layer.compute_s());
+    layer.forward_s *= stretch;
+    layer.input_gradient_s *= stretch;
+    layer.weight_gradient_s *= stretch;
+    layer.forward_spread_s = kSpread * layer.forward_s;
   }
   return profile;
 }

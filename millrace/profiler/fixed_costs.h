@@ -9,7 +9,9 @@
 
 namespace millrace {
 
-// Fills in the times of a profile that was made without timing.
+inline constexpr double kFixedLaunchS = 1e-5;  // of an operator on a GPU
+
+// Fills in the times of a profile that was made without timing. One with launches is of a GPU.
 Profile with_fixed_costs(Profile profile);
 
 // Without the devices' memory. `link_delay_s` is added between processes.

@@ -92,25 +92,49 @@ double measure_gemm_flops_per_s(int ranks, at::ScalarType dtype, double seconds)
   return most;
 }
 
-double measure_sustained_flops_per_s(c10::Device device, int threads, double seconds) {
-  const int64_t side = device.is_cpu() ? 512 : 4096;
+double measure_sustained_flops_per_s(c10::Device device, int threads, double seconds,
+                                     at::ScalarType dtype) {
+  constexpr int64_t kMostSide = 4096;
+  constexpr double kLongProductS = 1e-3;  // beside which a launch and a wait do not count
   double flops_per_s = 0;
-  const auto multiply = [&] {
-    const at::Tensor matrix = at::full({side, side}, 1.0F, at::TensorOptions(device));
+  // Multiplies square matrices for that long, and returns the time of one product.
+  const auto product_s = [&](int64_t side, double duration_s) {
+    const at::Tensor matrix = at::full({side, side}, 1.0F, at::TensorOptions(device).dtype(dtype));
     at::Tensor product = matrix.mm(matrix);
     synchronize(device);
     const double start_s = monotonic_s();
-    int64_t products = 0;
-    for (; products == 0 || monotonic_s() < start_s + seconds; ++products) {
+    double products = 0;
+    for (; products == 0 || monotonic_s() < start_s + duration_s; ++products) {
       at::mm_out(product, matrix, matrix);
       synchronize(device);
     }
-    flops_per_s =
-        static_cast<double>(2 * products * side * side * side) / (monotonic_s() - start_s);
+    return (monotonic_s() - start_s) / products;
+  };
+  const auto multiply = [&] {
+    int64_t side = 512;
+    while (!device.is_cpu() && side < kMostSide && product_s(side, 0) < kLongProductS) {
+      side *= 2;
+    }
+    flops_per_s = static_cast<double>(2 * side * side * side) / product_s(side, seconds);
   };
   internal::run_among_busy(
       1, [&] { DeviceStream(device).run(multiply); }, {}, [] {}, threads);
   return flops_per_s;
+}
+
+double measure_launch_s(c10::Device device) {
+  if (device.is_cpu()) {
+    return 0;
+  }
+  constexpr int kLaunches = 64;
+  const at::Tensor number = at::full({1}, 1.0F, at::TensorOptions(device));
+  std::vector<double> times_s;
+  for (int launch = 0; launch < kLaunches; ++launch) {
+    const double start_s = monotonic_s();
+    const at::Tensor sum = number.add(number);
+    times_s.push_back(monotonic_s() - start_s);
+  }
+  return median(std::move(times_s));
 }
 
 double measure_copy_bytes_per_s(int ranks, int64_t array_bytes, double seconds) {

@@ -17,9 +17,13 @@ namespace millrace {
 // `seconds`, at least one product a size. `dtype`: float32 or float64.
 double measure_gemm_flops_per_s(int ranks, at::ScalarType dtype, double seconds);
 
-// FLOPs a second of float32 matrix products over all of about `seconds`, so that a CPU quota and
+// FLOPs a second of matrix products over all of about `seconds`, so that a CPU quota and
 // other programs count. On the CPU it uses so many intra-op threads.
-double measure_sustained_flops_per_s(c10::Device device, int threads, double seconds);
+double measure_sustained_flops_per_s(c10::Device device, int threads, double seconds,
+                                     at::ScalarType dtype = at::kFloat);
+
+// The time in which this thread launches one operator on the device; 0 on the CPU.
+double measure_launch_s(c10::Device device);
 
 // Bytes a second, read and written ones together, at which `ranks` threads copy an array of
 // `array_bytes` each to another one, all threads together. Takes about `seconds` beside the time

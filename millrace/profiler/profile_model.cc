@@ -49,7 +49,8 @@ void copy_measured(const LayerProfile& from, LayerProfile& to) {
   for (const auto seconds :
        {&LayerProfile::forward_s, &LayerProfile::input_gradient_s, &LayerProfile::weight_gradient_s,
         &LayerProfile::update_s, &LayerProfile::forward_spread_s,
-        &LayerProfile::input_gradient_spread_s, &LayerProfile::weight_gradient_spread_s}) {
+        &LayerProfile::input_gradient_spread_s, &LayerProfile::weight_gradient_spread_s,
+        &LayerProfile::launch_s}) {
     to.*seconds = from.*seconds;
   }
   to.kept_bytes = from.kept_bytes;
@@ -124,6 +125,9 @@ class LayerProfiler {
     for (std::size_t l = 0; l < layers_.size(); ++l) {
       if (!needs_input_gradient_[l]) {  // what was measured there is no work
         layers_[l].input_gradient_s = layers_[l].input_gradient_spread_s = 0;
+      }
+      if (request_.timed) {
+        layers_[l].launch_s = std::min(layers_[l].launch_s, layers_[l].compute_s());
       }
     }
     return std::move(layers_);

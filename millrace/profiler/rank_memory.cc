@@ -91,6 +91,11 @@ std::vector<double> measure_rank_memory(World* world, int workers, const std::st
       kMemoryExchangeS);
 }
 
+std::optional<double> free_device_bytes(at::Device device) {
+  const std::optional<MemoryPool> pool = device_pool(device);
+  return pool ? std::optional(pool->bytes) : std::nullopt;
+}
+
 std::vector<double> measure_available_memory(World& world, const std::vector<at::Device>& devices) {
   const std::vector<MemoryPool> host = free_memory_pools();
   PoolsOfRanks own;

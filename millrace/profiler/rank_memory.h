@@ -1,6 +1,7 @@
 // How much memory each rank of a run may use at this moment.
 #pragma once
 
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -16,5 +17,8 @@ std::vector<double> measure_rank_memory(World* world, int workers, const std::st
 // The same for these devices of each process, and limited to what other programs leave. Process 0
 // gets the bytes of all devices, in the order of the processes.
 std::vector<double> measure_available_memory(World& world, const std::vector<at::Device>& devices);
+
+// The free memory of a GPU. Nothing for the CPU, and for a device that does not report it.
+std::optional<double> free_device_bytes(at::Device device);
 
 }  // namespace millrace

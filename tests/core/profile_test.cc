@@ -268,5 +268,26 @@ TEST(ProfileTest, HalfTheSamplesTakeMoreThanHalfTheTime) {
   }
 }
 
+// The GPU takes 1 s for each sample, and the host 4 s to launch the operators.
+TEST(ProfileTest, NoMicrobatchIsFasterThanItsLaunches) {
+  Profile profile;
+  profile.samples_per_microbatch = 16;
+  LayerProfile linear;
+  linear.name = "linear";
+  linear.forward_s = 16;
+  linear.launch_s = 4;
+  profile.layers.push_back(linear);
+  make_chain(profile);
+  Profile fewer = profile;
+  fewer.samples_per_microbatch = 1;
+  fewer.layers[0].forward_s = 4;
+  note_fixed_shares(profile, fewer);
+  for (const int64_t samples : {1, 4, 8, 32}) {
+    EXPECT_DOUBLE_EQ(with_samples(profile, samples).layers[0].compute_s(),
+                     std::max(4.0, static_cast<double>(samples)));
+  }
+  EXPECT_EQ(read(to_value(profile)).layers[0].launch_s, 4);
+}
+
 }  // namespace
 }  // namespace millrace

@@ -162,6 +162,19 @@ TEST(WeightStreaming, HoldsTwoStreamedLayersAndAsManyOthersAsFit) {
   EXPECT_EQ(std::ranges::search_n(some.streamed, 4, true).size(), 0U) << "the gaps are uneven";
 }
 
+TEST(WeightStreaming, KeepsTheLastLayerFirstOnRequest) {
+  Profile profile = frozen_transformer();
+  profile.layers.back().frozen_bytes = kPlacedBlockBytes;
+  Cluster cluster = testing::flat(1, 1e9);
+  cluster.set_memory({10.0 * kPlacedBlockBytes});
+  PlacementRequest request{profile, cluster, 4, kPlacedOneFOneB, 4};
+  request.can_stream = {true};
+  request.prefers_last_layer = true;
+  const LayerPlacement found = place_streamed_layers(request, {4.0 * kPlacedBlockBytes});
+  EXPECT_EQ(std::ranges::count(found.streamed, false), 1);
+  EXPECT_FALSE(found.streamed.back());
+}
+
 TEST(WeightStreaming, RecomputesOnlyIfItMustAndKnowsWhatIsMissing) {
   EXPECT_EQ(streamed_plan({2.5}, 0).plan.recompute, Recompute::kLayer);
   EXPECT_EQ(streamed_plan({2.5}, 0).missing_bytes, 0);

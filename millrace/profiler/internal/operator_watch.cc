@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <memory>
+#include <optional>
 #include <sstream>
 #include <string_view>
 
@@ -28,6 +29,21 @@ void print_argument(const c10::IValue& value, std::ostream& out) {
     }
   }
   out << ',';
+}
+
+bool is_library_operator(const at::RecordFunction& function) {
+  return std::string_view(function.name()).starts_with("aten::");
+}
+
+// Views and allocations launch nothing.
+bool launches_kernel(const at::RecordFunction& function) {
+  const std::optional<c10::FunctionSchema> schema = function.operator_schema();
+  if (!schema || schema->returns().empty()) {
+    return schema.has_value();
+  }
+  const c10::AliasInfo* alias = schema->returns().front().alias_info();
+  return (alias == nullptr || alias->isWrite()) &&
+         schema->name().find("empty") == std::string::npos;
 }
 
 }  // namespace
@@ -61,6 +77,9 @@ OperatorWatch::~OperatorWatch() {
 
 void OperatorWatch::enter(const at::RecordFunction& function) {
   const bool outermost = depth_++ == 0;
+  if (is_library_operator(function) && library_depth_++ == 0 && launches_kernel(function)) {
+    ++num_launches_;
+  }
   for (const c10::IValue& input : function.inputs()) {
     watch(input, !outermost);
   }
@@ -82,6 +101,7 @@ void OperatorWatch::enter(const at::RecordFunction& function) {
 
 void OperatorWatch::leave(const at::RecordFunction& function) {
   --depth_;
+  library_depth_ -= is_library_operator(function) ? 1 : 0;
   for (const c10::IValue& output : function.outputs()) {
     watch(output, true);
   }

@@ -23,6 +23,9 @@ class OperatorWatch {
   // The most bytes of new tensors that were alive at once, less those that still are. Scratch
   // memory that a kernel takes without a tensor is not seen.
   int64_t temporary_bytes() { return peak_bytes_ - live_bytes(); }
+  // The operators that would launch a kernel on a GPU. Millrace's own count as those that they
+  // call.
+  int64_t num_launches() const { return num_launches_; }
 
  private:
   struct Watched {
@@ -37,6 +40,8 @@ class OperatorWatch {
 
   at::CallbackHandle handle_;
   int depth_ = 0;
+  int library_depth_ = 0;  // counts only libtorch's operators
+  int64_t num_launches_ = 0;
   std::string calls_;
   std::map<const c10::StorageImpl*, Watched> storages_;
   int64_t peak_bytes_ = 0;

@@ -16,7 +16,9 @@
 #include "millrace/model/device.h"
 #include "millrace/model/ops/sync_batch_norm.h"
 #include "millrace/optim/find_nonfinite.h"
+#include "millrace/profiler/fixed_costs.h"
 #include "millrace/profiler/internal/operator_watch.h"
+#include "millrace/profiler/measure_peak.h"
 
 namespace millrace::internal {
 namespace {
@@ -248,9 +250,14 @@ std::vector<LayerTimes> Passes::count_bytes(const Activations& inputs, UpdateBar
                                             std::span<LayerProfile> layers) {
   Tensors kept;
   std::vector<LayerTimes> times(parts_.size());
+  const double each_launch_s =
+      request_.timed || device_.is_cpu() ? measure_launch_s(device_) : kFixedLaunchS;
   step(inputs, meeting, [&](std::size_t l, Phase phase, const std::function<void()>& work) {
     OperatorWatch watch;
     (times[l].*phase).push_back(time_phase(l, phase, work));
+    if (phase != &LayerTimes::update) {
+      layers[l].launch_s += each_launch_s * static_cast<double>(watch.num_launches());
+    }
     int64_t& workspace = layers[l].workspace_bytes;
     if (phase == &LayerTimes::weight_gradient) {
       workspace += watch.temporary_bytes();
