@@ -7,6 +7,7 @@
 
 #include <cstddef>
 #include <optional>
+#include <unordered_map>
 #include <utility>
 
 namespace millrace {
@@ -69,6 +70,20 @@ Download start_download(const at::Tensor& tensor) {
   const at::Tensor host = pinned_empty(tensor.sizes(), tensor.scalar_type(), tensor.device());
   host.copy_(tensor.contiguous(), /*non_blocking=*/true);
   return {host, DeviceEvent::record(tensor)};
+}
+
+std::vector<at::Tensor> download_all(const std::vector<at::Tensor>& tensors) {
+  std::vector<at::Tensor> copies;
+  std::unordered_map<at::Device, DeviceEvent> last_copies;
+  for (const at::Tensor& tensor : tensors) {
+    const Download download = start_download(tensor);
+    copies.push_back(download.host);
+    last_copies[tensor.device()] = download.done;
+  }
+  for (const auto& [device, copy] : last_copies) {
+    copy.synchronize();
+  }
+  return copies;
 }
 
 }  // namespace millrace

@@ -4,6 +4,8 @@
 
 #include <ATen/core/Tensor.h>
 
+#include <vector>
+
 #include "millrace/device/streams.h"
 
 namespace millrace {
@@ -41,5 +43,8 @@ struct Download {
 
 // Queues a contiguous copy to pinned memory. A host tensor is returned as it is, without a copy.
 Download start_download(const at::Tensor& tensor);
+
+// Returns the host tensors of start_download(), after one wait for each device.
+std::vector<at::Tensor> download_all(const std::vector<at::Tensor>& tensors);
 
 }  // namespace millrace

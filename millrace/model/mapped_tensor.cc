@@ -20,6 +20,7 @@
 #include "millrace/base/error.h"
 #include "millrace/base/file_mapping.h"
 #include "millrace/base/mapped_pages.h"
+#include "millrace/device/copies.h"
 #include "millrace/model/quantized_matrix.h"
 
 namespace millrace {
@@ -98,15 +99,31 @@ std::span<const char> borrowed_bytes(const at::Tensor& tensor) {
           static_cast<std::size_t>(spanned_bytes(tensor))};
 }
 
-void copy_mapped_chunk(const at::Tensor& destination, const at::Tensor& source) {
+using CopyFunction = void (*)(const at::Tensor& destination, const at::Tensor& source);
+
+void copy_mapped_chunk(const at::Tensor& destination, const at::Tensor& source, CopyFunction copy) {
   if (has_aligned_elements(source) || !source.is_contiguous()) {
-    destination.copy_(source);
+    copy(destination, source);
   } else {
     const at::Tensor aligned = at::empty(source.sizes(), source.options());
     std::memcpy(aligned.data_ptr(), source.const_data_ptr(), source.nbytes());
-    destination.copy_(aligned);
+    copy(destination, aligned);
   }
   release_pages(source);
+}
+
+void copy_in_chunks(const at::Tensor& destination, const at::Tensor& source, CopyFunction copy) {
+  MILLRACE_CHECK(destination.sizes().equals(source.sizes()));
+  if (source.dim() == 0 || source.numel() == 0) {
+    copy_mapped_chunk(destination, source, copy);
+    return;
+  }
+  const int64_t rows = source.size(0);
+  const int64_t step = std::max<int64_t>(1, kMappedChunkBytes * rows / spanned_bytes(source));
+  for (int64_t row = 0; row < rows; row += step) {
+    copy_mapped_chunk(destination.slice(0, row, row + step), source.slice(0, row, row + step),
+                      copy);
+  }
 }
 
 at::Tensor operand_copy(const at::Tensor& mapped, at::ScalarType dtype) {
@@ -171,16 +188,12 @@ void copy_initial(const at::Tensor& destination, const at::Tensor& source) {
     destination.copy_(source);
     return;
   }
-  MILLRACE_CHECK(destination.sizes().equals(source.sizes()));
-  if (source.dim() == 0) {
-    copy_mapped_chunk(destination, source);
-    return;
-  }
-  const int64_t rows = source.size(0);
-  const int64_t step = std::max<int64_t>(1, kMappedChunkBytes * rows / spanned_bytes(source));
-  for (int64_t row = 0; row < rows; row += step) {
-    copy_mapped_chunk(destination.slice(0, row, row + step), source.slice(0, row, row + step));
-  }
+  copy_in_chunks(destination, source,
+                 [](const at::Tensor& to, const at::Tensor& from) { to.copy_(from); });
+}
+
+void queue_initial(const at::Tensor& destination, const at::Tensor& source) {
+  copy_in_chunks(destination, source, &queue_copy);
 }
 
 at::Tensor as_operand(const at::Tensor& tensor, at::ScalarType dtype) {

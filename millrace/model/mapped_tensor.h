@@ -31,6 +31,8 @@ bool is_mapped(const at::Tensor& tensor);
 
 // destination.copy_(source). A mapped source is read in chunks, and does not stay resident.
 void copy_initial(const at::Tensor& destination, const at::Tensor& source);
+// Like copy_initial(), but only queues the chunks on this thread's stream, through pinned memory.
+void queue_initial(const at::Tensor& destination, const at::Tensor& source);
 
 // The tensor as a kernel's operand of type `dtype`. If it is mapped and has another dtype or is not
 // aligned, that is a copy, which later calls share until release_mapped_memory().

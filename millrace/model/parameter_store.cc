@@ -61,6 +61,15 @@ at::Tensor ParameterStore::constant(const at::Tensor& stored, at::ScalarType dty
                 "= \"cpu\"")
         .at_key("train.device");
   }
+  return copy_on_device(stored, dtype, /*waits=*/true);
+}
+
+void ParameterStore::queue_constant(const at::Tensor& stored) const {
+  copy_on_device(stored, stored.scalar_type(), /*waits=*/false);
+}
+
+at::Tensor ParameterStore::copy_on_device(const at::Tensor& stored, at::ScalarType dtype,
+                                          bool waits) const {
   if (stored.device() == device_) {
     return stored.to(dtype);
   }
@@ -69,7 +78,7 @@ at::Tensor ParameterStore::constant(const at::Tensor& stored, at::ScalarType dty
   auto found = constants_->copies.find(key);
   if (found == constants_->copies.end()) {
     const at::Tensor copy = empty(stored.sizes(), dtype);
-    copy_initial(copy, stored);
+    waits ? copy_initial(copy, stored) : queue_initial(copy, stored);
     found = constants_->copies.emplace(key, Constants::Copy{stored, copy}).first;
   }
   return found->second.on_device;

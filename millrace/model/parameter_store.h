@@ -35,10 +35,15 @@ class ParameterStore {
   // device gets a copy at the first call, and keeps it until release_constants(). A tensor that is
   // already there is read in place.
   at::Tensor constant(const at::Tensor& stored, at::ScalarType dtype) const;
+  // Queues the copy that constant() will return for the tensor's own dtype, without a wait. Other
+  // streams may read it once this thread's stream has run.
+  void queue_constant(const at::Tensor& stored) const;
   void release_constants() const;
 
  private:
   struct Constants;
+
+  at::Tensor copy_on_device(const at::Tensor& stored, at::ScalarType dtype, bool waits) const;
 
   at::ScalarType dtype_;
   at::Device device_;

@@ -118,20 +118,28 @@ kernels::CompactMatrix QuantizedMatrix::compact() const {
           .roundings = {kernel_rounding(roundings_[0]), kernel_rounding(roundings_[1])}};
 }
 
-at::Tensor QuantizedMatrix::decode_rows(const at::Tensor& rows) const {
+// On a device, the last operator writes `values` itself unless that would skip a rounding.
+void QuantizedMatrix::decode_rows(const at::Tensor& rows, const at::Tensor& values) const {
   if (rows.is_cpu()) {
     QuantizedMatrix part = *this;
     part.codes_ = rows;
     part.transposed_ = false;
-    return decode_matrix(part.compact(), rows.size(0), stored_columns_);
+    values.copy_(decode_matrix(part.compact(), rows.size(0), stored_columns_));
+    return;
   }
-  at::Tensor values = decode_with_libtorch(rows.reshape({-1, format_.block().bytes}), format_)
-                          .reshape({rows.size(0), -1})
-                          .narrow(1, 0, stored_columns_);
-  for (const std::optional<at::ScalarType> dtype : roundings_) {
-    values = dtype ? values.to(*dtype) : values;
+  const kernels::CompactBlock block = format_.block();
+  const at::Tensor blocks = rows.reshape({-1, block.bytes});
+  const int64_t padded_columns = rows.size(1) / block.bytes * block.elements;
+  const at::ScalarType last = values.scalar_type();
+  const at::ScalarType second = roundings_[1].value_or(roundings_[0].value_or(last));
+  const at::ScalarType first = roundings_[0].value_or(second);
+  const bool is_direct = first == last && second == last && padded_columns == stored_columns_;
+  const at::Tensor decoded =
+      is_direct ? values : at::empty({rows.size(0), padded_columns}, rows.options().dtype(first));
+  decode_with_libtorch(blocks, format_, decoded.view({-1, block.elements}));
+  if (!is_direct) {
+    values.copy_(decoded.narrow(1, 0, stored_columns_).to(second));
   }
-  return values;
 }
 
 at::Tensor QuantizedMatrix::decode(at::ScalarType dtype) const {
@@ -145,7 +153,7 @@ at::Tensor QuantizedMatrix::decode(at::ScalarType dtype) const {
   const int64_t chunk = codes_.is_cpu() ? kHostChunkElements : kDeviceChunkElements;
   const int64_t step = std::max<int64_t>(1, chunk / stored_columns_);
   for (int64_t first = 0; first < count; first += step) {
-    to.slice(0, first, first + step).copy_(decode_rows(from.slice(0, first, first + step)));
+    decode_rows(from.slice(0, first, first + step), to.slice(0, first, first + step));
   }
   return transposed_ ? result.transpose(-2, -1) : result;
 }

@@ -51,7 +51,7 @@ class QuantizedMatrix {
   at::Tensor decode(at::ScalarType dtype) const;
 
  private:
-  at::Tensor decode_rows(const at::Tensor& rows) const;
+  void decode_rows(const at::Tensor& rows, const at::Tensor& values) const;
 
   at::Tensor codes_;
   QuantizedFormat format_;
@@ -60,9 +60,10 @@ class QuantizedMatrix {
   bool transposed_;
 };
 
-// Decodes [blocks, bytes] to float32 [blocks, elements] with libtorch's operators, on any device.
-// The result has the bits of the CPU's kernels.
-at::Tensor decode_with_libtorch(const at::Tensor& blocks, const QuantizedFormat& format);
+// Decodes [blocks, bytes] into the contiguous `values`, [blocks, elements], with libtorch's
+// operators on any device. They get the float32 results of the CPU's kernels, rounded once.
+void decode_with_libtorch(const at::Tensor& blocks, const QuantizedFormat& format,
+                          const at::Tensor& values);
 
 // Returns the codes of a floating-point matrix on the CPU, in the format "int8" or "nf4". A mapped
 // matrix is read in chunks, and does not stay resident.

@@ -11,6 +11,7 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/random.h"
 #include "millrace/model/device.h"
+#include "millrace/model/exec/batch_mask.h"
 #include "millrace/model/exec/graph_layer.h"
 #include "millrace/model/internal/device_loss.h"
 #include "millrace/model/internal/native.h"
@@ -115,6 +116,11 @@ at::Tensor at_border(const at::Tensor& tensor) {
   return internal::is_channels_last(tensor) || internal::is_device_image(tensor)
              ? internal::to_channels_first(tensor)
              : tensor;
+}
+
+// Whether layer `index` of a stage runs again in the backward pass.
+bool recomputes(const Stash& stash, std::size_t index) {
+  return stash.keeps_inputs_only && !(stash.keeps_last_layer && index + 1 == stash.saved.size());
 }
 
 }  // namespace
@@ -239,6 +245,7 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
                        PassParameters& parameters, const at::Tensor& target, Stash& stash,
                        LossSums& sums) const {
   const NativeGuard guard;
+  const internal::SharedMasks masks;
   MILLRACE_CHECK(inputs.size() == inputs_.size() && context.buffers.size() == buffer_slots_.size());
   stash.saved.assign(steps_.size(), {});
   stash.kept.assign(steps_.size(), {});
@@ -267,10 +274,11 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
     stash.context.tokens = sequence_length(*model_, inputs);
   }
   LayerContext own = stash.context;
-  own.backward_follows = context.backward_follows && !stash.keeps_inputs_only;
   Tensors gathered;
   for (std::size_t i = 0; i < steps_.size(); ++i) {
     const Step& step = steps_[i];
+    const bool keeps_inputs_only = recomputes(stash, i);
+    own.backward_follows = context.backward_follows && !keeps_inputs_only;
     own.buffers = context.buffers.slice(step.first_buffer, step.num_buffers);
     if (!context.accumulators.empty()) {
       own.accumulators = context.accumulators.slice(step.first_accumulator, step.num_accumulators);
@@ -294,7 +302,7 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
     MILLRACE_CHECK(made.size() == step.num_outputs,
                    "layer " + step.layer->name() + " must return one tensor per output");
     std::ranges::move(made, values.begin() + static_cast<std::ptrdiff_t>(step.first_output));
-    if (stash.keeps_inputs_only) {
+    if (keeps_inputs_only) {
       stash.saved[i] = context.training ? taken.vec() : Tensors();
     }
     if (!step.has_backward) {
@@ -369,7 +377,7 @@ Tensors Stage::step_back(std::size_t index, Stash& stash, const Tensors& weights
   MILLRACE_CHECK(grads.size() > 1 || grads.front().defined() || model_->converted != nullptr ||
                      step.layer->has_local_loss(),
                  "no gradient for layer " + step.layer->name());
-  if (stash.keeps_inputs_only) {
+  if (recomputes(stash, index)) {
     recompute(index, stash, weights);
   }
   Tensors back = step.runner->backward_input_all(stash.context, stash.saved[index], weights, grads,
@@ -384,7 +392,7 @@ Tensors Stage::step_back_interleaved(std::size_t index, Stash& stash, PassParame
                                      const Tensors& grads, const LayerDone& done) const {
   const Step& step = steps_[index];
   const Tensors weights = given(index, parameters, &PassParameters::weights);
-  if (stash.keeps_inputs_only) {
+  if (recomputes(stash, index)) {
     recompute(index, stash, weights);
   }
   std::function<void(std::size_t)> added;
@@ -401,6 +409,7 @@ Tensors Stage::step_back_interleaved(std::size_t index, Stash& stash, PassParame
 Tensors Stage::walk_back(Pass pass, Stash& stash, PassParameters& parameters,
                          c10::ArrayRef<BorderGradient> gradients, const LayerDone& done) const {
   const NativeGuard guard;
+  const internal::SharedMasks masks;
   MILLRACE_CHECK(stash.saved.size() == steps_.size() && stash.kept.size() == steps_.size() &&
                      (!is_last_ || !stash.loss_gradients.empty()),
                  "backward without its training forward");

@@ -112,6 +112,7 @@ struct Stash {
   // sum is left in `loss` (float64, on the device) and not added to LossSums::loss.
   bool defers_loss = false;
   at::Tensor loss = {};
+  bool keeps_last_layer = false;  // exempts it from `keeps_inputs_only`
 };
 
 // Told, while a backward runs, that it has added all it will to elements [begin, end) of the flat

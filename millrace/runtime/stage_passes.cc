@@ -70,6 +70,9 @@ Tensors StagePasses::run_layers(Slot& slot, const Batch& batch, const LayerConte
                                 PassParameters& parameters, LossSums& sums) {
   stage_.set_data(batch, slot.inputs);
   slot.stash.keeps_inputs_only = recompute_ == Recompute::kLayer;
+  // Without another microbatch in flight, dropping the last layer's activations lowers no peak.
+  slot.stash.keeps_last_layer =
+      stage_.is_last() && (context.backward_follows || slots_.window() == 1);
   slot.stash.defers_loss = true;
   return stage_.forward(context, slot.inputs, parameters, batch.target, slot.stash, sums);
 }

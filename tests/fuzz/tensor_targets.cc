@@ -113,7 +113,7 @@ void parse_worker_commands(const std::string& input) {
         store.write(*write, at::kCPU);
       }
     } else if (const auto* read = std::get_if<remote::ReadBytes>(&command)) {
-      store.read(*read, payload);
+      store.read({*read}, payload);
     } else if (const auto* rejected = std::get_if<remote::RejectedOperator>(&command)) {
       std::rethrow_exception(rejected->failure);
     } else if (const auto* call = std::get_if<remote::RunOperator>(&command)) {

@@ -1,5 +1,7 @@
 #include "millrace/call/internal/call_gradients.h"
 
+#include <ATen/ops/_foreach_zero.h>
+
 #include <utility>
 
 #include "millrace/model/device.h"
@@ -62,11 +64,19 @@ CallParameters::CallParameters(const Stage& stage, const StateDict& tensors, boo
 
 const Tensors& CallParameters::sums(int layer) {
   Tensors& own = sums_.at(layer);
+  Tensors on_gpu;  // one kernel zeroes them all
   while (own.size() < names_[layer].size()) {
     const at::Tensor& weight = weights_[layer][own.size()];
-    const at::ScalarType dtype = weight.scalar_type();
-    own.push_back(
-        unwritten_.new_sum(weight, widens_ ? c10::promoteTypes(dtype, at::kFloat) : dtype));
+    const at::ScalarType dtype =
+        widens_ ? c10::promoteTypes(weight.scalar_type(), at::kFloat) : weight.scalar_type();
+    if (weight.is_cuda()) {
+      own.push_back(on_gpu.emplace_back(weight.new_empty(weight.sizes(), dtype)));
+    } else {
+      own.push_back(unwritten_.new_sum(weight, dtype));
+    }
+  }
+  if (!on_gpu.empty()) {
+    at::_foreach_zero_(on_gpu);
   }
   return own;
 }

@@ -28,7 +28,7 @@ void copy_weights(const CallStage& stage, const DeviceStream& loading, c10::Stre
   loading.run([&stage] {
     for (const FrozenTensor& weight : stage.streamed) {
       load_pages(weight.stored);
-      stage.stage.store().constant(weight.stored, weight.stored.scalar_type());
+      stage.stage.store().queue_constant(weight.stored);
       release_pages(weight.stored);
     }
   });

@@ -12,6 +12,8 @@
 namespace millrace::internal {
 namespace {
 
+thread_local const SharedMasks* current_masks = nullptr;
+
 void collect_size_expressions(const GraphList& arguments, std::vector<SizeExpression>& sizes) {
   for (const GraphArgument& argument : arguments) {
     if (const auto* size = argument.as<SizeExpression>()) {
@@ -29,7 +31,18 @@ bool is_lower_triangle(const at::Tensor& mask) {
          mask.equal(mask.new_ones({mask.size(-1), mask.size(-1)}).tril_().expand_as(mask));
 }
 
+const at::Tensor* tag_of_mask(const at::Tensor& mask) {
+  if (is_lower_triangle(mask)) {
+    return &causal_mask_tag();
+  }
+  return mask.scalar_type() == at::kBool && mask.all().item<bool>() ? &open_mask_tag() : nullptr;
+}
+
 }  // namespace
+
+SharedMasks::SharedMasks() : outer_(std::exchange(current_masks, this)) {}
+
+SharedMasks::~SharedMasks() { current_masks = outer_; }
 
 BatchMask::BatchMask(const Graph& graph, const LayerGraphs& layer, const std::string& name)
     : value_(graph.outputs.front()),
@@ -46,14 +59,41 @@ BatchMask::BatchMask(const Graph& graph, const LayerGraphs& layer, const std::st
 at::Tensor BatchMask::compute(const LayerContext& context, Tensors values) const {
   const at::Tensor held = values[symbols_.index];
   const SymbolValues symbols = symbols_in(held);
-  if (is_causal(context.host_batch, values.size(), symbols)) {
-    return causal_mask_tag();
+  if (const at::Tensor* tag = find_tag(context.host_batch, values.size(), symbols)) {
+    return *tag;
   }
-  return graph_->run(values, symbols, context).front();
+  if (current_masks == nullptr) {
+    return graph_->run(values, symbols, context).front();
+  }
+  Tensors read;
+  std::string key = computation_key(symbols);
+  for (const GraphValue input : inputs_) {
+    if (reads_.contains(input)) {
+      read.push_back(values[input.index]);
+      key += fmt::format(" {}", fmt::ptr(read.back().unsafeGetTensorImpl()));
+    }
+  }
+  constexpr std::size_t kMostMasks = 2;  // of full and of sliding-window attention
+  auto& entries = current_masks->entries_;
+  if (!entries.contains(key)) {
+    if (entries.size() == kMostMasks) {
+      entries.clear();
+    }
+    entries[key] = {std::move(read), graph_->run(values, symbols, context).front()};
+  }
+  return entries.at(key).mask;
 }
 
-bool BatchMask::is_causal(const Tensors& host_batch, std::size_t num_values,
-                          SymbolValues symbols) const {
+std::string BatchMask::computation_key(SymbolValues symbols) const {
+  std::string key = text_;
+  for (const SizeExpression& size : sizes_) {
+    key += fmt::format(" {}", size.evaluate(symbols).toDouble());
+  }
+  return key;
+}
+
+const at::Tensor* BatchMask::find_tag(const Tensors& host_batch, std::size_t num_values,
+                                      SymbolValues symbols) const {
   Tensors values(num_values);
   std::string key;
   for (std::size_t i = 0; i < inputs_.size(); ++i) {
@@ -62,29 +102,26 @@ bool BatchMask::is_causal(const Tensors& host_batch, std::size_t num_values,
     }
     const std::size_t from_end = inputs_.size() - i;  // a layer takes the batch last
     if (from_end > host_batch.size()) {
-      return false;
+      return nullptr;
     }
     const at::Tensor& input = host_batch[host_batch.size() - from_end];
     if (!input.is_cpu() || !input.eq(1).all().item<bool>()) {
-      return false;
+      return nullptr;
     }
     values[inputs_[i].index] = input;
     key += shape_text(input.sizes()) + c10::toString(input.scalar_type());
   }
-  for (const SizeExpression& size : sizes_) {
-    key += fmt::format(" {}", size.evaluate(symbols).toDouble());
-  }
-  key += text_;
+  key += computation_key(symbols);
 
   constexpr std::size_t kMostAnswers = 4096;
-  thread_local std::map<std::string, bool> answers;
+  thread_local std::map<std::string, const at::Tensor*> answers;
   if (const auto found = answers.find(key); found != answers.end()) {
     return found->second;
   }
   if (answers.size() >= kMostAnswers) {
     answers.clear();
   }
-  const bool answer = is_lower_triangle(graph_->run(values, symbols).front());
+  const at::Tensor* answer = tag_of_mask(graph_->run(values, symbols).front());
   answers.emplace(std::move(key), answer);
   return answer;
 }

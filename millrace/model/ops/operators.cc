@@ -1,6 +1,7 @@
 // The operators that converted graphs need beside libtorch's (docs/model-folder.md).
 #include "millrace/model/ops/operators.h"
 
+#include <ATen/Context.h>
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/grad_mode.h>
 #include <ATen/ops/empty.h>
@@ -43,6 +44,24 @@ Tensors assert_on_device(const KernelCall& call) {
 }
 
 const DeviceKernel kAssertOnDevice("aten::_functional_assert_async.msg", &assert_on_device);
+
+// Graphs count floating-point numbers, because the CPU's kernel takes no others. In deterministic
+// mode a GPU refuses those, so it adds up the indices of their bins.
+Tensors histogram_on_device(const KernelCall& call) {
+  const at::Tensor values = call.tensor(0).flatten();
+  const int64_t bins = call.integer(1);
+  const double low = call.arguments[2].toScalar().toDouble();
+  const double high = call.arguments[3].toScalar().toDouble();
+  if (!at::globalContext().deterministicAlgorithms() || low >= high) {
+    return {values.histc(bins, call.arguments[2].toScalar(), call.arguments[3].toScalar())};
+  }
+  const at::Tensor is_inside = values.ge(low).logical_and_(values.le(high));
+  const at::Tensor bin =
+      values.sub(low).mul_(bins).div_(high - low).to(at::kLong).clamp_(0, bins - 1);
+  return {bin.new_zeros({bins}).index_add_(0, bin, is_inside.to(at::kLong)).to(values.dtype())};
+}
+
+const DeviceKernel kHistogramOnDevice("aten::histc", &histogram_on_device);
 
 // cuDNN warns at every call that it copies weights which do not lie in its own layout.
 class IgnoredWarnings final : public c10::WarningHandler {
@@ -150,6 +169,11 @@ at::Tensor internal::uniform_on(at::Device device, at::IntArrayRef size, int64_t
 }
 
 TORCH_LIBRARY(millrace, library) {
+  // A library's kernel that treats each row by itself. Only Python can call it, so the package
+  // implements it (_convert/capture/row_kernels.py). Workers need the schema to load a model.
+  library.def(
+      "row_kernel(Tensor[] written, Tensor[] read, Tensor[] gradients, str kernel, str options) -> "
+      "Tensor[]");
   library.def("uniform(SymInt[] size, int batch_dim, int site, Tensor key) -> Tensor");
   library.def("sum_over_parts(Tensor term) -> Tensor");
   library.def(

@@ -120,6 +120,8 @@ AttentionCall read_fused_attention(const KernelCall& given) {
   if (call.mask.defined() && call.mask.sizes() == causal_mask_tag().sizes()) {
     call.mask.reset();
     call.is_causal = true;
+  } else if (call.mask.defined() && call.mask.sizes() == open_mask_tag().sizes()) {
+    call.mask.reset();
   }
   call.check();
   return call;
@@ -260,6 +262,11 @@ void take_batch_masks(LoweredLayer& layer) {
       prune_layer(layer);
     }
   }
+}
+
+const at::Tensor& open_mask_tag() {
+  static const at::Tensor tag = at::empty({0, 0, 0, 0, 0, 0}, at::kBool);
+  return tag;
 }
 
 const at::Tensor& causal_mask_tag() {

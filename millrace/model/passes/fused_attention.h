@@ -16,5 +16,7 @@ inline constexpr const char* kFusedAttentionBackward = "millrace::fused_attentio
 
 // Returns the tensor that stands for `is_causal` when these operators get it as their mask.
 const at::Tensor& causal_mask_tag();
+// Likewise for a mask that hides nothing.
+const at::Tensor& open_mask_tag();
 
 }  // namespace millrace::internal

@@ -33,7 +33,10 @@ struct Slot {
 class SlotRing {
  public:
   explicit SlotRing(int64_t window)
-      : slots_(std::bit_ceil(static_cast<uint64_t>(std::max<int64_t>(window, 2)))) {}
+      : slots_(std::bit_ceil(static_cast<uint64_t>(std::max<int64_t>(window, 2)))),
+        window_(window) {}
+
+  int64_t window() const { return window_; }
 
   Slot& at(int64_t microbatch) {
     Slot& slot = slots_[static_cast<uint64_t>(microbatch) & (slots_.size() - 1)];
@@ -55,6 +58,7 @@ class SlotRing {
 
  private:
   std::vector<Slot> slots_;
+  int64_t window_;
 };
 
 // Length of the shortest run of consecutive microbatches that holds all that are in flight on a

@@ -205,6 +205,17 @@ PassCase dropout_case() {
   return c.finish(y, {c.b("aten::mul.Tensor", {c.gradient, noise})});
 }
 
+PassCase widened_product_case() {
+  CaseBuilder c("widened product");
+  const auto widened = [&c](const std::vector<int64_t>& shape) {
+    const GraphValue factor = c.given(at::ones(shape, at::kBFloat16).triu());
+    return c.f("aten::_to_copy", {factor, static_cast<int>(at::kFloat)});
+  };
+  const GraphValue x = c.input({3, 5});
+  const GraphValue y = c.f("aten::addmm", {x, widened({3, 4}), widened({4, 5}), 1, 1});
+  return c.finish(y, {c.gradient});
+}
+
 PassCase recurrence_case() {
   CaseBuilder c("recurrence", at::kDouble);
   GraphList arguments = {"rnn_tanh",
@@ -231,6 +242,7 @@ std::vector<PassCase> pass_cases() {
           padded_rows_case(),
           causal_attention_case(),
           dropout_case(),
+          widened_product_case(),
           recurrence_case()};
 }
 
