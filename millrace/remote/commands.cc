@@ -171,13 +171,27 @@ RunPhase read_run(Reader& reader) {
   return command;
 }
 
+SetPrecision read_precision(Reader& reader) {
+  constexpr int64_t kMostPrecision = 15;
+  const std::vector<int64_t> given = reader.integers("mode");
+  SetPrecision command;
+  if (given.size() != command.mode.size() || std::ranges::min(given) < 0 ||
+      std::ranges::max(given) > kMostPrecision) {
+    reject_message("malformed TF32 settings");
+  }
+  std::ranges::transform(given, command.mode.begin(),
+                         [](int64_t each) { return static_cast<int>(each); });
+  return command;
+}
+
 Command read_other_command(const std::string& kind, Reader& reader, std::string_view& payload) {
   if (kind == "forget") {
     return Forget{reader.integers("numbers")};
   }
   if (kind == "write") {
-    return WriteBytes{reader.integer("storage"), read_device(reader), size_at(reader, "size"),
-                      size_at(reader, "offset"), take_bytes(reader, payload)};
+    return WriteBytes{reader.integer("storage"),   read_device(reader),
+                      size_at(reader, "size"),     size_at(reader, "offset"),
+                      take_bytes(reader, payload), reader.boolean("host", false)};
   }
   if (kind == "read") {
     return ReadBytes{reader.integer("storage"), size_at(reader, "offset"),
@@ -199,6 +213,9 @@ Command read_other_command(const std::string& kind, Reader& reader, std::string_
   }
   if (kind == "run") {
     return read_run(reader);
+  }
+  if (kind == "precision") {
+    return read_precision(reader);
   }
   if (kind != "exit") {
     reject_message("the unknown command " + in_quotes(kind));

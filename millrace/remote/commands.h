@@ -22,6 +22,7 @@
 
 #include "millrace/base/document.h"
 #include "millrace/call/call.h"
+#include "millrace/model/float32_mode.h"
 #include "millrace/model/ir/graph.h"
 
 namespace millrace::remote {
@@ -45,6 +46,7 @@ struct WriteBytes {
   int64_t size = 0;
   int64_t offset = 0;
   std::string_view bytes{};
+  bool is_on_host = false;  // instead of the device, as a call's inputs are
 };
 
 // "read": appends a part of a storage to the reply's payload.
@@ -124,11 +126,17 @@ struct RunPhase {
   std::vector<OptionalRefs> gradients{};
 };
 
+// "precision": follows a change of the script's TF32 settings.
+struct SetPrecision {
+  Float32Mode mode{};
+};
+
 // "exit": the script is ending.
 struct Exit {};
 
-using Command = std::variant<WriteBytes, ReadBytes, Forget, OpenCached, AddToCache, RunOperator,
-                             RejectedOperator, LoadProgram, StartCall, RunPhase, Exit>;
+using Command =
+    std::variant<WriteBytes, ReadBytes, Forget, OpenCached, AddToCache, RunOperator,
+                 RejectedOperator, LoadProgram, StartCall, RunPhase, SetPrecision, Exit>;
 
 struct CommandBatch {
   int64_t number = 0;      // ascending; a batch may be sent again after a regrouping

@@ -89,6 +89,7 @@ std::optional<std::string> Executor::obey(std::string_view message) {
       attempt(command);
     }
   }
+  finish_reads();
   if (!batch.wants_reply) {
     return std::nullopt;
   }
@@ -103,6 +104,9 @@ std::optional<std::string> Executor::obey(std::string_view message) {
 }
 
 void Executor::attempt(const Command& command) {
+  if (!std::holds_alternative<ReadBytes>(command)) {
+    finish_reads();
+  }
   try {
     std::visit([this](const auto& each) { run(each); }, command);
   } catch (...) {
@@ -121,10 +125,20 @@ void Executor::forget_programs() {
 }
 
 void Executor::run(const WriteBytes& command) {
-  store_.write(command, job_.device(command.device));
+  store_.write(command, command.is_on_host ? at::Device(at::kCPU) : job_.device(command.device));
 }
 
-void Executor::run(const ReadBytes& command) { store_.read(command, payload_); }
+void Executor::run(const ReadBytes& command) { reads_.push_back(command); }
+
+void Executor::finish_reads() {
+  try {
+    store_.read(std::exchange(reads_, {}), payload_);
+  } catch (...) {
+    if (!error_) {
+      error_ = describe_failure();
+    }
+  }
+}
 
 void Executor::run(const Forget& command) {
   for (const int64_t number : command.numbers) {
@@ -203,6 +217,8 @@ void Executor::run(const RunPhase& command) {
   answer.set("trace", Value::of(to_json(to_value(last_phase_trace(*call)), -1)));
   answers_.push(std::move(answer));
 }
+
+void Executor::run(const SetPrecision& command) { set_float32_mode(command.mode); }
 
 void Executor::run(const Exit& /*command*/) { is_dismissed_ = true; }
 

@@ -11,6 +11,7 @@
 #include <optional>
 #include <string>
 #include <string_view>
+#include <vector>
 
 #include "millrace/remote/job.h"
 #include "millrace/remote/tensor_store.h"
@@ -41,7 +42,9 @@ class Executor {
   void run(const LoadProgram& command);
   void run(const StartCall& command);
   void run(const RunPhase& command);
+  static void run(const SetPrecision& command);
   void run(const Exit& command);
+  void finish_reads();
 
   Job& job_;
   WeightCache cache_;
@@ -53,6 +56,7 @@ class Executor {
   // Of the next reply.
   Value answers_ = Value::list();
   std::string payload_;
+  std::vector<ReadBytes> reads_;  // consecutive ones, which share their waits for a GPU
   std::optional<Value> error_;
   // The last reply, which a regrouping may have lost.
   int64_t replied_batch_ = 0;

@@ -1,19 +1,28 @@
 #include "millrace/remote/hardware.h"
 
+#include <ATen/ops/full.h>
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
 #include <algorithm>
 #include <cmath>
+#include <map>
+#include <optional>
 #include <set>
 #include <string>
 #include <tuple>
 #include <utility>
 
 #include "millrace/base/cores.h"
+#include "millrace/base/cuda.h"
+#include "millrace/base/free_memory.h"
 #include "millrace/base/host_name.h"
+#include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
 #include "millrace/comm/world_collectives.h"
 #include "millrace/model/device.h"
+#include "millrace/model/float32_mode.h"
+#include "millrace/model/layer.h"
 #include "millrace/profiler/fixed_costs.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/measure_peak.h"
@@ -24,15 +33,68 @@
 namespace millrace::remote {
 namespace {
 
-// Name, host and threads.
-using DeviceRows = std::vector<std::tuple<std::string, std::string, int>>;
+// Name, host, threads and compute capability.
+using DeviceRows = std::vector<std::tuple<std::string, std::string, int, std::vector<int>>>;
+
+std::vector<int> capability_of(at::Device device) {
+  const bool is_known = device.is_cuda() && device.index() < std::ssize(cuda_driver().gpus);
+  return is_known ? cuda_driver().gpus[device.index()].capability : std::vector<int>();
+}
+
+// Returns the error of one small kernel, or an empty string.
+std::string why_gpu_fails(at::Device gpu) {
+  try {
+    DeviceStream(gpu).run([gpu] { at::full({1}, 1.0F, at::TensorOptions(gpu)); });
+    return "";
+  } catch (const c10::Error& error) {
+    return fmt::format("this PyTorch cannot run a kernel on it ({})",
+                       error.msg().substr(0, error.msg().find('\n')));
+  }
+}
+
+// A GPU that is somewhat slower in float32 may still win in 16 bits.
+std::string why_gpu_is_worse(at::Device gpu, int threads, bool is_fixed) {
+  constexpr double kDisplayCardBytes = 3e9;
+  constexpr double kMemoryFactor = 4;
+  constexpr double kSpeedFactor = 3;
+  constexpr double kMeasuredS = 0.1;
+  const double host_bytes = free_memory_bytes();
+  if (const std::optional<double> bytes = free_device_bytes(gpu);
+      bytes && *bytes < std::min(kDisplayCardBytes, host_bytes / kMemoryFactor)) {
+    return fmt::format("it has {} free, and its host {}", format_bytes(*bytes),
+                       format_bytes(host_bytes));
+  }
+  if (is_fixed) {
+    return "";
+  }
+  const double factor = measure_sustained_flops_per_s(at::kCPU, threads, kMeasuredS) /
+                        measure_sustained_flops_per_s(gpu, threads, kMeasuredS);
+  return factor > kSpeedFactor ? fmt::format("its host's CPU is {:.0f}x as fast", factor) : "";
+}
+
+std::string gpu_title(at::Device gpu) {
+  const std::string name = device_name(gpu);
+  return name == gpu.str() ? name : fmt::format("{} ({})", gpu.str(), name);
+}
+
+// CPUs are measured in float32, in which they compute unless they have instructions for 16 bits.
+// The same holds for a GPU that lacks the dtype.
+double speed_in(at::ScalarType dtype, at::Device device, int threads) {
+  const double seconds = dtype == at::kFloat ? 0.4 : 0.1;
+  if (!device.is_cpu() && dtype != at::kFloat) {
+    try {
+      return measure_sustained_flops_per_s(device, threads, seconds, dtype);
+    } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): it falls back to float32
+    }
+  }
+  return measure_sustained_flops_per_s(device, threads, seconds);
+}
 
 // Returns the speeds of all processes' devices. Processes that share cores would get unequal parts
 // of them, so they take turns.
 std::vector<double> measure_speeds(World& world, const std::vector<at::Device>& devices,
-                                   int threads, bool is_fixed) {
+                                   int threads, at::ScalarType dtype, bool is_fixed) {
   constexpr double kFixedFlopsPerS = 4e10;
-  constexpr double kMeasuredS = 0.4;
   constexpr int kMostTurnsPerRound = 8;
   constexpr int kMostTurns = 16;
   const int turns = std::min(world.num_processes(), kMostTurnsPerRound);
@@ -41,8 +103,7 @@ std::vector<double> measure_speeds(World& world, const std::vector<at::Device>& 
     for (int turn = 0; turn < turns; ++turn) {
       barrier(world, kPatienceS);
       for (std::size_t i = 0; world.process() % turns == turn && i < devices.size(); ++i) {
-        own.push_back(is_fixed ? kFixedFlopsPerS
-                               : measure_sustained_flops_per_s(devices[i], threads, kMeasuredS));
+        own.push_back(is_fixed ? kFixedFlopsPerS : speed_in(dtype, devices[i], threads));
       }
     }
     std::vector<double> all;
@@ -52,6 +113,16 @@ std::vector<double> measure_speeds(World& world, const std::vector<at::Device>& 
     return all;
   };
   return settled_speeds(measure, kMostTurns / std::max(turns, 2));
+}
+
+void follow_float32_mode(World& world) {
+  Float32Mode mode = float32_mode();
+  const std::vector<int> of_script =
+      broadcast(world, std::vector<int>(mode.begin(), mode.end()), kPatienceS);
+  if (!std::ranges::equal(mode, of_script)) {
+    std::ranges::copy(of_script, mode.begin());
+    set_float32_mode(mode);
+  }
 }
 
 Value ring_links(World& world, bool is_fixed) {
@@ -75,11 +146,11 @@ Value ring_links(World& world, bool is_fixed) {
 }  // namespace
 
 DeviceChoice read_devices(std::vector<std::string> names, int most) {
+  DeviceChoice choice{.is_automatic = names.empty()};
   if (names.empty()) {
     names.emplace_back(count_devices(at::kCUDA) > 0 ? "cuda" : "cpu");
   }
   const at::Device first = compute_device(names.front(), 0);
-  DeviceChoice choice;
   choice.is_divided = names.size() == 1 && !first.is_cpu() && !at::Device(names[0]).has_index();
   if (choice.is_divided) {
     for (int index = 0; index < std::min(count_devices(first.type()), most); ++index) {
@@ -123,6 +194,47 @@ std::vector<at::Device> devices_of_process(World& world, const DeviceChoice& cho
   return {left.begin() + begin, left.begin() + end};
 }
 
+UsableDevices usable_devices(const std::vector<at::Device>& devices, int threads, bool may_use_cpu,
+                             bool is_fixed) {
+  UsableDevices good;
+  UsableDevices working;
+  for (const at::Device device : devices) {
+    const std::string failure = device.is_cpu() ? "" : why_gpu_fails(device);
+    const std::string flaw =
+        device.is_cpu() || !failure.empty() ? failure : why_gpu_is_worse(device, threads, is_fixed);
+    for (const auto& [list, reason] : {std::pair(&good, flaw), std::pair(&working, failure)}) {
+      if (reason.empty()) {
+        list->devices.push_back(device);
+      } else {
+        list->notes.push_back(fmt::format("{} is not used: {}", gpu_title(device), reason));
+      }
+    }
+  }
+  if (good.devices.empty() && may_use_cpu) {
+    good.devices.emplace_back(at::kCPU);
+  }
+  if (good.devices.empty() && working.devices.empty()) {
+    throw Error(ErrorCode::kUnsupported, join(working.notes, "; "));
+  }
+  return good.devices.empty() ? working : good;
+}
+
+UsableDevices choose_devices(World& world, const DeviceChoice& choice, int threads) {
+  // The script decides, because a worker that ssh has started lacks its environment.
+  const bool is_fixed = broadcast(world, uses_fixed_costs(), kPatienceS);
+  const std::vector<at::Device> share = devices_of_process(world, choice);
+  if (choice.is_divided) {
+    return usable_devices(share, threads, choice.is_automatic, is_fixed);
+  }
+  for (const at::Device device : share) {
+    if (const std::string failure = device.is_cpu() ? "" : why_gpu_fails(device);
+        !failure.empty()) {
+      throw Error(ErrorCode::kUnsupported, fmt::format("{}: {}", gpu_title(device), failure));
+    }
+  }
+  return {share};
+}
+
 int threads_of_process(World& world) {
   return internal::share_of_cores(all_gather(world, usable_cores_id(), kPatienceS));
 }
@@ -141,20 +253,30 @@ std::vector<double> settled_speeds(const std::function<std::vector<double>()>& m
   return best;
 }
 
-Value measure_hardware(World& world, const std::vector<at::Device>& devices, int threads) {
-  const std::vector<double> memory = measure_available_memory(world, devices);
-  // The script decides, because a worker that ssh has started lacks its environment.
+Value measure_hardware(World& world, const UsableDevices& own, int threads) {
+  const std::vector<double> memory = measure_available_memory(world, own.devices);
   const bool is_fixed = broadcast(world, uses_fixed_costs(), kPatienceS);
-  const std::vector<double> speeds = measure_speeds(world, devices, threads, is_fixed);
-  DeviceRows own;
-  for (const at::Device device : devices) {
-    own.emplace_back(device.str(), own_host_name(), threads);
+  follow_float32_mode(world);
+  DeviceRows own_rows;
+  for (const at::Device device : own.devices) {
+    own_rows.emplace_back(device.str(), own_host_name(), threads, capability_of(device));
   }
-  const std::vector<DeviceRows> rows = all_gather(world, own, kPatienceS);
+  const std::vector<DeviceRows> rows = all_gather(world, own_rows, kPatienceS);
+  const auto is_gpu_process = [](const DeviceRows& each) {
+    return std::get<0>(each.front()) != "cpu";
+  };
+  const bool ranks_gpus =
+      (rows.size() > 1 || own_rows.size() > 1) && std::ranges::any_of(rows, is_gpu_process);
+  std::map<std::string, std::vector<double>> speeds;
+  for (const at::ScalarType dtype : {at::kFloat, at::kBFloat16, at::kHalf}) {
+    if (dtype == at::kFloat || ranks_gpus) {
+      speeds[dtype_name(dtype)] = measure_speeds(world, own.devices, threads, dtype, is_fixed);
+    }
+  }
   Value described = Value::list();
   for (int process = 0; world.leads() && process < std::ssize(rows); ++process) {
     int index = 0;
-    for (const auto& [name, host, its_threads] : rows[process]) {
+    for (const auto& [name, host, its_threads, capability] : rows[process]) {
       Value device;
       device.set("process", Value::of(process));
       device.set("index", Value::of(index++));
@@ -162,12 +284,23 @@ Value measure_hardware(World& world, const std::vector<at::Device>& devices, int
       device.set("host", Value::of(host));
       device.set("threads", Value::of(its_threads));
       device.set("memory_bytes", Value::of(memory.at(described.array.size())));
-      device.set("flops_per_s", Value::of(speeds.at(described.array.size())));
+      device.set("capability",
+                 value_list(std::vector<int64_t>(capability.begin(), capability.end())));
+      Value by_dtype;
+      for (const auto& [dtype, of_devices] : speeds) {
+        by_dtype.set(dtype, Value::of(of_devices.at(described.array.size())));
+      }
+      device.set("flops_per_s", by_dtype);
       described.push(device);
     }
   }
+  Value notes = Value::list();
+  for (const std::vector<std::string>& each : all_gather(world, own.notes, kPatienceS)) {
+    notes.push(value_list(each));
+  }
   Value hardware;
   hardware.set("devices", described);
+  hardware.set("notes", notes);
   hardware.set("links", ring_links(world, is_fixed));
   return hardware;
 }

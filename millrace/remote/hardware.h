@@ -15,7 +15,8 @@ namespace millrace::remote {
 
 struct DeviceChoice {
   std::vector<at::Device> devices{};
-  bool is_divided = false;  // among the processes that see the same ones
+  bool is_divided = false;    // among the processes that see the same ones
+  bool is_automatic = false;  // the user has not asked for GPUs
 };
 
 // `names` are different devices of one type. A type alone, such as "cuda", means a share of those
@@ -26,6 +27,21 @@ DeviceChoice read_devices(std::vector<std::string> names, int most);
 // Returns this process's share: consecutive devices, of those that no process has named.
 // Processes use the same device only if there are too few.
 std::vector<at::Device> devices_of_process(World& world, const DeviceChoice& choice);
+
+struct UsableDevices {
+  std::vector<at::Device> devices{};
+  std::vector<std::string> notes{};  // why the others are left out
+};
+
+// Leaves out the GPUs that cannot run PyTorch's kernels, and those that are worse than the CPU with
+// so many `threads`. If none is left and it `may_use_cpu`, the result is the CPU. Otherwise it
+// keeps the worse ones, or throws Error(kUnsupported). Fixed costs compare no speeds.
+UsableDevices usable_devices(const std::vector<at::Device>& devices, int threads, bool may_use_cpu,
+                             bool is_fixed);
+
+// Returns the devices on which this process computes: the usable ones of its share, or all that the
+// user has named. Throws Error(kUnsupported) if a named GPU cannot run PyTorch's kernels.
+UsableDevices choose_devices(World& world, const DeviceChoice& choice, int threads);
 
 // This process's cores, divided among the processes that may run on them.
 int threads_of_process(World& world);
@@ -38,8 +54,10 @@ std::vector<double> settled_speeds(const std::function<std::vector<double>()>& m
 
 // Returns, in process 0:
 //   "devices": for each device of each process, in order, its "process", "index", "name", "host",
-//              "threads", "memory_bytes" and "flops_per_s"
+//              "threads", "memory_bytes", "capability", and "flops_per_s" by dtype
+//   "notes":   for each process, those of its UsableDevices
 //   "links":   for each process, "bandwidth_bytes_per_s" and "latency_s" to the next one in a ring
-Value measure_hardware(World& world, const std::vector<at::Device>& devices, int threads);
+// Workers first take over the script's TF32 settings.
+Value measure_hardware(World& world, const UsableDevices& own, int threads);
 
 }  // namespace millrace::remote

@@ -42,9 +42,10 @@ Job::Job(const WorldPlace& place, const std::vector<std::string>& devices, Timeo
   membership_.join(place.num_processes * kRanksPerProcess, timeout_, "");
   enter_world();
   try {
-    devices_ = devices_of_process(world(), choice);
     threads_ = threads_of_process(world());
-    hardware_ = measure_hardware(world(), devices_, threads_);
+    const UsableDevices own = choose_devices(world(), choice, threads_);
+    devices_ = own.devices;
+    hardware_ = measure_hardware(world(), own, threads_);
   } catch (...) {
     exit_world();
     throw;

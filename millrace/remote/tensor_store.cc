@@ -11,6 +11,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "millrace/model/device.h"
 #include "millrace/model/layer.h"
 
 namespace millrace::remote {
@@ -93,13 +94,19 @@ void TensorStore::write(const WriteBytes& command, at::Device device) {
               at::empty({command.size}, at::TensorOptions(device).dtype(at::kByte)));
   }
   const int64_t count = std::ssize(command.bytes);
-  byte_range(find(command.storage), command.offset, count)
-      .copy_(at::from_blob(const_cast<char*>(command.bytes.data()), {count}, at::kByte));
+  queue_copy(byte_range(find(command.storage), command.offset, count),
+             at::from_blob(const_cast<char*>(command.bytes.data()), {count}, at::kByte));
 }
 
-void TensorStore::read(const ReadBytes& command, std::string& payload) const {
-  const at::Tensor part = byte_range(find(command.storage), command.offset, command.count).cpu();
-  if (command.count > 0) {
+void TensorStore::read(const std::vector<ReadBytes>& commands, std::string& payload) const {
+  Tensors parts;
+  for (const ReadBytes& command : commands) {
+    const at::Tensor part = byte_range(find(command.storage), command.offset, command.count);
+    if (command.count > 0) {
+      parts.push_back(part);
+    }
+  }
+  for (const at::Tensor& part : download_all(parts)) {
     payload.append(static_cast<const char*>(part.const_data_ptr()), part.nbytes());
   }
 }

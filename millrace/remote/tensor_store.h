@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <string>
 #include <unordered_map>
+#include <vector>
 
 #include "millrace/remote/commands.h"
 
@@ -16,7 +17,8 @@ class TensorStore {
   at::Tensor bytes(int64_t storage) const;  // all of it, as uint8
 
   void write(const WriteBytes& command, at::Device device);
-  void read(const ReadBytes& command, std::string& payload) const;
+  // Appends all parts to the payload, with one wait for each GPU.
+  void read(const std::vector<ReadBytes>& commands, std::string& payload) const;
 
   // Each takes over the tensor's memory if nothing else refers to it and the layout is right, and
   // copies it otherwise. The first throws if the tensor has another dtype or shape than `wanted`.

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 from torch.nn.utils.rnn import PackedSequence
 
+from ._convert.ir import half
 from ._convert.module.batch import mapping_like
 
 Tree = TypeVar("Tree")
@@ -36,18 +37,31 @@ def gpus_of(module: torch.nn.Module) -> list[torch.device]:
 
 def moved(tree: Tree, device: torch.device | str) -> Tree:
     """Moves the tensors in mappings, lists and tuples. A part that needs no move is returned itself."""
-    return cast(Tree, _moved(tree, torch.device(device)))
+    return cast(Tree, _moved(tree, torch.device(device), widens=False))
 
 
-def _moved(part: Any, device: torch.device) -> Any:
+def returned(tree: Tree, device: torch.device) -> Tree:
+    """Moves a model's results to the device of its inputs, in float32 if they ``leave_autocast``."""
+    return cast(Tree, _moved(tree, device, leaves_autocast(device)))
+
+
+def leaves_autocast(device: torch.device) -> bool:
+    """Whether a GPU's autocast is on, but would not widen a loss of results that go to this device."""
+    gpu = torch.accelerator.current_accelerator() if device.type == "cpu" else None
+    return gpu is not None and torch.is_autocast_enabled(gpu.type) and not torch.is_autocast_enabled("cpu")
+
+
+def _moved(part: Any, device: torch.device, widens: bool) -> Any:
     if isinstance(part, Tensor):
-        return part if part.is_meta or part.device == device else part.to(device)
+        if part.is_meta or part.device == device:
+            return part
+        return part.to(device).to(half.widened(part.dtype)) if widens else part.to(device)
     if isinstance(part, PackedSequence):  # its sizes stay on the host
         return part.to(device)  # type: ignore[arg-type]
     if not isinstance(part, Mapping | list | tuple):
         return part
     before = list(part.values() if isinstance(part, Mapping) else part)
-    after = [_moved(item, device) for item in before]
+    after = [_moved(item, device, widens) for item in before]
     if all(new is old for new, old in zip(after, before, strict=True)):
         return part
     if isinstance(part, Mapping):

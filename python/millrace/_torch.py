@@ -281,3 +281,14 @@ def without_saved_tensors_hooks() -> Iterator[list[Callable[..., object]]]:
     finally:
         for hooks in reversed(stack):
             _C._autograd._push_saved_tensors_default_hooks(*hooks)
+
+
+# PyTorch's older switches for TF32, which raise once they disagree with the newer ones. Each has its answer
+# for full precision.
+C_FUNCTIONS = torch._C
+OLD_TF32_SWITCHES = {
+    "_get_cudnn_allow_tf32": False,
+    "_get_cublas_allow_tf32": False,
+    "_get_float32_matmul_precision": "highest",
+    **dict.fromkeys(["_set_cudnn_allow_tf32", "_set_cublas_allow_tf32", "_set_float32_matmul_precision"]),
+}

@@ -99,6 +99,7 @@ auto plan_placement(const std::string& json) {
   };
   request.streamed = flags("streamed");
   request.can_stream = flags("can_stream");
+  request.prefers_last_layer = reader.boolean("prefers_last_layer", false);
   const std::vector<int> devices(given.begin(), given.end());
   LayerPlacement found;
   if (request.can_stream.empty()) {

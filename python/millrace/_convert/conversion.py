@@ -4,7 +4,7 @@ import contextlib
 import functools
 import json
 import math
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -21,6 +21,7 @@ from .capture.tracer import TraceError
 from .check import eager
 from .check.check import Checker, Mismatch, divided_if_correct
 from .check.device_check import DeviceChecker, only_device
+from .check.for_devices import Attempt, first_that_converts
 from .check.half_check import HalfChecker
 from .check.layer_runner import LayerRunner, runner_of
 from .check.repeats import Repeats
@@ -29,6 +30,7 @@ from .ir.model_format import LayerEntry, Manifest, changing_tensors, parameter_l
 from .ir.trace import Trace
 from .module import autocast, host, lazy, stand_ins, state
 from .module.batch import Loss, Signature
+from .module.device_view import DeviceView
 from .module.guards import Guards
 from .passes import manifest, pipeline, shares
 from .passes.sequence import add_sequence_graphs
@@ -52,6 +54,8 @@ class Conversion:
     _signature: Signature
     _trace: Trace = field(repr=False)
     _from_device: bool = False
+    _attempt: Attempt | None = None  # of a model that will run on a GPU
+    _device: torch.device | None = None  # see convert_training
 
     def __post_init__(self) -> None:
         trained = parameter_layers(self.manifest) if self.manifest["purpose"] == "train" else {}
@@ -91,26 +95,31 @@ def convert_training(
     like: Conversion | None = None,
     can_fall_back: bool = False,
     split_from: float = math.inf,
+    device: torch.device | None = None,
 ) -> Conversion:
     """Converts a training step of the ``trained`` parameters; by default, all that require a gradient.
 
     ``earlier_shapes`` are those of an earlier conversion's inputs. Sizes that have changed since stay open.
     With ``like``, the model is cut into the same layers. A side effect of the model raises if the caller
     ``can_fall_back``; otherwise it is left out, with a warning. If a length is at least ``split_from``,
-    the manifest gets the graphs for a part of each sequence.
+    the manifest gets the graphs for a part of each sequence. ``device`` is the GPU that will run a model
+    whose weights are on the CPU.
     """
-    with _task(model, batch, loss, "train", weights or Weights()) as task:
-        names = {id(tensor): name for name, tensor in model.named_parameters() if tensor.requires_grad}
-        every = dict(model.named_parameters(remove_duplicate=False))
-        for name in set(trained or ()) - every.keys():
-            raise invalid(f"the model has no parameter '{name}'")
-        held = every if trained is None else trained
-        task.trained = {names[id(every[name])] for name in held if id(every[name]) in names}
-        conversion = _convert(task, like, earlier_shapes, can_fall_back, split_from)
-    if conversion._from_device:
-        _check_on_device(task, conversion, batch)
-    conversion.guards.freeze()
-    return conversion
+
+    def convert(attempt: Attempt | None) -> Conversion:
+        with _task(model, batch, loss, "train", weights or Weights(), attempt) as task:
+            names = {id(tensor): name for name, tensor in model.named_parameters() if tensor.requires_grad}
+            every = dict(model.named_parameters(remove_duplicate=False))
+            for name in set(trained or ()) - every.keys():
+                raise invalid(f"the model has no parameter '{name}'")
+            held = every if trained is None else trained
+            task.trained = {names[id(every[name])] for name in held if id(every[name]) in names}
+            conversion = _convert(task, like, earlier_shapes, can_fall_back, split_from)
+        if conversion._from_device:
+            _check_on_device(task, conversion, batch)
+        return conversion
+
+    return _for_device(model, batch, device, convert)
 
 
 def convert_evaluation(
@@ -148,10 +157,35 @@ def _convert_like(
     earlier_shapes: Sequence[Sequence[int]],
     can_fall_back: bool,
 ) -> Conversion:
-    with _task(model, batch, loss, purpose, training.weights, training) as task:
-        # Python may not read what training changes.
-        task.trained = set(changing_tensors(training.manifest))
-        conversion = _convert(task, training, earlier_shapes, can_fall_back, split_like(training))
+    def convert(attempt: Attempt | None) -> Conversion:
+        with _task(model, batch, loss, purpose, training.weights, attempt, training) as task:
+            # Python may not read what training changes.
+            task.trained = set(changing_tensors(training.manifest))
+            return _convert(task, training, earlier_shapes, can_fall_back, split_like(training))
+
+    return _for_device(model, batch, training._device, convert)
+
+
+def _for_device(
+    model: torch.nn.Module,
+    batch: object,
+    device: torch.device | None,
+    convert: Callable[[Attempt | None], Conversion],
+) -> Conversion:
+    """Calls ``convert`` with the views of the GPU that will run the model, or with None for the CPU."""
+
+    def attempted(attempt: Attempt) -> Conversion:
+        conversion = convert(attempt)
+        conversion._attempt, conversion._device = attempt, device
+        if note := attempt.note(conversion._trace):
+            warn(f"millrace: {type(model).__name__}: {note}")
+        return conversion
+
+    state.check_module(model)
+    if device is None and not host.uses_device(model, _torch.tree_leaves(batch)):
+        conversion = convert(None)
+    else:
+        conversion = first_that_converts(model, device or torch.device("cpu"), attempted)
     conversion.guards.freeze()
     return conversion
 
@@ -173,7 +207,15 @@ def repeat_check(
     own, changing = conversion.manifest.copy(), changing_tensors(training.manifest)
     own.pop("quantized", None)
     with (
-        _task(model, batch, None if purpose == "predict" else loss, purpose, weights, training) as task,
+        _task(
+            model,
+            batch,
+            None if purpose == "predict" else loss,
+            purpose,
+            weights,
+            conversion._attempt,
+            training,
+        ) as task,
         state.substituted(model, {} if weights.in_files else {n: training.tensors[n] for n in changing}),
         effects.undone(task.roots),
         torch.inference_mode(False),
@@ -234,7 +276,7 @@ def eager_step(
         trained=set(parameter_layers(conversion.manifest)),
     )
     with (
-        host.on_host(model) if conversion._from_device else contextlib.nullcontext(),
+        conversion._attempt.on_host(model) if conversion._attempt else contextlib.nullcontext(),
         effects.undone(task.roots),
     ):
         result = eager.run(
@@ -250,9 +292,9 @@ def _task(
     loss: Loss | None,
     purpose: str,
     weights: Weights,
+    attempt: Attempt | None,
     training: Conversion | None = None,
 ) -> Iterator[Task]:
-    state.check_module(model)
     with weights.attached(model), contextlib.ExitStack() as stack:
         signature = Signature(state.uncompiled(model), batch, has_target=loss is not None)
         example = signature.flatten(batch)
@@ -260,8 +302,9 @@ def _task(
             lazy.initialize(model, signature.call, (model, example), {})
         state.reject_unsupported_state(model, purpose == "train")
         from_device, example = host.uses_device(model, example), host.to_host(example)
-        if from_device:
-            stack.enter_context(host.on_host(model, training.tensors if training else None))
+        if from_device or attempt:
+            earlier = training.tensors if training else None
+            stack.enter_context((attempt or Attempt(DeviceView())).on_host(model, earlier))
         yield Task(
             model=model,
             loss=loss,

@@ -10,17 +10,18 @@ from torch import Tensor
 from .. import _torch
 from .._convert.calls.graphs import CallResult
 from .._convert.check import reference
-from .._convert.ir import sizes
+from .._convert.ir import half, sizes
 from .._convert.ir.graph import Value
+from .._convert.masks import with_full_masks_on_host
 from .._convert.module import autocast
-from .._devices import device_among, moved
+from .._devices import device_among, leaves_autocast, moved
 from .._errors import Error, invalid
 from .._native import Phase
 from .._openmp import end_own_team
 from .._remote.handle import Handle
 from .._remote.tensor import fetched
 from . import nodes
-from .deferred import Forward
+from .deferred import DeferredTensor, Forward
 from .distributed import is_in_backward
 from .layout import CallPlan
 from .timeline import PhaseTrace
@@ -58,6 +59,7 @@ class ConvertedCall:
         self._device = self._output_device = device_among([*tensors.values(), *(inputs if gpus else ())])
         if gpus and not variant.is_block and len(inputs) > 1:  # the first is a counter
             self._output_device = device_among(inputs)
+        self._widens = leaves_autocast(self._output_device)
         self._draws_on_gpu = trace.draws and (self._device.type != "cpu" or variant.runtime.workers.has_gpus)
         self._streams = [torch.accelerator.current_stream(gpu) for gpu in gpus]
         given = reference.given_values(trace, inputs, self._own, self._seed)
@@ -69,6 +71,8 @@ class ConvertedCall:
         for value, copy in zip(trace.inputs, self._inputs, strict=True):
             if value in trace.differentiated and not given[value].is_leaf:
                 given[value] = nodes.Substitute.apply(given[value], copy)
+        if variant.runtime.workers.has_gpus or self._device.type != "cpu":
+            self._inputs = with_full_masks_on_host(variant.computation.header["inputs"], self._inputs)
         self.leaves = {value: given[value] for value in variant.leaves}
         self._tensors = {
             name: (tensor.detach().clone() if name in trace.updates else tensor.detach()).contiguous()
@@ -129,7 +133,23 @@ class ConvertedCall:
         else:
             result = self._run_phase(pending, Phase.FORWARD, [])
             self._saved = (program, pending)
-        return moved(graphs.join(result.outputs, self._parts, self._symbols), self._output_device)
+        joined = graphs.join(result.outputs, self._parts, self._symbols)
+        return {value: self._for_script(value, tensor) for value, tensor in joined.items()}
+
+    def _for_script(self, value: Value, tensor: Tensor) -> Tensor:
+        """Moves an output to the device of the inputs. One that may stay unread goes when it is read."""
+        outputs = self._trace.outputs
+        if value not in outputs or tensor.device == self._output_device:  # a buffer's new value stays too
+            return tensor
+        dtype = half.widened(tensor.dtype) if self._widens else tensor.dtype
+        if (
+            self._output_device.type != "cpu"
+            or not tensor.dim()
+            or value in self._seeded
+            or len(outputs) == 1
+        ):
+            return tensor.to(self._output_device).to(dtype)
+        return DeferredTensor(torch.empty(tensor.shape, dtype=dtype, device="meta"), lambda: tensor)
 
     def _run_phase(
         self, pending: PendingCall, phase: Phase, gradients: list[list[Tensor | None]]
@@ -183,6 +203,7 @@ class ConvertedCall:
 
     def backward(self, seeds: Values, keeps_graph: bool) -> Values:
         """Returns the leaves' gradients, given ``seeds``, the gradients of some outputs."""
+        seeds = {value: seed.to(value.dtype) if self._widens else seed for value, seed in seeds.items()}
         with contextlib.ExitStack() as stack:
             for stream in self._streams:  # autograd restores that of one GPU at most
                 stack.enter_context(stream)

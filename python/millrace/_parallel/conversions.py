@@ -112,7 +112,14 @@ class Conversions:
         first = next((shapes for other, shapes in self._first_shapes if other == form), [])
         earlier = first if OTHER_SIZE in causes and self._opens_sizes else []
         convert = functools.partial(
-            convert_call, module, args, kwargs, around, earlier, self.must_divide(module)
+            convert_call,
+            module,
+            args,
+            kwargs,
+            around,
+            earlier,
+            self.must_divide(module),
+            self._runtime.workers.as_placed,
         )
         try:
             with budget.limited(self._budget()):
@@ -123,6 +130,8 @@ class Conversions:
         except budget.OverBudget:
             self._over_budget[form.mode[:2]] = max(2 * self.cache.calls, _CALLS_PER_BUDGET)
             raise InPython(TOO_SLOW_TO_CONVERT) from None
+        if conversion.attempt is not None:
+            self._runtime.report.warn_once(self._path, conversion.attempt.note(conversion.trace))
         if causes[0] == OTHER_SIZE and not conversion.is_open_for(first):
             self.cache.count_fixed_size(len(conversion.trace.nodes))
         if not first:

@@ -199,7 +199,10 @@ def _plain_operators() -> Iterator[None]:
 
 
 class DeferredTensor(IndirectTensor, StandIn):
-    """Has the shape, strides and dtype of ``like``. Operators on it return ordinary tensors."""
+    """Has the shape, strides and dtype of ``like``, on the CPU. Operators on it return ordinary tensors.
+
+    ``compute`` returns its values, on any device and in any dtype.
+    """
 
     _source: Tensor | Callable[[], Tensor]
     own_attributes, keeps_local_tensor = ("_source",), True
@@ -212,7 +215,9 @@ class DeferredTensor(IndirectTensor, StandIn):
     def computed(self) -> Tensor:
         if not isinstance(source := self._source, Tensor):
             with _plain_operators():  # the result may be a view of a weight or of another output
-                source = self._source = source().new_empty_strided(self.shape, self.stride()).copy_(source())
+                values = source()
+                own = torch.empty_strided(self.shape, self.stride(), dtype=self.dtype, device="cpu")
+                source = self._source = own.copy_(values)
         return source
 
     def local_tensor(self) -> Tensor:

@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.nn import Module
 
 from .. import _torch
-from .._devices import device_among, moved
+from .._devices import device_among, returned
 from .._remote import alignment
 from .distributed import is_in_backward
 
@@ -110,4 +110,4 @@ class _AlignedCall:
         with alignment.aligned(self._gpus):
             output = getattr(self._module(), _torch.CALL)(*args, **kwargs)
         given = [leaf for leaf in _torch.tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
-        return moved(output, device_among(given)) if is_outermost and given else output
+        return returned(output, device_among(given)) if is_outermost and given else output

@@ -16,23 +16,28 @@ from torch.nn import Module
 from .. import _native, _torch
 from .._console import Console
 from .._convert.calls.computation import Computation
-from .._convert.calls.conversion import ONE_SAMPLE
+from .._convert.calls.conversion import ONE_SAMPLE, AsPlaced
 from .._convert.calls.graphs import CallGraphs
+from .._convert.capture import row_kernels
+from .._convert.ir import half
+from .._convert.ir.model_format import graphs_of
 from .._convert.module.elsewhere import with_examples
-from .._devices import device_among, moved
+from .._devices import device_among, moved, returned
 from .._errors import Error, warn
 from .._formats import PlanFile
-from .._remote import hooks, start
+from .._remote import alignment, hooks, start
 from .._remote.fleet import Fleet, Regrouped, Site
 from .._remote.handle import Handle, site_of
 from .._remote.placement import ChooseSites, Placement
 from .._remote.planning import SitePlan, SitePlanner
 from .._remote.sites import size_of
 from .._remote.streaming import LAYOUT_KEYS, resident_bytes
-from .._remote.structure import LayerCosts
+from .._remote.structure import LayerCosts, weights_of
 from .._remote.tensor import fetched
 from .._wording import byte_count, counted
+from . import world
 from .device_map import DeviceMap, remove_device_map
+from .hub_kernels import HUB_KERNELS_NOTE, SuspendedKernels
 from .layout import CallPlan, Layout, elements
 from .placed_calls import PlacedProgram, tensors_of_layers
 from .report import Report, span
@@ -42,6 +47,10 @@ _R = TypeVar("_R")
 _LONG_TRANSFER_BYTES = 32 << 20
 _SHORT_OF_MEMORY = 0.75  # the share of a site's memory from which longer inputs are planned again
 _GROWTH_IN_SHORT_MEMORY = 1.2
+_STREAMED_HEAD = (
+    "its last layer's weight has no room on the GPU, so Python code that goes where that weight is, as TRL's "
+    "loss does, computes on the CPU; pass quantize=, or use a smaller batch"
+)
 _FULL_PIPELINE = 0.75  # the share of the time in which equal stages compute
 
 
@@ -83,6 +92,9 @@ class PlacedWorkers(Workers):
         if ignored := [key for key in LAYOUT_KEYS if key in layout.parallel]:
             warn(f"millrace: parallel[{ignored[0]!r}] has no effect, because each host or GPU runs one stage")
         self._model = weakref.ref(model)
+        self._hub_kernels = SuspendedKernels(model)
+        if self._hub_kernels and self.has_gpus:
+            report.note(HUB_KERNELS_NOTE)
         self._threads: int = layout.parallel.get("threads", fleet.home.threads)
         with self.lock:
             planner = SitePlanner(fleet, layout.parallel, layout.runner_config)
@@ -97,7 +109,12 @@ class PlacedWorkers(Workers):
     def _update_device_map(self) -> None:
         def name_of_site(weight: Tensor) -> str | None:
             site = self.placement.site_of_weight(weight)
-            return None if site is None else site.name if site.link else str(site.device)
+            if site is None or site.link:
+                return None if site is None else site.name
+            # Transformers' Trainer would wrap a model whose map names only that trainer's own device.
+            is_only_gpu = len(self._fleet.sites) == 1 and site.device == torch.device("cuda", 0)
+            hides_index = is_only_gpu and torch.cuda.device_count() > 1 and world.size() <= 1
+            return site.device.type if hides_index else str(site.device)
 
         if self._device_map is not None:
             self._device_map.describe(name_of_site)
@@ -111,6 +128,17 @@ class PlacedWorkers(Workers):
         return bool(self.placement.streamed)
 
     @property
+    def as_placed(self) -> AsPlaced | None:
+        @contextlib.contextmanager
+        def running() -> Iterator[None]:
+            self._send_weights()
+            with alignment.aligned(self._fleet.gpus, in_checks=True):
+                yield
+            self.placement.streamed.after_python()
+
+        return running if self.has_gpus else None
+
+    @property
     def spare_bytes(self) -> int:
         return self._spare_bytes
 
@@ -122,6 +150,13 @@ class PlacedWorkers(Workers):
                 self.placement.streamed.after_python()
 
     def before_python(self) -> None:
+        self._send_weights()
+        if (model := self._model()) is not None and self._fleet.gpus and self.streams:
+            last = weights_of(model)[-1]
+            if last in self.placement.streamed and last.dim() > 1:
+                self._report.warn_once("", _STREAMED_HEAD)
+
+    def _send_weights(self) -> None:
         if not self.why_unavailable():
             with self.lock:
                 self.repeating(lambda: self.placement.upload(self._show_progress))
@@ -143,7 +178,7 @@ class PlacedWorkers(Workers):
 
         has_handles = any(map(is_result, _torch.tree_leaves(output)))
         output = _torch.tree_map_only(is_result, fetched, output) if has_handles else output
-        return moved(output, device_among(given)) if self._fleet.gpus and given else output
+        return returned(output, device_among(given)) if self._fleet.gpus and given else output
 
     def repeating(self, work: Callable[[], _R]) -> _R:
         for _ in self._fleet.links:
@@ -185,6 +220,7 @@ class PlacedWorkers(Workers):
         if is_new := earlier is None or not earlier.suits(inputs):
             profile = self._profile(graphs, inputs, weights, given.get("microbatches") == 1)
         costs = LayerCosts(profile, names, layers, samples, f"{order}-placed")
+        costs.dtype = half.compute_dtype(graphs.trace) or torch.float32
 
         def review() -> None:
             placement.review(costs, self._sites_of(layers), given)
@@ -350,6 +386,12 @@ class PlacedWorkers(Workers):
 
     def load(self, graphs: CallGraphs, tensors: dict[str, Tensor], plan: CallPlan, /) -> PlacedProgram:
         assert isinstance(plan, PlacedPlan)
+        for layer, site in zip(graphs.manifest["layers"], plan.sites, strict=True):
+            nodes = (node for graph in graphs_of(layer) for node in graph["nodes"])
+            if site.link is not None and any(node["op"] == row_kernels.OPERATOR for node in nodes):
+                raise Error(
+                    f"'{layer['name']}' calls a Triton kernel, which {site.name} cannot", code="unsupported"
+                )
         self.placement.upload(self._show_progress)
         return PlacedProgram(
             self._fleet,
@@ -377,6 +419,7 @@ class PlacedWorkers(Workers):
             if (model := self._model()) is not None:
                 hooks.models_on_gpus.pop(model, None)
                 remove_device_map(model)
+            self._hub_kernels.restore()
             if self.placement.close() and not start.is_permanent(self._fleet):
                 self._fleet.close()
 

@@ -163,7 +163,7 @@ class PlacedCall:
                 )
             read = sorted(program.inputs[link])
             sent = operands_at(
-                fleet, program.first_sites[link], [inputs[index] for index in read], keeps=False
+                fleet, program.first_sites[link], [inputs[index] for index in read], keeps=False, on_host=True
             )
             refs = {index: each.ref for index, each in zip(read, sent, strict=True)}
             program.check_usable()
@@ -252,7 +252,11 @@ class PlacedCall:
         fetch(each.held for each in leaving if isinstance(each, Handle))
 
         def here(tensor: Tensor, device: torch.device = home) -> Tensor:
-            return tensor.current().to(device, copy=True) if isinstance(tensor, Handle) else tensor.to(device)
+            if not isinstance(tensor, Handle):
+                return tensor.to(device)
+            copy = torch.empty_like(values := tensor.current(), device=device)
+            _native.queue_copy(copy, values)
+            return copy
 
         joined = JoinedResult({}, {}, {})
         for part in parts:

@@ -154,6 +154,11 @@ class Report:
             )
         self.warn_once(path, note)
 
+    def note(self, text: str) -> None:
+        """Prints it, and keeps it for the explanation."""
+        self._notes.append(text)
+        self._say_once("", text)
+
     def warn_once(self, path: str, note: str) -> None:
         if note and (note := f"{self._title(path)}: {note}") not in self._notes:
             self._notes.append(note)

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from .. import _native
 from .._convert.calls.computation import Computation
+from .._convert.calls.conversion import AsPlaced
 from .._convert.calls.graphs import CallGraphs, CallResult
 from .._errors import Error, invalid, is_process_loss, warn
 from .._processes import Follower, LocalProcesses
@@ -133,7 +134,7 @@ class Workers:
             self._has_codec_warning = True
             warn(f"millrace: {warning}")
 
-    # The next nine matter only where weights are placed.
+    # The next ten matter only where weights are placed.
     @property
     def streams(self) -> bool:
         """Whether some frozen weights are loaded a layer at a time."""
@@ -143,6 +144,11 @@ class Workers:
     def has_gpus(self) -> bool:
         """Whether any stage may run on a GPU that the call's tensors do not show."""
         return False
+
+    @property
+    def as_placed(self) -> AsPlaced | None:
+        """For the comparison of a conversion with the module on its GPUs."""
+        return None
 
     @property
     def spare_bytes(self) -> int:

@@ -43,8 +43,9 @@ _STAY_AT_FIRST = {"__getitem__", "__setitem__", *(f"__i{name}__" for name in _AU
 
 
 class _Alignment(TorchFunctionMode):
-    def __init__(self, gpus: Sequence[torch.device]) -> None:
+    def __init__(self, gpus: Sequence[torch.device], in_checks: bool) -> None:
         super().__init__()
+        self._in_checks = in_checks
         self._stages = {gpu: stage for stage, gpu in enumerate(gpus)}
 
     def __torch_function__(
@@ -52,7 +53,7 @@ class _Alignment(TorchFunctionMode):
     ) -> Any:
         kwargs = kwargs or {}
         tensors = [leaf for leaf in leaves([args, *kwargs.values()]) if isinstance(leaf, Tensor)]
-        if len(tensors) < 2 or state.this_thread.is_converting:
+        if len(tensors) < 2 or (state.this_thread.is_converting and not self._in_checks):
             return func(*args, **kwargs)
         devices, name = {each.device for each in tensors}, getattr(func, "__name__", "").partition(".")[0]
         if len(devices) == 1 or name in _TAKE_ANY_DEVICES or torch.device("meta") in devices:
@@ -95,12 +96,15 @@ def is_active() -> bool:
 
 
 @contextlib.contextmanager
-def aligned(gpus: Sequence[torch.device]) -> Iterator[None]:
-    """Moves operands in this thread, if there are ``gpus``. They are in the order of their stages."""
+def aligned(gpus: Sequence[torch.device], in_checks: bool = False) -> Iterator[None]:
+    """Moves operands in this thread, if there are ``gpus``. They are in the order of their stages.
+
+    The converter's work is left alone, unless this is for its checks.
+    """
     if not gpus or is_active():
         yield
         return
-    with _Alignment(gpus):
+    with _Alignment(gpus, in_checks):
         yield
 
 

@@ -10,7 +10,7 @@ import os
 import threading
 import weakref
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import torch
@@ -37,6 +37,11 @@ class Site:
     memory_bytes: float
     flops_per_s: float
     link: WorkerLink | None
+    half_flops_per_s: dict[torch.dtype, float] = field(default_factory=dict)  # measured only beside a GPU
+    capability: tuple[int, ...] = ()
+
+    def speed_in(self, dtype: torch.dtype) -> float:
+        return self.half_flops_per_s.get(dtype, self.flops_per_s)
 
     @property
     def rank(self) -> int:
@@ -84,6 +89,9 @@ class Fleet:
         self._timeout_s, self._pid = timeout_s or _WHILE_ALIVE_S, os.getpid()
         self.close = weakref.finalize(self, _dismiss, self.job, self.links, hosts, self._pid)
         atexit.register(self.close)  # before the hosts' own handler, which would kill the workers
+        for host, notes in zip(names, hardware["notes"], strict=True):
+            for note in notes:
+                warn(f"millrace: {host} {note}")
 
     @property
     def live_sites(self) -> list[Site]:
@@ -199,9 +207,9 @@ def _site(fields: dict[str, Any], names: list[str], links: list[WorkerLink]) -> 
     link = links[process - 1] if process else None
     if link is not None:
         link.name = host
-    return Site(
-        name, device, fields["index"], fields["threads"], fields["memory_bytes"], fields["flops_per_s"], link
-    )
+    speeds = {getattr(torch, dtype): speed for dtype, speed in fields["flops_per_s"].items()}
+    sizes = fields["index"], fields["threads"], fields["memory_bytes"], speeds.pop(torch.float32)
+    return Site(name, device, *sizes, link, speeds, tuple(fields["capability"]))
 
 
 def _new_storages(answer: object) -> list[int]:

@@ -92,6 +92,10 @@ class Handle(HeldElsewhere):
             return View.of(self).on(held.example)
         return self.current()
 
+    @property
+    def is_example_current(self) -> bool:
+        return self.held.copy is not None
+
 
 def bytes_of(tensor: Tensor) -> Tensor:
     """Returns all bytes of a plain tensor's storage."""

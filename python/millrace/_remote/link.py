@@ -36,6 +36,7 @@ class WorkerLink:
         self.name, self.is_lost = name, False
         self.forgotten: deque[int] = deque()  # numbers to free; finalizers append to it at any time
         self._job, self._generation = job, 0
+        self._float32_mode = _native.float32_mode()  # the TF32 settings, which the worker took at its start
         self._commands: list[Command] = []
         self._payload: list[bytes] = []
         self._batches: list[tuple[int, bytes]] = []
@@ -45,6 +46,9 @@ class WorkerLink:
 
     def queue(self, command: Command, payload: bytes | None = None) -> None:
         self._queue_forgotten()
+        if (mode := _native.float32_mode()) != self._float32_mode:
+            self._commands.append({"do": "precision", "mode": mode})
+            self._float32_mode = mode
         if payload is not None:
             command = {**command, "bytes": len(payload)}
             self._queued_bytes += len(payload)

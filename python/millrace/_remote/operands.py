@@ -11,7 +11,7 @@ from torch import Tensor
 from .. import _native
 from .fleet import Fleet, Site
 from .handle import DTYPE_NAMES, Handle, Ref, View, bytes_of
-from .sites import copied_weights
+from .sites import copied_weights, size_of
 from .storage import RemoteStorage, fetch, upload
 
 _LEAST_KEPT_BYTES = 1 << 10  # a smaller tensor is sent each time
@@ -33,15 +33,21 @@ _copies = weakref.WeakKeyDictionary[torch.UntypedStorage, dict[Site, tuple[str, 
 _recent = deque[tuple["weakref.ref[torch.UntypedStorage]", Site, int]]()
 
 
-def operands_at(fleet: Fleet, site: Site, tensors: Sequence[Tensor], keeps: bool = True) -> list[StoredView]:
-    """Returns where the site has these values. With ``keeps``, a copy stays until its tensor changes."""
+def operands_at(
+    fleet: Fleet, site: Site, tensors: Sequence[Tensor], keeps: bool = True, on_host: bool = False
+) -> list[StoredView]:
+    """Returns where the site has these values. With ``keeps``, a copy stays until its tensor changes.
+
+    Copies ``on_host`` stay in the worker's host memory.
+    """
     is_there = [isinstance(each, Handle) and each.held.location() is site for each in tensors]
     if all(is_there):
         operands = [StoredView(each.held, View.of(each)) for each in tensors]  # type: ignore[attr-defined]
     else:
-        values = iter(current_values([t for t, there in zip(tensors, is_there, strict=True) if not there]))
+        values = current_values([t for t, there in zip(tensors, is_there, strict=True) if not there])
+        copies = iter(_copies_at(fleet, site, values, keeps, on_host))
         operands = [
-            StoredView(each.held, View.of(each)) if there else _copy_at(fleet, site, next(values), keeps)  # type: ignore[attr-defined]
+            StoredView(each.held, View.of(each)) if there else next(copies)  # type: ignore[attr-defined]
             for each, there in zip(tensors, is_there, strict=True)
         ]
     for operand in operands:
@@ -68,16 +74,39 @@ def _is_small_part(tensor: Tensor) -> bool:
     return 4 * tensor.numel() * tensor.element_size() + (64 << 10) < tensor.held.size
 
 
-def _copy_at(fleet: Fleet, site: Site, tensor: Tensor, keeps: bool) -> StoredView:
-    size = tensor.numel() * tensor.element_size()
-    if tensor.is_conj() or tensor.is_neg() or 2 * size < tensor.untyped_storage().nbytes():
-        tensor, keeps = tensor.detach().resolve_conj().resolve_neg().clone(), False
-    values, memory = bytes_of(tensor), tensor.untyped_storage()
-    checksum = _native.checksum(values.cpu()) if keeps and size >= _LEAST_KEPT_BYTES else ""
+def _copies_at(
+    fleet: Fleet, site: Site, tensors: list[Tensor], keeps: bool, on_host: bool
+) -> list[StoredView]:
+    """Tensors on a GPU share one wait for their download."""
+    compact = list(map(_compact, tensors))
+    contents = [bytes_of(each) for each in compact]
+    on_gpus = [each for each in contents if not each.is_cpu]
+    downloads = iter(_native.download_all(on_gpus) if on_gpus else ())
+    return [
+        _copy_at(
+            fleet, site, own, values if values.is_cpu else next(downloads), keeps and own is given, on_host
+        )
+        for given, own, values in zip(tensors, compact, contents, strict=True)
+    ]
+
+
+def _compact(tensor: Tensor) -> Tensor:
+    """Returns a copy of a tensor whose storage is much larger, or does not hold its plain values."""
+    if tensor.is_conj() or tensor.is_neg() or 2 * size_of(tensor) < tensor.untyped_storage().nbytes():
+        return tensor.detach().resolve_conj().resolve_neg().clone()
+    return tensor
+
+
+def _copy_at(
+    fleet: Fleet, site: Site, tensor: Tensor, values: Tensor, keeps: bool, on_host: bool
+) -> StoredView:
+    """``values`` are the bytes of the tensor's storage, on the CPU."""
+    memory = tensor.untyped_storage()
+    checksum = _native.checksum(values) if keeps and size_of(tensor) >= _LEAST_KEPT_BYTES else ""
     known, held = _copies.get(memory, {}).get(site, ("", None)) if checksum else ("", None)
     if held is None or known != checksum:
         held = RemoteStorage(fleet, site, values.numel())
-        held.copy = values
+        held.copy, held.is_in_host_memory = values, on_host
         upload([held])
         if checksum:
             _copies.setdefault(memory, {})[site] = checksum, held

@@ -90,8 +90,9 @@ def _settle(optimizer: Optimizer, has_gpus: bool, is_loaded: bool) -> None:
     pairs = [
         (each, weight)
         for weight in _weights(optimizer)
-        for each in (weight.grad, *(state for state in _state_of(optimizer, weight) if state.dim()))
-        if each is not None
+        for each in (weight.grad, *_state_of(optimizer, weight))
+        # A step count belongs on the CPU, except that of a fused optimizer on a GPU.
+        if each is not None and (each is weight.grad or each.dim() or not each.is_cpu)
     ]
     by_fleet = defaultdict(list)
     for each, weight in pairs:  # the weight decides, because state may be from an earlier fleet

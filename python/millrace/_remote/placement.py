@@ -18,6 +18,7 @@ from torch.nn import Module
 
 from .. import _torch
 from .._cache_folder import check_room_to_save
+from .._convert.module.targets import PlacedTarget, Target, placed_targets
 from .._devices import device_of
 from .._errors import Error, warn
 from .._mapped import is_in_file
@@ -83,6 +84,7 @@ class Placement:
         self._versions: dict[int, int] = {}  # of the weights that the last call with gradients could train
         self._live = fleet.live_sites
         self._has_checked_room = False
+        self._announced: list[int] = []  # its keys of placed_targets
         hooks.install_for(fleet)
         self._free_own_memory(model)
         self._place_by_structure(model)
@@ -314,6 +316,7 @@ class Placement:
                 self._pinned.add(_torch.storage_id(tensor))
             _follow_codes(model)
             fleet.epoch += 1
+        self._announce_targets(model)
         for tensor, site in sites.values():
             if isinstance(tensor, Handle):
                 held = tensor.held
@@ -323,6 +326,28 @@ class Placement:
                 copied_weights[tensor.untyped_storage()] = site
             elif copied_weights:
                 copied_weights.pop(tensor.untyped_storage(), None)
+
+    def _announce_targets(self, model: Module | None) -> None:
+        """Tells the converter on which device each weight's layer computes. None withdraws that."""
+        while self._announced:
+            placed_targets.pop(self._announced.pop(), None)
+        home = self.fleet.home.device
+        if model is None or all(site.device.type == "cpu" for site in self.fleet.sites):
+            return
+        for each in (*model.parameters(), *model.buffers()):
+            if (site := self.site_of_weight(each)) is None:
+                continue
+            real = in_script = Target(site.device)
+            if site.link is not None:  # the index of another process's GPU means nothing here
+                device = home if home.type == site.device.type else torch.device(site.device.type, 0)
+                capability = site.capability if site.capability != self.fleet.home.capability else ()
+                real, in_script = (
+                    Target(_HOST if site.device.type == "cpu" else device, capability),
+                    Target(home),
+                )
+            for tensor in {id(own): own for own in (each, codes_of(each))}.values():
+                placed_targets[id(tensor)] = PlacedTarget(tensor, real, in_script)
+                self._announced.append(id(tensor))
 
     def _move_small_buffers(self, model: Module) -> None:
         """Puts the buffers that have no site beside their module's weights, or else on a GPU."""
@@ -475,6 +500,7 @@ class Placement:
         """Returns whether this was the fleet's last placement."""
         _placements.discard(self)
         self._sites, self._costs = {}, None
+        self._announce_targets(None)
         self.streamed.keep(())
         if is_last := not self._others():
             forget_copies(self.fleet)

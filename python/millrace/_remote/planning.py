@@ -7,6 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import torch
+
 from .. import _native
 from .._errors import Error, invalid
 from .._formats import PlanFile
@@ -42,17 +44,17 @@ class SitePlanner:
 
     def __init__(self, fleet: Fleet, parallel: Mapping[str, Any], config: str) -> None:
         self._fleet, self._config = fleet, config
-        speeds = [site.flops_per_s / fleet.home.flops_per_s for site in fleet.sites]
+        self._given_speeds: dict[Site, float] = {}
         memory: list[float] | None = None
         self._codec = {key: parallel[key] for key in ("boundary_codec",) if key in parallel}
         self._given_links: dict[tuple[Site, Site], dict[str, float]] = {}
         self._order: list[Site] = []
         if parallel.get("cluster", "auto") != "auto":
             speeds, memory = _read_devices(parallel["cluster"], len(fleet.sites))
+            self._given_speeds = dict(zip(fleet.sites, speeds, strict=True))
             self._given_links, self._order = _read_links(parallel["cluster"], fleet.sites)
         if "memory_bytes" in parallel:
             memory = [float(parallel["memory_bytes"])] * len(fleet.sites)
-        self._speeds = dict(zip(fleet.sites, speeds, strict=True))
         self._given_memory, self.is_memory_given = memory, memory is not None
 
     @property
@@ -63,6 +65,9 @@ class SitePlanner:
 
     def link(self, one: Site, other: Site) -> dict[str, float]:
         return self._given_links.get((one, other)) or self._fleet.link_between(one, other) or _WITHIN_PROCESS
+
+    def _relative_speed(self, site: Site, dtype: torch.dtype) -> float:
+        return self._given_speeds.get(site) or site.speed_in(dtype) / self._fleet.home.speed_in(dtype)
 
     @property
     def _chain(self) -> list[Site]:
@@ -90,6 +95,7 @@ class SitePlanner:
         if resident_limits:
             live = self._chain
             streaming["can_stream"] = [int(site in resident_limits) for site in live]
+            streaming["prefers_last_layer"] = bool(self._fleet.gpus)
             streaming["resident_limits"] = [resident_limits.get(s, 0) - taken.get(s, 0) for s in live]
         fastest = plan = self._fastest(costs, taken, {**given, **streaming}, sites, 1.0)
         if any(
@@ -134,7 +140,7 @@ class SitePlanner:
                 "memory_bytes": [
                     max(1.0, share * self.memory_bytes[site] - taken.get(site, 0)) for site in live
                 ],
-                "relative_speed": [self._speeds[site] for site in live],
+                "relative_speed": [self._relative_speed(site, costs.dtype) for site in live],
             },
         }
         request = {

@@ -1,5 +1,6 @@
 """Finds the fleet for ``parallelize``'s arguments. Models with equal arguments share one."""
 
+import functools
 import os
 import weakref
 from collections.abc import Hashable, Sequence
@@ -7,8 +8,8 @@ from pathlib import Path
 
 import torch
 
-from .. import _hosts
-from .._errors import Error, invalid
+from .. import _hosts, _native
+from .._errors import Error, invalid, warn
 from .._wording import counted
 from .fleet import Fleet
 
@@ -29,7 +30,7 @@ def device_names(devices: Devices | None) -> list[str]:
         if not count:
             text = 'devices="all" finds no GPU; `millrace doctor` says why, or leave out devices for the CPU'
             raise Error(text, code="unsupported")
-        return [f"{kind}:{index}" for index in range(count)]
+        return list(_usable_gpus(*(f"{kind}:{index}" for index in range(count))))
     wrong = invalid(f'devices must be "all", "map" or a list such as ["cuda:0", "cuda:1"], not {devices!r}')
     if isinstance(devices, str) or not isinstance(devices, Sequence) or not devices:
         raise wrong
@@ -45,6 +46,14 @@ def device_names(devices: Devices | None) -> list[str]:
         text = f"devices names {missing[0]}, but PyTorch sees {counted(count, 'GPU')}"
         raise Error(text, code="unsupported")
     return list(map(str, found))
+
+
+@functools.cache  # or a later model would miss the GPUs that an earlier one has filled
+def _usable_gpus(*names: str) -> list[str]:
+    usable, notes = _native.usable_gpus(list(names))
+    for note in notes:
+        warn(f"millrace: {note}")
+    return usable
 
 
 def fleet_for(

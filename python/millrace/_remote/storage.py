@@ -50,6 +50,7 @@ class RemoteStorage:
     is_weight = is_frozen = is_streamed = False
     is_copy_shared = False  # with a clone
     was_cloned = is_read_only = False
+    is_in_host_memory = False  # of its worker, although its site is a GPU
     lent_checksum = ""  # of the copy when the script got its address
     _followers: "weakref.WeakSet[RemoteStorage] | None" = None
     _watchers: "weakref.WeakSet[WriteWatcher] | None" = None
@@ -252,6 +253,7 @@ def _open_cached(link: WorkerLink, checksums: dict[RemoteStorage, str]) -> None:
 def _write(link: WorkerLink, storage: RemoteStorage, number: int) -> Iterator[int]:
     """Sends the bytes in chunks, and yields the size of each."""
     command = {"do": "write", "storage": number, "device": storage.site.index, "size": storage.size}
+    command |= {"host": True} if storage.is_in_host_memory else {}
     for offset in range(0, storage.size or 1, _CHUNK_BYTES):
         chunk = storage.values()[offset : offset + _CHUNK_BYTES].cpu()
         payload = ctypes.string_at(chunk.const_data_ptr(), chunk.numel()) if chunk.numel() else b""

@@ -1,5 +1,6 @@
 """Estimates a model's layers from its submodules, for placing weights before any call has been profiled."""
 
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -21,7 +22,7 @@ _TOKENS, _SAMPLES = 128, 64  # of the assumed batch
 class LayerCosts:
     """A profile of a chain of layers, the weights that each reads, and the batch to plan for.
 
-    The script's host keeps the ``first_layers`` and the ``last_layers``.
+    The script's host keeps the ``first_layers`` and the ``last_layers``. The products are in ``dtype``.
     """
 
     profile: dict[str, object]
@@ -31,6 +32,7 @@ class LayerCosts:
     schedule: str
     first_layers: int = 1
     last_layers: int = 1
+    dtype: torch.dtype = torch.float32
 
 
 def own_weights(module: Module) -> list[Tensor]:
@@ -115,4 +117,15 @@ def estimated_costs(
         "layers": layers,
     }
     first, last = max(1, blocks[0]), max(1, len(units) - 1 - blocks[-1])
-    return LayerCosts(profile, [name for name, *_ in units], weights, _SAMPLES, "1f1b-placed", first, last)
+    names, dtype = [name for name, *_ in units], _product_dtype(model)
+    return LayerCosts(profile, names, weights, _SAMPLES, "1f1b-placed", first, last, dtype)
+
+
+def _product_dtype(model: Module) -> torch.dtype:
+    """Returns that of a GPU's autocast if it is on, and otherwise that of most weights."""
+    if torch.is_autocast_enabled("cuda"):
+        return torch.get_autocast_dtype("cuda")
+    elements = Counter[torch.dtype]()
+    for each in model.parameters():
+        elements[each.dtype] += 0 if torch.nn.parameter.is_lazy(each) else each.numel()
+    return max(elements, key=elements.__getitem__, default=torch.float32)

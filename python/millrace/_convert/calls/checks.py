@@ -4,9 +4,12 @@ import contextlib
 import functools
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
 import torch
 from torch import Tensor
+from torch.autograd.graph import saved_tensors_hooks
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from ... import _native, _torch
 from ..check import check, eager, equal_blocks, reference
@@ -18,6 +21,7 @@ from ..ir.graph import Value
 from ..ir.model_format import can_divide, parameter_layers
 from ..ir.trace import Trace
 from ..module import host, stand_ins, state
+from ..module.elsewhere import example_of, with_examples
 from ..passes import shares
 from .graphs import CallGraphs, join_input_gradients
 from .tracing import CallTask, run_eagerly
@@ -72,7 +76,7 @@ class _Reference:
         }
 
     def result(self, outputs: Values) -> Outcome:
-        return Outcome([stand_ins.load(outputs[value].detach()).cpu() for value in self._outputs])
+        return Outcome([example_of(stand_ins.load(outputs[value].detach())).cpu() for value in self._outputs])
 
     def with_gradients(self, outputs: Values, given: Values) -> Outcome:
         result = self.result(outputs)
@@ -121,25 +125,41 @@ def _float32_sums(trace: Trace) -> contextlib.AbstractContextManager[object]:
 
 
 @host.cpu_by_default()
-def check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None = None) -> None:
+def check_trace(
+    task: CallTask,
+    trace: Trace,
+    at: dict[str, int] | None = None,
+    on_devices: bool = False,
+    with_gradients: bool = True,
+) -> None:
     """Compares a trace with the module, whose state and hooks notice nothing. Raises ``Mismatch``.
 
-    The trace runs on the CPU. The module runs where ``trace.tensors`` and ``task.example`` are. Both
-    call the same operators, so for a large model on the CPU, sketched products are enough.
+    The trace runs on the CPU. The module runs where ``trace.tensors`` and ``task.example`` are, which may be
+    ``on_devices``. Both call the same operators, so for a large model on the CPU, sketched products are
+    enough.
     """
-    if equal_blocks.is_large(trace) and not any(map(host.is_on_device, trace.tensors.values())):
+    compare = functools.partial(_check_trace, task, trace, at, on_devices, with_gradients)
+    if equal_blocks.is_large(trace) and not on_devices:
         with contextlib.suppress(Mismatch):
-            _native.call_with_pool(lambda: _check_trace(task, trace, at, sketched=True))
+            _native.call_with_pool(lambda: compare(sketched=True))
             return
-    _native.call_with_pool(lambda: _check_trace(task, trace, at, sketched=False))
+    _native.call_with_pool(lambda: compare(sketched=False))
 
 
-def _check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None, sketched: bool) -> None:
+def _check_trace(
+    task: CallTask,
+    trace: Trace,
+    at: dict[str, int] | None,
+    on_devices: bool,
+    with_gradients: bool,
+    sketched: bool,
+) -> None:
     model, structure = task.model, trace.structure
-    seeded = [value for value, flag in zip(trace.outputs, structure.differentiable, strict=True) if flag]
+    flags = zip(trace.outputs, structure.differentiable, strict=True)
+    seeded = [value for value, flag in flags if flag and with_gradients]
     updates = trace.updates
     outputs = [v for v in dict.fromkeys([*trace.outputs, *updates.values()]) if v not in structure.violations]
-    example, tensors = host.to_host(task.example), _on_host(trace, trace.tensors)
+    example, tensors = host.to_host(task.example), _on_host(trace, with_examples(trace.tensors))
     expected = _Reference(
         trace, example, tensors, task.trained, outputs, seeded, divides=False, at=at, sketched=sketched
     )
@@ -162,14 +182,20 @@ def _check_trace(task: CallTask, trace: Trace, at: dict[str, int] | None, sketch
         state.isolated(model, task.training),
         without_hooks(trace.tensors.values()),
         _float32_sums(trace),
+        # Fused attention draws where no mode sees it.
+        sdpa_kernel(SDPBackend.MATH) if on_devices and trace.draws else contextlib.nullcontext(),
+        contextlib.nullcontext() if with_gradients else saved_tensors_hooks(_nothing, _nothing),
     ):
         state.copy_buffers(model)
         try:
             result = run_module()
         except Exception as error:
             raise Mismatch("", f"on a few samples it raises {type(error).__name__}: {error}") from error
-    on_device = any(map(host.is_on_device, trace.tensors.values()))
-    expected.compare(result, lambda name: "gradients", check.DEVICE_FACTOR if on_device else 1)
+    expected.compare(result, lambda name: "gradients", check.DEVICE_FACTOR if on_devices else 1)
+
+
+def _nothing(_: object) -> Any:
+    """Makes autograd save no tensors."""
 
 
 def _on_host(trace: Trace, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:

@@ -9,21 +9,24 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ... import _native, _torch
+from ... import _torch
 from ..._errors import Error
+from ..._quantized import codes_of
 from .. import cache
 from ..capture import dimensions, effects
 from ..capture.packages import package_of
 from ..capture.tracer import TraceError
 from ..check.check import Mismatch
 from ..check.device_check import only_device
+from ..check.for_devices import Attempt, exactly, first_that_converts
 from ..check.repeats import Repeats
 from ..ir import sizes
 from ..ir.graph import torch_name
 from ..ir.trace import Trace
 from ..module import host, state
-from ..module.elsewhere import example_of
+from ..module.elsewhere import HeldElsewhere, example_of, with_examples
 from ..module.guards import Guards, effective_hooks
+from ..module.targets import target_of
 from ..passes import manifest, shares
 from ..rejection import rejecting_failures, unsupported
 from . import arguments, checks
@@ -37,6 +40,9 @@ UNDIVIDED = "as a whole, it cannot divide the batch"
 
 _MAX_GUESSES = 4  # of the batch dimensions, for each candidate of the batch size
 _HOOKING_LIBRARIES = ("peft", "torch", "transformers")  # their forward hooks only compute
+
+AsPlaced = Callable[[], contextlib.AbstractContextManager[object]]
+"""Lets a module run in Python while its weights are on several devices or hosts."""
 
 
 class Rejected(Exception):
@@ -52,6 +58,7 @@ class CallConversion:
 
     def __init__(self, task: CallTask, trace: Trace, why_undivided: str) -> None:
         model = task.model
+        self.attempt: Attempt | None = None  # of a module that is on devices
         self.trace, self.form, self.batch_dims = trace, task.form, task.batch_dims
         self.structure: Structure = trace.structure
         self.records_gradients = task.training
@@ -89,29 +96,58 @@ class CallConversion:
         self, model: torch.nn.Module, tensors: list[Tensor], objects: list[object], at: dict[str, int]
     ) -> None:
         """Compares the trace with the module on a later call's arguments. Raises ``Mismatch``."""
-        with converting(), _on_host(model, tensors):
+        with converting(), self.attempt.on_host(model) if self.attempt else contextlib.nullcontext():
             self._compare(model, tensors, objects, at)
 
-    def check_on_device(self, model: torch.nn.Module, tensors: list[Tensor], objects: list[object]) -> None:
-        """Compares the trace with a module on its GPU, where it may take other branches. Raises ``Rejected``.
-
-        A trace with random draws is not compared, because a GPU has its own random numbers.
-        """
-        if self.trace.draws or only_device(model) is None:
+    def check_on_devices(
+        self, model: torch.nn.Module, tensors: list[Tensor], objects: list[object], as_placed: AsPlaced | None
+    ) -> None:
+        """Compares the trace with the module on its devices, where it may compute something else."""
+        if self.attempt is None or (as_placed is None and only_device(model) is None):
             return
+        if self.trace.draws and any(node.name == "rnn" for node in self.trace.nodes):
+            return  # cuDNN draws between a recurrent layer's parts, where no check can supply the numbers
+        weights = [codes_of(self.tensor(name)) for name in self.trace.sources]
+        elsewhere = [each for each in weights if isinstance(each, HeldElsewhere)]
+        if elsewhere and not self._is_worth_fetching(self.attempt, elsewhere):
+            return
+        if as_placed is not None:  # the batch may be on the CPU
+            device = target_of(weights[0], in_script=True).device if weights else tensors[0].device
+            tensors = [with_examples(each).to(device) for each in tensors]
+        # Autograd would keep every streamed weight on the GPU, and gradients would cross the links.
+        is_local = not elsewhere and all(each.device == target_of(each).device for each in weights)
         try:
-            _native.call_exactly(lambda: self._compare(model, tensors, objects, None))
+            with as_placed() if as_placed else contextlib.nullcontext():
+                for each in elsewhere:
+                    each.local_tensor()
+                exactly(lambda: self._compare(model, tensors, objects, None, True, is_local))
         except Mismatch as error:
-            raise Rejected(error.on_device().rejection, self.trace.watched) from error
+            # A placed module that cannot run in Python, as for want of memory, disproves nothing.
+            if as_placed is None or error.__cause__ is None:
+                raise error.on_device().rejection from error
+
+    @staticmethod
+    def _is_worth_fetching(attempt: Attempt, weights: list[HeldElsewhere]) -> bool:
+        """Whether to compare on the workers. That needs the present values of their weights here too."""
+        if not attempt.view.was_read and not attempt.reason:
+            return False
+        is_seen_alike = all(target_of(each).device == target_of(each, True).device for each in weights)
+        return bool(attempt.reason) or not is_seen_alike or all(each.is_example_current for each in weights)
 
     def _compare(
-        self, model: torch.nn.Module, tensors: list[Tensor], objects: list[object], at: dict[str, int] | None
+        self,
+        model: torch.nn.Module,
+        tensors: list[Tensor],
+        objects: list[object],
+        at: dict[str, int] | None,
+        on_devices: bool = False,
+        with_gradients: bool = True,
     ) -> None:
         with effects.undone({"model": model}), state.quiet():
             example = graph_inputs([tensor.detach() for tensor in tensors], self.batch_dims)
             task = replace(self._task, model=model, example=example, tensors=tensors, objects=objects)
             trace = replace(self.trace, tensors={name: self.tensor(name) for name in self.trace.sources})
-            checks.check_trace(task, trace, at)
+            checks.check_trace(task, trace, at, on_devices, with_gradients)
 
     def finish(self, original: Callable[[Tensor], Tensor]) -> None:
         """Fixes the guards once the module holds its own tensors again. ``original`` undoes a host copy."""
@@ -199,33 +235,37 @@ def convert_call(
     around: Surroundings | None,
     earlier: Sequence[torch.Size],
     must_divide: bool,
+    as_placed: AsPlaced | None = None,
     sized: Collection[int] = (),
 ) -> CallConversion:
     """Converts a call in the present modes of the module and of autograd. Raises ``Rejected``.
 
     ``earlier`` are the shapes of an earlier conversion's tensors. Sizes that differ from them stay open.
-    ``must_divide`` rejects a trace whose samples depend on each other. ``sized`` are the indices of the
-    integer arguments to treat as sizes.
+    ``must_divide`` rejects a trace whose samples depend on each other. ``as_placed`` is given for a
+    placement with GPUs. ``sized`` are the indices of the integer arguments to treat as sizes.
     """
-    search = _Search(model, (args, kwargs), around, earlier, must_divide, sorted(sized))
+    searches: list[_Search] = []
+
+    def convert(attempt: Attempt | None) -> CallConversion:
+        searches.append(search := _Search(model, (args, kwargs), around, earlier, must_divide, sorted(sized)))
+        host_copies = attempt.on_host(model) if attempt else contextlib.nullcontext(host.HostCopies())
+        with rejecting_failures(), host_copies as copies:
+            conversion = search.run(list(_tensor_attributes(model)))
+        conversion.attempt = attempt
+        conversion.finish(copies.original)
+        conversion.check_on_devices(model, *search.flattened, as_placed)
+        return conversion
+
+    inputs = _torch.tree_leaves((args, kwargs))
     with converting():
         try:
-            with rejecting_failures(), _on_host(model, _torch.tree_leaves((args, kwargs))) as copies:
-                conversion = search.run(list(_tensor_attributes(model)))
+            if not host.uses_device(model, inputs):
+                return convert(None)
+            default = next((each.device for each in inputs if host.is_on_device(each)), torch.device("cpu"))
+            return first_that_converts(model, default, convert, keeps_kernels=True)
         except Error as error:
-            search.watched.freeze()
-            raise Rejected(error, search.watched) from error
-        conversion.finish(copies.original)
-        conversion.check_on_device(model, *search.flattened)
-    return conversion
-
-
-def _on_host(
-    model: torch.nn.Module, inputs: Sequence[object]
-) -> contextlib.AbstractContextManager[host.HostCopies]:
-    return (
-        host.on_host(model) if host.uses_device(model, inputs) else contextlib.nullcontext(host.HostCopies())
-    )
+            searches[0].watched.freeze()
+            raise Rejected(error, searches[0].watched) from error
 
 
 def _tensor_attributes(model: torch.nn.Module) -> Iterator[Attribute]:

@@ -15,6 +15,7 @@ from ..ir import operators, traits
 from ..ir.graph import Value
 from ..ir.traits import Trait
 from ..module import state, threads
+from ..module.device_view import is_model_code
 from . import statements
 from .recorder import Recorder
 
@@ -171,7 +172,7 @@ def symbolic_text(kind: type[object]) -> Callable[[torch.SymInt], str]:
     def text(number: torch.SymInt) -> str:
         node, frame = number.node, sys._getframe(1)
         in_model = getattr(getattr(node, "shape_env", None), "in_model_code", False)
-        if in_model and statements.is_model_code(frame) and not statements.builds_message(frame):
+        if in_model and is_model_code(frame) and not statements.builds_message(frame):
             return repr(node.pytype(number))
         return str(original(number))
 

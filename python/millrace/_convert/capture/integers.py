@@ -8,7 +8,7 @@ import torch
 
 from ... import _torch
 from ..ir.trace import Trace
-from .statements import is_model_code
+from ..module.device_view import is_model_code
 
 _MOST_ATTEMPTS = 3
 _KEPT = {

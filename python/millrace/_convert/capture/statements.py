@@ -31,10 +31,6 @@ def _running(frame: FrameType) -> list[ast.stmt]:
     return [each for each in around if each.lineno >= frame.f_code.co_firstlineno]
 
 
-def is_model_code(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).partition(".")[0] not in ("millrace", "torch")
-
-
 def builds_message(frame: FrameType) -> bool:
     """Whether the text that the frame is formatting is for an error or a log. False without source."""
     for statement in _running(frame)[-1:]:

@@ -28,7 +28,7 @@ class Task(Traceable):
     loss: Loss | None
     purpose: str
     signature: Signature
-    from_device: bool = False  # the model's code runs under ``host.on_host``
+    from_device: bool = False  # its tensors are host copies of those on a GPU
 
     @property
     def training(self) -> bool:

@@ -11,6 +11,7 @@ from typing import NamedTuple, TypeVar
 import torch
 
 from ..ir.graph import Node, Value, aten
+from ..module.device_view import is_model_code
 from ..rejection import source_line
 from . import statements
 
@@ -70,6 +71,6 @@ class ValueChecks:
         for frame, _ in traceback.walk_stack(None):
             if (id(frame), frame.f_code) in self._callers:
                 break
-            if statements.is_model_code(frame) and statements.handles_failed_check(frame):
+            if is_model_code(frame) and statements.handles_failed_check(frame):
                 return True
         return False

@@ -1,7 +1,6 @@
 """Compares a conversion with the module on the module's own device.
 
-The conversion followed the branches that the model takes on the CPU. On a GPU the model may compute something
-else, or avoid an operator that this GPU lacks.
+The conversion ran on host copies. On a GPU the model may compute something else, or lack an operator.
 """
 
 from collections.abc import Sequence
@@ -10,13 +9,13 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from ... import _native
 from ..capture.task import Task
 from ..ir import half
 from ..ir.model_format import Manifest
 from ..ir.trace import Trace
 from . import eager
 from .check import DEVICE_FACTOR, Checker, Mismatch, running_graphs, tolerance
+from .for_devices import exactly
 from .layer_runner import LayerRunner
 from .outcome import Outcome
 
@@ -43,7 +42,7 @@ class DeviceChecker(Checker):
     def check_step(self) -> None:
         """Raises ``Mismatch``. A GPU has its own random numbers, so graphs that draw only have to run."""
         try:
-            _native.call_exactly(self._run_graphs if self._trace.draws else self._compare_step)
+            exactly(self._run_graphs if self._trace.draws else self._compare_step)
         except Mismatch as error:
             raise error.on_device() from error
 

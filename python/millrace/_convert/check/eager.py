@@ -38,7 +38,9 @@ class MillraceDraws(_torch.DispatchMode):
             and randomness.is_random(func)
             and randomness.is_supported(func)
         ):
-            return randomness.draw(func, args, kwargs or {}, self._uniform)
+            devices = (each.device for each in args if isinstance(each, Tensor))
+            device = (kwargs or {}).get("device") or next(devices, "cpu")
+            return randomness.draw(func, args, kwargs or {}, lambda shape: self._uniform(shape).to(device))
         return func(*args, **(kwargs or {}))
 
     def _uniform(self, shape: Sequence[int]) -> Tensor:

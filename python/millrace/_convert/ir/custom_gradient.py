@@ -92,6 +92,8 @@ def _is_linear(node: Node, linear: set[Value], varying: set[Value]) -> bool:
         return False
     if node.is_extension:
         return True  # CustomGradient.check_scaling tests it
+    if node.name == "row_kernel":
+        return set(terms) == set(node.named["gradients"])
     if node.name == "addmm":
         return len(terms) == 2 and terms[0] is node.args[0]
     if traits.has(node.op, Trait.ADDITIVE):

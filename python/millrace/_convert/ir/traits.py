@@ -277,6 +277,7 @@ _ROWS: list[tuple[str, Rule, Trait]] = [
     ("convolution_backward", _convolution, _T.NONE),
     ("conv_tbc", _by_argument(self=_at(0, 2)), _T.NONE),
     ("_scaled_dot_product_flash_attention_for_cpu", _attention, _T.NONE),
+    ("row_kernel", _after(1), _T.SHIFT),
     ("rnn", _by_argument(input=_at(0, 2), state=_at(0, 2)), _T.NONE),
     # Normalization.
     ("native_layer_norm native_layer_norm_backward _fused_rms_norm", _layer_norm, _T.SHIFT),

@@ -21,6 +21,7 @@ from . import threads
 
 SPARE = "ipu"  # PyTorch has no kernels for its autocast key, which ranks below those of GPUs
 
+_SEEN_TYPES = ("cpu", "cuda")
 _KEY = _torch.AUTOCAST_IPU
 
 
@@ -48,7 +49,7 @@ def is_active() -> bool:
 
 def update() -> None:
     """Brings the spare key in line with the device's autocast. Call it after that is turned on or off."""
-    if _thread.device is not None:
+    if _thread.device is not None and _thread.device.type != "cpu":
         if is_enabled := _torch.is_autocast_enabled(_thread.device.type):
             _intercept(_thread.device.type)
         _torch.set_autocast_enabled(SPARE, is_enabled)
@@ -57,13 +58,18 @@ def update() -> None:
 
 @contextlib.contextmanager
 def redirected() -> Iterator[None]:
-    """Makes ``"cpu"`` name the emulated device, as in ``torch.autocast(x.device.type, enabled=False)``."""
+    """Makes any type of device name the emulated one, as in ``torch.autocast(x.device.type, enabled=False)``.
+
+    A layer may see a worker's GPU, although the script's autocast is that of the CPU, or the reverse.
+    """
     if (device := _thread.device) is None:
         yield
         return
 
     def on_device(original: Callable[..., object], *args: object, **kwargs: object) -> object:
-        args, kwargs = _torch.tree_map_only(str, lambda s: device.type if s == "cpu" else s, (args, kwargs))
+        args, kwargs = _torch.tree_map_only(
+            str, lambda s: device.type if s in _SEEN_TYPES else s, (args, kwargs)
+        )
         result = original(*args, **kwargs)
         if original is _torch.set_autocast_enabled:
             update()

@@ -17,6 +17,11 @@ class HeldElsewhere(IndirectTensor):
         """Returns a plain tensor with the values of now or of an earlier time. It is not to be written."""
         raise NotImplementedError
 
+    @property
+    def is_example_current(self) -> bool:
+        """``local_tensor`` makes it so."""
+        raise NotImplementedError
+
 
 def example_of(tensor: Tensor) -> Tensor:
     if isinstance(tensor, QuantizedTensor) and isinstance(tensor.codes, HeldElsewhere):

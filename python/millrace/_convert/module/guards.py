@@ -13,6 +13,7 @@ from torch import Tensor
 from ... import _torch
 from ..._quantized import encoding_of
 from .elsewhere import plain_type
+from .targets import target_of
 
 MISSING = object()
 
@@ -172,7 +173,7 @@ def _type_of(tensor: Tensor) -> tuple[object, ...]:
         tensor.shape,
         tensor.dtype,
         tensor.requires_grad,
-        tensor.device,
+        target_of(tensor),
         plain_type(tensor),
         encoding_of(tensor),
     )

@@ -2,7 +2,7 @@
 
 import contextlib
 import threading
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -12,7 +12,9 @@ from torch.overrides import TorchFunctionMode
 from ... import _torch
 from ..._quantized import codes_of
 from . import device_autocast, stand_ins, state
+from .device_view import DeviceView
 from .elsewhere import HeldElsewhere, example_of
+from .targets import placed_targets, target_of
 
 
 def is_on_device(part: object) -> bool:
@@ -26,11 +28,35 @@ def is_on_device(part: object) -> bool:
 
 
 def uses_device(model: torch.nn.Module, inputs: Iterable[object]) -> bool:
-    return any(map(is_on_device, (*model.parameters(), *model.buffers(), *inputs)))
+    parts = (*model.parameters(), *model.buffers(), *inputs)
+    return any(is_on_device(each) or id(each) in placed_targets for each in parts)
 
 
 def to_host(tensors: Iterable[Tensor]) -> list[Tensor]:
     return [each if each.is_cpu or each.is_meta else each.detach().cpu() for each in tensors]
+
+
+def _with_out_dtype(product: Callable[..., Tensor]) -> Callable[..., Tensor]:
+    """Widens a product's operands instead. A pass of the runtime undoes that for a GPU."""
+
+    def multiply(*args: Any, out_dtype: torch.dtype | None = None, **options: Any) -> Tensor:
+        if out_dtype is None:
+            return product(*args, **options)
+        with _torch.DisableAutocast():
+            return product(*(each.to(out_dtype) for each in args), **options)
+
+    return multiply
+
+
+def _histogram(input: Tensor, *args: Any, **options: Any) -> Tensor:
+    if input.is_floating_point():
+        return torch.histc(input, *args, **options)
+    return torch.histc(input.float(), *args, **options).to(input.dtype)
+
+
+# These take arguments on a GPU that the CPU's kernels refuse.
+_HOST_FORMS: dict[object, Callable[..., Tensor]] = {torch.histc: _histogram, Tensor.histc: _histogram}
+_HOST_FORMS |= {each: _with_out_dtype(each) for each in (torch.mm, torch.addmm, torch.bmm, torch.baddbmm)}
 
 
 class HostCopies(TorchFunctionMode):
@@ -49,13 +75,16 @@ class HostCopies(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         args = self._replaced(args)
         kwargs = {name: self._replaced(value) for name, value in (kwargs or {}).items()}
+        if func is torch.autograd.grad:  # a custom backward pass may name a device too
+            with self:
+                return torch.overrides.redispatch_function(func, types, args, kwargs)  # type: ignore[no-untyped-call]
         if func is Tensor.cuda:
             return args[0]
         if func is Tensor.to and len(args) > 1:
             args = (args[0], _host_device(args[1]), *args[2:])
         if "device" in kwargs:
             kwargs["device"] = _host_device(kwargs["device"])
-        return func(*args, **kwargs)
+        return _HOST_FORMS.get(func, func)(*args, **kwargs)
 
     def _replaced(self, part: Any) -> Any:
         if type(part) in (list, tuple):
@@ -96,10 +125,13 @@ def _host_device(argument: object) -> object:
 
 
 @contextlib.contextmanager
-def on_host(model: torch.nn.Module, earlier: Mapping[str, Tensor] | None = None) -> Iterator[HostCopies]:
-    """Gives the model host copies of its tensors for a while. Parameters reuse those of ``earlier``.
+def on_host(
+    model: torch.nn.Module, view: DeviceView, earlier: Mapping[str, Tensor] | None = None
+) -> Iterator[HostCopies]:
+    """Gives the model host copies of its tensors for a while, and shows its code the ``view``.
 
-    Other large parameters get ``stand_ins``, which are valid only for that while.
+    Parameters reuse the copies of ``earlier``. Other large ones get ``stand_ins``, which are valid only for
+    that while.
     """
 
     def copy_of(name: str, tensor: Tensor) -> Tensor:
@@ -111,6 +143,10 @@ def on_host(model: torch.nn.Module, earlier: Mapping[str, Tensor] | None = None)
         return copy.requires_grad_(tensor.requires_grad)
 
     originals = {name: each for name, each in state.named_tensors(model).items() if is_on_device(each)}
+    in_script = (
+        target_of(each, in_script=True).device for each in (*model.parameters(), *originals.values())
+    )
+    device = next((each for each in in_script if each.type not in ("cpu", "meta")), None)
     copies = HostCopies()
     with contextlib.ExitStack() as stack:
         with torch.inference_mode(False):
@@ -124,7 +160,8 @@ def on_host(model: torch.nn.Module, earlier: Mapping[str, Tensor] | None = None)
                 _torch.init_flat_weights(module)()
         if torch.get_default_device().type != "cpu":
             stack.enter_context(torch.device("cpu"))
-        if device := next((each.device for each in originals.values() if not each.is_cpu), None):
-            stack.enter_context(device_autocast.emulating(device))
+        if device or view.gpus:
+            stack.enter_context(device_autocast.emulating(device or torch.device("cpu")))
         stack.enter_context(copies)
+        stack.enter_context(view.shown(model, copies))
         yield copies

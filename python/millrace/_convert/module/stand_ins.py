@@ -107,7 +107,9 @@ def _fills_its_span(tensor: Tensor) -> bool:
 
 
 def _is_large(tensor: Tensor) -> bool:
-    is_dense = tensor.is_floating_point() and not isinstance(tensor, QuantizedTensor)
+    is_dense = (tensor.is_floating_point() or tensor.dtype == torch.uint8) and not isinstance(
+        tensor, QuantizedTensor
+    )
     return is_dense and tensor.numel() >= _LEAST_ELEMENTS and _fills_its_span(tensor)
 
 
@@ -125,9 +127,13 @@ def _create(source: _Source, like: Tensor) -> Tensor:
         return flat.new_empty(0).set_(flat.untyped_storage(), 0, like.shape, like.stride())
 
 
+def _memory_of(part: object) -> object:
+    return part.codes if isinstance(part, QuantizedTensor) else part
+
+
 def is_stand_in(part: object) -> bool:
-    """Also true for a view of one."""
-    return _source_of(part) is not None
+    """Also true for a view of one, and for a quantized weight whose codes are one."""
+    return _source_of(_memory_of(part)) is not None
 
 
 def for_mapped(stored: Tensor, dtype: torch.dtype) -> Tensor:
@@ -136,7 +142,12 @@ def for_mapped(stored: Tensor, dtype: torch.dtype) -> Tensor:
 
 
 def on_host(tensor: Tensor) -> Tensor:
-    """Returns a stand-in for a large weight that is on a device, and a copy of a small one."""
+    """Returns a stand-in for a large weight that is on a device, and a copy of a small one.
+
+    A quantized weight gets one for its codes.
+    """
+    if isinstance(tensor, QuantizedTensor) and not tensor.is_cpu:
+        return tensor.with_codes(on_host(tensor.codes))
     if tensor.is_cpu or not _is_large(tensor):
         return tensor.detach().cpu()
     return _create(_Source(_flat(tensor), (tensor.dtype,)), tensor)
@@ -144,7 +155,7 @@ def on_host(tensor: Tensor) -> Tensor:
 
 def _cast_source(tensor: Tensor, dtype: torch.dtype) -> _Source | None:
     """Returns the source of a copy in another dtype, or None if that copy has to be made at once."""
-    if not _is_large(tensor) or not dtype.is_floating_point:
+    if not (_is_large(tensor) and tensor.is_floating_point() and dtype.is_floating_point):
         return None
     if (source := _source_of(tensor)) is None:
         return _Source(_flat(tensor), (dtype,))
@@ -167,6 +178,8 @@ def cast(tensor: Tensor, dtype: torch.dtype) -> Tensor:
 
 def load(tensor: Tensor) -> Tensor:
     """Returns the values of a stand-in, which must not be written, and any other tensor as it is."""
+    if isinstance(tensor, QuantizedTensor):
+        return tensor.with_codes(load(tensor.codes)) if is_stand_in(tensor) else tensor
     source = _source_of(tensor)
     return tensor if source is None else source.load(tensor)
 
@@ -184,6 +197,9 @@ def release_pages(tensor: Tensor) -> None:
 
 def retire(installed: Tensor, original: Tensor) -> None:
     """Makes a stand-in that has been in a module an alias of the tensor whose place it took."""
+    if isinstance(installed, QuantizedTensor) and isinstance(original, QuantizedTensor):
+        retire(installed.codes, original.codes)
+        return
     with _unobserved(), torch.inference_mode(False):
         _torch.swap_tensor_impl(installed, original.detach().requires_grad_(installed.requires_grad))
 
@@ -250,7 +266,7 @@ class _RawReads(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if getattr(func, "__name__", None) in _RAW_READERS:
             for each in args:
-                _fill(_storage(each))
+                _fill(_storage(_memory_of(each)))
         return func(*args, **(kwargs or {}))
 
 
@@ -258,7 +274,7 @@ class _Loader(_torch.DispatchMode):
     def __init__(self, weights: list[Tensor], sketched: bool) -> None:
         super().__init__()
         self._sketched = sketched
-        self.storages = {each for each in map(_storage, weights) if each is not None}
+        self.storages = {each for each in map(_storage, map(_memory_of, weights)) if each is not None}
         self.casts = weakref.WeakSet[torch.UntypedStorage]()
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -287,10 +303,10 @@ class _Loader(_torch.DispatchMode):
                 if each in _sources and _storage(_sources[each].flat) in written:
                     _fill(each)
         leaves = _torch.tree_leaves((args, kwargs)) if _sources else []
-        sources = list(filter(None, map(_source_of, leaves)))
+        sources = list(filter(None, map(_source_of, map(_memory_of, leaves))))
         if not sources:
             return func(*args, **kwargs)
-        if getattr(func, "is_view", False):
+        if getattr(func, "is_view", False) or _only_casts_codes(func, args, kwargs):
             result = func(*args, **kwargs)
             if all(map(is_stand_in, _torch.tree_leaves(result))):  # `to` and `reshape` may copy instead
                 return result
@@ -313,6 +329,11 @@ class _Loader(_torch.DispatchMode):
             return None
         is_weight = is_stand_in(args[0]) or _storage(args[0]) in self.storages
         return _cast_source(args[0], dtype) if is_weight else None
+
+
+def _only_casts_codes(func: Any, args: Any, kwargs: dict[str, Any]) -> bool:
+    """Whether this may be a quantized weight's cast, which keeps its codes."""
+    return func is aten._to_copy.default and isinstance(args[0], QuantizedTensor)
 
 
 def _call_loaded(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:

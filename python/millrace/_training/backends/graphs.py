@@ -15,6 +15,7 @@ from ..._convert.check.repeats import find_mismatch
 from ..._convert.conversion import repeat_check, split_like
 from ..._convert.conversion_cache import OTHER_ARGUMENTS, OTHER_SIZE
 from ..._convert.ir.model_format import Manifest
+from ..._convert.masks import with_full_masks_on_host
 from ..._convert.module.batch import copy_batch, without_targets
 from ..._convert.rejection import unsupported
 from ..._convert.weights.weights import Weights
@@ -50,10 +51,19 @@ class Graphs:
         self._optimized, self._trims_padding = trained, trims_padding
         self.example, self.columns = batch, Columns(model)
         can_fall_back = fallback.is_possible("train")
+        device = torch.device(fallback.config.train.get("device", "cpu"))
+        self._gpu = None if device.type == "cpu" else torch.device(device.type, device.index or 0)
         self.training = self.columns.convert(
             batch,
             lambda b: convert_training(
-                model, b, loss, trained, weights, can_fall_back=can_fall_back, split_from=split_from
+                model,
+                b,
+                loss,
+                trained,
+                weights,
+                can_fall_back=can_fall_back,
+                split_from=split_from,
+                device=self._gpu,
             ),
         )
         self._check_operators(self.training)
@@ -131,7 +141,10 @@ class Graphs:
         if purpose == "train" and self._trims_padding:
             variants.current.padding.check(tensors)
         variants.calls += 1
-        return tensors if self._still_agrees(purpose, batch, tensors) else None
+        if not self._still_agrees(purpose, batch, tensors):
+            return None
+        inputs = self.current(purpose).manifest["inputs"]
+        return tensors if self._gpu is None else with_full_masks_on_host(inputs, tensors)
 
     def _still_agrees(self, purpose: str, batch: object, tensors: list[Tensor]) -> bool:
         """Compares the graphs with the module again, if that is due. Raises if nothing can take over."""
@@ -240,6 +253,7 @@ class Graphs:
                     like,
                     can_fall_back,
                     split_like(first),
+                    self._gpu,
                 )
             if _weights_by_layer(new.manifest) == _weights_by_layer(first.manifest):
                 check_replacement(new, plan)

@@ -40,4 +40,5 @@ def owns_large_storage(tensor: Tensor) -> bool:
     if tensor.nbytes < LEAST_BYTES or has_other_views(tensor):
         return False
     storage = tensor.untyped_storage()
-    return storage.resizable() and not storage.is_shared() and storage.nbytes() == tensor.nbytes
+    is_shared = tensor.is_cpu and storage.is_shared()  # PyTorch calls every GPU's storage shared
+    return storage.resizable() and not is_shared and storage.nbytes() == tensor.nbytes
