@@ -20,6 +20,7 @@ from . import _native
 from ._devices import idle_time
 from ._explain import explain
 from ._parallel import parallelize, release
+from ._self_test_scripts import check_lora, check_readme_script, describe_libraries
 from ._trainer import Trainer
 
 Batch = tuple[Tensor, Tensor]
@@ -244,6 +245,7 @@ def _check_speed(device: torch.device) -> str:
 
 
 _CHECKS: dict[str, Callable[[torch.device], str]] = {
+    "libraries": describe_libraries,
     "converted": _check_trainer,
     "converted-processes": functools.partial(_check_trainer, processes=2),
     "converted-dropout": _check_dropout,
@@ -252,6 +254,8 @@ _CHECKS: dict[str, Callable[[torch.device], str]] = {
     "parallelize-hosts": functools.partial(_check_placed, hosts=["localhost"] * 2),
     "parallelize-torchrun": _check_torchrun,
     "module-memory": _check_module_memory,
+    "readme-script": check_readme_script,
+    "lora": check_lora,
     "speed": _check_speed,
 }
 

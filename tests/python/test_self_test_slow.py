@@ -10,6 +10,9 @@ import pytest
 @pytest.mark.parametrize(
     "check",
     [
+        "libraries",
+        "readme-script",
+        "lora",
         "converted",
         "converted-processes",
         "converted-dropout",

@@ -526,9 +526,11 @@ void Subcommands::add_doctor() {
       .flag("--measure", options_.doctor.measure,
             "also measure GEMM throughput, memory bandwidth and links, and write a cluster file")
       .count("-n,--workers", options_.doctor.workers, "number of workers to measure with")
-      .text("-o,--output", options_.doctor.output, "FILE", "output file for --measure")
-      .flag("--self-test", options_.doctor.self_test,
-            "train small models on a GPU, and compare the results with the CPU's")
+      .text("-o,--output", options_.doctor.output, "FILE",
+            "output file for --measure or --self-test")
+      .flag(
+          "--self-test", options_.doctor.self_test,
+          "train small models on a GPU, compare them with the CPU and PyTorch, and write a report")
       .text("--device", options_.doctor.device, "NAME",
             "for --self-test: cuda (the default), cuda:N or cpu")
       .text("--check", options_.doctor.check, "NAME", "for --self-test: run only this check")

@@ -52,7 +52,8 @@ SelfTestCheck python_check(const char* name, int processes = 1, bool needs_devic
 }  // namespace
 
 std::vector<SelfTestCheck> python_checks() {
-  return {python_check("converted"),
+  return {python_check("libraries"),
+          python_check("converted"),
           python_check("converted-processes", 2),
           python_check("converted-dropout"),
           python_check("parallelize"),
@@ -60,6 +61,8 @@ std::vector<SelfTestCheck> python_checks() {
           python_check("parallelize-hosts", 2),
           python_check("parallelize-torchrun", 2),
           python_check("module-memory", 1, /*needs_device=*/true),
+          python_check("readme-script"),
+          python_check("lora"),
           python_check("speed")};
 }
 

@@ -2,11 +2,15 @@
 // (python/millrace/_self_test.py). Its `millrace` command names the interpreter.
 #pragma once
 
+#include <string_view>
 #include <vector>
 
 #include "millrace/verify/self_test.h"
 
 namespace millrace::cli {
+
+// A check whose finding starts with this could not run, as for want of a package.
+inline constexpr std::string_view kSkippedPrefix = "skipped: ";
 
 std::vector<SelfTestCheck> python_checks();
 bool has_python_package();

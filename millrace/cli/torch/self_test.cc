@@ -14,6 +14,7 @@
 #include "millrace/base/blocked_signals.h"
 #include "millrace/base/counted.h"
 #include "millrace/base/cuda.h"
+#include "millrace/base/file.h"
 #include "millrace/base/find_entry.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/torch/commands.h"
@@ -124,8 +125,13 @@ CheckOutcome outcome_of(const SelfTestCheck& check, const std::string& device) {
     return {"skipped", "needs the `millrace` command that pip installs"};
   }
   try {
-    return {"passed", check.processes > 1 && !check.needs_python ? launch_check(check, device)
-                                                                 : check.run(device, nullptr)};
+    const std::string finding = check.processes > 1 && !check.needs_python
+                                    ? launch_check(check, device)
+                                    : check.run(device, nullptr);
+    if (finding.starts_with(kSkippedPrefix)) {
+      return {"skipped", finding.substr(kSkippedPrefix.size())};
+    }
+    return {"passed", finding};
   } catch (const std::exception& exception) {
     const Error error = as_error(exception);
     if (error.code() == ErrorCode::kInterrupted) {
@@ -133,6 +139,26 @@ CheckOutcome outcome_of(const SelfTestCheck& check, const std::string& device) {
     }
     const std::string text = error.what();
     return {"failed", text.substr(0, text.find('\n'))};
+  }
+}
+
+// Returns the file for the report. A single check writes none unless it is asked to.
+std::string report_file(const DoctorArgs& args) {
+  if (args.output != DoctorArgs().output) {
+    return args.output;
+  }
+  return args.check.empty() ? "millrace-self-test.json" : "";
+}
+
+// Returns why the report could not be written, which must not stop the checks, or an empty string.
+std::string write_report(const std::string& file, const Value& report) {
+  try {
+    if (!file.empty()) {
+      write_file_atomically(file, to_json(report, 2) + "\n");
+    }
+    return "";
+  } catch (const Error& error) {
+    return error.what();
   }
 }
 
@@ -152,9 +178,19 @@ int run_self_test(const DoctorArgs& args, Output& output) {
     const BlockedSignals blocked;
     compute_device(device, 0);  // CUDA starts its threads
   }
-  Value system = report_system(output);
+  const Value system = report_system(output);
   Value list = Value::list();
   std::map<std::string, int> counts;
+  const auto report = [&] {
+    Value value = Value::map();
+    value.set("system", system);
+    value.set("device", Value::of(device));
+    value.set("passed", Value::of(counts["failed"] == 0 && list.array.size() == checks.size()));
+    value.set("checks", list);
+    return value;
+  };
+  const std::string file = report_file(args);
+  std::string unwritten;
   for (const SelfTestCheck& check : checks) {
     const CheckOutcome outcome = outcome_of(check, device);
     ++counts[outcome.status];
@@ -164,19 +200,18 @@ int run_self_test(const DoctorArgs& args, Output& output) {
     item.set("status", Value::of(outcome.status));
     item.set("detail", Value::of(outcome.detail));
     list.push(std::move(item));
+    unwritten = write_report(file, report());  // the next check may crash
   }
   output.text(fmt::format("{}: {} passed, {} failed, {} skipped\n", device, counts["passed"],
                           counts["failed"], counts["skipped"]));
-  if (device != "cpu" && args.check.empty()) {
-    output.text(
-        "Millrace was developed without a GPU. Please send this report to its maintainers.\n");
+  if (!file.empty()) {
+    output.text(unwritten.empty() ? fmt::format("The report is in {}.\n", file)
+                                  : fmt::format("The report was not saved: {}\n", unwritten));
   }
-  Value value = Value::map();
-  value.set("system", std::move(system));
-  value.set("device", Value::of(device));
-  value.set("passed", Value::of(counts["failed"] == 0));
-  value.set("checks", std::move(list));
-  output.document(value);
+  if (device != "cpu" && args.check.empty()) {
+    output.text("No GPU has run Millrace before. Please send this report to its maintainers.\n");
+  }
+  output.document(report());
   return counts["failed"] == 0 ? 0 : 1;
 }
 
