@@ -1,4 +1,7 @@
-"""The device of tests/support/test_device.h. It cannot be unloaded, so it needs an interpreter of its own."""
+"""The device of tests/support/test_device.h, for tests of the order of streams. Others use simulated_gpus.
+
+It cannot be unloaded, so it needs an interpreter of its own.
+"""
 
 import contextlib
 import ctypes
@@ -28,7 +31,6 @@ def _library():
     library.millrace_register_mock_device()
     backend = _DummyBackendModule()
     backend.device_count = lambda: 2
-    backend.get_amp_supported_dtype = lambda: [torch.bfloat16, torch.float16]
     torch.accelerator.empty_cache = lambda: None  # it needs a caching allocator
     torch._register_device_module(NAME, backend)
     return library
@@ -38,6 +40,10 @@ def load():
     """Returns the name of its device type."""
     _library()
     return NAME
+
+
+def is_loaded():
+    return _library.cache_info().currsize > 0
 
 
 def load_in_workers():

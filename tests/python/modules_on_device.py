@@ -1,14 +1,14 @@
-"""Trains a module that is on the mock device, against PyTorch on the CPU. The mock needs its own process."""
+"""Trains a module that is on a simulated GPU, against PyTorch on the CPU."""
 
 import copy
 
-import mock_device
+import simulated_gpus
 import torch
 from torch import nn
 
 import millrace
 
-DEVICE = torch.device(mock_device.load(), 0)
+DEVICE = torch.device(simulated_gpus.NAME, 0)
 LOSS = nn.CrossEntropyLoss()
 OPTIONS = {"parallel": {"workers": 1, "microbatches": 2}, "train": {"fallback": "error"}, "verbose": False}
 
@@ -94,7 +94,7 @@ def check_timing_against_python():
     millrace.release(ours.model)
 
 
-if __name__ == "__main__":
+def check_all():
     torch.backends.cuda.matmul.allow_tf32 = True
     check_trainer(live=False)
     check_trainer(live=True)

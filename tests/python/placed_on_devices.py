@@ -1,15 +1,14 @@
-"""Scripts whose weights are on several mock devices, against PyTorch on the CPU. The mock checks every access
-for a stream race, and needs an interpreter of its own."""
+"""Scripts whose weights are on several GPUs, against PyTorch on the CPU. All run on simulated GPUs, and
+those of STREAMS on the mock device too, which checks every access for a stream race."""
 
 import contextlib
 import copy
 import io
 import pickle
-import traceback
-import warnings
 
 import mock_device
 import pytest
+import simulated_gpus
 import torch
 from hosting import LanguageModel, fleet_of, remote_sites, tokens, train_step, with_adapters
 from torch import nn
@@ -19,29 +18,25 @@ from torch.utils.checkpoint import checkpoint
 import millrace
 from millrace import _self_test
 
-GPUS = [f"{mock_device.NAME}:{index}" for index in range(2)]
+gpus = mock_device if mock_device.is_loaded() else simulated_gpus
+GPUS = [f"{gpus.NAME}:{index}" for index in range(2)]
 STRICT = {"train": {"fallback": "error"}}
-IN_ONE_PROCESS, ON_HOSTS, SLOW = [], [], []
+IN_ONE_PROCESS, ON_HOSTS, SLOW, STREAMS, SLOW_STREAMS = [], [], [], [], []
 
 
-def scenario(group):
-    return lambda function: group.append(function.__name__) or function
+def scenario(*groups):
+    def add(function):
+        for group in groups:
+            group.append(function.__name__)
+        return function
+
+    return add
 
 
 def failures(names):
-    """Runs the scenarios, and returns the traceback of each that fails."""
-    found = {}
     # For a GPU, `Module.to` keeps the parameters' objects without this.
-    torch.__future__.set_swap_module_params_on_conversion(True)
-    for name in names:
-        try:
-            torch.manual_seed(0)
-            with warnings.catch_warnings():
-                warnings.filterwarnings("ignore", "millrace")
-                globals()[name]()
-        except BaseException:
-            found[name] = traceback.format_exc()
-    return found
+    torch.__future__.set_swap_module_params_on_conversion(gpus is mock_device)
+    return simulated_gpus.failures(__name__, names)
 
 
 def devices_of(model):
@@ -86,10 +81,10 @@ class Branching(LanguageModel):
         return nn.functional.cross_entropy(logits.flatten(0, 1), tokens.flatten()), logits
 
 
-@scenario(IN_ONE_PROCESS)
+@scenario(IN_ONE_PROCESS, STREAMS)
 def whole_model():
     plain = LanguageModel(blocks=2)
-    mock_device.take_counts()
+    gpus.take_counts()
     with pair(plain, **STRICT) as model:
         assert devices_of(model) == set(GPUS)
         assert {type(each) for each in model.parameters()} == {nn.Parameter}
@@ -98,13 +93,14 @@ def whole_model():
         assert millrace.explain(model).stages == 3
         assert all(each.grad.device == each.device for each in model.parameters())
         batch = tokens().to(GPUS[0])
-        mock_device.take_counts()
+        gpus.take_counts()
         model(batch)[0].backward()
-        counts = mock_device.take_counts()
-        assert counts["streams of device 0"] == counts["streams of device 1"] == 1
+        counts = gpus.take_counts()
         assert counts["host_waits"] == 0, counts
-        with mock_device.ignoring_stream_waits(), pytest.raises(Exception, match="stream race"):
-            model(batch)[0].backward()
+        if gpus is mock_device:
+            assert counts["streams of device 0"] == counts["streams of device 1"] == 1
+            with mock_device.ignoring_stream_waits(), pytest.raises(Exception, match="stream race"):
+                model(batch)[0].backward()
     assert not hasattr(model, "hf_device_map")
     batch = tokens()
     assert_close(train_step(model, optimizers[0], batch), train_step(plain, optimizers[1], batch))
@@ -157,12 +153,12 @@ def compare_shared(**options):
     assert_close(*([each.grad for each in side.parameters()] for side in (model, plain)))
 
 
-@scenario(IN_ONE_PROCESS)
+@scenario(STREAMS)
 def shared_tensors_on_the_scripts_streams():
     compare_shared()
 
 
-@scenario(IN_ONE_PROCESS)
+@scenario(IN_ONE_PROCESS, STREAMS)
 def blocks():
     plain = Branching(blocks=2)
     with pair(plain) as model:
@@ -232,11 +228,7 @@ def checkpoints_save_every_generator():
             return torch.utils.checkpoint.get_device_states(tokens)[0]
 
     model = millrace.parallelize(Checkpointed(blocks=2), devices="all", verbose=False)
-    with pytest.MonkeyPatch.context() as patch:
-        backend = torch.get_device_module(mock_device.NAME)
-        patch.setattr(backend, "device", lambda _: contextlib.nullcontext(), raising=False)
-        patch.setattr(backend, "get_rng_state", torch.get_rng_state, raising=False)
-        assert model(tokens()) == [0, 1]
+    assert model(tokens()) == [0, 1]
     millrace.release(model)
 
 
@@ -273,10 +265,10 @@ def streamed_behind(gpus, kind, blocks):
         assert {str(each.device) for each in model.parameters() if each.requires_grad} == set(gpus)
         behind = sum(each.nbytes for each in model.parameters() if each.is_cpu)
         assert frozen / 5 < behind
-        mock_device.take_counts()
+        gpus.take_counts()
         train_both(model, plain, steps=1, device=GPUS[0])
         plan = millrace.explain(model)
-        counts, batch = mock_device.take_counts(), tokens()
+        counts, batch = gpus.take_counts(), tokens()
         with torch.no_grad():
             assert_close(model(batch)[1], plain(batch)[1])
             with nn.modules.module.register_module_forward_hook(lambda *_: None):  # runs it in Python
@@ -284,7 +276,7 @@ def streamed_behind(gpus, kind, blocks):
         return counts["bytes_to_device"] / behind, plan
 
 
-@scenario(IN_ONE_PROCESS)
+@scenario(IN_ONE_PROCESS, STREAMS)
 def streaming_from_host_memory():
     copies, plan = streamed_behind(GPUS[:1], LanguageModel, 12)
     assert 1 < copies <= 2  # for four microbatches
@@ -311,7 +303,7 @@ def bad_devices():
         [],
         [GPUS[0]] * 2,
         ["cpu", GPUS[0]],
-        [mock_device.NAME],
+        [gpus.NAME],
         ["gpu"],
         [None],
         2,
@@ -329,7 +321,7 @@ def under_autocast(**options):
     plain = LanguageModel(blocks=4).float()
     model = millrace.parallelize(copy.deepcopy(plain), verbose=False, **STRICT, **options)
     batch = tokens().to(GPUS[0])
-    with torch.autocast(mock_device.NAME, torch.bfloat16):
+    with torch.autocast(gpus.NAME, torch.bfloat16):
         found, expected = model(batch), plain.to(GPUS[0])(batch)
     assert found[1].dtype == expected[1].dtype == torch.bfloat16
     gradients = []
@@ -380,7 +372,7 @@ def dropout_under_checkpoints():
 
 @scenario(SLOW)
 def self_test():
-    assert "3 stages" in _self_test._CHECKS["parallelize-devices"](torch.device(mock_device.NAME))
+    assert "3 stages" in _self_test._CHECKS["parallelize-devices"](torch.device(gpus.NAME))
 
 
 def llama():
@@ -415,10 +407,7 @@ def transformers_trainer():
     import transformers
 
     model = millrace.parallelize(llama(), devices="all", verbose=False)
-    arguments = transformers.TrainingArguments(
-        "out", max_steps=2, report_to=[], use_cpu=True, optim="adamw_torch"
-    )
-    arguments._n_gpu = 2
+    arguments = transformers.TrainingArguments("out", max_steps=2, report_to=[])
     data = [{"input_ids": row, "labels": row} for row in tokens(16)]
     trainer = transformers.Trainer(model, arguments, train_dataset=data)
     assert trainer.is_model_parallel and arguments.n_gpu == 1
@@ -453,7 +442,8 @@ def accelerate_device_map():
 
 def hosts(*devices):
     """The script, and a worker for each of these values of `devices=`."""
-    mock_device.load_in_workers()
+    if gpus is mock_device:
+        mock_device.load_in_workers()
     return ["localhost", *(f"localhost devices={each}" for each in devices)]
 
 
@@ -473,13 +463,13 @@ def on_hosts(devices, of_workers):
                 assert_close(torch.load(io.BytesIO(saved.getvalue()), "cpu"), plain.state_dict())
         compare_shared(**options)
         compare_llama(**options)
-        if devices != ["cpu"] and of_workers != ["cpu"]:
+        if gpus is simulated_gpus and devices != ["cpu"] and of_workers != ["cpu"]:
             under_autocast(**options)
     finally:
         millrace.release(keeper)
 
 
-@scenario(ON_HOSTS)
+@scenario(ON_HOSTS, SLOW_STREAMS)
 def two_devices_on_each_host():
     on_hosts(GPUS, [",".join(GPUS)])
 
@@ -497,7 +487,7 @@ def worker_on_the_cpu():
 @scenario(ON_HOSTS)
 def processes_divide_their_hosts_devices():
     for devices, workers, expected in ((["cpu"], 2, GPUS), (GPUS[:1], 1, GPUS[1:])):
-        options = {"hosts": hosts(*[mock_device.NAME] * workers), "devices": devices}
+        options = {"hosts": hosts(*[gpus.NAME] * workers), "devices": devices}
         model = millrace.parallelize(nn.Linear(1, 1), verbose=False, **options)
         assert [str(site.device) for site in fleet_of(model).sites if site.link] == expected
         millrace.release(model)

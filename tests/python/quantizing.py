@@ -5,7 +5,7 @@ import math
 from pathlib import Path
 
 import gguf
-import mock_device
+import simulated_gpus
 import torch
 from torch import nn
 from torch.nn import functional as F
@@ -175,10 +175,9 @@ def resident_bytes(tensors):
 
 
 def run_on_devices():
-    """Runs in the mock device's interpreter."""
+    """Runs on simulated GPUs."""
     torch.manual_seed(0)
-    torch.__future__.set_swap_module_params_on_conversion(True)  # as Module.to behaves for a GPU
-    device = f"{mock_device.NAME}:0"
+    device = f"{simulated_gpus.NAME}:0"
     for format in FORMATS:
         weight, _ = random_weight(format, (2, 3, 512), torch.float16)
         for each in (weight, weight.bfloat16(), random_weight(format, (1, 256))[0]):

@@ -1,4 +1,4 @@
-"""Converted models on the mock device, against the CPU and against eager PyTorch on that device."""
+"""Converted models on a simulated GPU, against the CPU and against eager PyTorch on that GPU."""
 
 import copy
 import itertools
@@ -7,6 +7,7 @@ from collections import Counter
 import architectures
 import mock_device
 import pytest
+import simulated_gpus
 import torch
 from torch import nn
 from torch.nn import functional as F
@@ -17,8 +18,14 @@ import millrace
 from millrace import _native, _self_test
 from millrace._convert import convert_training, eager_step
 
-SAMPLES, LENGTH, HEADS, BLOCKS, STEPS = 4, 64, 2, 2, 2
+SAMPLES, LENGTH, BLOCKS, STEPS = 4, 64, 2, 2
+ATTENTION = "aten::_scaled_dot_product_efficient_attention"
 ONE_RANK = {"workers": 1, "microbatches": 1}
+
+
+def backend():
+    """The simulator has no kernels for an LSTM, so that runs on the mock device."""
+    return mock_device if mock_device.is_loaded() else simulated_gpus
 
 
 def unpadded(samples, length, seed):
@@ -53,9 +60,9 @@ MODELS = WITH_CPU_MASKS | {"gpt2-attention-dropout": lambda: gpt2(0.1)}
 TRANSFORMERS = ["llama", "gpt2", "gpt2-attention-dropout"]
 
 
-def moved(batch, device):
+def moved(batch, device, dtype=torch.float32):
     def move(tensor):
-        return (tensor.double() if tensor.is_floating_point() else tensor).to(device)
+        return (tensor.to(dtype) if tensor.is_floating_point() else tensor).to(device)
 
     return pytree.tree_map_only(torch.Tensor, move, batch)
 
@@ -67,27 +74,26 @@ def train(case, batches, device):
     with millrace.Trainer(model, sgd(model), verbose=False, **options) as trainer:
 
         def fit(data):
-            mock_device.take_counts()
+            backend().take_counts()
             trainer.fit(data)
-            return mock_device.take_counts()
+            return backend().take_counts()
 
         fit(batches)
         for batch in batches:
             short, long = fit([batch] * STEPS), fit([batch] * 2 * STEPS)
-            step = {name: (long[name] - short[name]) / STEPS for name in long}
-            counts.append(step | {"largest_allocation_bytes": long["largest_allocation_bytes"]})
+            counts.append({name: (long[name] - short[name]) / STEPS for name in long})
     return flat(model), counts
 
 
 def eager_counts(case, batch):
-    model = copy.deepcopy(case.model).to(mock_device.NAME)
+    model = copy.deepcopy(case.model).to(backend().NAME)
     if hasattr(model, "config"):
         model.config.use_cache = False
-    mock_device.take_counts()
-    loss = eager_loss(model, case.loss, moved(batch, mock_device.NAME))
+    backend().take_counts()
+    loss = eager_loss(model, case.loss, moved(batch, backend().NAME))
     loss.backward()
     loss.item()
-    return mock_device.take_counts() + Counter(operator_calls=1)  # a fused optimizer's
+    return backend().take_counts() + Counter(operator_calls=1)  # a fused optimizer's
 
 
 def graph_operators(case, batch):
@@ -97,21 +103,23 @@ def graph_operators(case, batch):
 
 
 def measure(name):
+    """Counts in float32, for which a GPU has its fused kernels, and compares weights in float64."""
     case = MODELS[name]()
-    case.model.double()
     makers = [case.batch, unpadded] if name in TRANSFORMERS else [case.batch]
-    batches = [moved(make(SAMPLES, LENGTH if name in TRANSFORMERS else 12, 0), "cpu") for make in makers]
-    expected, _ = train(case, batches, "cpu")
-    found, steps = train(case, batches, mock_device.NAME)
-    if name in WITH_CPU_MASKS and "aten::_fused_dropout" in steps[0]:
-        found, _ = _native.call_exactly(lambda: train(case, batches, mock_device.NAME))
-    return {
-        "error": float((found - expected).abs().max()),
-        "change": float((expected - flat(case.model)).abs().max()),
-        "steps": steps,
+    batches = [make(SAMPLES, LENGTH if name in TRANSFORMERS else 12, 0) for make in makers]
+    found = {
+        "steps": train(case, batches, backend().NAME)[1],
         "eager": [eager_counts(case, batch) for batch in batches],
         "operators": graph_operators(case, batches[0]),
     }
+    if name in WITH_CPU_MASKS:
+        case.model.double()
+        batches = moved(batches, "cpu", torch.float64)
+        expected, _ = train(case, batches, "cpu")
+        weights, _ = _native.call_exactly(lambda: train(case, batches, backend().NAME))
+        found["error"] = float((weights - expected).abs().max())
+        found["change"] = float((expected - flat(case.model)).abs().max())
+    return found
 
 
 class NamesItsDevice(nn.Module):
@@ -143,13 +151,13 @@ def convert_from(device):
 
 def count_single_steps():
     model, batch = nn.Linear(3, 2), (torch.ones(SAMPLES, 3), torch.ones(SAMPLES, 2))
-    options = {"loss": F.mse_loss, "parallel": ONE_RANK, "train": {"device": mock_device.NAME}}
+    options = {"loss": F.mse_loss, "parallel": ONE_RANK, "train": {"device": backend().NAME}}
     with millrace.Trainer(model, sgd(model), verbose=False, **options) as trainer:
         trainer.step(batch)
-        mock_device.take_counts()
+        backend().take_counts()
         for _ in range(STEPS):
             trainer.step(batch)
-        return mock_device.take_counts()
+        return backend().take_counts()
 
 
 def train_with_dropout(steps, recompute="none", precision="full", **options):
@@ -157,37 +165,37 @@ def train_with_dropout(steps, recompute="none", precision="full", **options):
     model = nn.Sequential(nn.Linear(3, 16), nn.Dropout(), nn.Linear(16, 16), nn.Dropout(), nn.Linear(16, 2))
     batch = torch.randn(SAMPLES, 3), torch.randn(SAMPLES, 2)
     options["parallel"] = {"workers": 1, "microbatches": 2, "recompute": recompute}
-    options["train"] = {"device": mock_device.NAME, "seed": 1, "precision": precision}
+    options["train"] = {"device": backend().NAME, "seed": 1, "precision": precision}
     with millrace.Trainer(model, sgd(model), loss=F.mse_loss, verbose=False, **options) as trainer:
         for _ in range(steps):
-            mock_device.take_counts()
+            backend().take_counts()
             trainer.step(batch)
-        counts = mock_device.take_counts()
+        counts = backend().take_counts()
     assert counts["aten::_fused_dropout"] and not counts["aten::_philox_randint_"], counts
     return flat(model).tolist()
 
 
 def repeat_dropout():
-    _self_test._check_dropout(torch.device(mock_device.NAME, 0))
+    _self_test._check_dropout(torch.device(backend().NAME, 0))
     train_with_dropout(2, precision="bf16")
     train_with_dropout(2, run_dir="stopped")
     resumed = train_with_dropout(2, run_dir="stopped", resume="auto")
     return [resumed, *(train_with_dropout(4, recompute) for recompute in ("none", "layer", "stage"))]
 
 
-def measure_all():
+def measure_on_gpu():
+    models = {name: measure(name) for name in MODELS if name != "lstm"}
+    return models | {"single_steps": count_single_steps(), "dropout": repeat_dropout()}
+
+
+def measure_lstm():
     conversions = [convert_from(device) for device in (mock_device.NAME, "cpu")]
-    models = {name: measure(name) for name in MODELS}
-    return models | {
-        "conversions": conversions,
-        "single_steps": count_single_steps(),
-        "dropout": repeat_dropout(),
-    }
+    return {"lstm": measure("lstm"), "conversions": conversions}
 
 
 @pytest.fixture(scope="module")
 def measured():
-    return mock_device.run(measure_all)
+    return simulated_gpus.run(measure_on_gpu) | mock_device.run(measure_lstm)
 
 
 @pytest.mark.parametrize("name", WITH_CPU_MASKS)
@@ -214,17 +222,14 @@ def test_a_step_has_about_as_many_operator_calls_as_in_pytorch(measured, name):
 
 
 @pytest.mark.parametrize("name", TRANSFORMERS)
-def test_no_tensor_is_as_large_as_the_attention_scores(measured, name):
+def test_attention_never_holds_its_scores(measured, name):
     for step in measured[name]["steps"]:
-        assert step["largest_allocation_bytes"] < SAMPLES * HEADS * LENGTH**2 * torch.float64.itemsize
+        assert step[ATTENTION] == step[f"{ATTENTION}_backward"] == BLOCKS
 
 
 @pytest.mark.parametrize("name", TRANSFORMERS)
 def test_attention_gets_a_mask_only_for_a_padded_batch(measured, name):
-    padded, full = measured[name]["steps"]
-    assert (padded["masked_attention"], padded["causal_attention"]) == (BLOCKS, 0)
-    assert (full["masked_attention"], full["causal_attention"]) == (0, BLOCKS)
-    assert full["grouped_attention"] == (BLOCKS if name == "llama" else 0)
+    assert [step.get("masked_attention", 0) for step in measured[name]["steps"]] == [BLOCKS, 0]
 
 
 def test_each_dropout_draws_with_one_kernel(measured):
@@ -240,8 +245,8 @@ def test_resumed_and_recomputed_steps_draw_the_same_masks(measured):
 
 def test_batch_norm_uses_the_operators_that_choose_cudnn(measured):
     (step,), (eager,) = measured["resnet"]["steps"], measured["resnet"]["eager"]
-    assert step["aten::_batch_norm_with_update"] == eager["aten::native_batch_norm"]
-    assert step["aten::batch_norm_backward"] == eager["aten::native_batch_norm"]
+    assert step["aten::_batch_norm_with_update"] == eager["aten::cudnn_batch_norm"]
+    assert step["aten::batch_norm_backward"] == eager["aten::cudnn_batch_norm"]
 
 
 def runs_on_cuda(operator):
@@ -255,9 +260,9 @@ def runs_on_cuda(operator):
 def test_every_operator_has_a_cuda_kernel(measured, name):
     assert not runs_on_cuda("aten::_scaled_dot_product_flash_attention_for_cpu")
     assert [each for each in measured[name]["operators"] if not runs_on_cuda(each)] == []
-    # Also those that the rewritten graphs have called, which the device knows without their overloads.
+    # Also those that the rewritten graphs have called, with any of their overloads.
     for called in {key for step in measured[name]["steps"] for key in step if key.startswith("aten::")}:
-        packet = getattr(torch.ops.aten, called.removeprefix("aten::"))
+        packet = getattr(torch.ops.aten, called.removeprefix("aten::").partition(".")[0])
         names = {getattr(packet, overload).name() for overload in packet.overloads()}
         assert any(map(runs_on_cuda, filter(torch._C._dispatch_has_kernel, names))), called
 

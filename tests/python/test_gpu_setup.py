@@ -6,7 +6,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+import modules_on_device
 import pytest
+import simulated_gpus
 import torch
 
 import millrace
@@ -94,8 +96,7 @@ def test_tf32_is_off_only_while_verifying():
 
 
 def test_modules_and_batches_on_a_device():
-    ran = python(HERE / "modules_on_device.py")
-    assert ran.returncode == 0, ran.stderr
+    simulated_gpus.run(modules_on_device.check_all)
 
 
 def test_pinned_weights_keep_their_values_layout_and_views(monkeypatch):

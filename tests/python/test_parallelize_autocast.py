@@ -3,8 +3,8 @@
 import copy
 import functools
 
-import mock_device
 import pytest
+import simulated_gpus
 import torch
 from architectures import ARCHITECTURES, Case, seeded
 from autocasting import (
@@ -243,22 +243,22 @@ def test_many_microbatches_add_up_in_float32():
 
 
 def count_casts(microbatches):
-    model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(8))).to(mock_device.NAME)
+    model = nn.Sequential(*(nn.Linear(4, 4) for _ in range(8))).to(simulated_gpus.NAME)
     model = parallelized(model, {"workers": 1, "microbatches": microbatches})
-    x = torch.ones(8, 4).to(mock_device.NAME)
-    with torch.no_grad(), torch.autocast(mock_device.NAME):
+    x = torch.ones(8, 4).to(simulated_gpus.NAME)
+    with torch.no_grad(), torch.autocast(simulated_gpus.NAME):
         model(x)
-        mock_device.take_counts()
+        simulated_gpus.take_counts()
         model(x)
-    counts = mock_device.take_counts()
+    counts = simulated_gpus.take_counts()
     return counts["operator_calls"] - counts["aten::addmm"]
 
 
 def on_device():
-    options = {"device": mock_device.NAME, "parallel": {"workers": 1, "microbatches": 2}}
-    compare_scaled_steps(mock_device.NAME)
+    options = {"device": simulated_gpus.NAME, "parallel": {"workers": 1, "microbatches": 2}}
+    compare_scaled_steps(simulated_gpus.NAME)
     return {
-        "dtypes": compare_regions(mock_device.NAME),
+        "dtypes": compare_regions(simulated_gpus.NAME),
         "share": assert_trains_as_pytorch(ARCHITECTURES["llama"](), torch.float16, **options).native_share,
         "casts": [count_casts(microbatches) for microbatches in (2, 4)],
     }
@@ -266,7 +266,7 @@ def on_device():
 
 @functools.cache
 def device_results():
-    return mock_device.run(on_device)
+    return simulated_gpus.run(on_device)
 
 
 def test_a_device_has_its_own_cast_lists():

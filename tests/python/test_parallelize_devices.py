@@ -1,8 +1,9 @@
-"""`parallelize(devices=...)` on two mock devices. placed_on_devices.py has the scenarios."""
+"""`parallelize(devices=...)` on two simulated GPUs. placed_on_devices.py has the scenarios."""
 
 import mock_device
 import placed_on_devices
 import pytest
+import simulated_gpus
 import torch
 
 import millrace
@@ -10,12 +11,17 @@ import millrace
 
 @pytest.fixture(scope="module")
 def failures():
-    return mock_device.run(placed_on_devices.failures, placed_on_devices.IN_ONE_PROCESS)
+    return simulated_gpus.run(placed_on_devices.failures, placed_on_devices.IN_ONE_PROCESS)
 
 
 @pytest.mark.parametrize("name", placed_on_devices.IN_ONE_PROCESS)
 def test_scenario(failures, name):
     assert name not in failures, failures[name]
+
+
+def test_streams_have_no_race():
+    found = mock_device.run(placed_on_devices.failures, placed_on_devices.STREAMS)
+    assert not found, "\n".join(found.values())
 
 
 @pytest.mark.skipif(torch.accelerator.device_count() > 0, reason="this machine has a GPU")

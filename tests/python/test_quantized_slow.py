@@ -3,10 +3,10 @@
 import copy
 import sys
 
-import mock_device
 import peft
 import pytest
 import quantizing
+import simulated_gpus
 import torch
 import transformers
 from architectures import VOCABULARY, text
@@ -58,7 +58,7 @@ def test_nf4_has_the_values_of_bitsandbytes(shape, dtype, is_nested):
 
 
 def test_devices_decode_with_libtorch():
-    assert mock_device.run(quantizing.run_on_devices) == 5
+    assert simulated_gpus.run(quantizing.run_on_devices) == 5
 
 
 def test_only_codes_travel_and_they_leave_the_script(fleet, monkeypatch):  # noqa: F811

@@ -3,9 +3,9 @@
 import functools
 import math
 
-import mock_device
 import numpy as np
 import pytest
+import simulated_gpus
 import torch
 from parallelizing import STRICT
 from safetensors.torch import save_file
@@ -17,6 +17,7 @@ from millrace._convert import convert_training
 from millrace._convert.check import check
 from millrace._convert.check.outcome import Outcome
 from millrace._convert.module import host, stand_ins
+from millrace._convert.module.device_view import DeviceView
 from millrace._convert.weights.weights import FileWeights
 
 pytestmark = pytest.mark.usefixtures("isolated")
@@ -129,7 +130,7 @@ class Shifts(nn.Linear):
 
 def convert_on_device():
     model, x = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Linear(WIDTH, WIDTH)), torch.randn(4, WIDTH)
-    expected, x = model[0].requires_grad_(False).weight.t().clone(), x.to(mock_device.NAME)
+    expected, x = model[0].requires_grad_(False).weight.t().clone(), x.to(simulated_gpus.NAME)
 
     def add_entries(module, entries, prefix, metadata):
         entries["view"] = entries["0.weight"].t()
@@ -139,7 +140,7 @@ def convert_on_device():
     tensors = convert_training(model, (x, x), F.mse_loss).tensors
     found = {"derived": [torch.equal(tensors[name], expected) for name in ("view", "copy")]}
     hook.remove()
-    with host.on_host(model):
+    with host.on_host(model, DeviceView()):
         weight = model[0].weight
     found["kept"] = weight.device == x.device and torch.equal(weight.cpu().t(), expected)
     conversion = convert_training(model, (x, x), F.mse_loss)
@@ -159,7 +160,7 @@ def convert_on_device():
 def on_device(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("MILLRACE_CACHE", str(tmp_path_factory.mktemp("cache")))
-        return mock_device.run(convert_on_device)
+        return simulated_gpus.run(convert_on_device)
 
 
 def test_derived_entries_of_a_state_dict_have_their_values(on_device):

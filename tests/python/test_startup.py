@@ -4,8 +4,8 @@ import contextlib
 import copy
 import itertools
 
-import mock_device
 import pytest
+import simulated_gpus
 import torch
 from parallelizing import STRICT
 from torch import nn
@@ -178,7 +178,8 @@ def test_the_cast_of_a_weight_computes_as_a_copy_does():
 
 class ScalesOnDevice(nn.Linear):
     def forward(self, x):
-        return super().forward(x) * (1 if x.is_cpu else 1.1)
+        """Only the comparison on the device shows this test of it."""
+        return super().forward(x) * (1.1 if isinstance(x, torch.cuda.FloatTensor) else 1)
 
 
 def losses_on_device(model, x, interface):
@@ -193,8 +194,8 @@ def losses_on_device(model, x, interface):
 
 
 def measure_on_device():
-    x, found = torch.randn(4, WIDTH).to(mock_device.NAME), {"call": [], "step": []}
-    model = stack().to(mock_device.NAME)
+    x, found = torch.randn(4, WIDTH).to(simulated_gpus.NAME), {"call": [], "step": []}
+    model = stack().to(simulated_gpus.NAME)
     with counting(found["step"]):
         conversion = convert_training(model, (x, x), F.mse_loss)
     assert all(torch.equal(conversion.tensors[name], each.cpu()) for name, each in model.named_parameters())
@@ -209,7 +210,7 @@ def measure_on_device():
 def on_device(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("MILLRACE_CACHE", str(tmp_path_factory.mktemp("cache")))
-        return mock_device.run(measure_on_device)
+        return simulated_gpus.run(measure_on_device)
 
 
 def test_the_host_holds_a_few_layers_of_a_model_on_a_device(on_device):
