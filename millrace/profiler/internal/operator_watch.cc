@@ -1,5 +1,7 @@
 #include "millrace/profiler/internal/operator_watch.h"
 
+#include <ATen/core/function_schema.h>
+
 #include <algorithm>
 #include <memory>
 #include <optional>
