@@ -46,6 +46,7 @@ custom_op_backward: Callable[[CustomOpDef], tuple[object, ...]]
 custom_op_backward = attrgetter("_backward_fn", "_setup_context_fn")
 check, assert_ = torch._check, torch._assert
 broadcast_tensors, foreach_mul_ = torch._refs.broadcast_tensors, torch._foreach_mul_
+foreach_copy_ = torch._foreach_copy_
 suppresses_guards: Callable[[object], Callable[[], bool]] = attrgetter("_suppress_guards_tls")
 
 # Tensors.

@@ -14,6 +14,7 @@ from .._convert.ir import half, sizes
 from .._convert.ir.graph import Value
 from .._convert.masks import with_full_masks_on_host
 from .._convert.module import autocast
+from .._convert.module.copies import contiguous_clones
 from .._devices import device_among, leaves_autocast, moved
 from .._errors import Error, invalid
 from .._native import Phase
@@ -74,9 +75,10 @@ class ConvertedCall:
         if variant.runtime.workers.has_gpus or self._device.type != "cpu":
             self._inputs = with_full_masks_on_host(variant.computation.header["inputs"], self._inputs)
         self.leaves = {value: given[value] for value in variant.leaves}
+        old = contiguous_clones({name: self._own[name].detach() for name in trace.updates if name in tensors})
         self._tensors = {
-            name: (tensor.detach().clone() if name in trace.updates else tensor.detach()).contiguous()
-            for name, tensor in self._own.items()
+            name: old[name] if name in old else tensor.detach().contiguous()
+            for name, tensor in tensors.items()
         }
         self._versions = {
             name: _torch.version(tensor)

@@ -53,8 +53,7 @@ class Invocation:
         def finish(values: Values) -> Values:
             if any(values[value] for value in structure.violations):
                 raise invalid("a check of its values fails")
-            for name, value in conversion.trace.updates.items():
-                conversion.store(name, values[value])
+            conversion.store({name: values[value] for name, value in conversion.trace.updates.items()})
             return {value: in_order(tensor, structure.orders.get(value)) for value, tensor in values.items()}
 
         call = ConvertedCall(self.variant, self.inputs(), self.tensors(), self.symbols, self.draw_seed())

@@ -24,6 +24,7 @@ from ..ir import sizes
 from ..ir.graph import torch_name
 from ..ir.trace import Trace
 from ..module import host, state
+from ..module.copies import copy_all
 from ..module.elsewhere import HeldElsewhere, example_of, with_examples
 from ..module.guards import Guards, effective_hooks
 from ..module.targets import target_of
@@ -160,13 +161,13 @@ class CallConversion:
         holder, key = self._places[name]
         return holder[key]  # type: ignore[no-any-return]
 
-    def store(self, name: str, value: Tensor) -> None:
-        """Updates a buffer as the module does."""
-        holder, key = self._places[name]
-        if name in self.structure.rebound:
-            holder[key] = value.detach()
-        else:
-            holder[key].data.copy_(value)
+    def store(self, buffers: dict[str, Tensor]) -> None:
+        """Updates buffers as the module does."""
+        rebound = self.structure.rebound
+        copy_all((self.tensor(name).data, value) for name, value in buffers.items() if name not in rebound)
+        for name in buffers.keys() & rebound:
+            holder, key = self._places[name]
+            holder[key] = buffers[name].detach()
 
     def forget_module(self) -> None:
         """Drops all references to the module, whose outputs' graphs may lead here in a cycle."""

@@ -14,6 +14,7 @@ from ..ir.graph import Value, dependents, map_leaves, to_json
 from ..ir.model_format import GraphEntry, Header, JsonArgument, Manifest, has_batch_norm, value_name
 from ..ir.sizes import JsonExpr
 from ..ir.trace import Trace
+from ..module.copies import contiguous_clones
 from ..passes import cuts, manifest, shares
 from ..passes.backward import Differentiator
 
@@ -56,11 +57,11 @@ class CallGraphs:
         self, found: Mapping[int, Sequence[Tensor]], parts: Sequence[int], symbols: Mapping[str, int]
     ) -> dict[Value, Tensor]:
         """New tensors, into which the user may write."""
-        order, joined = sorted(found), {}
+        order, joined, single = sorted(found), {}, {}
         for index, (value, kind) in enumerate(zip(self.outputs, self.joins, strict=True)):
             pieces = [found[microbatch][index] for microbatch in order]
             if len(pieces) == 1 or kind == "first":
-                whole = pieces[0].clone(memory_format=torch.contiguous_format)
+                whole = single[value] = pieces[0]
             elif isinstance(kind, str):
                 whole = torch.zeros_like(pieces[0], dtype=half.widened(pieces[0].dtype))
                 for microbatch, piece in zip(order, pieces, strict=True):
@@ -72,7 +73,7 @@ class CallGraphs:
                 if whole.numel():
                     torch.cat([piece.reshape(rows, -1) for piece in pieces], 1, out=whole.view(rows, -1))
             joined[value] = whole
-        return joined
+        return joined | contiguous_clones(single)
 
     def split(
         self, gradients: Mapping[Value, Tensor], parts: Sequence[int], symbols: Mapping[str, int]
