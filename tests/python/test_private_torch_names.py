@@ -106,6 +106,8 @@ OWNERS = {
         or model
     ),
     "_join_config.enable _join_config": Member,
+    "_get_cudnn_allow_tf32 _get_cublas_allow_tf32 _get_float32_matmul_precision": lambda: torch._C,
+    "_set_cudnn_allow_tf32 _set_cublas_allow_tf32 _set_float32_matmul_precision": lambda: torch._C,
     "_timeout": lambda: torch.distributed.ProcessGroupGloo._Options,
 }
 

@@ -250,23 +250,24 @@ def convert_call(
     def convert(attempt: Attempt | None) -> CallConversion:
         searches.append(search := _Search(model, (args, kwargs), around, earlier, must_divide, sorted(sized)))
         host_copies = attempt.on_host(model) if attempt else contextlib.nullcontext(host.HostCopies())
-        with rejecting_failures(), host_copies as copies:
-            conversion = search.run(list(_tensor_attributes(model)))
-        conversion.attempt = attempt
-        conversion.finish(copies.original)
-        conversion.check_on_devices(model, *search.flattened, as_placed)
+        with converting():  # changes the gradient mode, which the search has read
+            with rejecting_failures(), host_copies as copies:
+                conversion = search.run(list(_tensor_attributes(model)))
+            conversion.attempt = attempt
+            conversion.finish(copies.original)
+            conversion.check_on_devices(model, *search.flattened, as_placed)
         return conversion
 
     inputs = _torch.tree_leaves((args, kwargs))
-    with converting():
-        try:
-            if not host.uses_device(model, inputs):
-                return convert(None)
-            default = next((each.device for each in inputs if host.is_on_device(each)), torch.device("cpu"))
-            return first_that_converts(model, default, convert, keeps_kernels=True)
-        except Error as error:
+    try:
+        if not host.uses_device(model, inputs):
+            return convert(None)
+        default = next((each.device for each in inputs if host.is_on_device(each)), torch.device("cpu"))
+        return first_that_converts(model, default, convert, keeps_kernels=True)
+    except Error as error:
+        with converting():
             searches[0].watched.freeze()
-            raise Rejected(error, searches[0].watched) from error
+        raise Rejected(error, searches[0].watched) from error
 
 
 def _tensor_attributes(model: torch.nn.Module) -> Iterator[Attribute]:
