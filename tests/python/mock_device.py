@@ -31,6 +31,7 @@ def _library():
     library.millrace_register_mock_device()
     backend = _DummyBackendModule()
     backend.device_count = lambda: 2
+    backend.get_amp_supported_dtype = lambda: [torch.bfloat16, torch.float16]
     torch.accelerator.empty_cache = lambda: None  # it needs a caching allocator
     torch._register_device_module(NAME, backend)
     return library
