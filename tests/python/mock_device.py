@@ -34,6 +34,8 @@ def _library():
     backend.get_amp_supported_dtype = lambda: [torch.bfloat16, torch.float16]
     torch.accelerator.empty_cache = lambda: None  # it needs a caching allocator
     torch._register_device_module(NAME, backend)
+    # This operator's schema hides that it writes the statistics, so the fallback would lose them.
+    torch.library.impl("aten::native_batch_norm", "PrivateUse1", torch._native_batch_norm_legit)
     return library
 
 

@@ -153,7 +153,7 @@ def compare_shared(**options):
     assert_close(*([each.grad for each in side.parameters()] for side in (model, plain)))
 
 
-@scenario(STREAMS)
+@scenario(IN_ONE_PROCESS, STREAMS)
 def shared_tensors_on_the_scripts_streams():
     compare_shared()
 
@@ -255,14 +255,14 @@ def short_memory_moves_weights():
         assert [each.device for each in model.parameters()] != placed
 
 
-def streamed_behind(gpus, kind, blocks):
+def streamed_behind(devices, kind, blocks):
     plain = with_adapters(kind(blocks=blocks, width=64))
     frozen = sum(each.nbytes for each in plain.blocks.parameters() if not each.requires_grad)
-    layout = {"memory_bytes": 0.8 * frozen / len(gpus), "microbatches": 4}
-    with pair(plain, devices=gpus, parallel=layout) as model:
+    layout = {"memory_bytes": 0.8 * frozen / len(devices), "microbatches": 4}
+    with pair(plain, devices=devices, parallel=layout) as model:
         model.to(GPUS[0])
         train_both(model, plain, device=GPUS[0])
-        assert {str(each.device) for each in model.parameters() if each.requires_grad} == set(gpus)
+        assert {str(each.device) for each in model.parameters() if each.requires_grad} == set(devices)
         behind = sum(each.nbytes for each in model.parameters() if each.is_cpu)
         assert frozen / 5 < behind
         gpus.take_counts()
@@ -293,6 +293,12 @@ def streaming_with_stages_and_python():
             torch.manual_seed(0)
             with_adapters(each)
         train_both(model, plain)
+
+
+@scenario(IN_ONE_PROCESS)
+def a_forbidden_fallback_names_its_cause():
+    with pair(Branching(blocks=2), **STRICT) as model, pytest.raises(millrace.Error, match="fallback"):
+        model(tokens())
 
 
 @scenario(IN_ONE_PROCESS)

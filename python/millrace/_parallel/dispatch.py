@@ -62,7 +62,8 @@ class Dispatcher:
         if fallback is None:
             return output
         if report.forbids_fallback:  # a bad batch still raises what PyTorch raises
-            with state.isolated(module, trains), effects.undone({"model": module}), alignment.aligned(gpus):
+            aligned = alignment.aligned(gpus, in_checks=True)
+            with state.isolated(module, trains), effects.undone({"model": module}), aligned:
                 state.copy_buffers(module)
                 module.forward(*args, **kwargs)
             report.check_fallback(self._path, str(fallback))
