@@ -8,7 +8,7 @@ Operators reach their values through the dispatcher. For code that bypasses it, 
 - Copies keep the kind of tensor. They and pickles keep parameters, attributes and ties, as in PyTorch.
 - ``other.data = tensor`` gives ``other`` the values.
 - ``torch.compile`` traces them as ordinary tensors, and runs that graph one operator at a time.
-- C++ code that takes the address by itself gets an error, and never a null pointer.
+- C++ code that takes the address by itself gets an error. Only ``const_data_ptr`` on a GPU returns null.
 """
 
 import copy
@@ -52,7 +52,10 @@ class IndirectTensor(Tensor):
     def without_memory(cls, shape: Sequence[int], *layout: Any, **options: Any) -> Self:
         """Creates one. ``layout`` are the strides and the storage offset."""
         tensor = _torch.make_wrapper_subclass(cls, shape, *layout, **options)
-        _torch.forbid_data_access(_torch.storage_id(tensor), _NO_MEMORY)
+        if tensor.is_cpu:
+            _torch.forbid_data_access(_torch.storage_id(tensor), _NO_MEMORY)
+        else:  # autograd reads the address of a gradient that it hands to another stream
+            _torch.forbid_mutable_data_access(tensor)
         if _torch.DYNAMO in sys.modules:
             _torch.compile_as_plain(IndirectTensor)
         return tensor

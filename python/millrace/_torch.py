@@ -61,6 +61,7 @@ view_base: Callable[[Tensor], Tensor | None] = attrgetter("_base")
 storage_address: Callable[[torch.UntypedStorage], int] = attrgetter("_cdata")  # a tensor's `storage_id`
 use_count: Callable[[Tensor], int] = _C.TensorBase._use_count
 forbid_data_access = _C._set_storage_data_ptr_access_error_msg  # takes a `storage_id` and a message
+forbid_mutable_data_access = _C._set_throw_on_mutable_data_ptr
 set_versions = _C._autograd._unsafe_set_version_counter
 get_data, set_data = _C.TensorBase.data.__get__, _C.TensorBase.data.__set__
 privateuse1_backend_name = _C._get_privateuse1_backend_name
