@@ -262,6 +262,12 @@ def mask_of_ones_keeps_flash_attention():
     assert found[FLASH] == expected[FLASH] == 2
 
 
+@scenario(QUICK)
+def flash_attention_gets_grouped_heads_without_copies():
+    found, expected, _ = compare(language_model(num_key_value_heads=1), language(), autocast=True)
+    assert found["grouped_attention"] == expected["grouped_attention"] == 2
+
+
 @scenario(SLOW)
 def mask_of_ones_in_an_encoder():
     model = language_model("Bert", hidden_dropout_prob=0.0, attention_probs_dropout_prob=0.0)

@@ -70,6 +70,7 @@ def take_counts():
         if kind == "operator":
             counts.update(["operator_calls", details[0]])
             counts["masked_attention"] += details[0].endswith("efficient_attention") and len(details) > 4
+            counts["grouped_attention"] += details[0].endswith("flash_attention") and details[1] != details[2]
         elif kind == "wait":
             counts.update(["host_waits", f"wait for {details[0]}"])
         elif kind in ("upload", "download"):

@@ -19,7 +19,7 @@ class HeldElsewhere(IndirectTensor):
 
     @property
     def is_example_current(self) -> bool:
-        """``local_tensor`` makes it so."""
+        """Whether ``example`` has the present values, as it does after ``local_tensor``."""
         raise NotImplementedError
 
 
