@@ -10,7 +10,7 @@
 #include "millrace/base/cores.h"
 #include "millrace/base/file.h"
 #include "millrace/core/pipedream_graph.h"
-#include "tests/planner/flexflow/flexflow_testing.h"
+#include "tests/methods/flexflow/flexflow_testing.h"
 
 namespace millrace {
 namespace {

@@ -75,11 +75,10 @@ endfunction()
 # Takes the sources that build and rewrite a model out of the list `var`, and compiles them at -Og. They
 # are linked last, so that the linker keeps the -O3 copy of an inline function.
 function(millrace_model_setup_objects var)
-  set(passes autocast converted graph_reader layer_reader rematerialization
-             sharded_blocks sharded_graphs sharding_rules value_shapes)
+  set(passes autocast converted graph_reader layer_reader sharded_blocks sharded_graphs sharding_rules value_shapes)
   list(JOIN passes "|" passes)
   set(setup ${${var}})
-  list(FILTER setup INCLUDE REGEX "/millrace/model/(builtin/.*|[a-z]+/(${passes})|registry)\\.cc$")
+  list(FILTER setup INCLUDE REGEX "/millrace/model/(builtin/.*|passes/.*|[a-z]+/(${passes})|registry)\\.cc$")
   list(REMOVE_ITEM ${var} ${setup})
   set(${var} ${${var}} PARENT_SCOPE)
   add_library(millrace_model_setup OBJECT ${setup})

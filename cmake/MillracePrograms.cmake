@@ -63,6 +63,13 @@ millrace_tests(fuzz LABEL torch MORE_SOURCES ${fuzz_targets})
 millrace_test_programs()
 millrace_python_tests()
 
+# Everything but the C++ test programs, of which `./check --changed` builds only some.
+if(MILLRACE_TESTS)
+  get_property(targets DIRECTORY PROPERTY BUILDSYSTEM_TARGETS)
+  list(FILTER targets EXCLUDE REGEX "_test$")
+  add_custom_target(millrace_test_helpers DEPENDS ${targets})
+endif()
+
 # The flags with which scripts/tidy.py reads any one file.
 set(includes $<TARGET_PROPERTY:millrace_torch,INTERFACE_INCLUDE_DIRECTORIES> ${MPI_CXX_INCLUDE_DIRS}
              ${Python_INCLUDE_DIRS} ${cuda_includes})

@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "millrace/api/internal/arguments.h"
+#include "millrace/api/internal/given_model.h"
 #include "millrace/api/internal/trainer_impl.h"
 #include "millrace/api/process_setup.h"
 #include "millrace/comm/world_collectives.h"
@@ -15,33 +16,18 @@
 #include "millrace/optim/optimizer.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/train/coordination.h"
-#include "millrace/train/indexed_input.h"
 #include "millrace/train/prepare/hooks.h"
 
 namespace millrace {
 namespace {
 
+using internal::check_model_takes;
+using internal::config_of_given;
+using internal::streamed_workload;
+
 RunConfig config_of_registered(const RunConfig& config) {
   update_catalog();
   return checked_config(config, WorkloadSource::kConfig);
-}
-
-// The stored configuration then names no model or data, since no registry could make these.
-RunConfig config_of_given(RunConfig config, const Model& model) {
-  if (config.emulates_model()) {
-    throw Error(ErrorCode::kInvalidArgument, "a model was given, but [emulate] builds its own")
-        .at_key("emulate.profile");
-  }
-  config.model = {};
-  config.data = {};
-  config.train.dtype = model.dtype() == at::kDouble ? "float64" : "float32";
-  return checked_config(config, WorkloadSource::kCaller);
-}
-
-void check_model_takes(const Model& model, const char* what) {
-  if (const IndexedInput* indexed = find_indexed_input(model)) {
-    throw indexed->refusal(what);
-  }
 }
 
 Batch training_batch(const Batch& batch, const Model& model) {
@@ -60,16 +46,6 @@ EvalEvent unless_interrupted(const std::optional<EvalEvent>& event) {
     throw Error(ErrorCode::kInterrupted, "the evaluation was interrupted");
   }
   return *event;
-}
-
-// Also makes `config` that of this model.
-std::shared_ptr<Workload> streamed_workload(RunConfig& config, Model model, const Batch& example) {
-  check_model(model);
-  check_model_takes(model, "batches or streams");
-  config = config_of_given(config, model);
-  set_up_model(model, config);
-  DataSplits data{internal::dataset_of(example, model), nullptr};
-  return std::make_shared<Workload>(Workload{std::move(data), std::move(model), true});
 }
 
 // The model has only a name. Also makes `config` that of this model.

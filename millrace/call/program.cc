@@ -67,6 +67,11 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
     : model_(std::move(model)), plan_(std::move(plan)), bound_(options.tensors) {
   MILLRACE_CHECK(model_.converted != nullptr);
   check_plan(plan_, model_.layer_names(), model_.edges());
+  if (plan_.kernels) {
+    model_.tuning.schedules = plan_.kernels->schedules;
+    model_.tuning.products = plan_.kernels->products;
+    model_.tuning.library_products = plan_.kernels->library_products;
+  }
   const Schedule schedule = make_schedule(plan_.schedule, schedule_config(plan_));
   if (!schedule.flush || !schedule.operations.empty() || plan_.shard != Shard::kNothing ||
       (plan_.split_parts > 1 && !is_context_parallel(plan_.layer_splits, plan_.split_parts))) {

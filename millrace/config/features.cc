@@ -8,6 +8,7 @@
 #include "millrace/base/text.h"
 #include "millrace/config/keys.h"
 #include "millrace/core/optimizer_keys.h"
+#include "millrace/planner/planner.h"
 #include "millrace/rule/rule.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/registry.h"
@@ -152,6 +153,20 @@ const PathConstraint& path_constraint(const std::string& table, const std::strin
   });
 }
 
+Support support_on(ExecutionPath path, const PathConstraint& row) {
+  if (path == ExecutionPath::kFallback) {
+    return row.fallback;
+  }
+  return path == ExecutionPath::kPlaced ? row.placed : row.parallelize;
+}
+
+// Whether this value of `plan` names a file or a planner that placed weights can follow.
+bool is_placeable(const Value& plan) {
+  ParallelConfig parallel;
+  parallel.plan = plan.string;
+  return parallel.plan_is_file() || planner_traits(parallel.plan).places_ends;
+}
+
 bool is_default(const std::string& path, const Value& value) {
   const RunKey& key = *std::ranges::find(run_keys(), path, &RunKey::path);
   return value == *parse_toml("value = " + key.default_value, path).root.find("value");
@@ -159,14 +174,23 @@ bool is_default(const std::string& path, const Value& value) {
 
 std::string paths_table() {
   // In the order of Support.
-  constexpr const char* kWords[] = {
-      "yes", "yes", "ignored", "with a flush", "`sequence` only", "default only", "no"};
+  constexpr const char* kWords[] = {"yes",
+                                    "yes",
+                                    "ignored",
+                                    "ignored, with a warning",
+                                    "a file without replicas",
+                                    "with a flush",
+                                    "`sequence` only",
+                                    "default only",
+                                    "no"};
   std::string table =
-      "| option | keys | `Trainer`, in Python | `parallelize` |\n| --- | --- | --- | --- |\n";
+      "| option | keys | `Trainer`, in Python | `parallelize` | with placed weights |\n"
+      "| --- | --- | --- | --- | --- |\n";
   for (const PathConstraint& row : path_constraints()) {
-    table += fmt::format("| {} | `{}` | {} | {} |\n", row.option,
+    table += fmt::format("| {} | `{}` | {} | {} | {} |\n", row.option,
                          join(split(row.keys, ' '), "`, `"), kWords[static_cast<int>(row.fallback)],
-                         kWords[static_cast<int>(row.parallelize)]);
+                         kWords[static_cast<int>(row.parallelize)],
+                         kWords[static_cast<int>(row.placed)]);
   }
   return table;
 }
@@ -203,15 +227,20 @@ Features execution_features(const TrainConfig& train, RunLayout layout, const Pl
 
 Value keys_for_calls(ExecutionPath path, const Value& tables) {
   std::map<std::string, Value> kept;
+  Value warned = Value::list();
   std::map<std::pair<int, std::string>, const char*> rejected;  // the first is reported
   for (const std::string table : {"parallel", "train"}) {
     for (const auto& [key, value] : tables.find(table)->object) {
       const std::string name = fmt::format("{}.{}", table, key);
       const PathConstraint& row = path_constraint(table, key, value);
-      const Support support = path == ExecutionPath::kFallback ? row.fallback : row.parallelize;
-      if (support == Support::kYes || support == Support::kInLoop ||
-          (support == Support::kWithFlush && has_flush(*find_schedule(value.string).builtin)) ||
-          (support == Support::kWithoutShards && value.string != "tensor")) {
+      const Support support = support_on(path, row);
+      if (support == Support::kWarns || (support == Support::kPlanFile && !is_placeable(value))) {
+        warned.push(Value::of(key));
+      } else if (support == Support::kYes || support == Support::kPlanFile ||
+                 support == Support::kInLoop ||
+                 (support == Support::kWithFlush &&
+                  has_flush(*find_schedule(value.string).builtin)) ||
+                 (support == Support::kWithoutShards && value.string != "tensor")) {
         kept[support == Support::kInLoop ? "loop" : table].set(key, value);
       } else if (support == Support::kWithFlush) {
         rejected[{2, name}] = row.subject;
@@ -229,6 +258,7 @@ Value keys_for_calls(ExecutionPath path, const Value& tables) {
         .at_key(rejected.begin()->first.second);
   }
   Value result;
+  result.set("warned", warned);
   for (const char* table : {"parallel", "train", "loop"}) {
     result.set(table, kept.try_emplace(table, Value::map()).first->second);
   }
@@ -245,9 +275,9 @@ std::string compatibility_page() {
       "whole.\n"
       "Fewer apply where [`Trainer` runs the model in "
       "Python](python.md#models-that-do-not-convert-whole),\n"
-      "and under [`parallelize`](parallelize.md). With hosts, devices or streamed weights, the "
-      "latter\n"
-      "ignores `workers`, `stages`, `replicas`, `chunks`, `plan` and `schedule`, with a warning.\n"
+      "and under [`parallelize`](parallelize.md). Its weights are placed if it has hosts or "
+      "devices, "
+      "or streams them.\n"
       "A key belongs to the first row that matches "
       "it.\n\n" +
       paths_table() +

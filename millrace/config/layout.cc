@@ -195,6 +195,10 @@ std::string fit_to_calls(ParallelKeys& keys, const LayoutRequest& request,
   return is_given && workers > 1 && !model.has_one_sample ? note : "";
 }
 
+std::string schedule_of_calls(const ModelLimits& model) {
+  return model.schedule.empty() ? "gpipe" : model.schedule;
+}
+
 // Empty if planning may choose.
 std::string wanted_recompute(const LayoutRequest& request, const ModelLimits& model) {
   return ParallelKeys{request.parallel}.text("recompute", model.checkpoints ? "layer" : "");
@@ -204,7 +208,7 @@ ChosenLayout layout_of_cpu_calls(LayoutRequest request, const ModelLimits& model
   ParallelKeys keys{request.parallel};
   const std::string of_sequence = fit_sequence_to_calls(keys, request, model);
   const std::string of_batch = fit_to_calls(keys, request, model);
-  const std::string schedule = keys.text("schedule", model.schedule);
+  const std::string schedule = keys.text("schedule", schedule_of_calls(model));
   if (has_other_processes(request)) {  // the planner would give all cores to this one
     keys.set_default("workers", call_workers(request));
     keys.set_default("threads", std::max<int64_t>(1, request.cores / keys.count("workers", 1)));
@@ -245,32 +249,71 @@ ChosenLayout layout_of_gpu_calls(const LayoutRequest& request, const ModelLimits
   return {parallel, model.samples, note};
 }
 
+// Each layer runs where its weights are, so only the microbatches and the recomputation are open.
+ChosenLayout layout_of_placed_calls(const LayoutRequest& request, const ModelLimits& model) {
+  constexpr int64_t kForwardMicrobatchesPerLink = 4;
+  ParallelKeys keys{request.parallel};
+  std::string note;
+  if (const Value* size = keys.table.find("microbatch_size")) {
+    if (size->number < 1) {  // other paths raise, but this one has always accepted it
+      note = "parallel.microbatch_size should be at least 1, and counts as 1";
+      keys.set("microbatch_size", 1);
+    }
+    keys.set_default("microbatches", microbatches_by_size(keys, model.samples, 1));
+  }
+  std::string reason = model.whole_batch;
+  if (reason.empty() && model.mixes_samples && !keys.has_any({"microbatches"})) {
+    reason =
+        "batch normalization takes its statistics from all of it; set microbatches to divide it";
+  }
+  if (!reason.empty()) {
+    keys.set("microbatches", 1);
+  }
+  if (!reason.empty() && !model.has_one_sample && request.processes > 1) {
+    note = fmt::format("the {} take turns, because the batch is not divided: {}",
+                       model.on_gpu ? "GPUs" : "hosts", reason);
+  }
+  if (model.schedule.empty()) {  // no activations are kept, so nothing depends on a profile
+    const int64_t enough = kForwardMicrobatchesPerLink * (request.processes - 1);
+    keys.set_default("microbatches",
+                     std::clamp<int64_t>(enough, 1, std::max<int64_t>(1, model.samples)));
+    keys.set("recompute", "none");
+  } else if (model.checkpoints) {
+    keys.set_default("recompute", "layer");
+  }
+  Value parallel;
+  parallel.set("schedule", Value::of(schedule_of_calls(model)));
+  for (const char* key : {"microbatches", "recompute"}) {
+    if (const Value* value = keys.table.find(key)) {
+      parallel.set(key, *value);
+    }
+  }
+  return {parallel, model.samples, note};
+}
+
 }  // namespace
 
 ChosenLayout choose_layout(const LayoutRequest& request, const ModelLimits& model) {
   if (request.path == ExecutionPath::kRunFile || request.path == ExecutionPath::kTrainer) {
     return leave_to_planner({request.parallel}, request, model);
   }
+  if (request.path == ExecutionPath::kPlaced) {
+    return layout_of_placed_calls(request, model);
+  }
   return model.on_gpu ? layout_of_gpu_calls(request, model) : layout_of_cpu_calls(request, model);
 }
 
 std::pair<Plan, std::string> plan_calls(const LayoutRequest& request, const ModelLimits& model,
                                         const std::function<Plan(const ChosenLayout&)>& planner) {
-  ChosenLayout layout = choose_layout(request, model);
+  const ChosenLayout layout = choose_layout(request, model);
   const ParallelKeys keys{layout.parallel};
   Plan plan;
   if (model.on_gpu) {
     plan.stages = {{model.layers, {0}}};
-    plan.schedule = model.schedule;
+    plan.schedule = schedule_of_calls(model);
     plan.microbatches = static_cast<int>(keys.count("microbatches", 1));
   } else {
     plan = planner(layout);
-    // With one microbatch, only one stage would work at a time.
-    if (plan.num_stages() > 1 && plan.microbatches == 1 &&
-        !keys.has_any({"microbatches", "chunks"}) && model.samples >= 2 * plan.max_replicas()) {
-      layout.parallel.set("microbatches", Value::of(2));
-      plan = planner(layout);
-    }
     // The stages take turns, so each may use the cores of all.
     if (plan.max_replicas() == 1 && plan.microbatches == 1 &&
         request.parallel.find("threads") == nullptr) {

@@ -1,7 +1,6 @@
 // Chooses the layout of a run from the keys that the user gave and from what the model allows.
-// run.toml, Trainer and parallelize all call choose_layout(). It fills in keys of [parallel]; a
-// planner then decides what they leave open. A model that is placed on hosts or GPUs uses
-// planner/layer_placement.h instead. Pure functions.
+// run.toml, Trainer and parallelize all call choose_layout(). It fills in keys of [parallel];
+// plan_run() then decides what they leave open. Pure functions.
 #pragma once
 
 #include <cstdint>
@@ -19,10 +18,10 @@ namespace millrace {
 struct LayoutRequest {
   ExecutionPath path = ExecutionPath::kRunFile;
   Value parallel = Value::map();  // the keys that the user gave, without those that are "auto"
-  int processes = 1;
-  int cores = 1;              // of this process and those that it starts
-  bool shares_cores = false;  // a launcher's other processes have the host's other cores
-  int running_workers = 0;    // of a run that has begun, which keeps them; otherwise 0
+  int processes = 1;              // with placed weights, the devices that hold some
+  int cores = 1;                  // of this process and those that it starts
+  bool shares_cores = false;      // a launcher's other processes have the host's other cores
+  int running_workers = 0;        // of a run that has begun, which keeps them; otherwise 0
 };
 
 // What the model and its batch allow.
@@ -30,12 +29,12 @@ struct ModelLimits {
   int64_t samples = 1;         // of a batch
   bool mixes_samples = false;  // as batch norm does, so that dividing the batch changes the result
   std::string whole_batch{};   // why the batch cannot be divided, if so
-  bool on_gpu = false;
-  // The rest is read only for a module's calls (ExecutionPath::kFallback and kParallelize).
+  bool on_gpu = false;         // with placed weights: all devices are GPUs of this process
+  // The rest is read only for a module's calls (ExecutionPath::kFallback and later ones).
   std::vector<std::string> layers{};
-  std::string schedule{};        // the default, which suits the order of their passes
-  bool checkpoints = false;      // the script uses activation checkpointing
-  bool has_one_sample = false;   // that is the reason in `whole_batch`, and needs no note
+  std::string schedule{};       // the default for the order of their passes; none without gradients
+  bool checkpoints = false;     // the script uses activation checkpointing
+  bool has_one_sample = false;  // that is the reason in `whole_batch`, and needs no note
   bool splits_sequence = false;  // some layer can divide its tokens
 };
 
@@ -49,7 +48,8 @@ struct ChosenLayout {
 // A module's calls get the nearest possible layout instead, with a note.
 ChosenLayout choose_layout(const LayoutRequest& request, const ModelLimits& model);
 
-// The plan of a module's calls, and the layout's note. `planner` is called up to twice.
+// Returns the plan of a module's calls, and the layout's note. A module on one GPU needs no
+// `planner`.
 std::pair<Plan, std::string> plan_calls(const LayoutRequest& request, const ModelLimits& model,
                                         const std::function<Plan(const ChosenLayout&)>& planner);
 

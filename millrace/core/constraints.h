@@ -105,12 +105,15 @@ enum class ExecutionPath {
   kTrainer,   // of a model that converts whole
   kFallback,  // Trainer, of a model that Python calls
   kParallelize,
+  kPlaced,  // parallelize, with hosts, several GPUs or streamed weights
 };
 
 enum class Support {
   kYes,
   kInLoop,  // the training loop applies the key, and the module's calls never see it
   kIgnored,
+  kWarns,     // it has no effect, and a warning says so
+  kPlanFile,  // a planner's name has no effect, and a warning says so
   kWithFlush,
   kWithoutShards,  // any `split` but "tensor"
   kDefaultOnly,
@@ -124,6 +127,7 @@ struct PathConstraint {
   const char* keys;  // separated by spaces
   Support fallback;
   Support parallelize;
+  Support placed;
   const char* subject = "this key";  // of the error's "... needs millrace.Trainer"
 };
 

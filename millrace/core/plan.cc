@@ -103,6 +103,11 @@ void check_idle_ranks(Reader& reader, const Plan& plan, const Places& places) {
   }
 }
 
+constexpr std::pair<const char*, int64_t MemoryUse::*> kOptionalMemoryParts[] = {
+    {"checkpoint_bytes", &MemoryUse::checkpoint_bytes},
+    {"temporary_bytes", &MemoryUse::temporary_bytes},
+    {"process_bytes", &MemoryUse::process_bytes}};
+
 MemoryUse memory_from(Reader& reader) {
   constexpr int64_t kMaxBytes = int64_t{1} << 60;  // so that total() fits
   MemoryUse memory;
@@ -112,8 +117,8 @@ MemoryUse memory_from(Reader& reader) {
   memory.stash_bytes = bounded_count(reader, "stash_bytes", 0, kMaxBytes);
   memory.border_bytes = bounded_count(reader, "border_bytes", 0, kMaxBytes);
   memory.workspace_bytes = bounded_count(reader, "workspace_bytes", 0, kMaxBytes);
-  if (reader.has("checkpoint_bytes")) {
-    memory.checkpoint_bytes = bounded_count(reader, "checkpoint_bytes", 0, kMaxBytes);
+  for (const auto& [key, field] : kOptionalMemoryParts) {
+    memory.*field = bounded_count(reader, key, 0, kMaxBytes, 0);
   }
   reader.finish();
   return memory;
@@ -498,6 +503,9 @@ Plan plan_from(const Document& document) {
   if (reader.has("notes")) {
     plan.notes = reader.texts("notes");
   }
+  if (reader.has("streamed_layers")) {
+    plan.streamed_layers = reader.texts("streamed_layers");
+  }
   if (reader.raw("kernels") != nullptr) {
     plan.kernels = kernel_choices_from(reader.object("kernels"));
   }
@@ -576,8 +584,10 @@ Value to_value(const Plan& plan) {
       item.set("stash_bytes", Value::of(use.stash_bytes));
       item.set("border_bytes", Value::of(use.border_bytes));
       item.set("workspace_bytes", Value::of(use.workspace_bytes));
-      if (use.checkpoint_bytes > 0) {
-        item.set("checkpoint_bytes", Value::of(use.checkpoint_bytes));
+      for (const auto& [key, field] : kOptionalMemoryParts) {
+        if (use.*field > 0) {
+          item.set(key, Value::of(use.*field));
+        }
       }
       memory.push(std::move(item));
     }
@@ -585,6 +595,9 @@ Value to_value(const Plan& plan) {
   }
   if (!plan.notes.empty()) {
     root.set("notes", value_list(plan.notes));
+  }
+  if (!plan.streamed_layers.empty()) {
+    root.set("streamed_layers", value_list(plan.streamed_layers));
   }
   if (plan.kernels) {
     root.set("kernels", to_value(*plan.kernels));

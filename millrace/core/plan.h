@@ -33,10 +33,14 @@ struct MemoryUse {
   int64_t workspace_bytes = 0;
   // The copy of a background checkpoint. It is made only where it fits, so total() leaves it out.
   int64_t checkpoint_bytes = 0;
+  int64_t temporary_bytes = 0;  // of a script's optimizer, during its step
+  // Code, libraries and the heap of the rank's process, counted for its first rank. Memory limits
+  // are for tensors, so total() leaves it out.
+  int64_t process_bytes = 0;
   int64_t total_while_saving() const { return total() + checkpoint_bytes; }
   int64_t total() const {
     return weight_bytes + gradient_bytes + optimizer_bytes + stash_bytes + border_bytes +
-           workspace_bytes;
+           workspace_bytes + temporary_bytes;
   }
   bool operator==(const MemoryUse&) const = default;
 };
@@ -113,6 +117,8 @@ struct Plan {
   int queue_depth = kDefaultQueueDepth;
   // Set by a run: between processes it uses the backend's collectives, and not sums in rank order.
   bool backend_collectives = false;
+  // The layers whose frozen weights are loaded only while they compute. Each starts a stage.
+  std::vector<std::string> streamed_layers{};
 
   int num_stages() const { return static_cast<int>(stages.size()); }
   int num_used_ranks() const;

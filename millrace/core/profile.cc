@@ -114,6 +114,8 @@ LayerProfile layer_from(Reader& reader) {
   layer.weight_gradient_s = bounded_seconds(reader, "weight_gradient_s");
   layer.update_s = bounded_seconds(reader, "update_s", 0.0);
   layer.launch_s = bounded_seconds(reader, "launch_s", 0.0);
+  layer.largest_weight_bytes =
+      bounded_count(reader, "largest_weight_bytes", 0, kProfileBytesLimit, 0);
   layer.fixed_share = reader.quantity("fixed_share", 0.0);
   if (layer.fixed_share > 1) {
     throw reader.error("fixed_share", fmt::format("expected 0 to 1, found {}", layer.fixed_share));
@@ -409,6 +411,9 @@ Value to_value(const Profile& profile) {
     item.set("weight_gradient_s", Value::of(layer.weight_gradient_s));
     item.set("update_s", Value::of(layer.update_s));
     item.set("fixed_share", Value::of(layer.fixed_share));
+    if (layer.largest_weight_bytes > 0) {
+      item.set("largest_weight_bytes", Value::of(layer.largest_weight_bytes));
+    }
     if (layer.launch_s > 0) {
       item.set("launch_s", Value::of(layer.launch_s));
     }

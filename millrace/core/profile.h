@@ -93,6 +93,7 @@ struct LayerProfile {
   // On a GPU, the time in which the host launches the operators of the three passes. No microbatch
   // is faster, however small it is. At most compute_s().
   double launch_s = 0;
+  int64_t largest_weight_bytes = 0;  // of its trained tensors; 0 where it is unknown
 
   bool is_in_block(int64_t degree) const { return std::ranges::count(block.degrees, degree) > 0; }
   bool can_split(int64_t degree) const { return degree <= most_parts || is_in_block(degree); }

@@ -20,6 +20,19 @@ struct RankedPlan {
   std::string reason;  // what its step consists of
 };
 
+// What planner `placement` knows beyond the profile and the cluster.
+struct PlacementOptions {
+  // Device 0 keeps so many of the first and of the last layers, if that leaves one for each other
+  // device.
+  int first_layers = 1;
+  int last_layers = 1;
+  // By device, or empty: whether it can stream frozen weights. If no plan fits, the planner prefers
+  // one whose shortage is on devices that can.
+  std::vector<bool> can_stream{};
+  // Whether the pipeline visits the devices in groups that fast links join, and not by number.
+  bool orders_by_links = false;
+};
+
 // A planner's question. Restrictions left empty are the planner's to choose.
 struct PlanRequest {
   const Profile& profile;     // of one whole minibatch
@@ -47,6 +60,10 @@ struct PlanRequest {
   UpdateRule update = UpdateRule::kRound;
   // Values of Plan::bucket_bytes, of which the run will take the fastest. Empty: no buckets.
   std::vector<int64_t> bucket_choices{};
+  PlacementOptions placement{};
+  // For a planner that splits layers: a plan whose groups of ranks are fixed. The planner then only
+  // chooses its layer_splits.
+  const Plan* groups = nullptr;
 };
 
 struct PlannerTraits {
@@ -62,6 +79,7 @@ struct PlannerTraits {
   int max_workers = 1 << 18;      // less where planning for more would take minutes
   const char* in_runs = nullptr;  // the planner that a run uses in place of this one
   bool splits_layers = false;     // chooses layer_splits, even where the degree is fixed
+  bool places_ends = false;       // rank 0 has two stages, under a schedule's placed variant
 };
 
 struct PlannerEntry {

@@ -12,6 +12,7 @@
 #include "millrace/planner/internal/given_stages.h"
 #include "millrace/planner/memory/trial.h"
 #include "millrace/planner/planner.h"
+#include "millrace/schedule/placed_schedules.h"
 #include "millrace/sim/link_codecs.h"
 
 namespace millrace {
@@ -159,6 +160,10 @@ Plan make_plan(const std::string& planner, const PlanRequest& request) {
     Plan plan = by.make(asked);
     plan.planner = by.name;
     internal::apply_request(request, plan);
+    if (by.traits.places_ends) {  // the formula assumes one stage per rank
+      plan.schedule = placed_variant(plan.schedule);
+      return plan;
+    }
     plan.minibatch_s = pipedream_minibatch_s(plan, request.profile, request.cluster);
     if (plan.objective_s == 0) {
       plan.objective_s = plan.minibatch_s;  // the planner minimised nothing else

@@ -259,8 +259,9 @@ class LayerProfiler {
     }
     keys_[l] = keys_[l - 1];
     copy_measured(layers_[l - 1], layers_[l]);
-    for (const auto bytes : {&LayerProfile::parameter_bytes, &LayerProfile::output_bytes,
-                             &LayerProfile::stash_bytes, &LayerProfile::shared_stash_bytes}) {
+    for (const auto bytes : {&LayerProfile::parameter_bytes, &LayerProfile::largest_weight_bytes,
+                             &LayerProfile::output_bytes, &LayerProfile::stash_bytes,
+                             &LayerProfile::shared_stash_bytes}) {
       layers_[l].*bytes = layers_[l - 1].*bytes;
     }
     activations_.repeat(index - 1, index);

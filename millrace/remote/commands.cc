@@ -10,7 +10,6 @@
 #include "millrace/base/text.h"
 #include "millrace/model/convert/graph_reader.h"
 #include "millrace/model/layer.h"
-#include "millrace/schedule/registry.h"
 
 namespace millrace::remote {
 namespace {
@@ -125,22 +124,21 @@ RunOperator read_operator(Reader& reader) {
 }
 
 LoadProgram read_load(Reader& reader, std::string_view& payload) {
-  constexpr int64_t kMostMicrobatches = 1 << 20;
-  if (registered_schedule(reader.text("schedule")) == nullptr) {  // any other would name a file
-    reject_message("an unknown schedule");
+  const Value* plan = reader.raw("plan");
+  LoadProgram command{
+      reader.integer("program"),
+      take_bytes(reader, payload),
+      reader.integers("differentiated"),
+      plan_from({"the script's plan", plan == nullptr ? Value::map() : *plan}),
+      reader.integers("ranks"),
+      reader.texts("tensors"),
+      reader.text("config"),
+      reader.has("streamed") ? reader.texts("streamed") : std::vector<std::string>(),
+      reader.has("link_ratios") ? reader.integers("link_ratios") : std::vector<int64_t>()};
+  if (std::ssize(command.ranks) != command.plan.workers) {
+    reject_message("a plan for another number of ranks");
   }
-  return {reader.integer("program"),
-          take_bytes(reader, payload),
-          reader.integers("differentiated"),
-          reader.integers("ranks"),
-          reader.texts("tensors"),
-          reader.text("config"),
-          reader.text("schedule"),
-          static_cast<int>(std::min(reader.count("microbatches", 1), kMostMicrobatches)),
-          parse_recompute(reader.text("recompute")),
-          reader.has("streamed") ? reader.integers("streamed_layers") : std::vector<int64_t>(),
-          reader.has("streamed") ? reader.texts("streamed") : std::vector<std::string>(),
-          reader.has("link_ratios") ? reader.integers("link_ratios") : std::vector<int64_t>()};
+  return command;
 }
 
 StartCall read_call(Reader& reader) {
@@ -168,6 +166,7 @@ RunPhase read_run(Reader& reader) {
   for (const Value& of_microbatch : items_of(reader.raw("gradients"))) {
     command.gradients.push_back(read_optional_refs(&of_microbatch));
   }
+  command.into = reader.count("into", 0, 0);
   return command;
 }
 
@@ -200,6 +199,10 @@ Command read_other_command(const std::string& kind, Reader& reader, std::string_
   if (kind == "open") {
     return OpenCached{reader.integer("storage"), read_device(reader), size_at(reader, "size"),
                       read_checksum(reader)};
+  }
+  if (kind == "map") {
+    return MapShared{reader.integer("storage"), reader.count("process", 1),
+                     reader.count("descriptor", 0), reader.boolean("copies", false)};
   }
   if (kind == "cache") {
     return AddToCache{reader.integer("storage"), read_checksum(reader),

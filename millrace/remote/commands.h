@@ -69,6 +69,15 @@ struct OpenCached {
   std::string checksum{};
 };
 
+// "map": creates a storage from a file in memory that a script on this host has open, or maps it
+// again after it has grown.
+struct MapShared {
+  int64_t storage = 0;
+  int64_t process = 0;
+  int64_t descriptor = 0;
+  bool copies = false;  // the script writes it again for each command, so readers get copies
+};
+
 // "cache": adds a storage to the cache on disk, if there is room.
 struct AddToCache {
   int64_t storage = 0;
@@ -98,15 +107,12 @@ struct LoadProgram {
   int64_t program = 0;
   std::string_view manifest{};
   std::vector<int64_t> differentiated{};  // the inputs that get gradients
-  std::vector<int64_t> ranks{};           // by layer
-  std::vector<std::string> tensors{};     // those that this process's layers read
-  std::string config{};                   // the tables `parallel` and `train`, as JSON
-  std::string schedule{};
-  int microbatches = 1;
-  Recompute recompute = Recompute::kNothing;
-  std::vector<int64_t> streamed_layers{};  // by index
-  std::vector<std::string> streamed{};     // those of `tensors` that are streamed
-  std::vector<int64_t> link_ratios{};      // see CallOptions
+  Plan plan{};
+  std::vector<int64_t> ranks{};         // in the world, of each rank of the plan
+  std::vector<std::string> tensors{};   // those that this process's layers read
+  std::string config{};                 // the tables `parallel` and `train`, as JSON
+  std::vector<std::string> streamed{};  // those of `tensors` that are streamed
+  std::vector<int64_t> link_ratios{};   // see CallOptions
 };
 
 // "call": starts a call of a program. The other fields are the arguments of Call.
@@ -124,6 +130,7 @@ struct RunPhase {
   int64_t call = 0;
   CallPhase phase = CallPhase::kForward;
   std::vector<OptionalRefs> gradients{};
+  int64_t into = 0;  // a mapped storage that takes the results, or 0 for new storages
 };
 
 // "precision": follows a change of the script's TF32 settings.
@@ -135,7 +142,7 @@ struct SetPrecision {
 struct Exit {};
 
 using Command =
-    std::variant<WriteBytes, ReadBytes, Forget, OpenCached, AddToCache, RunOperator,
+    std::variant<WriteBytes, ReadBytes, Forget, OpenCached, MapShared, AddToCache, RunOperator,
                  RejectedOperator, LoadProgram, StartCall, RunPhase, SetPrecision, Exit>;
 
 struct CommandBatch {

@@ -7,6 +7,7 @@
 #include "millrace/model/convert/signature.h"
 #include "millrace/remote/eager_operator.h"
 #include "millrace/runtime/failure.h"
+#include "millrace/schedule/registry.h"
 
 namespace millrace::remote {
 namespace {
@@ -48,23 +49,27 @@ bool belongs_to_world(const Command& command) {
 
 // {"outputs": [[microbatch, [ref]]], "weights": {name: ref}, "inputs": [[input, microbatch, ref]],
 //  "codec_warning": text}
-Value store_result(CallResult result, TensorStore& store) {
+Value store_result(CallResult result, int64_t into, TensorStore& store) {
+  int64_t offset = 0;
+  const auto add = [&](at::Tensor tensor) {
+    return into == 0 ? store.add(std::move(tensor)) : store.add_to_mapped(into, tensor, offset);
+  };
   Value outputs = Value::list();
   for (auto& [microbatch, tensors] : result.outputs) {
     Value refs = Value::list();
     for (at::Tensor& tensor : tensors) {
-      refs.push(store.add(std::move(tensor)));
+      refs.push(add(std::move(tensor)));
     }
     outputs.push(Value::list({Value::of(microbatch), refs}));
   }
   Value weights = Value::map();
   for (auto& [name, gradient] : result.weight_gradients) {
-    weights.set(name, store.add(std::move(gradient)));
+    weights.set(name, add(std::move(gradient)));
   }
   Value inputs = Value::list();
   for (auto& [key, gradient] : result.input_gradients) {
     inputs.push(
-        Value::list({Value::of(key.first), Value::of(key.second), store.add(std::move(gradient))}));
+        Value::list({Value::of(key.first), Value::of(key.second), add(std::move(gradient))}));
   }
   Value answer;
   answer.set("outputs", outputs);
@@ -84,6 +89,7 @@ std::optional<std::string> Executor::obey(std::string_view message) {
   last_batch_ = batch.number;
   answers_ = Value::list();
   payload_.clear();
+  has_loaded_ = false;
   for (const Command& command : batch.commands) {
     if (batch.generation == job_.generation() || !belongs_to_world(command)) {
       attempt(command);
@@ -156,6 +162,8 @@ void Executor::run(const OpenCached& command) {
   answers_.push(Value::of(bytes.defined()));
 }
 
+void Executor::run(const MapShared& command) { store_.map(command); }
+
 // On the CPU the mapped file takes the storage's place, because the system can reclaim its pages.
 void Executor::run(const AddToCache& command) {
   const TransientMemory transient;  // or the heap would keep as much as all weights took
@@ -181,7 +189,14 @@ void Executor::run(const RunOperator& command) {
 
 void Executor::run(const RejectedOperator& command) { std::rethrow_exception(command.failure); }
 
-void Executor::run(const LoadProgram& command) { programs_[command.program] = job_.load(command); }
+void Executor::run(const LoadProgram& command) {
+  // Any other schedule names a file, which only a script on this host may do.
+  if (registered_schedule(command.plan.schedule) == nullptr && !store_.has_mapped()) {
+    throw Error(ErrorCode::kInvalidArgument, "the script's plan has an unknown schedule");
+  }
+  has_loaded_ = true;
+  programs_[command.program] = job_.load(command);
+}
 
 void Executor::run(const StartCall& command) {
   StateDict tensors;
@@ -213,7 +228,8 @@ void Executor::run(const RunPhase& command) {
                      "a worker cannot start the call: " + failure.find("message")->string));
     throw;
   }
-  Value answer = store_result(job_.runner().run(*call, command.phase, gradients), store_);
+  Value answer =
+      store_result(job_.runner().run(*call, command.phase, gradients), command.into, store_);
   answer.set("trace", Value::of(to_json(to_value(last_phase_trace(*call)), -1)));
   answers_.push(std::move(answer));
 }

@@ -26,6 +26,7 @@ class Executor {
   // Returns the reply, if the script wants one. A batch that has run does not run again. Throws for
   // a malformed message, and if the job's world fails during a call.
   std::optional<std::string> obey(std::string_view message);
+  bool has_loaded() const { return has_loaded_; }  // a program, in the last message
   bool is_dismissed() const { return is_dismissed_; }
   // Before the job regroups. The storages stay.
   void forget_programs();
@@ -36,6 +37,7 @@ class Executor {
   void run(const ReadBytes& command);
   void run(const Forget& command);
   void run(const OpenCached& command);
+  void run(const MapShared& command);
   void run(const AddToCache& command);
   void run(const RunOperator& command);
   static void run(const RejectedOperator& command);
@@ -52,6 +54,7 @@ class Executor {
   std::map<int64_t, std::shared_ptr<CallProgram>> programs_;
   std::map<int64_t, std::unique_ptr<Call>> calls_;
   int64_t last_batch_ = 0;
+  bool has_loaded_ = false;
   bool is_dismissed_ = false;
   // Of the next reply.
   Value answers_ = Value::list();

@@ -17,6 +17,7 @@
 #include "millrace/base/cuda.h"
 #include "millrace/base/free_memory.h"
 #include "millrace/base/host_name.h"
+#include "millrace/base/process_memory.h"
 #include "millrace/base/text.h"
 #include "millrace/base/value_list.h"
 #include "millrace/comm/world_collectives.h"
@@ -28,7 +29,7 @@
 #include "millrace/profiler/measure_peak.h"
 #include "millrace/profiler/rank_memory.h"
 #include "millrace/train/coordination.h"
-#include "millrace/train/prepare/placement.h"
+#include "millrace/train/prepare/core_sharing.h"
 
 namespace millrace::remote {
 namespace {
@@ -253,9 +254,9 @@ std::vector<double> settled_speeds(const std::function<std::vector<double>()>& m
   return best;
 }
 
-Value measure_hardware(World& world, const UsableDevices& own, int threads) {
+Value measure_hardware(World& world, const UsableDevices& own, int threads, bool measures) {
   const std::vector<double> memory = measure_available_memory(world, own.devices);
-  const bool is_fixed = broadcast(world, uses_fixed_costs(), kPatienceS);
+  const bool is_fixed = broadcast(world, uses_fixed_costs() || !measures, kPatienceS);
   follow_float32_mode(world);
   DeviceRows own_rows;
   for (const at::Device device : own.devices) {
@@ -273,6 +274,9 @@ Value measure_hardware(World& world, const UsableDevices& own, int threads) {
       speeds[dtype_name(dtype)] = measure_speeds(world, own.devices, threads, dtype, is_fixed);
     }
   }
+  const ProcessMemory occupied = measure_process_memory();
+  const auto processes =
+      all_gather(world, std::pair(occupied.anonymous_bytes, occupied.library_bytes), kPatienceS);
   Value described = Value::list();
   for (int process = 0; world.leads() && process < std::ssize(rows); ++process) {
     int index = 0;
@@ -284,6 +288,8 @@ Value measure_hardware(World& world, const UsableDevices& own, int threads) {
       device.set("host", Value::of(host));
       device.set("threads", Value::of(its_threads));
       device.set("memory_bytes", Value::of(memory.at(described.array.size())));
+      device.set("anonymous_bytes", Value::of(processes[process].first));
+      device.set("library_bytes", Value::of(processes[process].second));
       device.set("capability",
                  value_list(std::vector<int64_t>(capability.begin(), capability.end())));
       Value by_dtype;

@@ -54,10 +54,12 @@ std::vector<double> settled_speeds(const std::function<std::vector<double>()>& m
 
 // Returns, in process 0:
 //   "devices": for each device of each process, in order, its "process", "index", "name", "host",
-//              "threads", "memory_bytes", "capability", and "flops_per_s" by dtype
+//              "threads", "memory_bytes", "capability", "flops_per_s" by dtype, and its process's
+//              "anonymous_bytes" and "library_bytes"
 //   "notes":   for each process, those of its UsableDevices
 //   "links":   for each process, "bandwidth_bytes_per_s" and "latency_s" to the next one in a ring
-// Workers first take over the script's TF32 settings.
-Value measure_hardware(World& world, const UsableDevices& own, int threads);
+// Workers first take over the script's TF32 settings. Unless the script `measures`, speeds and
+// links get fixed values.
+Value measure_hardware(World& world, const UsableDevices& own, int threads, bool measures = true);
 
 }  // namespace millrace::remote

@@ -13,7 +13,6 @@
 #include "millrace/config/load.h"
 #include "millrace/model/convert/called_model.h"
 #include "millrace/model/convert/signature.h"
-#include "millrace/planner/layer_placement.h"
 #include "millrace/remote/hardware.h"
 
 namespace millrace::remote {
@@ -33,9 +32,26 @@ StateDict blank_tensors(const Document& manifest, const LoadProgram& command, at
   return tensors;
 }
 
+// Returns the command's plan with the ranks of the world.
+Plan plan_on_world(const LoadProgram& command, int num_ranks) {
+  if (std::ranges::min(command.ranks) < 0 || std::ranges::max(command.ranks) >= num_ranks) {
+    throw Error(ErrorCode::kInvalidArgument, "the plan has a rank that the job lacks");
+  }
+  Plan plan = command.plan;
+  plan.workers = num_ranks;
+  plan.memory.clear();
+  for (PlanStage& stage : plan.stages) {
+    for (int& rank : stage.ranks) {
+      rank = static_cast<int>(command.ranks.at(rank));
+    }
+  }
+  return plan;
+}
+
 }  // namespace
 
-Job::Job(const WorldPlace& place, const std::vector<std::string>& devices, Timeout timeout)
+Job::Job(const WorldPlace& place, const std::vector<std::string>& devices, Timeout timeout,
+         bool measures)
     : timeout_(timeout), membership_(place) {
   const DeviceChoice choice = read_devices(devices, kRanksPerProcess);
   keep_freed_memory();
@@ -45,7 +61,7 @@ Job::Job(const WorldPlace& place, const std::vector<std::string>& devices, Timeo
     threads_ = threads_of_process(world());
     const UsableDevices own = choose_devices(world(), choice, threads_);
     devices_ = own.devices;
-    hardware_ = measure_hardware(world(), own, threads_);
+    hardware_ = measure_hardware(world(), own, threads_, measures);
   } catch (...) {
     exit_world();
     throw;
@@ -113,24 +129,18 @@ std::shared_ptr<CallProgram> Job::load(const LoadProgram& command) {
   Model model = called_model(manifest, blank_tensors(manifest, command, devices_.front()),
                              {command.differentiated.begin(), command.differentiated.end()});
   model.kernels = config.train.kernels;
-  std::vector<bool> streamed(command.ranks.size());
-  for (int64_t layer = 0; layer < std::ssize(streamed); ++layer) {
-    streamed[layer] = std::ranges::count(command.streamed_layers, layer) > 0;
-  }
-  Plan plan = plan_with_ranks(model.layer_names(), {command.ranks.begin(), command.ranks.end()},
-                              world().num_ranks(), streamed);
-  plan.schedule = command.schedule;
-  plan.microbatches = command.microbatches;
-  plan.recompute = command.recompute;
+  Plan plan = plan_on_world(command, world().num_ranks());
   plan.threads = config.parallel.threads.value_or(threads_);
   CallOptions options{boundary_codec_of(config.parallel),
                       std::set(command.tensors.begin(), command.tensors.end())};
   options.streamed = {command.streamed.begin(), command.streamed.end()};
   options.link_ratios = command.link_ratios;
   std::vector<int> ranks = world().local_ranks();
-  ranks.resize(devices_.size());
+  if (!devices_.front().is_cpu()) {
+    ranks.resize(devices_.size());
+  }
   for (std::size_t index = 0; index < ranks.size(); ++index) {
-    options.devices.emplace(ranks[index], devices_[index]);
+    options.devices.emplace(ranks[index], devices_[index % devices_.size()]);
   }
   return std::make_shared<CallProgram>(std::move(model), std::move(plan), ranks, options);
 }

@@ -3,7 +3,8 @@
 // - Commands and replies are the world's notes, so they take the control connections, whose ends
 //   have proved the secret. Only the tensors between stages take the backend.
 // - Every process has kRanksPerProcess ranks, because the world is joined before anybody knows the
-//   others' devices. Its first ranks have a device each, and the rest stay idle.
+//   others' devices. Its first ranks have a GPU each, or all share the CPU. A plan may leave any
+//   idle.
 //
 // For one thread at a time.
 #pragma once
@@ -31,8 +32,9 @@ class Job {
  public:
   // Joins the others, and measures the devices and links with them. Throws what Membership::join()
   // throws, and Error(kUnsupported) for a device that this host lacks. remote/hardware.h explains
-  // the names of `devices`.
-  Job(const WorldPlace& place, const std::vector<std::string>& devices, Timeout timeout);
+  // the names of `devices`. Unless the script `measures`, speeds and links get fixed values.
+  Job(const WorldPlace& place, const std::vector<std::string>& devices, Timeout timeout,
+      bool measures = true);
   ~Job();
   Job(const Job&) = delete;
   Job& operator=(const Job&) = delete;

@@ -1,5 +1,6 @@
 #include "millrace/remote/serve.h"
 
+#include "millrace/base/heap.h"
 #include "millrace/model/intra_op.h"
 #include "millrace/remote/executor.h"
 #include "millrace/train/prepare.h"
@@ -15,9 +16,15 @@ constexpr Timeout kWorkerTimeout(365.0 * 24 * 3600, /*follows=*/true);
 void obey_until_dismissed(remote::Job& job, remote::Executor& executor) {
   constexpr double kIdleS = 3600;
   while (!executor.is_dismissed()) {
-    if (const std::optional<std::string> message = job.receive(0, kIdleS)) {
+    if (std::optional<std::string> message = job.receive(0, kIdleS)) {
       if (const std::optional<std::string> reply = executor.obey(*message)) {
         job.send(0, *reply);
+      }
+      // Returns the memory of the messages with the weights. They were in the receiving thread's
+      // heap, which shrinks only when one of its blocks is freed.
+      if (executor.has_loaded()) {
+        const TransientMemory transient;
+        message.reset();
       }
     }
   }

@@ -68,6 +68,13 @@ Value integers_of(at::IntArrayRef integers) {
   return list;
 }
 
+// Returns a tensor's TensorRef as JSON.
+Value ref_value(int64_t storage, const at::Tensor& tensor) {
+  return Value::list({Value::of(storage), Value::of(dtype_name(tensor.scalar_type())),
+                      Value::of(tensor.storage_offset()), integers_of(tensor.sizes()),
+                      integers_of(tensor.strides())});
+}
+
 }  // namespace
 
 const c10::Storage& TensorStore::find(int64_t storage) const {
@@ -80,8 +87,12 @@ const c10::Storage& TensorStore::find(int64_t storage) const {
 }
 
 at::Tensor TensorStore::view(const TensorRef& ref) const {
-  return ref.storage == 0 ? at::zeros({}, ref.dtype).expand(ref.sizes)
-                          : tensor_in(find(ref.storage), ref);
+  if (ref.storage == 0) {
+    return at::zeros({}, ref.dtype).expand(ref.sizes);
+  }
+  const at::Tensor tensor = tensor_in(find(ref.storage), ref);
+  const auto mapped = mapped_.find(ref.storage);
+  return mapped != mapped_.end() && mapped->second.copies ? tensor.clone() : tensor;
 }
 
 at::Tensor TensorStore::bytes(int64_t storage) const {
@@ -134,8 +145,35 @@ Value TensorStore::add(at::Tensor tensor) {
     tensor = tensor.clone();
   }
   put_bytes(--last_added_, tensor);
-  return Value::list({Value::of(last_added_), Value::of(dtype_name(tensor.scalar_type())),
-                      Value::of(0), integers_of(tensor.sizes()), integers_of(tensor.strides())});
+  return ref_value(last_added_, tensor);
+}
+
+void TensorStore::map(const MapShared& command) {
+  SharedFile file(command.process, command.descriptor);
+  storages_[command.storage] = file.map(0);
+  mapped_.insert_or_assign(command.storage, Mapped{std::move(file), command.copies});
+}
+
+Value TensorStore::add_to_mapped(int64_t storage, const at::Tensor& tensor, int64_t& offset) {
+  constexpr int64_t kAlignment = 64;
+  if (!tensor.defined()) {
+    return {};
+  }
+  const int64_t end = offset + tensor.numel() * tensor.element_size();
+  if (end > static_cast<int64_t>(find(storage).nbytes())) {
+    storages_[storage] = mapped_.at(storage).file.map(2 * end);  // unused pages take no memory
+  }
+  const at::Tensor copy = byte_range(find(storage), offset, end - offset)
+                              .view(tensor.scalar_type())
+                              .view(tensor.sizes());
+  copy.copy_(tensor);
+  offset = (end + kAlignment - 1) / kAlignment * kAlignment;
+  return ref_value(storage, copy);
+}
+
+void TensorStore::forget(int64_t storage) {
+  storages_.erase(storage);
+  mapped_.erase(storage);
 }
 
 void TensorStore::put_bytes(int64_t storage, const at::Tensor& bytes) {

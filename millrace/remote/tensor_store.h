@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "millrace/remote/commands.h"
+#include "millrace/remote/shared_file.h"
 
 namespace millrace::remote {
 
@@ -26,13 +27,23 @@ class TensorStore {
   // Returns the tensor's new TensorRef as JSON, or null if it is undefined.
   Value add(at::Tensor tensor);
 
+  void map(const MapShared& command);
+  bool has_mapped() const { return !mapped_.empty(); }
+  // As add(), but copies the tensor into a mapped storage at `offset`, which it advances.
+  Value add_to_mapped(int64_t storage, const at::Tensor& tensor, int64_t& offset);
+
   void put_bytes(int64_t storage, const at::Tensor& bytes);
-  void forget(int64_t storage) { storages_.erase(storage); }
+  void forget(int64_t storage);
 
  private:
   const c10::Storage& find(int64_t storage) const;
 
   std::unordered_map<int64_t, c10::Storage> storages_;
+  struct Mapped {
+    SharedFile file;
+    bool copies = false;
+  };
+  std::unordered_map<int64_t, Mapped> mapped_;
   int64_t last_added_ = 0;
 };
 

@@ -36,7 +36,8 @@
 // - Ranks, the profiler and a conversion's check take large CPU tensors from a BlockPool
 //   (runtime/pooled_tensors). Sizes depend on the live rows, so buffers are not planned per shape.
 //   _training/initial_weights keeps the module's idle weights in a private file mapping.
-// - Team pins each rank to the CPUs from train/prepare/placement. A helper thread that a rank may
+// - Team pins each rank to the CPUs from train/prepare/core_sharing. A helper thread that a rank
+// may
 //   start calls `unpin_thread` first.
 #pragma once
 

@@ -6,9 +6,20 @@
 // ranks then mostly take turns.
 #pragma once
 
+#include <string>
+
 namespace millrace {
 
 inline constexpr const char* kPlacedOneFOneB = "1f1b-placed";
 inline constexpr const char* kPlacedGpipe = "gpipe-placed";
+
+inline bool is_placed_schedule(const std::string& name) {
+  return name == kPlacedOneFOneB || name == kPlacedGpipe;
+}
+
+// Returns the placed form of 1f1b or gpipe. Any other name stays as it is.
+inline std::string placed_variant(const std::string& name) {
+  return is_placed_schedule(name + "-placed") ? name + "-placed" : name;
+}
 
 }  // namespace millrace

@@ -20,7 +20,7 @@
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
-#include "millrace/sim/frozen_memory.h"
+#include "millrace/sim/held_memory.h"
 #include "millrace/sim/internal/engine.h"
 #include "millrace/sim/internal/memory.h"
 #include "millrace/sim/internal/run_list.h"
@@ -364,6 +364,10 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
         simulate_plan(plan_of_part(plan, 0), profile_of_part(profile, plan, cluster),
                       cluster_of_part(cluster, plan.split_parts), batch, run);
     spread_over_parts(simulation, plan);
+    for (RankSimulation& rank : simulation.ranks) {  // a part's overhead is not that of every rank
+      rank.memory.temporary_bytes = rank.memory.process_bytes = 0;
+    }
+    add_overhead(simulation, plan, profile, run.overhead);
     return simulation;
   }
   if (batch < 1) {
@@ -413,11 +417,7 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
       cost.workspace_bytes += cost.parameter_bytes / 2 * (schedule.flush ? 1 : 2);
     }
   }
-  for (std::size_t s = 0; s < plan.stages.size(); ++s) {
-    if (int64_t& frozen = input.costs[s].frozen_bytes; frozen > 0) {
-      frozen /= frozen_weight_sharers(plan.stages[s], run);
-    }
-  }
+  share_weights(input.costs, plan, profile, run);
   input.batch = static_cast<double>(batch);
   input.rule_options = plan.rule_options;
   input.bucket_bytes = plan.bucket_bytes;
@@ -434,7 +434,9 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
   input.on_demand = run.on_demand;
   input.slowdown = run.slowdown;
   input.load = std::move(load);
-  return simulate(input);
+  Simulation simulation = simulate(input);
+  add_overhead(simulation, plan, profile, run.overhead);
+  return simulation;
 }
 
 }  // namespace millrace

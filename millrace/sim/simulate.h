@@ -54,6 +54,8 @@ struct StageCost {
   int64_t store_bytes = 0;               // rows kept between steps; counts as boundary tensors
   std::vector<WeightMatrix> matrices{};  // for RuleConfig; estimated from the profile
   int64_t frozen_bytes = 0;              // held once, and never sharded
+  // Of parameter_bytes: tied weights that have a gradient here, but belong to another stage.
+  int64_t borrowed_bytes = 0;
 };
 
 // Sums the profile over each stage's layers and scales it to the samples of one part (see
@@ -222,6 +224,15 @@ double simulated_actions(const Plan& plan);
 // (see simulate). Of `rule` by name.
 int64_t representative_steps(const LoweredSchedule& lowered, const std::string& rule);
 
+// What a rank holds beside the tensors of its passes.
+struct RankOverhead {
+  int64_t process_bytes = 0;  // see MemoryUse
+  // The temporaries of a script's optimizer: so many copies of the rank's largest trained weight,
+  // and so many of all its trained weights.
+  int largest_weight_copies = 0;
+  int weight_copies = 0;
+};
+
 // What a run adds to its plan; see SimulationInput for members of the same name.
 struct PlanSimulation {
   std::string policy{};  // empty: the schedule's own
@@ -248,6 +259,9 @@ struct PlanSimulation {
   std::shared_ptr<const MicrobatchLoad> load{};
   bool pairwise_shards = false;
   bool keeps_weight_casts = false;  // in 16 bits, as under mixed precision on a device
+  // The ranks read a script's tensors, so the stages of one rank share their tied weights.
+  bool borrows_weights = false;
+  std::vector<RankOverhead> overhead{};  // by rank; further ranks have none
 };
 
 // Builds, lowers and simulates a plan: what `plan`, `simulate` and `train` print. `batch` is the

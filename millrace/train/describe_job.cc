@@ -200,6 +200,14 @@ std::string describe(const ResolvedRun& job) {
                 format_bytes(job.cluster.memory_of(static_cast<int>(rank)))});
   }
   text += memory.str();
+  int64_t process_bytes = 0;
+  for (const MemoryUse& use : job.plan.memory) {
+    process_bytes = std::max(process_bytes, use.process_bytes);
+  }
+  if (process_bytes > 0) {
+    text += fmt::format("a process also holds up to {} of code, data and heap\n",
+                        format_bytes(static_cast<double>(process_bytes)));
+  }
   for (const std::string& note : job.notes) {
     text += "\nnote: " + note + "\n";
   }

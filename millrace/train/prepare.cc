@@ -115,6 +115,9 @@ class Preparation {
     if (!options_.profile && options_.profile_file.empty()) {
       measure_load();
     }
+    job_.overhead = options_.script_optimizer_buffers
+                        ? std::vector{options_.script_overhead}
+                        : internal::measure_overhead(job_, options_.world);
     planning_.plan();
     job_.plan.kernels = choices;
     job_.plan.backend_collectives = chosen.on_backend;
@@ -311,6 +314,7 @@ ResolvedRun fastest_run(std::vector<ResolvedRun> runs) {
 ResolvedRun prepare(const RunConfig& config, const PrepareOptions& options,
                     std::shared_ptr<Workload> workload) {
   ResolvedRun draft = loaded_run(config, options.world, workload);
+  draft.script_optimizer_buffers = options.script_optimizer_buffers;
   return fastest_run(
       prepare_each(internal::core_choices(std::move(draft), options), workload->model, options));
 }

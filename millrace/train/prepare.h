@@ -6,8 +6,7 @@
 //   plans one worker first, and profiles the others if they could win by `required_speedup`. A
 //   profile is measured with the rank's threads, so planners and the simulator know nothing of
 //   them.
-// - planner/memory fits a plan into memory. Estimates from small simulations order the search, and
-//   every answer is simulated.
+// - planner/plan_run makes each plan, and fits it into memory.
 #pragma once
 
 #include <any>
@@ -50,6 +49,10 @@ struct PrepareOptions {
   // The plan of the run that this one continues. Its workers, threads and kernel schedules are kept
   // wherever the configuration allows it.
   std::optional<Plan> resumed{};
+  // For the calls of a script, which has its own optimizer: that one's buffers, and what rank 0
+  // holds beside its tensors.
+  std::optional<int> script_optimizer_buffers{};
+  RankOverhead script_overhead{};
 };
 
 inline constexpr const char* kDataParallelAlternative = "plain data parallel";
@@ -87,6 +90,8 @@ struct ResolvedRun {
   bool pins_threads = false;
   std::vector<std::string> important_notes{};  // those of `notes` that brief output shows too
   bool is_planned = true;  // false for an ExternalModel: no cluster, profile or prediction
+  std::optional<int> script_optimizer_buffers{};  // see PrepareOptions
+  std::vector<RankOverhead> overhead{};           // by rank, or empty
 
   void add_important_note(const std::string& note) {
     notes.push_back(note);

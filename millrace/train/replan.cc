@@ -16,6 +16,7 @@
 #include "millrace/schedule/registry.h"
 #include "millrace/train/coordination.h"
 #include "millrace/train/internal/planning.h"
+#include "millrace/train/internal/prediction.h"
 #include "millrace/train/internal/session_checks.h"
 #include "millrace/train/session.h"
 #include "millrace/train/state/copy_budget.h"
@@ -132,7 +133,7 @@ Replan ask_again(const ResolvedRun& before, const Trace& measured, World* world)
   const auto ignore = [](const std::string& /*note*/) {};
   internal::Planning planning(
       job, world, [&corrected](int64_t /*samples*/) { return corrected; }, ignore, ignore);
-  planning.predict();
+  internal::predict(job);
   const double before_s = job.predicted.step_s;
   job.alternatives.clear();
   job.notes.clear();

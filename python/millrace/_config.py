@@ -86,7 +86,7 @@ class Config:
                 f"the model's parameters are {manifest['dtype']}; convert the model instead", "train.dtype"
             )
         path, on_gpu = _native.ExecutionPath.TRAINER, self.train.get("device", "cpu") != "cpu"
-        parallel, batch = _native.choose_layout(
+        parallel, batch, _ = _native.choose_layout(
             _native.LayoutRequest(path, json.dumps(self.parallel), self._processes, [], self._workers),
             _native.ModelLimits(samples, has_batch_norm(manifest), manifest["whole_batch"], on_gpu),
         )

@@ -5,7 +5,7 @@ import torch
 from ._convert.module.state import check_module
 from ._errors import invalid
 from ._parallel import Explanation
-from ._parallel.attachment import attachment_of
+from ._parallel.routing.attachment import attachment_of
 from ._trainer import Trainer
 from ._training.run import run_of
 

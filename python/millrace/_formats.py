@@ -24,6 +24,9 @@ class PlanFile(TypedDict, total=False):
     layer_splits: list[dict[str, object]]
     workers: int
     threads: int  # only if it is above 1
+    streamed_layers: list[str]
+    memory: list[dict[str, int]]  # by rank
+    notes: list[str]
 
 
 class ParallelTable(TypedDict, total=False):

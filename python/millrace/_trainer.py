@@ -20,9 +20,9 @@ from ._convert.weights.weights import InitialWeights, open_weights
 from ._errors import Error, invalid
 from ._events import Event, Listener
 from ._optimizer import OptimizerReader, Optimizers
-from ._placement import place_trainer
 from ._plan import Plan
 from ._remote.moves import bring_home
+from ._trainer_backend import place_trainer
 from ._training import closing
 from ._training.agreement import agree_on, fail_between_calls
 from ._training.backends.attached_weights import copy_of_module

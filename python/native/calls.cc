@@ -8,20 +8,15 @@
 #include <optional>
 #include <set>
 #include <string>
-#include <tuple>
 #include <utility>
 #include <vector>
 
-#include "millrace/api/trainer.h"
-#include "millrace/base/free_memory.h"
 #include "millrace/base/heap.h"
 #include "millrace/call/runner.h"
 #include "millrace/call/snapshot.h"
 #include "millrace/comm/inproc/inproc.h"
-#include "millrace/config/layout.h"
 #include "millrace/model/convert/called_model.h"
 #include "millrace/model/convert/signature.h"
-#include "millrace/train/membership.h"
 #include "python/native/arguments.h"
 #include "python/native/bindings.h"
 
@@ -50,46 +45,14 @@ StateDict read_only_views(const py::dict& tensors) {
   return views;
 }
 
-// Returns the plan as JSON, and the layout's note. Profiles in this process alone, whatever
-// launcher started it.
-auto plan_graphs(const LayoutRequest& request, const ModelLimits& limits, const std::string& train,
-                 const CallGraphs& graphs, const py::dict& tensors, const Tensors& example) {
-  const auto [plan, note] = plan_calls(request, limits, [&](const ChosenLayout& layout) {
-    constexpr double kProfileS = 0.1;
-    Value config;
-    config.set("parallel", layout.parallel);
-    config.set("train", parse_json(train, "train").root).set("batch", Value::of(layout.batch));
-    Trainer trainer(config_from_json(to_json(config, -1)), model_of(graphs, tensors),
-                    batch_of(example), {.profile_s = kProfileS, .place = WorldPlace{}});
-    return Plan(trainer.plan());
-  });
-  return std::pair(to_json(to_value(plan), -1), note);
-}
-
-// Joins the results of all processes, this one's first. The tensors of the others lie in messages
-// that will be overwritten, so it copies the weight gradients that only they have.
-CallResult join_processes(const std::vector<CallResult>& results) {
-  CallResult joined = join_results(results);
-  for (auto& [name, sum] : joined.weight_gradients) {
-    if (!results.front().weight_gradients.contains(name)) {
-      sum = sum.clone();
-    }
-  }
-  return joined;
-}
-
-// A CallRunner with its world: threads of this process, or local processes that join at `place`.
+// A CallRunner whose ranks are threads of this process.
 class BoundRunner {
  public:
-  BoundRunner(const std::string& config, const std::optional<LocalPlace>& place)
-      : config_(config_from_json(config)) {
+  explicit BoundRunner(const std::string& config)
+      : config_(config_from_json(config)),
+        world_(config_.parallel.workers, config_.parallel.timeout()),
+        runner_(world_) {
     keep_freed_memory();
-    const ParallelConfig& parallel = config_.parallel;
-    if (place) {
-      membership_.emplace(world_place(*place)).join(parallel.workers, parallel.timeout(), config);
-    }
-    world_ = place ? membership_->world() : &threads_.emplace(parallel.workers, parallel.timeout());
-    runner_.emplace(*world_);
   }
 
   // Builds the program of this process's ranks. Without a plan, one rank runs two microbatches.
@@ -104,27 +67,20 @@ class BoundRunner {
       plan.microbatches = 2;
       plan.stages = {{model.layer_names(), {0}}};
     }
-    if (plan.kernels) {
-      model.tuning.schedules = plan.kernels->schedules;
-      model.tuning.products = plan.kernels->products;
-      model.tuning.library_products = plan.kernels->library_products;
-    }
-    return std::make_shared<CallProgram>(std::move(model), std::move(plan), world_->local_ranks(),
+    return std::make_shared<CallProgram>(std::move(model), std::move(plan), world_.local_ranks(),
                                          CallOptions{boundary_codec_of(config_.parallel)});
   }
 
   CallResult run(Call& call, CallPhase phase, const std::vector<std::vector<py::object>>& given) {
     const std::vector<Tensors> gradients = output_gradients(given);
     const py::gil_scoped_release released;
-    return runner_->run(call, phase, gradients);
+    return runner_.run(call, phase, gradients);
   }
 
  private:
   RunConfig config_;
-  std::optional<Membership> membership_;
-  std::optional<InprocWorld> threads_;
-  World* world_ = nullptr;
-  std::optional<CallRunner> runner_;
+  InprocWorld world_;
+  CallRunner runner_;
 };
 
 }  // namespace
@@ -147,8 +103,6 @@ std::vector<Tensors> output_gradients(const std::vector<std::vector<py::object>>
 
 void bind_calls(py::module_& module) {
   const py::call_guard<py::gil_scoped_release> without_gil;
-  module.def("plan_calls", &plan_graphs, without_gil);
-  module.def("free_memory_bytes", &free_memory_bytes);
   py::enum_<CallPhase>(module, "Phase")
       .value("FORWARD", CallPhase::kForward)
       .value("BACKWARD", CallPhase::kBackward)
@@ -167,20 +121,11 @@ void bind_calls(py::module_& module) {
         std::ranges::transform(call.microbatches, sizes.begin(), &Call::Microbatch::samples);
         return sizes;
       });
-  using ResultFields = std::tuple<decltype(CallResult::outputs), StateDict,
-                                  decltype(CallResult::input_gradients), std::string>;
   py::class_<CallResult>(module, "Result")
       .def_readonly("outputs", &CallResult::outputs)
       .def_readonly("weight_gradients", &CallResult::weight_gradients)
       .def_readonly("input_gradients", &CallResult::input_gradients)
-      .def_readonly("codec_warning", &CallResult::codec_warning)
-      .def(py::pickle(
-          [](const CallResult& result) {
-            return ResultFields(result.outputs, result.weight_gradients, result.input_gradients,
-                                result.codec_warning);
-          },
-          [](ResultFields fields) { return std::make_from_tuple<CallResult>(std::move(fields)); }));
-  module.def("join_results", &join_processes, without_gil);
+      .def_readonly("codec_warning", &CallResult::codec_warning);
   py::class_<Snapshot>(module, "Snapshot")
       .def(py::init([](const py::dict& tensors, const std::set<std::string>& unread) {
         return std::make_unique<Snapshot>(originals(tensors), unread);
@@ -190,9 +135,9 @@ void bind_calls(py::module_& module) {
         return Snapshot::unwatchable_bytes(originals(tensors));
       });
   py::class_<BoundRunner>(module, "Runner")
-      .def(py::init([](const std::string& config, const std::optional<LocalPlace>& place) {
+      .def(py::init([](const std::string& config) {
         const py::gil_scoped_release released;
-        return std::make_unique<BoundRunner>(config, place);
+        return std::make_unique<BoundRunner>(config);
       }))
       .def("load", &BoundRunner::load, without_gil)
       .def("run", &BoundRunner::run);

@@ -1,10 +1,12 @@
 // The choice of a layout, for Trainer and parallelize. Tables cross as JSON.
 #include "millrace/config/layout.h"
 
+#include <tuple>
+
 #include "millrace/config/features.h"
 #include "millrace/planner/planner.h"
 #include "millrace/profiler/fixed_costs.h"
-#include "millrace/train/prepare/placement.h"
+#include "millrace/train/prepare/core_sharing.h"
 #include "python/native/arguments.h"
 #include "python/native/bindings.h"
 
@@ -29,7 +31,8 @@ void bind_layout(py::module_& module) {
   py::enum_<ExecutionPath>(module, "ExecutionPath")
       .value("TRAINER", ExecutionPath::kTrainer)
       .value("FALLBACK", ExecutionPath::kFallback)
-      .value("PARALLELIZE", ExecutionPath::kParallelize);
+      .value("PARALLELIZE", ExecutionPath::kParallelize)
+      .value("PLACED", ExecutionPath::kPlaced);
   py::class_<ModelLimits>(module, "ModelLimits")
       .def(py::init<int64_t, bool, std::string, bool, std::vector<std::string>, std::string, bool,
                     bool, bool>(),
@@ -43,7 +46,7 @@ void bind_layout(py::module_& module) {
       .def("leaves_calls_open", &leaves_calls_open);
   module.def("choose_layout", [](const LayoutRequest& request, const ModelLimits& model) {
     const ChosenLayout layout = choose_layout(request, model);
-    return std::pair(to_json(layout.parallel, -1), layout.batch);
+    return std::tuple(to_json(layout.parallel, -1), layout.batch, layout.note);
   });
   module.def("least_workers", [](const std::string& parallel, int processes) {
     return least_workers(table_from_json(parallel), processes);

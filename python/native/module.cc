@@ -18,7 +18,7 @@
 #include "millrace/report/output.h"
 #include "millrace/report/run_metrics.h"
 #include "millrace/runtime/pooled_tensors.h"
-#include "millrace/train/prepare/placement.h"
+#include "millrace/train/prepare/core_sharing.h"
 #include "python/native/bindings.h"
 
 namespace millrace {
@@ -134,6 +134,7 @@ PYBIND11_MODULE(_native, module) {
   millrace::bind_hosts(module);
   millrace::bind_launchers_and_cores(module);
   millrace::bind_model(module);
+  millrace::bind_planning(module);
   millrace::bind_remote(module);
   millrace::bind_report(module);
   millrace::bind_trainer(module);

@@ -72,14 +72,14 @@ TEST(ChooseLayout, CallsGetTheNearestLayoutThatTheyCanHave) {
   EXPECT_THROW(chosen(R"("microbatch_size": 0)", three_layers(9)), Error);
 }
 
-TEST(PlanCalls, APipelineGetsTwoMicrobatchesOrElseAllCores) {
+TEST(PlanCalls, StagesThatTakeTurnsGetAllCores) {
   const auto planner = [](const ChosenLayout& layout) {
     const Value* microbatches = layout.parallel.find("microbatches");
     Plan plan;
     plan.workers = 2;
     plan.threads = 4;
     plan.stages = {{{"a"}, {0}}, {{"b", "c"}, {1}}};
-    plan.microbatches = microbatches == nullptr ? 1 : static_cast<int>(microbatches->integer);
+    plan.microbatches = microbatches == nullptr ? 2 : static_cast<int>(microbatches->integer);
     return plan;
   };
   const LayoutRequest request = on_eight_cores(ExecutionPath::kParallelize, R"("stages": 2)");
@@ -93,6 +93,29 @@ TEST(PlanCalls, APipelineGetsTwoMicrobatchesOrElseAllCores) {
   EXPECT_EQ(in_turns.microbatches, 1);
   EXPECT_EQ(in_turns.threads, 8);
   EXPECT_EQ(in_turns.recompute, Recompute::kLayer);
+}
+
+TEST(PlacedLayout, TakesTheKeysOfOneHostAndSaysWhyTheBatchStaysWhole) {
+  const auto chosen = [](const std::string& keys, const ModelLimits& model) {
+    LayoutRequest request = on_eight_cores(ExecutionPath::kPlaced, keys);
+    request.processes = 3;
+    return choose_layout(request, model);
+  };
+  const auto microbatches = [](const ChosenLayout& layout) {
+    const Value* count = layout.parallel.find("microbatches");
+    return count == nullptr ? 0 : count->integer;
+  };
+  EXPECT_EQ(microbatches(chosen("", three_layers(9))), 0);
+  EXPECT_EQ(microbatches(chosen(R"("microbatch_size": 4)", three_layers(9))), 3);
+  const ChosenLayout too_small = chosen(R"("microbatch_size": 0)", three_layers(9));
+  EXPECT_EQ(microbatches(too_small), 9);
+  EXPECT_THAT(too_small.note, HasSubstr("at least 1"));
+  const ChosenLayout with_batch_norm = chosen("", three_layers(9, true));
+  EXPECT_EQ(microbatches(with_batch_norm), 1);
+  EXPECT_THAT(with_batch_norm.note, HasSubstr("the hosts take turns"));
+  ModelLimits evaluation = three_layers(9);
+  evaluation.schedule.clear();
+  EXPECT_EQ(microbatches(chosen("", evaluation)), 8);
 }
 
 TEST(PlanCalls, AModuleOnAGpuHasOneWorkerAndNeedsNoPlanner) {

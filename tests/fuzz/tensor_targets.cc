@@ -137,10 +137,12 @@ std::vector<std::string> worker_command_seeds() {
           start + R"({"do":"open","storage":1,"size":8,)" + checksum + "}," +
               R"({"do":"cache","storage":1,)" + checksum + "}," +
               R"({"do":"load","program":2,"bytes":2,"differentiated":[1],"ranks":[0,16],)" +
-              R"("tensors":["w"],"config":"","schedule":"1f1b-placed","microbatches":2,)" +
-              R"("recompute":"layer"},{"do":"call","call":3,"program":2,"sizes":[1,1],"seed":0,)" +
-              R"("inputs":[)" + ref + R"(],"tensors":{"w":)" + ref + "}}," +
-              R"({"do":"run","call":3,"phase":2,"gradients":[[null,)" + ref + "]]}]}ab"};
+              R"("tensors":["w"],"config":"","plan":{"schedule":"1f1b-placed","stages":[)" +
+              R"({"layers":["a"],"ranks":[0]},{"layers":["b"],"ranks":[1]}]}},)" +
+              R"({"do":"map","storage":4,"process":1,"descriptor":9,"copies":true},)" +
+              R"({"do":"call","call":3,"program":2,"sizes":[1,1],"seed":0,)" + R"("inputs":[)" +
+              ref + R"(],"tensors":{"w":)" + ref + "}}," +
+              R"({"do":"run","call":3,"phase":2,"into":4,"gradients":[[null,)" + ref + "]]}]}ab"};
 }
 
 }  // namespace

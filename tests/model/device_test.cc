@@ -1,13 +1,10 @@
-// Layers, losses and converted graphs on the test device against the CPU.
+// Layers, losses and converted graphs on a simulated GPU against the CPU.
 #include "millrace/model/device.h"
 
 #include <ATen/ops/arange.h>
 #include <ATen/ops/ones.h>
-#include <dlfcn.h>
 #include <gmock/gmock.h>
 
-#include <cstdlib>
-#include <filesystem>
 #include <memory>
 #include <string>
 #include <vector>
@@ -18,14 +15,16 @@
 #include "millrace/model/layers.h"
 #include "millrace/model/stage.h"
 #include "tests/base/caught.h"
-#include "tests/support/test_device.h"
+#include "tests/support/simulated_gpu.h"
 
 namespace millrace {
 namespace {
 
+using OnADevice = ::millrace::testing::OnSimulatedGpus;
+
 using ::testing::HasSubstr;
-using testing::take_device_traffic;
-using testing::test_device;
+using testing::simulated_gpu;
+using testing::take_gpu_events;
 
 constexpr int64_t kKeyBytes = 16;
 
@@ -38,58 +37,41 @@ double distance_to(const at::Tensor& there, const at::Tensor& expected) {
   return on_host(there).sub(expected).abs().max().item<double>();
 }
 
-TEST(OnADevice, TheTestDeviceRejectsMixedTensorsAndCountsReads) {
+TEST_F(OnADevice, TheSimulatorRejectsMixedTensorsAndCountsReads) {
   const at::Tensor host = sine_values({2, 2});
-  const at::Tensor there = host.to(test_device());
+  const at::Tensor there = host.to(simulated_gpu());
   EXPECT_THROW(there.mm(host), c10::Error);
-  EXPECT_THROW(there.mm(host.to(test_device(1))), c10::Error);
-  take_device_traffic();
+  EXPECT_THROW(there.mm(host.to(simulated_gpu(1))), c10::Error);
+  take_gpu_events();
   EXPECT_DOUBLE_EQ(there.mul(2).sum().item<double>(), 2 * host.sum().item<double>());
-  EXPECT_EQ(take_device_traffic().to_host, 8);
+  EXPECT_EQ(take_gpu_events().to_host, 8);
 }
 
-// Exits with 0 if the GPUs of the mock driver have their UUIDs as identities.
-[[noreturn]] void identify_mock_gpus() {
-  const std::filesystem::path driver =
-      std::filesystem::canonical("/proc/self/exe").replace_filename("mock_driver/libcuda.so.1");
-  const bool has_uuids = ::dlopen(driver.c_str(), RTLD_NOW) != nullptr &&
-                         device_identity({at::kCUDA, 0}) == "010101010101010101010101010101a0" &&
-                         device_identity({at::kCUDA, 1}) == "010101010101010101010101010101a1";
-  std::_Exit(has_uuids ? 0 : 1);
-}
-
-// So containers that each see another GPU as cuda:0 do not share a memory pool.
-TEST(OnADevice, AGpusIdentityIsItsUuidAlone) {
-  GTEST_FLAG_SET(death_test_style, "threadsafe");  // a process asks for the driver only once
-  EXPECT_EXIT(identify_mock_gpus(), ::testing::ExitedWithCode(0), "");
-  EXPECT_NE(device_identity(test_device(0)), device_identity(test_device(1)));
-}
-
-TEST(OnADevice, DropoutDrawsTheHostsMaskFromAKeyPerSample) {
+TEST_F(OnADevice, DropoutDrawsTheHostsMaskFromAKeyPerSample) {
   const LayerPtr layer = dropout("drop", 0.4);
   const LayerContext context{.seed = 9, .step = 3, .first_place = 5};
   for (const at::ScalarType dtype : {at::kFloat, at::kDouble}) {
     const at::Tensor input = sine_values({3, 5, 7}).to(dtype);
-    const at::Tensor there = input.to(test_device());
+    const at::Tensor there = input.to(simulated_gpu());
     Tensors saved;
-    take_device_traffic();
+    take_gpu_events();
     const at::Tensor output = layer->forward(context, there, {}, saved);
-    const testing::DeviceTraffic traffic = take_device_traffic();
+    const testing::GpuEvents traffic = take_gpu_events();
     EXPECT_EQ(traffic.to_device, 3 * kKeyBytes);
     EXPECT_EQ(traffic.to_host, 0);
     EXPECT_TRUE(on_host(output).equal(layer->forward(context, input, {}, saved)));
   }
 }
 
-TEST(OnADevice, EmbeddingChecksIndicesWhereverTheyAre) {
+TEST_F(OnADevice, EmbeddingChecksIndicesWhereverTheyAre) {
   const LayerPtr layer = embedding("table", 4, 3, at::kDouble);
-  const Tensors table = {sine_values({4, 3}).to(test_device())};
-  for (const at::Device device : {at::Device(at::kCPU), test_device()}) {
+  const Tensors table = {sine_values({4, 3}).to(simulated_gpu())};
+  for (const at::Device device : {at::Device(at::kCPU), simulated_gpu()}) {
     Tensors saved;
     const at::Tensor indices = at::arange(5, at::kLong).to(device);
-    take_device_traffic();
+    take_gpu_events();
     const at::Tensor rows = layer->forward({}, indices.narrow(0, 0, 4), table, saved);
-    EXPECT_EQ(take_device_traffic().to_host, device.is_cpu() ? 0 : 1);
+    EXPECT_EQ(take_gpu_events().to_host, device.is_cpu() ? 0 : 1);
     EXPECT_EQ(distance_to(rows, sine_values({4, 3})), 0);
     EXPECT_THAT(caught([&] { layer->forward({}, indices, table, saved); }).message(),
                 HasSubstr("expects values in [0, 4), found 4"));
@@ -101,28 +83,28 @@ void expect_same_loss(const Loss& loss, const at::Tensor& output, const at::Tens
   ASSERT_TRUE(loss.runs_on_devices());
   at::Tensor expected_gradient;
   const LossSums expected = loss.evaluate(output, target, &expected_gradient);
-  const at::Tensor there = output.to(test_device());
+  const at::Tensor there = output.to(simulated_gpu());
   at::Tensor gradient;
-  take_device_traffic();
+  take_gpu_events();
   EXPECT_NEAR(loss.evaluate(there, target, &gradient).loss, expected.loss, 1e-12);
-  EXPECT_EQ(take_device_traffic().to_host, 8);
-  EXPECT_EQ(gradient.device(), test_device());
+  EXPECT_EQ(take_gpu_events().to_host, 8);
+  EXPECT_EQ(gradient.device(), simulated_gpu());
   EXPECT_LE(distance_to(gradient, expected_gradient), 1e-13);
   const LossSums evaluated = loss.evaluate(there, target, nullptr);
   EXPECT_EQ(evaluated.correct, expected.correct);
   EXPECT_EQ(evaluated.samples, expected.samples);
 
   at::Tensor queued_gradient;
-  testing::take_device_counts();
+  testing::take_gpu_events();
   const auto [sum, samples] =
       dynamic_cast<const internal::DeviceLoss&>(loss).enqueue(there, target, queued_gradient);
-  EXPECT_EQ(testing::take_device_counts().host_waits, 0);
+  EXPECT_EQ(testing::take_gpu_events().host_waits, 0);
   EXPECT_NEAR(sum.item<double>(), expected.loss, 1e-12);
   EXPECT_EQ(samples, expected.samples);
   EXPECT_LE(distance_to(queued_gradient, expected_gradient), 1e-13);
 }
 
-TEST(OnADevice, BuiltinLossesAgreeWithTheirLoops) {
+TEST_F(OnADevice, BuiltinLossesAgreeWithTheirLoops) {
   const at::Tensor logits = sine_values({12, 3}).mul(4);
   const at::Tensor labels = at::arange(12, at::kLong).remainder(3);
   const at::Tensor with_background = at::arange(12, at::kLong).remainder(4);
@@ -131,7 +113,7 @@ TEST(OnADevice, BuiltinLossesAgreeWithTheirLoops) {
   expect_same_loss(*focal_loss(), logits, with_background);
   expect_same_loss(*focal_loss(0.5, 1.5), logits.sub(3), with_background);
   expect_same_loss(*half_squared_error(), logits, sine_values({12, 3}));
-  const at::Tensor there = logits.to(test_device());
+  const at::Tensor there = logits.to(simulated_gpu());
   EXPECT_THAT(caught([&] { cross_entropy()->evaluate(there, with_background, nullptr); }).message(),
               HasSubstr("expects targets in [0, 3), found 3"));
   EXPECT_THAT(caught([&] { focal_loss()->evaluate(there, labels.add(2), nullptr); }).message(),
@@ -203,7 +185,7 @@ Model converted_attention(const std::string& add = "aten::add.Tensor") {
 struct ConvertedPass {
   double loss = 0;
   at::Tensor gradient;
-  testing::DeviceTraffic traffic;
+  testing::GpuEvents traffic;
 };
 
 // The second of two passes over 2 of a batch's 3 samples.
@@ -214,7 +196,7 @@ ConvertedPass converted_pass(const Model& model, at::Device device) {
   const Batch part = microbatch_of(model, {sine_values({3, 2, 3, 4}), {}}, 1, 2);
   ConvertedPass pass;
   for (int repeat = 0; repeat < 2; ++repeat) {
-    take_device_traffic();
+    take_gpu_events();
     pass.gradient = stage.new_flat();
     Stash stash;
     LossSums sums;
@@ -222,16 +204,16 @@ ConvertedPass converted_pass(const Model& model, at::Device device) {
                   part.target, stash, sums);
     stage.backward(stash, stage.views(weights), {}, stage.views(pass.gradient));
     pass.loss = sums.loss;
-    pass.traffic = take_device_traffic();
+    pass.traffic = take_gpu_events();
   }
   return pass;
 }
 
-TEST(OnADevice, AConvertedModelAgreesAndMovesOnlyItsBatchKeysAndLoss) {
+TEST_F(OnADevice, AConvertedModelAgreesAndMovesOnlyItsBatchKeysAndLoss) {
   const ExactFloat32 exact;  // for the masks of attention dropout
   const Model model = converted_attention();
   const ConvertedPass host = converted_pass(model, at::kCPU);
-  const ConvertedPass there = converted_pass(model, test_device(1));
+  const ConvertedPass there = converted_pass(model, simulated_gpu(1));
   EXPECT_NEAR(there.loss, host.loss, 1e-11);
   EXPECT_GT(host.gradient.abs().max().item<double>(), 0.01);
   EXPECT_LE(distance_to(there.gradient, host.gradient), 1e-11);
@@ -239,21 +221,21 @@ TEST(OnADevice, AConvertedModelAgreesAndMovesOnlyItsBatchKeysAndLoss) {
   EXPECT_EQ(there.traffic.to_host, 8);
 }
 
-TEST(OnADevice, AnOperatorThatTheDeviceLacksIsRejectedByName) {
+TEST_F(OnADevice, AnOperatorThatTheDeviceLacksIsRejectedByName) {
   const Model model = converted_attention("aten::_add_relu.Tensor");
-  const Error error = caught([&] { converted_pass(model, test_device()); });
+  const Error error = caught([&] { converted_pass(model, simulated_gpu()); });
   EXPECT_EQ(error.code(), ErrorCode::kUnsupported);
   EXPECT_EQ(error.key(), "train.device");
   EXPECT_THAT(error.message(), HasSubstr("aten::_add_relu does not run on"));
 }
 
-TEST(OnADevice, AStoreKeepsOneCopyOfAConstantUntilItIsReleased) {
-  const ParameterStore store(at::kDouble, test_device());
+TEST_F(OnADevice, AStoreKeepsOneCopyOfAConstantUntilItIsReleased) {
+  const ParameterStore store(at::kDouble, simulated_gpu());
   const at::Tensor stored = sine_values({4, 4});
-  take_device_traffic();
+  take_gpu_events();
   const at::Tensor first = store.constant(stored, at::kDouble);
   EXPECT_TRUE(ParameterStore(store).constant(stored, at::kDouble).is_same(first));
-  EXPECT_EQ(take_device_traffic().to_device, 16 * 8);
+  EXPECT_EQ(take_gpu_events().to_device, 16 * 8);
   EXPECT_EQ(distance_to(store.constant(stored.t(), at::kDouble), stored.t()), 0);
   store.release_constants();
   EXPECT_FALSE(store.constant(stored, at::kDouble).is_same(first));

@@ -11,10 +11,12 @@
 #include "millrace/model/device.h"
 #include "millrace/optim/clip.h"
 #include "millrace/optim/optimizer.h"
-#include "tests/support/test_device.h"
+#include "tests/support/simulated_gpu.h"
 
 namespace millrace {
 namespace {
+
+using UpdateOnADevice = ::millrace::testing::OnSimulatedGpus;
 
 at::Tensor wave(int64_t elements, double frequency, at::ScalarType dtype) {
   return at::arange(elements, at::kDouble).add(1).mul(frequency).sin().to(dtype);
@@ -39,11 +41,11 @@ Tensors updated_on(at::Device device, UpdateCase test) {
   at::Tensor gradient;
   for (int step = 0; step < test.steps; ++step) {
     gradient = wave(test.layout.elements, 1.3 + step, dtype).to(device);
-    testing::take_device_traffic();
+    testing::take_gpu_events();
     optimizer->update(current, target, gradient,
                       {.samples = 3, .lr = 0.1, .clip = 0.5, .delta_only = test.delta_only},
                       test.whole_offsets);
-    const testing::DeviceTraffic traffic = testing::take_device_traffic();
+    const testing::GpuEvents traffic = testing::take_gpu_events();
     EXPECT_EQ(traffic.to_device + traffic.to_host, 0);
   }
   Tensors results = {on_host(target), on_host(gradient)};
@@ -58,7 +60,7 @@ Tensors updated_on(at::Device device, UpdateCase test) {
 void expect_same_update(const UpdateCase& test) {
   const double tolerance = test.layout.store.dtype() == at::kDouble ? 1e-13 : 1e-5;
   const Tensors expected = updated_on(at::kCPU, test);
-  const Tensors found = updated_on(testing::test_device(1), test);
+  const Tensors found = updated_on(testing::simulated_gpu(1), test);
   ASSERT_EQ(found.size(), expected.size());
   for (std::size_t i = 0; i < found.size(); ++i) {
     const double scale = std::max(1.0, expected[i].abs().max().item<double>());
@@ -84,7 +86,7 @@ std::vector<TrainConfig> all_variants() {
   return configs;
 }
 
-TEST(UpdateOnADevice, EveryOptimizerFollowsItsFusedLoop) {
+TEST_F(UpdateOnADevice, EveryOptimizerFollowsItsFusedLoop) {
   for (const TrainConfig& config : all_variants()) {
     UpdateCase test{config};
     expect_same_update(test);
@@ -96,7 +98,7 @@ TEST(UpdateOnADevice, EveryOptimizerFollowsItsFusedLoop) {
   }
 }
 
-TEST(UpdateOnADevice, KeepsGroupsAndShardsApart) {
+TEST_F(UpdateOnADevice, KeepsGroupsAndShardsApart) {
   UpdateCase test{};
   test.config.optimizer = "adamw";
   ParameterGroup group;
@@ -109,7 +111,7 @@ TEST(UpdateOnADevice, KeepsGroupsAndShardsApart) {
   expect_same_update(test);
 }
 
-TEST(UpdateOnADevice, TakesALargeBufferInWindows) {
+TEST_F(UpdateOnADevice, TakesALargeBufferInWindows) {
   const int64_t elements = kDeviceWindowElements + 32;
   UpdateCase test{.config = {},
                   .layout = {elements, {0}, at::kFloat},
@@ -121,7 +123,7 @@ TEST(UpdateOnADevice, TakesALargeBufferInWindows) {
   expect_same_update(test);
 }
 
-TEST(UpdateOnADevice, TakesOneFusedCallPerGroup) {
+TEST_F(UpdateOnADevice, TakesOneFusedCallPerGroup) {
   for (const std::string name : {"sgd", "adam", "adamw"}) {
     UpdateCase test{};
     test.config.optimizer = name;
@@ -130,16 +132,16 @@ TEST(UpdateOnADevice, TakesOneFusedCallPerGroup) {
     group.parameters = {"b"};
     group.settings.weight_decay = 0.5;
     test.config.groups = {group};
-    testing::take_device_counts();
+    testing::take_gpu_events();
     expect_same_update(test);
-    testing::DeviceCounts counts = testing::take_device_counts();
+    testing::GpuEvents counts = testing::take_gpu_events();
     EXPECT_EQ(counts.calls["aten::_fused_" + name + "_"], 2 * test.steps) << name;
     EXPECT_EQ(counts.calls["aten::mul"] + counts.calls["aten::div"] + counts.calls["aten::add"], 0);
   }
 }
 
-TEST(UpdateOnADevice, AFlagOnTheDeviceSkipsIt) {
-  const at::Device device = testing::test_device();
+TEST_F(UpdateOnADevice, AFlagOnTheDeviceSkipsIt) {
+  const at::Device device = testing::simulated_gpu();
   const at::Tensor initial = wave(16, 0.7, at::kFloat);
   int num_tested = 0;
   for (const TrainConfig& config : all_variants()) {
@@ -155,9 +157,9 @@ TEST(UpdateOnADevice, AFlagOnTheDeviceSkipsIt) {
       at::Tensor target = current.neg();
       at::Tensor gradient = wave(16, 1.3, at::kFloat).to(device);
       const at::Tensor flag = at::full({}, skips ? 1.0 : 0.0, current.options());
-      testing::take_device_counts();
+      testing::take_gpu_events();
       optimizer->update(current, target, gradient, {.samples = 3, .lr = 0.1, .found_inf = flag});
-      EXPECT_EQ(testing::take_device_counts().host_waits, 0);
+      EXPECT_EQ(testing::take_gpu_events().host_waits, 0);
       EXPECT_TRUE(current.cpu().equal(initial));
       EXPECT_EQ(target.cpu().equal(initial), skips);
       EXPECT_FALSE(gradient.cpu().any().item<bool>());
@@ -169,16 +171,16 @@ TEST(UpdateOnADevice, AFlagOnTheDeviceSkipsIt) {
   EXPECT_EQ(num_tested, 7);  // three of sgd, and two each of adam and adamw
 }
 
-TEST(UpdateOnADevice, TheNormOfSeveralPartsIsOneScalar) {
+TEST_F(UpdateOnADevice, TheNormOfSeveralPartsIsOneScalar) {
   const Tensors parts = {wave(100, 0.3, at::kFloat).mul(1e30), wave(0, 1, at::kFloat),
                          wave(7, 0.9, at::kFloat).mul(1e30)};
   Tensors there;
   for (const at::Tensor& part : parts) {
-    there.push_back(part.to(testing::test_device()));
+    there.push_back(part.to(testing::simulated_gpu()));
   }
-  testing::take_device_traffic();
+  testing::take_gpu_events();
   EXPECT_NEAR(squared_norm(there) / squared_norm(parts), 1, 1e-14);
-  EXPECT_EQ(testing::take_device_traffic().to_host, 8);
+  EXPECT_EQ(testing::take_gpu_events().to_host, 8);
 }
 
 }  // namespace

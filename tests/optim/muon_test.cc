@@ -15,7 +15,7 @@
 #include "millrace/model/device.h"
 #include "millrace/optim/optimizer.h"
 #include "tests/base/caught.h"
-#include "tests/support/test_device.h"
+#include "tests/support/simulated_gpu.h"
 #include "tests/support/torch/tiny.h"
 
 namespace millrace {
@@ -116,7 +116,10 @@ TEST(Muon, UpdatesAllOtherParametersAsAdamwDoes) {
 }
 
 TEST(Muon, GivesTheSameWeightsOnADevice) {
-  EXPECT_LE(max_difference(after_muon_steps(muon_config(), testing::test_device(1)),
+  if (!testing::has_simulated_gpus()) {
+    GTEST_SKIP() << testing::kNoSimulatedGpus;
+  }
+  EXPECT_LE(max_difference(after_muon_steps(muon_config(), testing::simulated_gpu(1)),
                            after_muon_steps(muon_config(), at::kCPU)),
             kMuonTolerance);
 }

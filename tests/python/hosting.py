@@ -14,7 +14,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import millrace
-from millrace._parallel.attachment import attachment_of
+from millrace._parallel.routing.attachment import attachment_of
 from millrace._remote.handle import Handle
 
 HOSTS = ["localhost"] * 3

@@ -1,4 +1,4 @@
-"""Each behaviour of a model, through every interface, against PyTorch.
+"""Each behaviour of a model, through every interface and in every way to run, against PyTorch.
 
 A case builds a model and a loss. `before_step` changes something between steps, and `seen` returns what the
 script can observe beside the weights. `told` is what an interface says that cannot give PyTorch's result.
@@ -7,6 +7,7 @@ script can observe beside the weights. `told` is what an interface says that can
 import functools
 import importlib
 import io
+import json
 import logging
 import multiprocessing
 import operator
@@ -21,14 +22,21 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+import simulated_gpus
 import torch
 from converting import Net
+from hosting import HOSTS
+from parallelizing import under_torchrun
+from safetensors.torch import save_file
+from test_streaming import mapped
 from torch import nn
 from torch._subclasses.fake_tensor import FakeTensor
 from torch.nn.functional import mse_loss
 
 import millrace
+from millrace._parallel.routing.attachment import attachment_of
 
+FULL = os.environ.get("MILLRACE_FULL") == "1"
 STEPS = 4
 STAGES = {"stages": 2, "microbatches": 2}
 
@@ -318,10 +326,12 @@ def in_pytorch(case):
     return run_steps(case, step)
 
 
-def with_parallelize(case):
-    millrace.parallelize(case.model, parallel=STAGES, verbose=False)
+def with_parallelize(case, shows="2 stages", **options):
+    millrace.parallelize(case.model, verbose=False, **options or {"parallel": STAGES})
     losses = in_pytorch(case)
-    assert millrace.explain(case.model).native_share > 0.9
+    explanation = millrace.explain(case.model)
+    assert explanation.native_share > 0.9
+    assert explanation.fallbacks or shows in str(explanation), explanation
     millrace.release(case.model)
     return losses
 
@@ -347,7 +357,7 @@ def assert_same_outcome(make, path):
     if isinstance(seen, str | None):
         assert seen == expected_seen
     else:
-        torch.testing.assert_close(seen, expected_seen)
+        torch.testing.assert_close(seen, expected_seen, check_device=False)
 
 
 def what_is_said(work):
@@ -388,3 +398,129 @@ def test_convert_names_what_it_leaves_out_and_changes_nothing(make):
         return in_pytorch(case)
 
     assert_same_outcome(make, after_converting)
+
+
+def cases_of_way(way):
+    """Without --full, the five ways to run below divide the cases among them."""
+    return CASES if FULL else CASES[way::5]
+
+
+def each_case_of_way(way):
+    return pytest.mark.parametrize("make", cases_of_way(way), ids=lambda make: make.__name__)
+
+
+@each_case_of_way(0)
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_local_processes_give_pytorchs_result(make):
+    assert_same_outcome(make, functools.partial(with_parallelize, parallel=STAGES, processes=2))
+
+
+@pytest.fixture(scope="module")
+def running_hosts():
+    """Keeps the worker processes alive between the cases."""
+    model = millrace.parallelize(nn.Linear(1, 1), hosts=HOSTS[:2], verbose=False)
+    yield
+    millrace.release(model)
+
+
+@each_case_of_way(1)
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_hosts_give_pytorchs_result(make, running_hosts):
+    assert_same_outcome(make, functools.partial(with_parallelize, shows="(process 1)", hosts=HOSTS[:2]))
+
+
+@each_case_of_way(2)
+@pytest.mark.filterwarnings("ignore::UserWarning")
+def test_streaming_gives_pytorchs_result(make):
+    def behind_frozen_layers():
+        case, widths = make(), [6, *[256] * 7, 6]
+        frozen = nn.Sequential(*map(nn.Linear, widths, widths[1:])).double().requires_grad_(False)
+        case.model = mapped(nn.Sequential(frozen, case.model))
+        return case
+
+    streaming = functools.partial(with_parallelize, shows="streamed", parallel={"memory_bytes": 2e6})
+    assert_same_outcome(behind_frozen_layers, streaming)
+
+
+def run_cases(way, **options):
+    """Runs in a process of its own, and returns the number of cases."""
+    warnings.simplefilter("ignore", UserWarning)
+    for make in cases_of_way(way):
+        print(make.__name__, file=sys.stderr)
+        assert_same_outcome(make, functools.partial(with_parallelize, **options))
+    return len(cases_of_way(way))
+
+
+def test_the_place_of_ddp_gives_pytorchs_result():
+    """Both processes have the same batches, so the mean of their gradients is that of one."""
+    assert under_torchrun(__file__).count(f"{len(cases_of_way(3))} cases") == 2
+
+
+def on_two_gpus():
+    return run_cases(4, shows="cuda:1", devices="all")
+
+
+def test_simulated_gpus_give_pytorchs_result():
+    assert simulated_gpus.run(on_two_gpus) == len(cases_of_way(4))
+
+
+def test_one_plan_file_runs_through_every_interface_on_one_host_and_across_hosts(running_hosts):
+    stages = [{"layers": ["0"], "ranks": [0]}, {"layers": ["1", "2"], "ranks": [1]}, {"layers": ["3"], "ranks": [0]}]
+    Path("plan.json").write_text(json.dumps({"stages": stages}))
+    keys = {"plan": "plan.json", "microbatches": 2}
+
+    def make():
+        return Case(nn.Sequential(*map(nn.Linear, [6, 8, 8, 8], [8, 8, 8, 4])).double())
+
+    def through_parallelize(case, **options):
+        millrace.parallelize(case.model, verbose=False, **options)
+        losses = in_pytorch(case)
+        assert attachment_of(case.model).report.main_plan().fields["stages"] == stages
+        millrace.release(case.model)
+        return losses
+
+    def through_trainer(case, processes):
+        optimizer = torch.optim.SGD(case.model.parameters(), 0.01)
+        options = {"parallel": keys | {"workers": 2}, "processes": processes, "live": True, "verbose": False}
+        with millrace.Trainer(case.model, optimizer, loss=case.loss, **options) as trainer:
+            assert trainer.plan(batches()[0]).stages == stages
+            return run_steps(case, trainer.step)
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        for options in ({"parallel": keys | {"workers": 2}}, {"parallel": keys, "hosts": HOSTS[:2]}):
+            assert_same_outcome(make, functools.partial(through_parallelize, **options))
+    for processes in (1, 2):
+        assert_same_outcome(make, functools.partial(through_trainer, processes=processes))
+
+    millrace.convert(make().model, batches()[0], "model", mse_loss)
+    inputs, targets = map(torch.cat, zip(*batches(), strict=True))
+    save_file({"train.input": inputs, "train.target": targets, "test.input": inputs + 0, "test.target": targets + 0}, "data.safetensors")
+    Path("run.toml").write_text(
+        '[model]\npath = "model"\n[data]\nname = "tensors"\npath = "data.safetensors"\n[train]\nbatch = 6\n'
+        '[parallel]\nworkers = 2\nplan = "plan.json"\nmicrobatches = 2\n'
+    )
+    for processes in (1, 2):
+        millrace.train("run.toml", processes=processes, run_dir=f"run{processes}")
+        assert json.loads(Path(f"run{processes}/plan.json").read_text())["stages"] == stages
+
+
+@pytest.mark.parametrize(
+    ("stages", "reason"),
+    [
+        ([{"layers": ["0", "1"], "ranks": [0, 1]}], "no replicas"),
+        ([{"layers": ["0"], "ranks": [0]}, {"layers": ["1"], "ranks": [1]}, {"layers": ["2"], "ranks": [2]}], "more ranks"),
+        ([{"layers": ["other"], "ranks": [0]}], "not those of the call: 0, 1"),
+        ([], "cannot be read"),
+    ],
+)
+def test_hosts_warn_of_a_plan_file_that_they_cannot_follow(running_hosts, stages, reason):
+    Path("plan.json").write_text(json.dumps({"stages": stages}))
+    model = nn.Sequential(nn.Linear(6, 8), nn.Linear(8, 4)).double()
+    with pytest.warns(UserWarning, match=f"'plan'.*has no effect.*{reason}"):
+        millrace.parallelize(model, hosts=HOSTS[:2], parallel={"plan": "plan.json"})(batches()[0][0])
+    millrace.release(model)
+
+
+if __name__ == "__main__":
+    print(f"{run_cases(3)} cases")

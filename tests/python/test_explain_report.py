@@ -12,7 +12,7 @@ from hosting import HOSTS, LanguageModel, fleet, tokens, train_step  # noqa: F40
 from torch import nn
 
 import millrace
-from millrace._parallel.timeline import Lane, PhaseTrace, Timeline, join_calls
+from millrace._parallel.reporting.timeline import Lane, PhaseTrace, Timeline, join_calls
 
 
 def lanes_of(explanation, folder):

@@ -168,7 +168,7 @@ def test_a_checkpointed_function_draws_where_it_drew_before(fleet):  # noqa: F81
 
 
 def test_deferred_logits_outlive_a_release(fleet, monkeypatch):  # noqa: F811
-    monkeypatch.setattr("millrace._parallel.deferred.LEAST_FLOPS", 0)
+    monkeypatch.setattr("millrace._parallel.calls.deferred.LEAST_FLOPS", 0)
     model, batch = LanguageModel(), tokens()
     expected = model(batch)[1]
     loss, logits = millrace.parallelize(model, hosts=HOSTS)(batch)

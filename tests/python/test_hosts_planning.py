@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import torch
 
+from millrace._remote.cluster import FleetCluster
 from millrace._remote.fleet import Site
 from millrace._remote.planning import SitePlanner
 from millrace._remote.structure import LayerCosts
@@ -14,6 +15,7 @@ from millrace._remote.structure import LayerCosts
 def layer(name, seconds, megabytes):
     times = dict.fromkeys(("forward_s", "input_gradient_s", "weight_gradient_s"), seconds)
     sizes = {"output_bytes": 160_000, "stash_bytes": 2_000_000, "parameter_bytes": megabytes * 10**6}
+    sizes["largest_weight_bytes"] = sizes["parameter_bytes"]
     return {"name": name} | times | sizes
 
 
@@ -25,16 +27,18 @@ def plan_for(memory_bytes, batch=4, head_s=0.03, parallel=None):
     layers.append(layer("head", head_s, 0))
     profile = {"artifact": "profile", "version": 1, "model": "", "samples_per_microbatch": 1}
     names = [each["name"] for each in layers]
-    costs = LayerCosts(profile | {"layers": layers}, names, [[] for _ in layers], batch, "1f1b-placed")
+    costs = LayerCosts(profile | {"layers": layers}, names, [[] for _ in layers], batch)
     config = {"parallel": {"boundary_codec": "top-k", "boundary_ratio": 100} if parallel else {}, "train": {}}
-    return SitePlanner(fleet, parallel or {}, json.dumps(config)).plan(costs, {}, {})
+    codec = (parallel or {}).get("boundary_codec", "none")
+    return SitePlanner(fleet, FleetCluster(fleet, parallel or {}), json.dumps(config), codec).plan(costs, {}, {})
 
 
-def test_layers_leave_a_rather_full_host_if_that_costs_little_time():
-    fastest, relieved = plan_for(1e11), plan_for(5e9)
-    assert max(relieved.needed_bytes.values()) < 0.9 * max(fastest.needed_bytes.values())
-    assert relieved.step_s <= 1.05 * fastest.step_s
-    assert relieved.fields["recompute"] == "none"
+def test_a_plan_makes_room_for_the_optimizers_temporaries():
+    fastest = plan_for(1e11)
+    limit = max(fastest.needed_bytes.values())
+    relieved = plan_for(limit)
+    assert min(relieved.temporary_bytes.values()) == 2 * 76e6
+    assert max(needed + relieved.temporary_bytes[site] for site, needed in relieved.needed_bytes.items()) <= limit
 
 
 def test_a_cluster_file_keeps_fast_neighbours_together_and_gives_each_link_its_ratio(tmp_path):

@@ -12,7 +12,7 @@ import torch
 from hosting import HOSTS, LanguageModel, remote_sites, tokens, with_adapters, worker_processes
 
 import millrace
-from millrace._parallel.placed_calls import PlacedCall, PlacedProgram
+from millrace._parallel.workers.placed_calls import PlacedCall, PlacedProgram
 from millrace._remote.fleet import Fleet
 from millrace._remote.planning import SitePlanner
 

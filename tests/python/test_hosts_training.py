@@ -25,7 +25,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import millrace
-from millrace._parallel.deferred import DeferredTensor
+from millrace._parallel.calls.deferred import DeferredTensor
 from millrace._remote.storage import RemoteStorage
 
 pytestmark = pytest.mark.usefixtures("fleet")
@@ -95,7 +95,7 @@ def test_no_optimizer_moves_weights_or_gradients(fleet, monkeypatch):  # noqa: F
 
 
 def test_the_scripts_own_loss_and_logits_that_are_read_after_the_update(monkeypatch):
-    monkeypatch.setattr("millrace._parallel.deferred.LEAST_FLOPS", 0)
+    monkeypatch.setattr("millrace._parallel.calls.deferred.LEAST_FLOPS", 0)
 
     def script(wrap):
         model = wrap(LanguageModel())
@@ -121,7 +121,7 @@ class Caching(LanguageModel):
 
 @pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
 def test_an_evaluations_cache_is_computed_only_if_it_is_kept(fleet, monkeypatch, mode):  # noqa: F811
-    monkeypatch.setattr("millrace._parallel.deferred.LEAST_FLOPS", 0)
+    monkeypatch.setattr("millrace._parallel.calls.deferred.LEAST_FLOPS", 0)
     kinds, clones, clone = [], [], RemoteStorage.clone
     monkeypatch.setattr(RemoteStorage, "clone", lambda self: clones.append(self) or clone(self))
 

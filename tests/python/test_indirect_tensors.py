@@ -19,7 +19,7 @@ import millrace
 from millrace._convert.weights.stored import open_safetensors
 from millrace._convert.weights.unread import UnreadTensor
 from millrace._indirect import IndirectTensor
-from millrace._parallel.deferred import DeferredTensor
+from millrace._parallel.calls.deferred import DeferredTensor
 from millrace._quantized import codes_of
 from millrace._remote import moves
 

@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import millrace
-from millrace._parallel import chain, timing
+from millrace._parallel.routing import chain, timing
 
 pytestmark = pytest.mark.filterwarnings("ignore:millrace")
 PIPELINE = {"stages": 2, "microbatches": 2}
@@ -103,7 +103,7 @@ def test_blocks_run_alone_when_most_calls_would_need_a_new_chain(chains, monkeyp
             x = model.blocks[0](x)
         return x
 
-    monkeypatch.setattr("millrace._parallel.variant._RECENT_CALLS", 4)
+    monkeypatch.setattr("millrace._parallel.calls.variant._RECENT_CALLS", 4)
     compare(lambda: Stack(growing))
     assert chains == [2, 3, 1, 1, 1, 1]
 

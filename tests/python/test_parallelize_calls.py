@@ -31,7 +31,7 @@ from torch.utils.checkpoint import checkpoint
 
 import millrace
 from millrace._convert.capture.recorder import Recorder
-from millrace._parallel import deferred
+from millrace._parallel.calls import deferred
 
 SETTINGS = argparse.Namespace(scale=1.0, inner=argparse.Namespace(shifts=[0.0]))
 
@@ -112,7 +112,7 @@ def test_guards_follow_what_the_model_reads(monkeypatch):
         model.b = nn.Linear(6, 3).double()
         yield model(randn(8, 4))
         with monkeypatch.context() as patch:
-            patch.delattr("millrace._parallel.conversions.convert_call")
+            patch.delattr("millrace._parallel.routing.conversions.convert_call")
             model.unread += 1
             table.data.mul_(2)
             model.load_state_dict({k: v.clone() for k, v in model.state_dict().items()}, assign=True)

@@ -12,8 +12,9 @@ from torch.nn import functional as F
 
 import millrace
 from millrace import _native
-from millrace._parallel import deferred, workers
-from millrace._parallel.deferred import DeferredTensor
+from millrace._parallel.calls import deferred
+from millrace._parallel.calls.deferred import DeferredTensor
+from millrace._parallel.workers.threads import ThreadCall
 
 needs_hook = pytest.mark.skipif(
     _native.Snapshot.unwatchable_bytes({"x": torch.ones(1)}) > 0, reason="this PyTorch has no hook for writes"
@@ -100,10 +101,8 @@ def test_collecting_outputs_does_not_collect_copies_of_the_weights(kept):
 
 
 def test_microbatches_get_similar_numbers_of_labelled_rows(monkeypatch):
-    sizes, run = [], workers.Pending.run
-    monkeypatch.setattr(
-        workers.Pending, "run", lambda self, *args: sizes.append(self.sizes) or run(self, *args)
-    )
+    sizes, run = [], ThreadCall.run
+    monkeypatch.setattr(ThreadCall, "run", lambda self, *args: sizes.append(self.sizes) or run(self, *args))
     model, (x, labels) = tagger()
     labels[1:, 1:] = -100
     expected = model(x, labels)[0]

@@ -18,8 +18,9 @@ from torch.nn import functional as F
 import millrace
 from millrace._convert.calls import computation, conversion
 from millrace._convert.capture import budget
-from millrace._parallel import deferred, layout
-from millrace._parallel.call import ConvertedCall
+from millrace._parallel import layout
+from millrace._parallel.calls import deferred
+from millrace._parallel.calls.call import ConvertedCall
 
 pytestmark = pytest.mark.usefixtures("isolated")
 
@@ -242,7 +243,7 @@ else:
 
 def test_a_forked_child_has_weights_of_its_own():
     model = mlp()
-    weights = millrace._parallel.shared_memory.SharedWeights(model)
+    weights = millrace._parallel.workers.shared_memory.SharedWeights(model)
     expected = copy.deepcopy(model.state_dict())
     child = multiprocessing.get_context("fork").Process(target=lambda: model[0].weight.data.zero_())
     child.start()

@@ -28,7 +28,7 @@ from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
 
 from millrace._convert.passes import rows
-from millrace._parallel import deferred
+from millrace._parallel.calls import deferred
 
 STEPS = 20
 

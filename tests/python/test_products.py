@@ -14,8 +14,8 @@ from torch.nn import functional as F
 from torch.testing import assert_close
 
 import millrace
-from millrace._parallel import timing
 from millrace._parallel.layout import Layout
+from millrace._parallel.routing import timing
 
 WIDTH = 136
 STRICT = {"fallback": "error"}

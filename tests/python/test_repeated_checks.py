@@ -164,7 +164,7 @@ def finished(monkeypatch):
     monkeypatch.setattr(repeats, "FIRST_CALL", 2)
     monkeypatch.setattr(repeats, "_SHARE", 10)
     done = []
-    for user in ("_parallel.variant", "_training.backends.graphs"):
+    for user in ("_parallel.calls.variant", "_training.backends.graphs"):
         monkeypatch.setattr(f"millrace.{user}.find_mismatch", lambda compare: done.append(compare()))
     return done
 

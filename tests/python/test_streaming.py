@@ -15,7 +15,7 @@ from torch import nn
 import millrace
 from millrace import _native
 from millrace._convert.weights.unread import UnreadTensor
-from millrace._parallel import deferred
+from millrace._parallel.calls import deferred
 from millrace._remote import streaming
 
 WIDTH, BLOCKS = 256, 8

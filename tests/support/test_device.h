@@ -1,7 +1,9 @@
-// A libtorch device type with two devices whose memory the host cannot access. Code that reads or
-// writes such a tensor through a pointer ends in a segmentation fault. Operators run on the host,
-// at once. As on CUDA, an operator throws if its tensors are on different devices (host tensors
-// without dimensions aside), and each thread has a current device and a current stream on each.
+// A mock device for tests of the order of streams, which simulated GPUs (simulated_gpu.h) cannot
+// show. It is a libtorch device type with two devices whose memory the host cannot access. Code
+// that reads or writes such a tensor through a pointer ends in a segmentation fault. Operators run
+// on the host, at once. As on CUDA, an operator throws if its tensors are on different devices
+// (host tensors without dimensions aside), and each thread has a current device and a current
+// stream on each.
 //
 // Every access is checked as if streams ran as late as CUDA allows. An operator throws a c10::Error
 // that starts with "stream race" if no event or host wait orders it after a conflicting access, or

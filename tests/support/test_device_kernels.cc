@@ -10,7 +10,6 @@
 #include <ATen/ops/ones.h>
 #include <torch/library.h>
 
-#include <atomic>
 #include <cmath>
 #include <limits>
 #include <optional>
@@ -25,10 +24,6 @@ namespace {
 
 using MaybeTensor = std::optional<at::Tensor>;
 using ThreeTensors = std::tuple<at::Tensor, at::Tensor, at::Tensor>;
-
-std::atomic<int64_t> causal_calls{0};
-std::atomic<int64_t> masked_calls{0};
-std::atomic<int64_t> grouped_calls{0};
 
 bool is_given(const MaybeTensor& tensor) { return tensor.has_value() && tensor->defined(); }
 
@@ -90,9 +85,6 @@ void attention_on_host(const c10::OperatorHandle& op, torch::jit::Stack* stack) 
   const torch::jit::Stack given = torch::jit::pop(*stack, op.schema().arguments().size());
   const double dropout = given[4].toDouble();
   const HostAttention attention(given, given[5].toBool(), given[7]);
-  causal_calls += given[5].toBool() ? 1 : 0;
-  masked_calls += attention.is_masked ? 1 : 0;
-  grouped_calls += attention.group > 1 ? 1 : 0;
   const at::Tensor seed = at::ones({1}, at::kLong);
   if (dropout > 0) {
     seed.random_(at::globalContext().defaultGenerator(test_device()));
@@ -186,10 +178,6 @@ void register_fused_kernels() {
   for (const char* name : {kAttention, kBackward, "_foreach_add_.List", "native_layer_norm"}) {
     device.impl(name, torch::CppFunction::makeFromBoxedFunction<&run_on_test_device>());
   }
-}
-
-AttentionCounts take_attention_counts() {
-  return {causal_calls.exchange(0), masked_calls.exchange(0), grouped_calls.exchange(0)};
 }
 
 }  // namespace millrace::testing

@@ -4,7 +4,7 @@
 
 #include "millrace/config/load.h"
 #include "millrace/train/prepare/core_choice.h"
-#include "millrace/train/prepare/placement.h"
+#include "millrace/train/prepare/core_sharing.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"
 

@@ -55,13 +55,16 @@ PlanRequest with_inputs(const PlanRequest& request, const Profile& profile,
           .ranked = request.ranked,
           .encoder_layers = request.encoder_layers,
           .update = request.update,
-          .bucket_choices = request.bucket_choices};
+          .bucket_choices = request.bucket_choices,
+          .placement = request.placement,
+          .groups = request.groups};
 }
 
 PlanSimulation without_placement(PlanSimulation run) {
   run.all_reduce_s = {};
   run.node_of_rank.clear();
   run.slowdown = {};
+  run.overhead.clear();
   return run;
 }
 

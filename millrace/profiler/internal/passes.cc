@@ -137,6 +137,11 @@ std::vector<std::string> Passes::survey(Activations& activations, Tensors& stash
     });
     const int64_t own_bytes = count_new(stash.saved, stashed);
     layers[l].parameter_bytes = bytes_of(part.weights);
+    for (const Tensors& of_layer : part.weight_views) {
+      for (const at::Tensor& weight : of_layer) {
+        layers[l].largest_weight_bytes = std::max(layers[l].largest_weight_bytes, bytes_of(weight));
+      }
+    }
     layers[l].output_bytes = bytes_of(outputs);
     layers[l].stash_bytes = own_bytes + bytes_of(stash.loss_gradients);
     layers[l].shared_stash_bytes = bytes_of(stash.saved.front()) - own_bytes;

@@ -110,9 +110,13 @@ class Ledger {
                : bytes;
   }
 
+  int64_t owned_bytes(int stage) const {
+    return costs_[stage].parameter_bytes - costs_[stage].borrowed_bytes;
+  }
+
   int64_t optimizer_bytes(int stage) const {
-    return share_of_bytes(stage, optimizer_buffers_ * (costs_[stage].parameter_bytes -
-                                                       sharded_bytes(stage, Shard::kZero1)));
+    return share_of_bytes(
+        stage, optimizer_buffers_ * (owned_bytes(stage) - sharded_bytes(stage, Shard::kZero1)));
   }
 
   // A layer's temporaries, and the other replicas' shards of two units for each collective that is
@@ -159,8 +163,9 @@ class Ledger {
       if (!stages_.contains(action.stage)) {
         const int64_t parameters = costs_[action.stage].parameter_bytes;
         Change change{start_s(0), -1, {}, 0, action.stage, 1};
-        const int64_t held =
-            lowered_.policy == "flush" ? share_of_bytes(action.stage, parameters) : parameters;
+        const int64_t held = lowered_.policy == "flush"
+                                 ? share_of_bytes(action.stage, owned_bytes(action.stage))
+                                 : parameters;
         change.bytes.weight_bytes =
             held - sharded_bytes(action.stage, Shard::kZero3) + costs_[action.stage].frozen_bytes;
         if (extrapolated_updates(lowered_, action.stage) > 0) {

@@ -4,7 +4,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <numeric>
 #include <optional>
 #include <vector>
 
@@ -15,7 +14,7 @@
 #include "millrace/model/layer_splits.h"
 #include "millrace/model/split.h"
 #include "millrace/optim/optimizer.h"
-#include "millrace/planner/planner.h"
+#include "millrace/planner/plan_run.h"
 #include "millrace/rule/rule.h"
 #include "millrace/runtime/operations.h"
 #include "millrace/schedule/language/language.h"
@@ -24,13 +23,6 @@
 
 namespace millrace::internal {
 namespace {
-
-// Ranks of the plan without splitting, as far as run.toml says.
-int whole_ranks(const ParallelConfig& parallel) {
-  const std::vector<int>& replicas = parallel.replicas;
-  const int sum = std::accumulate(replicas.begin(), replicas.end(), 0);
-  return std::max(1, replicas.size() > 1 ? sum : parallel.stages.value_or(1) * std::max(1, sum));
-}
 
 // The error of the first layer whose training forward rejects a microbatch of so many samples. Only
 // a layer that mixes samples can depend on their number.
@@ -116,13 +108,7 @@ void check_names(const RunConfig& config) {
 
 int num_parts(const ResolvedRun& job) {
   const ParallelConfig& parallel = job.config.parallel;
-  if (parallel.plan_is_file()) {
-    return job.plan.split_parts;
-  }
-  if (parallel.split == "none") {
-    return 1;
-  }
-  return parallel.split_parts.value_or(std::max(1, parallel.workers / whole_ranks(parallel)));
+  return parallel.plan_is_file() ? job.plan.split_parts : split_degree(parallel);
 }
 
 ParallelConfig parallel_of_part(const ResolvedRun& job) {

@@ -11,9 +11,9 @@
 #include "millrace/config/layout.h"
 #include "millrace/config/parse.h"
 #include "millrace/profiler/padded_samples.h"
+#include "millrace/train/prepare/core_sharing.h"
 #include "millrace/train/prepare/hooks.h"
 #include "millrace/train/prepare/memory_limits.h"
-#include "millrace/train/prepare/placement.h"
 
 namespace millrace::internal {
 namespace {

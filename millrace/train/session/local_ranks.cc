@@ -16,7 +16,7 @@
 #include "millrace/schedule/transfer_order.h"
 #include "millrace/schedule/validate.h"
 #include "millrace/train/internal/session_checks.h"
-#include "millrace/train/prepare/placement.h"
+#include "millrace/train/prepare/core_sharing.h"
 #include "millrace/train/session/worker_setup.h"
 
 namespace millrace {

@@ -14,14 +14,14 @@ from torch import Tensor
 from .. import _native, _torch
 from .._errors import invalid, warn
 from .._mapped import copies_in_file
-from . import cache
+from . import cache, driver
 from .capture import dimensions, effects
 from .capture.task import Task
 from .capture.tracer import TraceError
 from .check import eager
 from .check.check import Checker, Mismatch, divided_if_correct
 from .check.device_check import DeviceChecker, only_device
-from .check.for_devices import Attempt, first_that_converts
+from .check.for_devices import Attempt
 from .check.half_check import HalfChecker
 from .check.layer_runner import LayerRunner, runner_of
 from .check.repeats import Repeats
@@ -172,20 +172,17 @@ def _for_device(
     device: torch.device | None,
     convert: Callable[[Attempt | None], Conversion],
 ) -> Conversion:
-    """Calls ``convert`` with the views of the GPU that will run the model, or with None for the CPU."""
+    """Converts for the model's devices, and fixes the guards."""
 
-    def attempted(attempt: Attempt) -> Conversion:
+    def attempted(attempt: Attempt | None) -> Conversion:
         conversion = convert(attempt)
         conversion._attempt, conversion._device = attempt, device
-        if note := attempt.note(conversion._trace):
+        if attempt and (note := attempt.note(conversion._trace)):
             warn(f"millrace: {type(model).__name__}: {note}")
         return conversion
 
     state.check_module(model)
-    if device is None and not host.uses_device(model, _torch.tree_leaves(batch)):
-        conversion = convert(None)
-    else:
-        conversion = first_that_converts(model, device or torch.device("cpu"), attempted)
+    conversion = driver.for_devices(model, batch, attempted, device)
     conversion.guards.freeze()
     return conversion
 
@@ -324,39 +321,41 @@ def _convert(
     can_fall_back: bool,
     split_from: float,
 ) -> Conversion:
-    """Converts with symbolic lengths, or with fixed ones if the model cannot be traced otherwise."""
     task = replace(task, earlier_shapes=earlier_shapes, tolerates_effects=not can_fall_back)
+
+    def trace(is_symbolic: bool) -> Trace:
+        with state.borrowed(task.model, task.training), state.quiet():
+            return dimensions.trace_dynamic(task, is_symbolic)
+
+    def reject(error: TraceError | Mismatch, is_symbolic: bool) -> None:
+        if is_symbolic:
+            return
+        if isinstance(error, TraceError):
+            with reporting_bad_batch(), effects.undone(task.roots):
+                eager.run(task, task.example, [], [len(task.example[0])])
+        raise error.rejection from error.__cause__
+
     with torch.inference_mode(False), autocast.disabled():
-        try:
-            with contextlib.suppress(TraceError):
-                return _attempt(task, training, split_from, dynamic=True)
-        except Mismatch:
-            task.unread.clear()  # a stand-in may have led the model to another branch
-        try:
-            return _attempt(task, training, split_from, dynamic=False)
-        except (TraceError, Mismatch) as error:
-            if isinstance(error, TraceError):
-                with reporting_bad_batch(), effects.undone(task.roots):
-                    eager.run(task, task.example, [], [len(task.example[0])])
-            raise error.rejection from error.__cause__
+        conversion = driver.first_correct(
+            task, trace, functools.partial(_from_trace, task, training, split_from), reject
+        )
+    assert conversion is not None
+    return conversion
 
 
-def _attempt(task: Task, training: Conversion | None, split_from: float, dynamic: bool) -> Conversion:
-    with state.borrowed(task.model, task.training), state.quiet():
-        trace = dimensions.trace_dynamic(task, dynamic)
+def _from_trace(task: Task, training: Conversion | None, split_from: float, trace: Trace) -> Conversion:
     like = training and [training.manifest["layers"], training.manifest["tensors"]]
     splits = any(size >= split_from for symbol, size in trace.hints.items() if symbol != "B")
     key = cache.key(
         task, trace, [task.purpose, manifest.state_names(task.model, trace.tensors), like, splits]
     )
-    result = None if trace.effects else cache.load(key)
-    if result is None:
-        build = functools.partial(
-            _build, task, trace, training.manifest["layers"] if training else [], splits
-        )
+
+    def build() -> Manifest:
+        layers = training.manifest["layers"] if training else []
         with _after_effects(task, trace) if trace.effects else contextlib.nullcontext():
-            result = task.weights.checking(build)
-        cache.store(key, result)
+            return task.weights.checking(lambda: _build(task, trace, layers, splits))
+
+    result = driver.checked_once(key, build, may_reuse=not trace.effects)
     for effect in dict.fromkeys(each.message.removeprefix("cannot convert ") for each in trace.effects):
         warn(f"millrace: the converted model leaves out a side effect of {effect}")
     result = task.weights.with_formats(result)

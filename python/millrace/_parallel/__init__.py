@@ -1,26 +1,19 @@
 """``millrace.parallelize``: a module whose calls run on Millrace's workers, in the user's own loop.
 
-- ``attachment``, ``dispatch``, ``conversions`` and ``timing`` intercept a call, and choose an earlier
-  conversion, a new one, or Python. The converter's guards notice when what a trace has read changes.
-- ``layout`` asks the native library for each conversion's plan.
-- ``compilation`` keeps ``torch.compile`` for a call that runs wholly in Python.
-- ``python_call``, ``chain`` and ``placeholders`` run a module in Python. The calls of its blocks return
-  placeholders, and are collected into pipelines.
-- ``invocation`` reads a call's tensors from the module, and writes its effects back.
-- ``variant``, ``call`` and ``nodes`` keep one program per set of differentiated outputs, run it, and
-  connect it to autograd.
-- ``workers`` manages threads and local processes. ``placed`` and ``placed_calls`` take its place for a model
-  whose weights are on several hosts or devices, or are streamed (millrace/_remote). ``device_map`` tells
-  libraries so.
-- Under torchrun, ``distributed`` gives the model the interface of DistributedDataParallel. ``world`` connects
-  the processes, ``reduction`` averages gradients, ``broadcasts`` sends parameters and buffers, and
-  ``unwrapped`` is ``model.module``.
+- ``routing`` intercepts a call, and chooses an earlier conversion, a new one, or Python. The converter's
+  guards notice when what a trace has read changes.
+- ``calls`` runs a converted call, and connects it to autograd.
+- ``workers`` loads and runs programs: on threads, in local processes, or where placed weights are.
+- ``ddp`` gives the model the interface of DistributedDataParallel under torchrun, whose processes ``world``
+  connects.
+- ``reporting`` tells the user where calls ran, and ``layout`` asks the native library for plans.
+
 - Layers take weights as arguments, so each call passes the module's own tensors, and replicas share them.
   With no flat buffer there is nothing to keep in step with `p.data = x`, and every conversion may have its
   own plan.
 - A call is a pure function. New values of buffers are outputs, which Python stores after it has succeeded.
   Repeating it needs only its trace, inputs and seed, whatever has happened to the module since.
-- Beside a loss, the program of a `parallelize` call leaves out per-token outputs (_parallel/deferred).
+- Beside a loss, the program of a `parallelize` call leaves out per-token outputs (calls/deferred).
   Reading one repeats the forward pass. call/snapshot keeps that call's weights, by copying each just before
   libtorch writes to it.
 """
@@ -41,11 +34,11 @@ from .._native import ExecutionPath, cache_limit_bytes
 from .._remote import moves, streaming
 from .._remote.start import device_names, fleet_for
 from . import world
-from .attachment import Attachment, attachment_of
-from .compilation import Bypass
-from .device_map import remove_device_map
 from .layout import Layout
-from .report import Explanation
+from .reporting.report import Explanation
+from .routing.attachment import Attachment, attachment_of
+from .routing.compilation import Bypass
+from .workers.device_map import remove_device_map
 
 __all__ = ["Explanation", "parallelize", "release"]
 
@@ -77,8 +70,8 @@ def parallelize(
             ``microbatches``, ``microbatch_size``, ``schedule`` (any with a flush), ``chunks``, ``recompute``,
             ``plan``, ``cluster``, ``memory_bytes``, ``boundary_codec``, ``timeout_s``, and
             ``split="sequence"`` with ``split_parts``. What it leaves open is planned. With hosts, devices
-            or streamed weights, ``stages``, ``replicas``, ``workers``, ``schedule``, ``chunks`` and ``plan``
-            are ignored, with a warning.
+            or streamed weights, ``stages``, ``replicas``, ``workers``, ``schedule`` and ``chunks`` are
+            ignored with a warning, and ``plan`` may name a file without replicas.
         train: ``{"fallback": "error"}`` raises instead of running a call in Python. Also ``kernels``, and
             ``trained_weights``: whether ``"script"`` or ``"workers"`` hold them across hosts.
         processes: Local processes, this one included. They share the weights' memory.
@@ -133,7 +126,12 @@ def parallelize(
         is_on_cpu
         and not splits_sequence
         and streaming.needs_placement(
-            model, layout.parallel, layout.workers, quantize, is_alone=hosts is None and not is_launched()
+            model,
+            layout.parallel.get("memory_bytes"),
+            layout.workers,
+            "plan" in layout.parallel or bool(layout.keys_without_placed_effect()),
+            quantize,
+            is_alone=hosts is None and not is_launched(),
         )
     )
     if quantize is not None:

@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -18,7 +18,9 @@ from .._errors import invalid
 from .._formats import PlanFile
 from .._openmp import end_own_team
 from .._plan import stage_replicas
-from .._wording import counted
+from .._remote.fleet import Site
+from .._script_memory import OptimizerNeeds, process_memory
+from .._wording import byte_count, counted
 from . import world
 
 _REPLANNED_GROWTH = 4  # a call is planned again once its batch has grown by this factor
@@ -29,7 +31,8 @@ class CallPlan:
     """``fields`` are those of a plan file. ``note`` says why it is not the layout that was asked for.
 
     ``details`` are further rows of its description, and ``streamed`` names the tensors that it streams.
-    Where memory is short, it holds only for inputs of at most ``most_elements``.
+    Where memory is short, it holds only for inputs of at most ``most_elements``. ``memory`` describes the
+    predicted peak of a plan for this host's cores.
     """
 
     fields: PlanFile
@@ -38,6 +41,7 @@ class CallPlan:
     details: list[tuple[str, str]] = field(default_factory=list)
     streamed: set[str] = field(default_factory=set)
     most_elements: float = math.inf
+    memory: str = ""
 
     @property
     def document(self) -> str:
@@ -76,7 +80,8 @@ class Layout:
     ) -> None:
         if processes > 1 and world.size() > 1:
             raise invalid("the launcher has started the processes; leave out processes")
-        keys = json.loads(_native.keys_for_calls(path, json.dumps({"parallel": parallel, "train": train})))
+        self._tables = json.dumps({"parallel": parallel, "train": train})
+        keys = json.loads(_native.keys_for_calls(path, self._tables))
         self._path, self._parallel, self._train = path, json.dumps(keys["parallel"]), keys["train"]
         self.loop_keys = list[str](keys["loop"])  # those of ``train`` that Trainer's loop applies
         self.parallel: dict[str, Any] = keys["parallel"]
@@ -89,6 +94,9 @@ class Layout:
         self.agree: Callable[[list[int]], list[int]] | None = None
         self.timeout_s: float | None = keys["parallel"].get("timeout_s")  # None: waits follow progress
         self._plans: dict[object, dict[str | None, CallPlan]] = {}
+        self._training: list[tuple[CallPlan, _native.HostPlan]] = []  # until the optimizer is known
+        self._optimizer = _optimizer_memory(OptimizerNeeds())
+        self._process_bytes: int | None = None
         self.share_cores([])
 
     def share_cores(self, core_ids: list[str]) -> None:
@@ -98,6 +106,20 @@ class Layout:
         self._request = _native.LayoutRequest(self._path, self._parallel, self.processes, core_ids, 0)
         self.workers, self.divides = self._request.call_workers(), self._request.may_divide_calls()
         self.is_open = self._request.leaves_calls_open()  # Python may be chosen
+
+    def keys_without_placed_effect(self) -> list[str]:
+        """Returns the keys of ``parallel`` that need a warning if the weights are placed."""
+        keys = json.loads(_native.keys_for_calls(_native.ExecutionPath.PLACED, self._tables))
+        return list[str](keys["warned"])
+
+    def placed_keys(
+        self, graphs: CallGraphs, order: str | None, checkpoints: bool, samples: int, sites: Collection[Site]
+    ) -> tuple[dict[str, Any], str]:
+        """Returns the keys that are fixed for a call on these sites, and a note if its batch stays whole."""
+        request = _native.LayoutRequest(_native.ExecutionPath.PLACED, self._parallel, len(sites), [], 0)
+        on_gpu = not any(site.link for site in sites)
+        keys, _, note = _native.choose_layout(request, _limits(graphs, order, checkpoints, samples, on_gpu))
+        return json.loads(keys), note
 
     def place(self, trained_weights: str, gpus: list[torch.device], keeps_devices: bool) -> None:
         """Leaves the stages to a placement of the weights, whose calls never go to Python for speed."""
@@ -111,7 +133,9 @@ class Layout:
 
     @property
     def runner_config(self) -> str:
-        keys = ("timeout_s", "boundary_codec", "boundary_ratio", *("threads",) * self.is_placed)
+        keys = ["timeout_s", "boundary_codec", "boundary_ratio"]
+        if self.is_placed:
+            keys.append("threads")
         parallel = {"workers": self.workers} | {
             key: self.parallel[key] for key in keys if key in self.parallel
         }
@@ -144,7 +168,8 @@ class Layout:
                 return plan
         limits = _limits(graphs, order, checkpoints, samples, has_one_worker=on_gpu)
         end_own_team()
-        plans[order] = self._planned(graphs, limits, samples, tensors, [] if on_gpu else list(inputs))
+        example = [] if on_gpu else list(inputs)
+        plans[order] = self._planned(graphs, limits, samples, tensors, example, trains=order is not None)
         return plans[order]
 
     def unprofiled_plan(
@@ -163,15 +188,46 @@ class Layout:
         samples: int,
         tensors: dict[str, Tensor],
         example: list[Tensor],
+        trains: bool = False,
     ) -> CallPlan:
         train = json.dumps(self._train)
-        document, note = _native.plan_calls(self._request, limits, train, graphs.native, tensors, example)
-        fields: PlanFile = json.loads(document)
+        planned = _native.plan_calls(
+            self._request, limits, train, self._optimizer, graphs.native, tensors, example
+        )
+        fields, note = json.loads(planned.document()), planned.note
         if fields.get("layer_splits") and (whole := whole_sequences(graphs.manifest)):
             name, reason = next(iter(whole.items()))
             layers = counted(len(whole), "layer")
             note = note or f"every worker computes all tokens in {layers}; for '{name}', {reason}"
-        return CallPlan(fields, samples, note)
+        plan = CallPlan(fields, samples, note)
+        if example and trains:
+            if self._process_bytes is None:
+                self._process_bytes = (
+                    0 if _native.uses_fixed_costs() else sum(process_memory(tensors.values()))
+                )
+            self._predict_memory(plan, planned)
+            self._training.append((plan, planned))
+        return plan
+
+    def _predict_memory(self, plan: CallPlan, planned: _native.HostPlan) -> bool:
+        """Updates the plan's description of its memory. Returns whether it fits."""
+        tensors, fits = planned.memory(self._optimizer)
+        process = self._process_bytes or 0
+        plan.memory = f"{byte_count(tensors + process)} at the peak, with {byte_count(tensors)} of tensors"
+        return fits
+
+    def use_optimizer(self, needs: OptimizerNeeds) -> None:
+        """Replaces the assumed optimizer. Plans that were short of memory, or now are, are made again."""
+        self._optimizer = _optimizer_memory(needs)
+        while self._training:
+            plan, planned = self._training.pop()
+            was_short = any(note.startswith("to fit in memory") for note in plan.fields.get("notes", []))
+            if not self._predict_memory(plan, planned) or was_short:
+                plan.most_elements = 0
+
+
+def _optimizer_memory(needs: OptimizerNeeds) -> tuple[int, int, int]:
+    return needs.buffers, *needs.temporaries(on_gpu=False)
 
 
 def _limits(
@@ -185,7 +241,7 @@ def _limits(
         whole_batch,
         has_one_worker,
         [layer["name"] for layer in graphs.manifest["layers"]],
-        order or "gpipe",
+        order or "",
         checkpoints,
         whole_batch == ONE_SAMPLE,
         len(whole_sequences(graphs.manifest)) < len(graphs.manifest["layers"]),

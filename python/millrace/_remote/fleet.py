@@ -18,7 +18,8 @@ from torch import Tensor
 
 from .. import _native
 from .._errors import Error, is_process_loss, warn
-from .._hosts import StartedHosts
+from .._hosts import StartedHosts, start
+from .._script_memory import ProcessMemory
 from .._signals import on_stop_signal
 from .link import Command, WorkerLink
 
@@ -39,6 +40,7 @@ class Site:
     link: WorkerLink | None
     half_flops_per_s: dict[torch.dtype, float] = field(default_factory=dict)  # measured only beside a GPU
     capability: tuple[int, ...] = ()
+    process: ProcessMemory = field(default_factory=ProcessMemory)  # what a CPU holds beside a plan's tensors
 
     def speed_in(self, dtype: torch.dtype) -> float:
         return self.half_flops_per_s.get(dtype, self.flops_per_s)
@@ -68,11 +70,13 @@ class Fleet:
     were used last. ``gpus`` are those of the script's process, which has either these or its CPU as sites.
     """
 
+    _MEASURES = True  # the speeds of the devices and links
+
     def __init__(
         self, hosts: StartedHosts | None, devices: Sequence[str], config: str, timeout_s: float | None
     ) -> None:
         try:
-            self.job = _native.Job(hosts.place if hosts else None, list(devices), config)
+            self.job = _native.Job(hosts.place if hosts else None, list(devices), config, self._MEASURES)
         except BaseException as error:
             explained = hosts.explain(error) if hosts and isinstance(error, Error) else error
             if hosts:
@@ -200,6 +204,18 @@ class Fleet:
             raise Error("the workers that held this tensor have ended", code="peer-lost")
 
 
+class LocalFleet(Fleet):
+    """Worker processes on this host that share the script's memory. It does not go on after a loss."""
+
+    _MEASURES = False
+
+    def __init__(self, processes: int, config: str, timeout_s: float | None) -> None:
+        super().__init__(start(["localhost devices=cpu"] * processes), ["cpu"], config, timeout_s)
+
+    def regroup(self, error: Error) -> Error:
+        return error
+
+
 def _site(fields: dict[str, Any], names: list[str], links: list[WorkerLink]) -> Site:
     process, device = fields["process"], torch.device(fields["name"])
     host = names[process] + (f" (process {process})" if names.count(names[process]) > 1 else "")
@@ -209,7 +225,10 @@ def _site(fields: dict[str, Any], names: list[str], links: list[WorkerLink]) -> 
         link.name = host
     speeds = {getattr(torch, dtype): speed for dtype, speed in fields["flops_per_s"].items()}
     sizes = fields["index"], fields["threads"], fields["memory_bytes"], speeds.pop(torch.float32)
-    return Site(name, device, *sizes, link, speeds, tuple(fields["capability"]))
+    site = Site(name, device, *sizes, link, speeds, tuple(fields["capability"]))
+    if device.type == "cpu":
+        site.process = ProcessMemory(fields["anonymous_bytes"], fields["library_bytes"])
+    return site
 
 
 def _new_storages(answer: object) -> list[int]:

@@ -1,14 +1,11 @@
 """Frozen weights that exceed a site's memory, and that calls load one layer at a time.
 
 On a CPU they stay in their files, whose pages are read and dropped. For a GPU of the script's process they
-stay in host memory, and are copied. millrace/planner/weight_streaming.h chooses the layers.
+stay in host memory, and are copied. millrace/planner/memory/streaming.h chooses the layers.
 """
 
 import itertools
-import mmap
-from collections.abc import Iterable, Mapping, Sequence
-from pathlib import Path
-from typing import Any
+from collections.abc import Iterable, Sequence
 
 from torch import Tensor
 from torch.nn import Module
@@ -20,21 +17,10 @@ from .._mapped import in_files
 from .._wording import byte_count
 from .fleet import Fleet, Site
 from .handle import Handle
-from .planning import USABLE_MEMORY, SitePlanner
 from .sites import size_of
 from .structure import estimated_costs, own_weights, weights_of
 
-LAYOUT_KEYS = ("workers", "stages", "replicas", "chunks", "schedule", "plan")
 _BITS = {"int8": 8.5, "nf4": 4.5}
-# What a step adds to a plan's tensors: gaps in the heap, and the code and buffers of libtorch's kernels.
-_SLACK_BYTES = 200_000_000
-_FILLED_SHARE = 0.95  # of a site's memory, up to which layers stay resident
-
-
-def resident_bytes() -> tuple[int, int]:
-    """Returns what this process holds beside a plan's tensors, and the part that free memory includes."""
-    _, total, of_files, *_ = map(int, Path("/proc/self/statm").read_text().split())
-    return total * mmap.PAGESIZE + _SLACK_BYTES, of_files * mmap.PAGESIZE + _SLACK_BYTES
 
 
 def _are_in_files(weights: Sequence[Tensor]) -> bool:
@@ -45,21 +31,22 @@ def _are_in_files(weights: Sequence[Tensor]) -> bool:
 
 
 def needs_placement(
-    model: Module, parallel: Mapping[str, Any], workers: int, quantize: str | None, is_alone: bool
+    model: Module, given: float | None, workers: int, has_layout: bool, quantize: str | None, is_alone: bool
 ) -> bool:
     """Whether this host's CPU may have to stream the model's weights, which only a placement can.
 
-    It reads no weight. If the host ``is_alone``, it raises where even streaming would not do.
+    It reads no weight. ``given`` is the key ``memory_bytes``, and a user who ``has_layout`` has set keys
+    that a placement ignores. If the host ``is_alone``, it raises where even streaming would not do.
     """
 
     def size(weight: Tensor) -> float:
         is_quantized = weight.is_floating_point() and weight.dim() > 1 and not weight.requires_grad
         return weight.numel() * _BITS[quantize] / 8 if quantize and is_quantized else size_of(weight)
 
-    weights, given = weights_of(model), parallel.get("memory_bytes")
-    memory = given or USABLE_MEMORY * _native.free_memory_bytes()
+    weights = weights_of(model)
+    memory = given or _native.free_memory_bytes()
     total, of_workers = sum(map(size, weights)), memory * (workers if given else 1)
-    if any(key in parallel for key in LAYOUT_KEYS):
+    if has_layout:
         is_large = total > of_workers
     else:  # the other half is for activations
         frozen = sum(size(each) for each in weights if not each.requires_grad)
@@ -82,8 +69,8 @@ def needs_placement(
 class StreamedWeights:
     """The weights that are streamed, in all of a model's calls."""
 
-    def __init__(self, fleet: Fleet, planner: SitePlanner) -> None:
-        self._fleet, self._planner = fleet, planner
+    def __init__(self, fleet: Fleet) -> None:
+        self._fleet = fleet
         self._weights: dict[int, Tensor] = {}
         self._last_read: list[Tensor] | None = None  # by code that runs in Python
 
@@ -101,21 +88,15 @@ class StreamedWeights:
         """Forgets all others, which have left the model."""
         self._weights = {id(each): each for each in weights if each in self}
 
-    def resident_limits(self, weights: Sequence[Tensor]) -> dict[Site, float]:
-        """Returns the sites that could stream these weights, with the memory up to which layers may stay.
+    def able_sites(self, weights: Sequence[Tensor]) -> list[Site]:
+        """Returns the sites that could stream these weights. A worker process can only for its CPU."""
 
-        A plan counts only tensors. But keeping layers is optional, so the process's own memory comes first.
-        """
-        _native.return_freed_memory()
-        total, within_free = resident_bytes()
-        own = total if self._planner.is_memory_given else within_free
-        limits = {}
-        for site, memory in self._planner.memory_bytes.items():
-            if site.device.type == "cpu" and (site.link or _are_in_files(weights)):
-                limits[site] = _FILLED_SHARE * memory - own
-            elif site.device in self._fleet.gpus and not site.link:
-                limits[site] = _FILLED_SHARE * memory
-        return limits
+        def is_able(site: Site) -> bool:
+            if site.device.type == "cpu":
+                return site.link is not None or _are_in_files(weights)
+            return site.link is None
+
+        return list(filter(is_able, self._fleet.sites))
 
     def choose(self, layers: Sequence[Sequence[Tensor]], streamed: Sequence[bool], frozen: set[int]) -> None:
         """Streams the ``frozen`` weights of these layers, unless a layer that is not streamed reads them."""

@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import torch
 from torch import Tensor
@@ -29,7 +29,7 @@ class LayerCosts:
     names: list[str]
     weights: list[list[Tensor]]
     batch: int
-    schedule: str
+    ties: list[tuple[str, str, str, int]] = field(default_factory=list)  # see millrace/sim/ties.h
     first_layers: int = 1
     last_layers: int = 1
     dtype: torch.dtype = torch.float32
@@ -102,11 +102,12 @@ def estimated_costs(
         multiplying = (module for module in modules if not isinstance(module, torch.nn.Embedding))
         elements = sum(map(_own_elements, multiplying))
         seconds = 2 * _TOKENS * (elements + 1) / flops_per_s
-        trained = sum(size_of(each) for each in new if trains and each.requires_grad)
+        trained = [size_of(each) for each in new if trains and each.requires_grad]
         layers.append(
             {"name": name, "output_bytes": 0, "stash_bytes": 0}
             | dict.fromkeys(("forward_s", "input_gradient_s", "weight_gradient_s"), seconds)
-            | {"parameter_bytes": trained, "frozen_bytes": sum(map(size_of, new)) - trained}
+            | {"parameter_bytes": sum(trained), "largest_weight_bytes": max(trained, default=0)}
+            | {"frozen_bytes": sum(map(size_of, new)) - sum(trained)}
         )
     blocks = [index for index, (*_, is_block) in enumerate(units) if is_block] or [1, len(units) - 2]
     profile = {
@@ -118,7 +119,7 @@ def estimated_costs(
     }
     first, last = max(1, blocks[0]), max(1, len(units) - 1 - blocks[-1])
     names, dtype = [name for name, *_ in units], _product_dtype(model)
-    return LayerCosts(profile, names, weights, _SAMPLES, "1f1b-placed", first, last, dtype)
+    return LayerCosts(profile, names, weights, _SAMPLES, [], first, last, dtype)
 
 
 def _product_dtype(model: Module) -> torch.dtype:

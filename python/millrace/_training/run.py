@@ -18,7 +18,7 @@ from .._convert.module.state import named_tensors
 from .._convert.weights.weights import InitialWeights
 from .._errors import Error, invalid, warn
 from .._events import Event
-from .._parallel.report import Explanation
+from .._parallel.reporting.report import Explanation
 from .backends.attached import AttachedBackend
 from .backends.backend import Backend, RunContext
 from .backends.converted import ConvertedBackend, convert_whole

@@ -1,4 +1,4 @@
-// The graphs that the device passes rewrite, on the test device against the original ones on the
+// The graphs that the device passes rewrite, on a simulated GPU against the original ones on the
 // CPU.
 #include <ATen/Context.h>
 #include <ATen/ops/arange.h>
@@ -20,15 +20,18 @@
 #include "millrace/model/ops/operators.h"
 #include "millrace/model/ops/random_words.h"
 #include "millrace/model/transforms/autocast.h"
-#include "tests/support/test_device.h"
-#include "tests/support/test_device_kernels.h"
+#include "tests/support/simulated_gpu.h"
 
 namespace millrace {
 namespace {
 
-namespace mock = ::millrace::testing;
+using FusedOnADevice = ::millrace::testing::OnSimulatedGpus;
 
-constexpr const char* kMockAttention = "aten::_scaled_dot_product_fused_attention_overrideable";
+namespace gpus = ::millrace::testing;
+
+// CUDA has no fused attention in float64, so those tests compare in float32.
+constexpr const char* kFusedAttention = "aten::_scaled_dot_product_efficient_attention";
+constexpr double kFloat32Tolerance = 1e-5;
 
 at::Tensor wave_of(at::IntArrayRef shape, double frequency) {
   return at::arange(at::ones(shape).numel(), at::kDouble).mul(frequency).sin().view(shape);
@@ -52,7 +55,8 @@ LayerPtr layer_running(const LayerGraphs& graphs) {
 // The output and then the input gradients, on the host. The output is also its own gradient.
 Tensors both_passes_on(at::Device device, const Layer& layer, Tensors inputs,
                        LayerContext context = {}, bool copies_saved = false) {
-  const ParameterStore store(at::kDouble, device);
+  const ParameterStore store(inputs[0].scalar_type() == at::kFloat ? at::kFloat : at::kDouble,
+                             device);
   inputs.push_back(at::tensor({inputs[0].size(0), inputs[0].size(0)}, at::kLong));
   context.store = &store;
   context.host_batch = inputs;
@@ -83,11 +87,12 @@ void expect_all_within(const Tensors& found, const Tensors& expected, double tol
 }
 
 // Returns the device's counts.
-mock::DeviceCounts expect_cpu_results(const Layer& layer, const Tensors& inputs) {
-  mock::take_device_counts();
-  expect_all_within(both_passes_on(mock::test_device(), layer, inputs),
-                    both_passes_on(at::kCPU, layer, inputs), 1e-12);
-  return mock::take_device_counts();
+gpus::GpuEvents expect_cpu_results(const Layer& layer, const Tensors& inputs) {
+  gpus::take_gpu_events();
+  expect_all_within(both_passes_on(gpus::simulated_gpu(), layer, inputs),
+                    both_passes_on(at::kCPU, layer, inputs),
+                    inputs[0].scalar_type() == at::kFloat ? kFloat32Tolerance : 1e-12);
+  return gpus::take_gpu_events();
 }
 
 struct AttentionOptions {
@@ -130,20 +135,21 @@ LayerPtr attention_with(const AttentionOptions& options) {
   return layer_running(graphs);
 }
 
-Tensors attention_operands(const at::Tensor& mask, int64_t key_heads = 4, int64_t width = 6) {
-  return {wave_of({2, 4, 5, width}, 0.83), wave_of({2, key_heads, 5, width}, 0.37),
-          wave_of({2, key_heads, 5, width}, 1.91), mask};
+Tensors attention_operands(const at::Tensor& mask, int64_t key_heads = 4, int64_t width = 8) {
+  return {wave_of({2, 4, 5, width}, 0.83).to(at::kFloat),
+          wave_of({2, key_heads, 5, width}, 0.37).to(at::kFloat),
+          wave_of({2, key_heads, 5, width}, 1.91).to(at::kFloat), mask};
 }
 
-TEST(FusedOnADevice, AttentionTakesMasksAndGroupedKeysInOneCall) {
-  const at::Tensor bias = wave_of({2, 1, 5, 5}, 2.3);
+TEST_F(FusedOnADevice, AttentionTakesMasksAndGroupedKeysInOneCall) {
+  const at::Tensor bias = wave_of({2, 1, 5, 5}, 2.3).to(at::kFloat);
   for (const int64_t key_heads : {4, 2, 1}) {
     for (const bool causal : {false, true}) {
       SCOPED_TRACE(std::to_string(key_heads) + (causal ? ", causal" : ""));
       const auto calls = [&](AttentionOptions options, const at::Tensor& mask) {
         options.is_causal = causal;
         return expect_cpu_results(*attention_with(options), attention_operands(mask, key_heads))
-            .calls[kMockAttention];
+            .calls[kFusedAttention];
       };
       EXPECT_EQ(calls({}, bias), 1);
       EXPECT_EQ(calls({.has_mask = true}, bias), 1);
@@ -153,12 +159,13 @@ TEST(FusedOnADevice, AttentionTakesMasksAndGroupedKeysInOneCall) {
   }
 }
 
-TEST(FusedOnADevice, OnlyACausalMaskBecomesTheFlag) {
+TEST_F(FusedOnADevice, OnlyACausalMaskBecomesTheFlag) {
   const auto is_flagged = [](int diagonal, const at::Tensor& source) {
-    mock::take_attention_counts();
-    expect_cpu_results(*attention_with({.has_mask = true, .diagonal = diagonal}),
-                       attention_operands(source));
-    return mock::take_attention_counts().causal == 1;
+    const gpus::GpuEvents events = expect_cpu_results(
+        *attention_with({.has_mask = true, .diagonal = diagonal}), attention_operands(source));
+    const std::string without_mask =
+        std::string(kFusedAttention) + " Float[2,4,5,8] Float[2,4,5,8] Float[2,4,5,8]";
+    return std::ranges::count(events.operators, without_mask) == 1;
   };
   const at::Tensor full = at::ones({2, 1, 5, 5}, at::kBool);
   const at::Tensor padded = full.clone();
@@ -166,30 +173,30 @@ TEST(FusedOnADevice, OnlyACausalMaskBecomesTheFlag) {
   EXPECT_TRUE(is_flagged(0, full));
   EXPECT_FALSE(is_flagged(0, padded));
   EXPECT_FALSE(is_flagged(1, full));
-  EXPECT_FALSE(is_flagged(0, full.to(at::kDouble)));
+  EXPECT_FALSE(is_flagged(0, full.to(at::kFloat)));
   EXPECT_FALSE(is_flagged(0, at::ones({1, 1}, at::kBool)));
 }
 
-TEST(FusedOnADevice, AttentionWithoutAKernelKeepsItsScoresInFloat32) {
+TEST_F(FusedOnADevice, AttentionWithoutAKernelKeepsItsScoresInFloat32) {
   const LayerPtr layer = attention_with({.is_causal = true});
   Tensors inputs = attention_operands(at::ones({1}), 2, /*width=*/3);
-  EXPECT_EQ(expect_cpu_results(*layer, inputs).calls[kMockAttention], 0);
+  EXPECT_EQ(expect_cpu_results(*layer, inputs).calls[kFusedAttention], 0);
   for (std::size_t i = 0; i < 3; ++i) {
     inputs[i] = inputs[i].mul(i < 2 ? 1000 : 1).to(at::kHalf);  // scores far above 65504
   }
-  const at::Tensor output = both_passes_on(mock::test_device(), *layer, inputs)[0];
+  const at::Tensor output = both_passes_on(gpus::simulated_gpu(), *layer, inputs)[0];
   EXPECT_EQ(output.scalar_type(), at::kHalf);
   EXPECT_TRUE(output.isfinite().all().item<bool>());
 }
 
-TEST(FusedOnADevice, AttentionDropoutDependsOnStepAndMicrobatchAlone) {
-  const at::Device device = mock::test_device();
+TEST_F(FusedOnADevice, AttentionDropoutDependsOnStepAndMicrobatchAlone) {
+  const at::Device device = gpus::simulated_gpu();
   const LayerPtr layer = attention_with({.dropout = 0.5});
   const Tensors inputs = attention_operands(at::ones({1}));
   at::Generator generator = at::globalContext().defaultGenerator(device);
-  mock::take_device_counts();
+  gpus::take_gpu_events();
   const Tensors first = both_passes_on(device, *layer, inputs);
-  EXPECT_EQ(mock::take_device_counts().calls[kMockAttention], 1);
+  EXPECT_EQ(gpus::take_gpu_events().calls[kFusedAttention], 1);
   generator.set_current_seed(77);
   // A copy of the tape is useless, so this backward pass repeats the forward pass.
   expect_all_within(both_passes_on(device, *layer, inputs, {}, /*copies_saved=*/true), first, 0);
@@ -197,7 +204,7 @@ TEST(FusedOnADevice, AttentionDropoutDependsOnStepAndMicrobatchAlone) {
   EXPECT_FALSE(both_passes_on(device, *layer, inputs, {.step = 1})[0].equal(first[0]));
   EXPECT_FALSE(both_passes_on(device, *layer, inputs, {.first_place = 2})[0].equal(first[0]));
   const ExactFloat32 exact;
-  EXPECT_EQ(expect_cpu_results(*layer, inputs).calls[kMockAttention], 0);
+  EXPECT_EQ(expect_cpu_results(*layer, inputs).calls[kFusedAttention], 0);
 }
 
 // For a layer that calls no collective.
@@ -213,23 +220,23 @@ class IdlePeers final : public LayerPeers {
   }
 };
 
-TEST(FusedOnADevice, AttentionThatTensorParallelismReplicatesIsUnfused) {
+TEST_F(FusedOnADevice, AttentionThatTensorParallelismReplicatesIsUnfused) {
   const LayerPtr layer = attention_with({.is_causal = true, .dropout = 0.5});
   const Tensors inputs = attention_operands(at::ones({1}));
   IdlePeers peers;
-  mock::take_device_counts();
-  expect_all_within(both_passes_on(mock::test_device(), *layer, inputs, {.peers = &peers}),
-                    both_passes_on(at::kCPU, *layer, inputs), 1e-12);
-  EXPECT_EQ(mock::take_device_counts().calls[kMockAttention], 0);
+  gpus::take_gpu_events();
+  expect_all_within(both_passes_on(gpus::simulated_gpu(), *layer, inputs, {.peers = &peers}),
+                    both_passes_on(at::kCPU, *layer, inputs), kFloat32Tolerance);
+  EXPECT_EQ(gpus::take_gpu_events().calls[kFusedAttention], 0);
 }
 
-TEST(FusedOnADevice, RandomWordsAreTheHosts) {
+TEST_F(FusedOnADevice, RandomWordsAreTheHosts) {
   const at::Tensor key = at::tensor({5, 2, 7, 3}, at::kLong);
   const std::vector<int64_t> size = {3, 6, 7};
   for (const int64_t batch_dim : {-1, 0, 1}) {
     const at::Tensor expected = internal::uniform_on(at::kCPU, size, batch_dim, 4, key);
     const internal::RandomWords words(internal::uniform_draws(size, batch_dim, 4, key),
-                                      mock::test_device());
+                                      gpus::simulated_gpu());
     EXPECT_TRUE(on_host(words.uniform()).view(size).equal(expected));
     const auto drawn = expected.flatten()[9].item<float>();
     for (const float bound : {0.0F, 0.3F, drawn, std::nextafter(drawn, 1.0F), 1.0F, 2.0F}) {
@@ -258,26 +265,24 @@ LayerPtr traced_dropout(int columns, double divisor = kKeptShare) {
 // Ten standard deviations of the share of 64 x 70 elements are 0.065.
 void expect_one_dropout_kernel(const Layer& layer) {
   const at::Tensor input = wave_of({64, 70}, 0.83).add(2);
-  mock::take_device_counts();
-  const Tensors found = both_passes_on(mock::test_device(), layer, {input});
-  const std::map<std::string, int64_t> expected = {
-      {"aten::_fused_dropout", 1},
-      {"aten::native_dropout_backward", 1},
-      {"aten::copy_", 3}};  // the input and the two results
-  EXPECT_EQ(mock::take_device_counts().calls, expected);
+  gpus::take_gpu_events();
+  const Tensors found = both_passes_on(gpus::simulated_gpu(), layer, {input});
+  const std::map<std::string, int64_t> expected = {{"aten::_fused_dropout", 1},
+                                                   {"aten::native_dropout_backward", 1}};
+  EXPECT_EQ(gpus::take_gpu_events().calls, expected);
   const at::Tensor kept = found[0].ne(0).to(at::kDouble);
   EXPECT_NEAR(kept.mean().item<double>(), kKeptShare, 0.065);
   const at::Tensor output = input.mul(kept).div(kKeptShare);
   expect_all_within(found, {output, output.div(kKeptShare)}, 1e-12);
 }
 
-TEST(FusedOnADevice, DropoutIsOneKernelPerPass) {
+TEST_F(FusedOnADevice, DropoutIsOneKernelPerPass) {
   expect_one_dropout_kernel(*traced_dropout(70));
   expect_one_dropout_kernel(*dropout("drop", 1 - kKeptShare));
 }
 
-TEST(FusedOnADevice, DropoutDependsOnSeedStepSiteAndMicrobatchAlone) {
-  const at::Device device = mock::test_device();
+TEST_F(FusedOnADevice, DropoutDependsOnSeedStepSiteAndMicrobatchAlone) {
+  const at::Device device = gpus::simulated_gpu();
   const auto output = [&device](const LayerPtr& layer, const LayerContext& context) {
     return both_passes_on(device, *layer, {wave_of({64, 7}, 0.83)}, context)[0];
   };
@@ -293,23 +298,23 @@ TEST(FusedOnADevice, DropoutDependsOnSeedStepSiteAndMicrobatchAlone) {
   EXPECT_FALSE(output(dropout("one", 0.5), {}).equal(output(dropout("other", 0.5), {})));
 }
 
-TEST(FusedOnADevice, UnfusedDropoutHasTheCpusMask) {
+TEST_F(FusedOnADevice, UnfusedDropoutHasTheCpusMask) {
   const Tensors inputs = {wave_of({64, 7}, 0.83)};
   expect_cpu_results(*traced_dropout(/*columns=*/1), inputs);
   expect_cpu_results(*traced_dropout(7, /*divisor=*/0.5), inputs);
   for (const LayerPtr& layer : {traced_dropout(7), dropout("drop", 0.5)}) {
     IdlePeers peers;
-    expect_all_within(both_passes_on(mock::test_device(), *layer, inputs, {.peers = &peers}),
+    expect_all_within(both_passes_on(gpus::simulated_gpu(), *layer, inputs, {.peers = &peers}),
                       both_passes_on(at::kCPU, *layer, inputs), 1e-12);
     const ExactFloat32 exact;
-    mock::DeviceCounts counts = expect_cpu_results(*layer, inputs);
+    gpus::GpuEvents counts = expect_cpu_results(*layer, inputs);
     EXPECT_EQ(counts.calls["aten::_philox_randint_"], 1);
-    EXPECT_EQ(counts.host_waits, 2);       // for the two results
-    EXPECT_LT(counts.operator_calls, 10);  // with the input's and the results' copies
+    EXPECT_EQ(counts.host_waits, 2);  // for the two results
+    EXPECT_LT(counts.operators.size(), 7U);
   }
 }
 
-TEST(FusedOnADevice, ImagesOf16BitsAreChannelsLastUnlessStridesMatter) {
+TEST_F(FusedOnADevice, ImagesOf16BitsAreChannelsLastUnlessStridesMatter) {
   // Small integers, so that every sum is exact.
   const Tensors inputs = {wave_of({2, 3, 4, 4}, 0.83).round().to(at::kFloat),
                           wave_of({2, 3, 2, 2}, 0.37).round().to(at::kFloat)};
@@ -330,18 +335,18 @@ TEST(FusedOnADevice, ImagesOf16BitsAreChannelsLastUnlessStridesMatter) {
     graphs.input_gradient.outputs.push_back(
         views ? backward("aten::view", {gradient, GraphList{2, 48}}) : gradient);
     const LayerPtr layer = layer_running(graphs);
-    const LayerPtr mixed =
-        internal::autocast_layer(dynamic_cast<const GraphLayer&>(*layer),
-                                 ParameterStore(at::kFloat, mock::test_device(), Precision::kBf16),
-                                 TensorSpecs(1, TensorSpec{{3, 4, 4}, at::kFloat}), {});
-    const Tensors found = both_passes_on(mock::test_device(), *mixed, inputs);
+    const LayerPtr mixed = internal::autocast_layer(
+        dynamic_cast<const GraphLayer&>(*layer),
+        ParameterStore(at::kFloat, gpus::simulated_gpu(), Precision::kBf16),
+        TensorSpecs(1, TensorSpec{{3, 4, 4}, at::kFloat}), {});
+    const Tensors found = both_passes_on(gpus::simulated_gpu(), *mixed, inputs);
     EXPECT_EQ(found[0].is_contiguous(at::MemoryFormat::ChannelsLast), !views);
     expect_all_within(
         found, both_passes_on(at::kCPU, *layer, inputs, {.kernels = CpuKernels::kLibtorch}), 0);
   }
 }
 
-TEST(FusedOnADevice, BatchNormAndPoolingKeep16Bits) {
+TEST_F(FusedOnADevice, BatchNormAndPoolingKeep16Bits) {
   LayerGraphs graphs = graphs_with_symbols(5);
   const GraphValues in = graphs.inputs;
   const GraphBuilder forward(graphs, graphs.forward);
@@ -367,7 +372,7 @@ TEST(FusedOnADevice, BatchNormAndPoolingKeep16Bits) {
                                  TensorSpecs(1, TensorSpec{{3, 4, 4}, at::kBFloat16}), {});
     return both_passes_on(device, *mixed, inputs);
   };
-  const Tensors found = results_on(mock::test_device());
+  const Tensors found = results_on(gpus::simulated_gpu());
   const Tensors expected = results_on(at::kCPU);
   EXPECT_EQ(found[0].scalar_type(), at::kBFloat16);
   EXPECT_EQ(expected[0].scalar_type(), at::kFloat);

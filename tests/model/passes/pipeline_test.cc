@@ -19,7 +19,7 @@
 #include "millrace/model/passes/lowered_layer.h"
 #include "tests/model/passes/pass_cases.h"
 #include "tests/model/reference.h"
-#include "tests/support/test_device.h"
+#include "tests/support/simulated_gpu.h"
 
 namespace millrace::testing {
 namespace {
@@ -86,7 +86,7 @@ Tensors results_of_case(const PassCase& given, Target target, bool interleaved) 
   definition.graphs = [&given](std::size_t) { return given.graphs; };
   const GraphLayer layer(std::move(definition));
 
-  const at::Device device = target == Target::kDevice ? test_device() : at::Device(at::kCPU);
+  const at::Device device = target == Target::kDevice ? simulated_gpu() : at::Device(at::kCPU);
   const at::ScalarType dtype = given.inputs[0].scalar_type();
   const ParameterStore store(dtype, device);
   const at::Tensor symbols = at::tensor({given.inputs[0].size(0)}, at::kLong);
@@ -164,6 +164,9 @@ class OptionalPass : public ::testing::TestWithParam<PassOnTarget> {};
 
 TEST_P(OptionalPass, ChangesGraphsButNoResults) {
   const auto& [target, name, label] = GetParam();
+  if (target == Target::kDevice && !has_simulated_gpus()) {
+    GTEST_SKIP() << kNoSimulatedGpus;
+  }
   int num_changed = 0;
   for (const PassCase& given : pass_cases()) {
     if (target == Target::kDevice && !given.runs_on_device) {

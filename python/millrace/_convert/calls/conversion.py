@@ -1,6 +1,7 @@
 """Converts one call: finds the dimension of the samples, traces, and checks the trace."""
 
 import contextlib
+import functools
 import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -12,13 +13,13 @@ from torch import Tensor
 from ... import _torch
 from ..._errors import Error
 from ..._quantized import codes_of
-from .. import cache
+from .. import cache, driver
 from ..capture import dimensions, effects
 from ..capture.packages import package_of
 from ..capture.tracer import TraceError
 from ..check.check import Mismatch
 from ..check.device_check import only_device
-from ..check.for_devices import Attempt, exactly, first_that_converts
+from ..check.for_devices import Attempt, exactly
 from ..check.repeats import Repeats
 from ..ir import sizes
 from ..ir.graph import torch_name
@@ -83,9 +84,12 @@ class CallConversion:
         key = cache.key(
             task, trace, [task.training, task.batch_dims, flags, [v.name for v in trace.differentiated]]
         )
-        if cache.load(key) is None:
+
+        def check() -> dict[str, object]:
             checks.check_trace(task, trace)
-            cache.store(key, {})
+            return {}
+
+        driver.checked_once(key, check)
         trained = [name for name in trace.sources if name in task.trained]
         checkpoints = self.structure.checkpoints or bool(task.around and task.around.checkpoints)
         self.computation = Computation(trace, key, header, trained, flags, checkpoints, why_undivided)
@@ -258,12 +262,11 @@ def convert_call(
             conversion.check_on_devices(model, *search.flattened, as_placed)
         return conversion
 
-    inputs = _torch.tree_leaves((args, kwargs))
+    device = next(
+        (each.device for each in _torch.tree_leaves((args, kwargs)) if host.is_on_device(each)), None
+    )
     try:
-        if not host.uses_device(model, inputs):
-            return convert(None)
-        default = next((each.device for each in inputs if host.is_on_device(each)), torch.device("cpu"))
-        return first_that_converts(model, default, convert, keeps_kernels=True)
+        return driver.for_devices(model, (args, kwargs), convert, device, keeps_kernels=True)
     except Error as error:
         with converting():
             searches[0].watched.freeze()
@@ -339,6 +342,8 @@ class _Search:
         self._earlier = [torch.empty(shape, device="meta") for shape in earlier]
         self._records_gradients = torch.is_grad_enabled()
         self._failures: list[Error] = []
+        self._undivided: CallConversion | None = None  # the first that is correct
+        self._dependence = ""  # why the samples of the first trace depend on each other
         self.flattened: tuple[list[Tensor], list[object]] = [], []  # the call's tensors and objects
 
     def run(self, carried: list[Attribute]) -> CallConversion:
@@ -353,12 +358,13 @@ class _Search:
         self.flattened = tensors, objects
         named = (*model.named_parameters(), *model.named_buffers())
         trained = {name for name, tensor in named if tensor.requires_grad and self._records_gradients}
-        undivided, dependence = None, ""
+        self._undivided, self._dependence = None, ""
         without_samples: list[BatchDim | None] = [None] * len(tensors)
         for dims in [*_guesses(tensors), without_samples]:
             has_samples = any(dim is not None for dim in dims)
             if not has_samples and (
-                undivided or (self._must_divide and (dependence or self._no_samples(tensors) != ONE_SAMPLE))
+                self._undivided
+                or (self._must_divide and (self._dependence or self._no_samples(tensors) != ONE_SAMPLE))
             ):
                 break
             task = CallTask(
@@ -377,43 +383,44 @@ class _Search:
                 orders=list(map(arguments.memory_order, tensors)) if self._around else [],
                 records_gradients=self._records_gradients,
             )
-            for trace in self._traces(task):
-                if trace.structure.carried != carried:
-                    return self.run(trace.structure.carried)
-                reason = "" if has_samples else self._no_samples(tensors)
-                reason = shares.for_outputs(trace, trace.outputs, reason).why_undivided
-                if reason and (undivided or (self._must_divide and has_samples)):
-                    dependence = dependence or reason
-                    break
-                try:
-                    conversion = CallConversion(task, trace, reason)
-                except Mismatch as error:
-                    unread.clear()  # a stand-in may have led the model to another branch
-                    self._failures.append(error.rejection)
-                    continue
-                if not reason:
-                    return conversion
-                undivided = conversion
-                break
-        if undivided is None and dependence:
-            raise Error(f"{UNDIVIDED}: {dependence}", code="unsupported")
-        if undivided is None:
-            raise self._failures[0 if self._must_divide else -1]
-        return undivided
+            trace, build = functools.partial(self._trace, task), functools.partial(self._build, task)
+            found = driver.first_correct(task, trace, build, self._note_failure)
+            if isinstance(found, list):
+                return self.run(found)
+            if found is not None:
+                return found
+        if self._undivided is not None:
+            return self._undivided
+        if self._dependence:
+            raise Error(f"{UNDIVIDED}: {self._dependence}", code="unsupported")
+        raise self._failures[0 if self._must_divide else -1]
+
+    def _build(self, task: CallTask, trace: Trace) -> CallConversion | list[Attribute] | None:
+        """Returns a conversion whose batch can be divided, or the carried attributes to start again with."""
+        if trace.structure.carried != task.carried:
+            return list(trace.structure.carried)
+        has_samples = any(dim is not None for dim in task.batch_dims)
+        reason = "" if has_samples else self._no_samples(task.tensors)
+        reason = shares.for_outputs(trace, trace.outputs, reason).why_undivided
+        if not reason:
+            return CallConversion(task, trace, reason)
+        if self._undivided or (self._must_divide and has_samples):
+            self._dependence = self._dependence or reason
+        else:
+            self._undivided = CallConversion(task, trace, reason)
+        return None
+
+    def _note_failure(self, error: TraceError | Mismatch, is_symbolic: bool) -> None:
+        self._failures.append(error.rejection)
 
     def _no_samples(self, tensors: list[Tensor]) -> str:
         if self._failures and any(tensor.dim() > 1 for tensor in tensors):
             return self._failures[0].message.removeprefix("cannot convert ")
         return ONE_SAMPLE
 
-    def _traces(self, task: CallTask) -> Iterator[Trace]:
-        for dynamic in (True, False):
-            try:
-                with state.isolated(task.model, task.training), state.quiet():
-                    trace = _without_chunks(task, dimensions.trace_dynamic(task, dynamic), dynamic)
-            except TraceError as error:
-                self._failures.append(error.rejection)
-                continue
-            finally:
-                self.watched = task.watched
-            yield trace
+    def _trace(self, task: CallTask, is_symbolic: bool) -> Trace:
+        try:
+            with state.isolated(task.model, task.training), state.quiet():
+                return _without_chunks(task, dimensions.trace_dynamic(task, is_symbolic), is_symbolic)
+        finally:
+            self.watched = task.watched

@@ -24,8 +24,8 @@ from ..._devices import device_of
 from ..._errors import Error, invalid
 from ..._formats import ParallelTable, TrainTable
 from ..._optimizer import Settings
-from ..._parallel.attachment import Attachment
-from ..._parallel.report import Explanation
+from ..._parallel.reporting.report import Explanation
+from ..._parallel.routing.attachment import Attachment
 from ..._plan import Plan
 from ..._verify import Verification
 from ..data.data import LossSums

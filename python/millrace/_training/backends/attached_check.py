@@ -10,7 +10,7 @@ import torch
 from ... import _native, _torch
 from ..._convert.ir import half
 from ..._convert.module import state
-from ..._parallel.report import Report
+from ..._parallel.reporting.report import Report
 from ..._verify import TOLERANCES, Verification
 from .eager_model import EagerModel
 

@@ -19,7 +19,7 @@ from ..._events import Event, Listener
 from ..._formats import RunConfig
 from ..._openmp import end_own_team
 from ..._optimizer import Settings
-from ..._parallel.report import Explanation
+from ..._parallel.reporting.report import Explanation
 from ..._plan import Plan
 from ..._verify import Verification
 from ..data.columns import Columns

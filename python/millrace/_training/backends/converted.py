@@ -15,7 +15,7 @@ from ..._devices import device_of, moved
 from ..._errors import Error, invalid
 from ..._formats import RunConfig
 from ..._optimizer import Settings
-from ..._parallel.report import Explanation
+from ..._parallel.reporting.report import Explanation
 from ..._plan import Plan
 from ..._quantized import QuantizedTensor
 from ..._verify import Verification

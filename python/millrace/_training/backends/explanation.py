@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from ..._parallel.report import Explanation, stage_row, table
+from ..._parallel.reporting.report import Explanation, stage_row, table
 from ..._plan import Plan, stage_replicas
 from .fallback import Fallback
 

@@ -7,8 +7,8 @@ from ..._config import Config
 from ..._devices import device_of
 from ..._errors import Error, warn
 from ..._native import ExecutionPath
-from ..._parallel.dispatch import Dispatcher
 from ..._parallel.layout import Layout
+from ..._parallel.routing.dispatch import Dispatcher
 from .eager_model import EagerModel
 
 _CONSEQUENCES = {

@@ -5,7 +5,7 @@
 #include "millrace/methods/gnn/graph_layout.h"
 #include "millrace/methods/gnn/torch/prepare/graph_config.h"
 #include "millrace/train/prepare/core_choice.h"
-#include "millrace/train/prepare/placement.h"
+#include "millrace/train/prepare/core_sharing.h"
 
 namespace millrace {
 namespace {

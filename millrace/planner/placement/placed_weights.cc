@@ -1,0 +1,99 @@
+#include "millrace/planner/placement/placed_weights.h"
+
+#include <algorithm>
+#include <optional>
+#include <utility>
+#include <vector>
+
+#include "millrace/planner/memory/streaming.h"
+#include "millrace/planner/memory/trial.h"
+#include "millrace/sim/held_memory.h"
+
+namespace millrace::internal {
+namespace {
+
+// Returns the cluster with the memory that each device has left for this model's tensors. Measured
+// free memory includes the pages of the libraries, which the plan must leave in place.
+Cluster with_memory_left(Cluster cluster, const PlanLimits& limits) {
+  std::vector<double> bytes;
+  for (const PlacedDevice& device : limits.devices) {
+    const int64_t libraries = limits.is_memory_measured ? device.process.library_bytes : 0;
+    const double memory = cluster.memory_of(static_cast<int>(bytes.size()));
+    bytes.push_back(std::max(1.0, memory - device.taken_bytes - static_cast<double>(libraries)));
+  }
+  cluster.set_memory(std::move(bytes));
+  return cluster;
+}
+
+// A limit that the user gave is for tensors. Keeping layers resident is optional, so they leave
+// room within it for the process too.
+StreamingOptions streaming_options(const Cluster& left, const PlanLimits& limits) {
+  StreamingOptions options{.resident_limits = {},
+                           .prefers_last_layer = limits.devices.front().is_gpu};
+  for (int rank = 0; rank < std::ssize(limits.devices); ++rank) {
+    const int64_t process = limits.is_memory_measured ? 0 : limits.devices[rank].process.total();
+    options.resident_limits.push_back(
+        limits.keeps_layers_resident ? left.memory_of(rank) - static_cast<double>(process) : 0);
+  }
+  return options;
+}
+
+bool streams_to_gpu(const LayerPlacement& placed, const Profile& profile,
+                    const PlanLimits& limits) {
+  const std::vector<bool> streamed = streamed_flags(placed.plan, profile);
+  for (std::size_t layer = 0; layer < streamed.size(); ++layer) {
+    if (streamed[layer] && limits.devices[placed.devices[layer]].is_gpu) {
+      return true;
+    }
+  }
+  return false;
+}
+
+// Returns the best plan in which the layers have the ranks of `stages`, or any if that is null.
+LayerPlacement fitted_placement(PlanRequest request, const PlanLimits& limits, const Plan* stages) {
+  const Profile& profile = request.profile;
+  LayerPlacement placed = stages == nullptr
+                              ? place_layers(request)
+                              : schedule_placed_layers(request, ranks_of_layers(*stages, profile),
+                                                       streamed_flags(*stages, profile));
+  if (placed.missing_bytes > 0 && std::ranges::count(request.placement.can_stream, true) > 0) {
+    StreamingOptions options = streaming_options(request.cluster, limits);
+    options.moves_layers = stages == nullptr;
+    placed = stream_weights(request, placed.devices, options);
+  }
+  // Saved activations include views of the weights, which would keep their copies on the GPU.
+  if (request.recompute != Recompute::kLayer && streams_to_gpu(placed, profile, limits)) {
+    request.recompute = Recompute::kLayer;
+    return fitted_placement(std::move(request), limits, stages);
+  }
+  return placed;
+}
+
+// Whether the weights should move from their `present` devices to the `best` ones.
+bool is_worth_moving(const LayerPlacement& present, const LayerPlacement& best,
+                     StageChanges changes) {
+  constexpr double kWorthMoving = 0.9;  // of the present step's time
+  const bool streams_needlessly =
+      !present.plan.streamed_layers.empty() && best.plan.streamed_layers.empty();
+  return present.missing_bytes > 0 || streams_needlessly ||
+         (changes == StageChanges::kIfShortOrSlow && best.step_s < kWorthMoving * present.step_s);
+}
+
+}  // namespace
+
+Plan place_weights(const PlanRequest& request, const PlanLimits& limits) {
+  const Cluster left = with_memory_left(request.cluster, limits);
+  const PlanRequest within = on_cluster(request, left);
+  if (!limits.stages) {
+    return fitted_placement(within, limits, nullptr).plan;
+  }
+  check_plan(*limits.stages, layer_names(request.profile), request.profile.edges);
+  const LayerPlacement present = fitted_placement(within, limits, &*limits.stages);
+  if (limits.changes == StageChanges::kNone || limits.changes == StageChanges::kKeys) {
+    return present.plan;
+  }
+  const LayerPlacement best = fitted_placement(within, limits, nullptr);
+  return is_worth_moving(present, best, limits.changes) ? best.plan : present.plan;
+}
+
+}  // namespace millrace::internal

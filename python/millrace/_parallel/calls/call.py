@@ -1,0 +1,352 @@
+"""One call of a converted module: its passes on the workers, and their repetition where needed."""
+
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+
+import torch
+from torch import Tensor
+
+from ... import _torch
+from ..._convert.calls.graphs import CallResult
+from ..._convert.check import reference
+from ..._convert.ir import half, sizes
+from ..._convert.ir.graph import Value
+from ..._convert.masks import with_full_masks_on_host
+from ..._convert.module import autocast
+from ..._convert.module.copies import contiguous_clones
+from ..._devices import device_among, leaves_autocast, moved
+from ..._errors import Error, invalid
+from ..._native import Phase
+from ..._openmp import end_own_team
+from ..._remote.handle import Handle
+from ..._remote.tensor import fetched
+from ..ddp.distributed import is_in_backward
+from ..layout import CallPlan
+from ..reporting.timeline import PhaseTrace
+from ..workers.base import PendingCall
+from . import nodes
+from .deferred import DeferredTensor, Forward
+from .variant import PlannedProgram, Variant, is_fatal
+
+Values = dict[Value, Tensor]
+_LONG_PASS_FLOPS = 1 << 30
+_LARGE_BYTES = 1 << 20
+
+
+class ConvertedCall:
+    """Runs one call forward and backward on the workers.
+
+    It keeps its inputs, its seed and the buffers' old values, so that it can run again with equal results.
+    """
+
+    plan: CallPlan
+
+    def __init__(
+        self,
+        variant: Variant,
+        inputs: list[Tensor],
+        tensors: dict[str, Tensor],
+        symbols: dict[str, int],
+        seed: int,
+    ) -> None:
+        self.variant, self._own, self._symbols, self._seed = variant, tensors, symbols, seed
+        self._trace = trace = variant.computation.trace
+        if not variant.runtime.layout.is_placed and any(
+            isinstance(each, Handle) for each in tensors.values()
+        ):
+            raise invalid("it shares weights with a model on other hosts; pass it the same hosts")
+        gpus = variant.runtime.layout.gpus
+        self._device = self._output_device = device_among([*tensors.values(), *(inputs if gpus else ())])
+        if gpus and not variant.is_block and len(inputs) > 1:  # the first is a counter
+            self._output_device = device_among(inputs)
+        self._widens = leaves_autocast(self._output_device)
+        self._draws_on_gpu = trace.draws and (self._device.type != "cpu" or variant.runtime.workers.has_gpus)
+        self._streams = [torch.accelerator.current_stream(gpu) for gpu in gpus]
+        given = reference.given_values(trace, inputs, self._own, self._seed)
+        # The script may refill its batch before the backward pass.
+        self._inputs = [
+            fetched(tensor.detach()).clone(memory_format=torch.contiguous_format) for tensor in inputs
+        ]
+        # Writing into an input, as `x += block(x)` does, would also change its history.
+        for value, copy in zip(trace.inputs, self._inputs, strict=True):
+            if value in trace.differentiated and not given[value].is_leaf:
+                given[value] = nodes.Substitute.apply(given[value], copy)
+        if variant.runtime.workers.has_gpus or self._device.type != "cpu":
+            self._inputs = with_full_masks_on_host(variant.computation.header["inputs"], self._inputs)
+        self.leaves = {value: given[value] for value in variant.leaves}
+        old = contiguous_clones({name: self._own[name].detach() for name in trace.updates if name in tensors})
+        self._tensors = {
+            name: old[name] if name in old else tensor.detach().contiguous()
+            for name, tensor in tensors.items()
+        }
+        self._versions = {
+            name: _torch.version(tensor)
+            for name, tensor in self._own.items()
+            if name not in trace.updates and not tensor.is_inference()
+        }
+        self._seeded = variant.seeded
+        self._parts: list[int] = []  # the samples of each microbatch
+        self._normalized: list[int] = []  # the samples of each group that batch norm normalizes
+        self._saved: tuple[PlannedProgram, PendingCall] | None = None  # until the backward pass
+        self._unscaled: Values | None = None  # gradients that were computed with the model's own loss
+        self._assumed_scale = 1.0  # the loss's gradient that _unscaled assumes
+        self._differentiated: set[Value] = set()  # outputs whose graph the script has not retained
+        self._sums: dict[str, str] = {}  # checksums of the module's tensors, if a repetition is likely
+        self._unreachable: set[Value] = set()  # outputs whose autograd node has been freed
+        self._native_flops = sizes.evaluate(variant.computation.flops, symbols)
+
+    def run(self, finish: Callable[[Values], Values]) -> Values:
+        """Returns the outputs and the buffers' new values, after ``finish`` and with autograd nodes."""
+        with autocast.disabled():
+            return self._run(finish)
+
+    def _run(self, finish: Callable[[Values], Values]) -> Values:
+        variant = self.variant
+        deferred = variant.deferred(self._symbols, self._tensors)
+        values = variant.runtime.workers.repeating(lambda: self._outputs(deferred))
+        variant.expects_backward = False
+        if variant.is_guessing:
+            self._sums = self._checksums()
+        if deferred:
+            forward = self._forward(deferred)
+            values |= variant.deferral.defer(
+                deferred, self._symbols, self._tensors, forward, self.plan.streamed
+            )
+        values = finish(values)
+        if variant.differentiable:
+            values |= nodes.connect(self, values)
+        return values
+
+    def _outputs(self, deferred: tuple[Value, ...]) -> Values:
+        """Runs the forward passes, and the backward passes too if the loss's gradient is predictable."""
+        variant, scale = self.variant, self.variant.loss_scale
+        program, pending = self._start(self._seeded, deferred)
+        graphs, self.plan = program.graphs, program.plan
+        if not is_in_backward():
+            variant.repeat_check(graphs, self._inputs, self._tensors, self._symbols)
+        self._free_cores(program.plan, pending)
+        if variant.is_loss(self._seeded) and variant.expects_backward and (not scale or scale.is_predictable):
+            self._assumed_scale = scale.value if scale else 1.0
+            (loss,) = self._seeded
+            seeds = {loss: torch.full((), self._assumed_scale, dtype=loss.dtype, device=self._device)}
+            result = self._run_phase(pending, Phase.BOTH, graphs.split(seeds, self._parts, self._symbols))
+            self._unscaled = graphs.gradients(result)
+        else:
+            result = self._run_phase(pending, Phase.FORWARD, [])
+            self._saved = (program, pending)
+        joined = graphs.join(result.outputs, self._parts, self._symbols)
+        return {value: self._for_script(value, tensor) for value, tensor in joined.items()}
+
+    def _for_script(self, value: Value, tensor: Tensor) -> Tensor:
+        """Moves an output to the device of the inputs. One that may stay unread goes when it is read."""
+        outputs = self._trace.outputs
+        if value not in outputs or tensor.device == self._output_device:  # a buffer's new value stays too
+            return tensor
+        dtype = half.widened(tensor.dtype) if self._widens else tensor.dtype
+        if (
+            self._output_device.type != "cpu"
+            or not tensor.dim()
+            or value in self._seeded
+            or len(outputs) == 1
+        ):
+            return tensor.to(self._output_device).to(dtype)
+        return DeferredTensor(torch.empty(tensor.shape, dtype=dtype, device="meta"), lambda: tensor)
+
+    def _run_phase(
+        self, pending: PendingCall, phase: Phase, gradients: list[list[Tensor | None]]
+    ) -> CallResult:
+        runtime, start_s = self.variant.runtime, time.monotonic()
+        result = pending.run(phase, gradients)
+        is_on_gpu = self._device.type != "cpu" or runtime.workers.has_gpus
+        runtime.report.timeline.add(
+            PhaseTrace(start_s, time.monotonic(), pending.traces, pending.lanes, is_on_gpu)
+        )
+        return result
+
+    def _free_cores(self, plan: CallPlan, pending: PendingCall) -> None:
+        """Ends this thread's OpenMP team before a long pass, so that it does not spin beside the workers."""
+        has_team = plan.fields.get("threads", 1) > 1 and not pending.runs_on_caller
+        if self._native_flops > _LONG_PASS_FLOPS and has_team:
+            end_own_team()
+
+    def _forward(self, wanted: Sequence[Value]) -> Forward:
+        """Returns a function that computes ``wanted`` in Python, without keeping this call alive."""
+        trace, inputs, seed, symbols, parts = (
+            self._trace,
+            self._inputs,
+            self._seed,
+            self._symbols,
+            self._normalized,
+        )
+        streams = bool(self.plan.streamed)
+        return lambda tensors: reference.evaluate(
+            trace, wanted, reference.given_values(trace, inputs, tensors, seed), symbols, parts, streams
+        )
+
+    def _start(
+        self, seeded: frozenset[Value], deferred: tuple[Value, ...]
+    ) -> tuple[PlannedProgram, PendingCall]:
+        """Creates the call on the workers. A repetition must keep the microbatches that affect its values."""
+        program = self.variant.program(seeded, deferred, self._inputs, self._tensors, self._own)
+        mixes, normalizes_parts = program.graphs.mixes_samples, program.plan.normalizes_parts
+        # A GPU draws its random numbers per microbatch.
+        drawn = sum(map(bool, self._parts)) if self._draws_on_gpu else 0
+        earlier = drawn or (len(self._normalized) if mixes and normalizes_parts else 0)
+        pending = program.loaded.start(self._tensors, self._inputs, self._seed, earlier or None)
+        filled = [samples for samples in pending.sizes if samples]
+        if len(filled) < drawn:
+            raise Error("its repetition would have fewer microbatches", code="unsupported")
+        normalized = filled if normalizes_parts else [self._symbols["B"]]
+        if mixes and self._normalized not in ([], normalized):
+            raise Error("its repetition would normalize other microbatches", code="unsupported")
+        self._parts, self._normalized = pending.sizes, normalized
+        return program, pending
+
+    def backward(self, seeds: Values, keeps_graph: bool) -> Values:
+        """Returns the leaves' gradients, given ``seeds``, the gradients of some outputs."""
+        seeds = {value: seed.to(value.dtype) if self._widens else seed for value, seed in seeds.items()}
+        with contextlib.ExitStack() as stack:
+            for stream in self._streams:  # autograd restores that of one GPU at most
+                stack.enter_context(stream)
+            return self._backward(seeds, keeps_graph)
+
+    def _backward(self, seeds: Values, keeps_graph: bool) -> Values:
+        variant = self.variant
+        if torch.is_grad_enabled():
+            gradients = self.repeat_in_python(seeds, [], "create_graph=True differentiates its backward pass")
+        elif not all(map(_torch.has_storage, seeds.values())):
+            gradients = self.repeat_in_python(seeds, [], "it gets a sparse or batched gradient")
+        elif reason := variant.runtime.workers.why_unavailable():
+            gradients = self.repeat_in_python(seeds, [], reason)
+        else:
+            try:
+                with variant.runtime.workers.lock, autocast.disabled():
+                    gradients = variant.runtime.workers.repeating(lambda: self._backward_natively(seeds))
+            except Error as error:
+                # An operator has failed on these values. PyTorch then raises its own error.
+                is_bad_value = error.code == "invalid-argument" and not is_fatal(error)
+                if error.code != "unsupported" and not is_bad_value:
+                    raise
+                gradients = self.repeat_in_python(seeds, [], error.message)
+        if self._streams:
+            devices = {value: leaf.device for value, leaf in self.leaves.items()}
+            gradients = {value: each.to(devices.get(value)) for value, each in gradients.items()}
+        if not keeps_graph:
+            self._differentiated.update(seeds)
+            self._saved = self._unscaled = None
+            self.free()
+        return gradients
+
+    def free(self, *unreachable: Value) -> None:
+        """Frees the batch and the weights once no output can be differentiated any more."""
+        self._unreachable.update(unreachable)
+        left = set(self.variant.differentiable) - self._unreachable
+        if all(self.variant.share_activations([value], self._differentiated) for value in left):
+            self._inputs, self._tensors, self._own, self.leaves = [], {}, {}, {}
+
+    def _backward_natively(self, seeds: Values) -> Values:
+        variant, seeded = self.variant, frozenset(seeds)
+        saved, unscaled = (self._saved, self._unscaled) if seeded == self._seeded else (None, None)
+        if variant.loss_scale and variant.is_loss(seeded):
+            variant.loss_scale.note(float(*seeds.values()))
+            unscaled = unscaled if variant.loss_scale.value == self._assumed_scale else None
+        saved = saved if saved is not None and saved[0].loaded.is_usable else None
+        has_activations = saved is not None and saved[0].plan.fields["recompute"] == "none"
+        self._check(seeds, repeats=unscaled is None and not has_activations)
+        self._saved = self._unscaled = None
+        variant.deferral.before_update()
+        variant.expects_backward, variant.is_guessing = True, False
+        if unscaled is not None and variant.loss_scale:
+            return unscaled
+        if unscaled is not None:
+            (scale,) = seeds.values()
+            if unscaled and not scale.is_cpu:  # reading it would wait for the GPU
+                for device in {each.device for each in unscaled.values()}:
+                    own = [each for each in unscaled.values() if each.device == device]
+                    _torch.foreach_mul_(own, scale.to(device))
+            elif unscaled and float(scale) != 1:
+                _torch.foreach_mul_(list(unscaled.values()), float(scale))
+            return unscaled
+        if saved is not None:
+            (program, pending), phase = saved, Phase.BACKWARD
+        else:
+            deferred = variant.deferred(self._symbols, self._tensors) if seeded == variant.seeded else ()
+            (program, pending), phase = self._start(seeded, deferred), Phase.BOTH
+        variant.seeded = seeded
+        self._free_cores(program.plan, pending)
+        result = self._run_phase(pending, phase, program.graphs.split(seeds, self._parts, self._symbols))
+        return program.graphs.gradients(result)
+
+    def _checksums(self) -> dict[str, str]:
+        """Leaves out codes, which never change, and large frozen weights, which may not fit in memory."""
+        trained = self.variant.computation.trained
+        return {
+            name: str(tensor.held.writes if isinstance(tensor, Handle) else tensor.sum().item())
+            for name, tensor in self._tensors.items()
+            if not self._trace.sources[name].encoding and (name in trained or tensor.nbytes < _LARGE_BYTES)
+        }
+
+    def _check(self, seeds: Values, repeats: bool) -> None:
+        """Raises where autograd does, or where repeating the forward pass would give other values."""
+        variant = self.variant
+        if variant.share_activations(seeds, self._differentiated):
+            raise RuntimeError(
+                "Trying to backward through the graph a second time, but its saved activations are freed; "
+                "pass retain_graph=True the first time"
+            )
+        changed = [name for name, old in self._versions.items() if _torch.version(self._own[name]) != old]
+        if repeats and self._sums:  # PyTorch does not count writes through .data
+            changed += [name for name, _ in self._checksums().items() - self._sums.items()]
+        for name in changed:
+            if variant.reads(self._trace.sources[name], seeds, repeats):
+                raise RuntimeError(
+                    "one of the variables needed for gradient computation has been modified by an inplace "
+                    f"operation: '{name}' changed between the call of the model and its backward pass"
+                )
+
+    def _evaluate(self, wanted: Sequence[Value], given: Values, parts: Sequence[int]) -> list[Tensor]:
+        """Computes ``wanted`` on the CPU, whose operators the trace holds, and moves it to the device."""
+        found = reference.evaluate(self._trace, wanted, moved(given, "cpu"), self._symbols, parts)
+        return moved(found, self._output_device)
+
+    def repeat_in_python(self, seeds: Values, stops: Sequence[Value], reason: str) -> Values:
+        """Repeats the forward pass in PyTorch, and returns the gradients of the leaves and of ``stops``.
+
+        ``stops`` are outputs through which no gradient flows further. ``reason`` is for the report.
+        """
+        self._check(seeds, repeats=True)
+        if self._draws_on_gpu:
+            raise Error(
+                f"{reason}, which needs the call's random draws again, and those of a GPU cannot be "
+                "repeated; call millrace.release(model) first",
+                code="unsupported",
+            )
+        report, path, start = self.variant.runtime.report, self.variant.path, time.perf_counter()
+        is_released = self.variant.runtime.workers.is_closed
+        if not is_released:
+            report.check_fallback(path, reason)
+        creates_graph, parts = torch.is_grad_enabled(), self._normalized or [self._symbols["B"]]
+        with torch.enable_grad(), autocast.disabled():
+            given = reference.given_values(self._trace, self._inputs, self._tensors, self._seed)
+            ends = {value: nodes.Substitute.apply(leaf, given[value]) for value, leaf in self.leaves.items()}
+            ends |= zip(
+                stops,
+                self._evaluate(stops, given | ends, parts),
+                strict=True,
+            )
+            ends = {value: tensor.view_as(tensor) for value, tensor in ends.items()}
+            outputs = self._evaluate(list(seeds), given | ends, parts)
+            found = torch.autograd.grad(
+                outputs,
+                list(ends.values()),
+                moved(list(seeds.values()), self._output_device),
+                create_graph=creates_graph,
+                allow_unused=True,
+            )
+        report.count_repeated(self._native_flops)
+        self._native_flops = 0
+        if not is_released:
+            self.variant.note_repetition(reason)
+            report.fallback(path, reason, time.perf_counter() - start)
+        return {value: gradient for value, gradient in zip(ends, found, strict=True) if gradient is not None}

@@ -1,0 +1,5 @@
+"""Gives a parallelized model the interface of DistributedDataParallel, under torchrun.
+
+``distributed`` is that interface, ``reduction`` averages gradients, ``broadcasts`` sends parameters and
+buffers, and ``unwrapped`` is ``model.module``.
+"""

@@ -1,0 +1,264 @@
+"""Decides where each call of a module runs: on the workers, in Python around its blocks, or in Python."""
+
+import time
+from collections.abc import Callable
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+
+from ... import _torch
+from ..._convert.calls.conversion import ONE_SAMPLE, UNDIVIDED
+from ..._convert.capture import effects
+from ..._convert.module import state, threads
+from ..._convert.rejection import rejecting_failures
+from ..._devices import device_among, device_of
+from ..._errors import Error
+from ..._remote import alignment
+from ..calls.invocation import Args, Invocation, Kwargs
+from ..calls.placeholders import Placeholder
+from ..calls.variant import Runtime, is_fatal
+from ..ddp import distributed
+from ..layout import elements
+from ..reporting.report import FASTER_IN_PYTHON
+from . import compilation, timing
+from .conversions import Conversions, InPython, has_blocks, has_matrices
+from .python_call import PythonCall
+from .recomputation import Choice, cannot_repeat, is_in_function
+
+_IN_FUNCTION = "an autograd.Function calls it; for checkpoints, set use_reentrant=False"
+
+
+class Dispatcher:
+    """Runs the calls of one module. ``reach_blocks`` makes sure that all submodules are intercepted."""
+
+    def __init__(self, runtime: Runtime, path: str, reach_blocks: Callable[[], None]) -> None:
+        self.runtime, self._path, self._reach_blocks = runtime, path, reach_blocks
+        self.conversions = Conversions(runtime, path)
+        self._slower: dict[
+            bool, float
+        ] = {}  # the input's size below which Python is faster, by gradient mode
+        self._lacks_blocks = False
+
+    def call(
+        self,
+        choice: Choice,
+        module: Module,
+        compiled: compilation.Compiled | None,
+        args: Args,
+        kwargs: Kwargs,
+    ) -> object:
+        """Runs a call that the script makes."""
+        report, trains, gpus = self.runtime.report, torch.is_grad_enabled(), self.runtime.layout.gpus
+
+        def natively() -> object:
+            invocation = self._find(module, args, kwargs, None)
+            output, call = invocation.run()
+            report.count_native(self._path, invocation.given, trains, invocation.flops, call.plan)
+            return output
+
+        if not is_in_function() and not distributed.is_in_backward():
+            self.runtime.workers.before_call()
+        output, fallback = self._choose(choice, module, natively)
+        if fallback is None:
+            return output
+        if report.forbids_fallback:  # a bad batch still raises what PyTorch raises
+            aligned = alignment.aligned(gpus, in_checks=True)
+            with state.isolated(module, trains), effects.undone({"model": module}), aligned:
+                state.copy_buffers(module)
+                module.forward(*args, **kwargs)
+            report.check_fallback(self._path, str(fallback))
+        self.runtime.workers.before_python()
+        start, tensors = time.perf_counter(), _tensors(args, kwargs)
+        # Compiled code cannot run around blocks. They take its place only if the script asks for a layout.
+        keeps_compiled = compiled is not None and (self.runtime.layout.is_open or self._lacks_blocks)
+        if opens := fallback.opens and not keeps_compiled:
+            self._reach_blocks()
+            self.runtime.chains.start_call()
+            measures = report.measures(self._path, trains)
+            with PythonCall(self.runtime, trains, measures) as around, alignment.aligned(gpus):
+                output = module.forward(*args, **kwargs)
+            report.count_around_blocks(self._path, tensors, trains, around.python_flops)
+            self._lacks_blocks = not around.has_blocks
+        else:
+            with alignment.aligned(gpus):
+                output = compilation.run_forward(
+                    module, None if self.runtime.layout.is_placed else compiled, args, kwargs
+                )
+            report.count_python(self._path, tensors, trains)
+        self._remember(fallback)
+        ran_blocks = opens and around.has_blocks
+        is_uncompiled = ran_blocks and (compiled is not None or compilation.has_compiled_parts(module))
+        report.fallback(self._path, str(fallback), time.perf_counter() - start, ran_blocks, is_uncompiled)
+        return self.runtime.workers.ordinary(output, tensors)
+
+    def call_block(
+        self, choice: Choice, around: PythonCall, module: Module, args: Args, kwargs: Kwargs
+    ) -> object:
+        """Runs a call that a module makes from Python."""
+        with around.suspended():
+            output, fallback = self._choose(
+                choice, module, lambda: self._block(choice, around, module, args, kwargs)
+            )
+            if fallback is None:
+                return output
+            is_heavy = has_matrices(module)
+            opens = fallback.opens and self.runtime.workers.may_open(self._path, module)
+            # While blocks wait, PyTorch's encoder would not take its path for padded batches.
+            if isinstance(module, torch.nn.TransformerEncoder) or (is_heavy and not opens):
+                around.flush()
+        with state.patched(around, "takes_blocks", opens), alignment.aligned(self.runtime.layout.gpus):
+            output = module.forward(*args, **kwargs)
+        self._remember(fallback)
+        if is_heavy and str(fallback):
+            self.runtime.report.note_fallback(self._path, str(fallback))
+        return output
+
+    def _choose(
+        self, choice: Choice, module: Module, natively: Callable[[], object]
+    ) -> tuple[object, InPython | None]:
+        if self.runtime.mismatch and not choice.is_repeated:
+            choice.fallback = InPython(self.runtime.mismatch)
+        if choice.fallback is not None:
+            return None, choice.fallback
+        output, fallback = self._attempt(module, natively)
+        if fallback is not None and choice.is_repeated:
+            raise cannot_repeat(str(fallback))
+        choice.fallback = fallback
+        return output, fallback
+
+    def _attempt(self, module: Module, natively: Callable[[], object]) -> tuple[object, InPython | None]:
+        try:
+            if reason := self.runtime.workers.why_unavailable() or _why_not_here():
+                raise InPython(reason)
+            with self.runtime.workers.lock, alignment.suspended():
+                return natively(), None
+        except InPython as fallback:
+            reason, opens, rejection = str(fallback), fallback.opens, fallback.rejection
+        except Error as error:
+            if is_fatal(error):
+                raise
+            if error.code == "unsupported" and self.conversions.keep_sizes_fixed():
+                return self._attempt(module, natively)
+            reason, opens, rejection = error.message, error.code == "unsupported", None
+        opens = opens and has_blocks(module, self.runtime.layout)
+        return None, InPython(reason, opens, rejection)  # holds no traceback
+
+    def _remember(self, fallback: InPython) -> None:
+        if fallback.rejection is not None:
+            self.conversions.rejections.appendleft(fallback.rejection)
+            fallback.rejection = None
+
+    def _block(
+        self, choice: Choice, around: PythonCall, module: Module, args: Args, kwargs: Kwargs
+    ) -> object:
+        if choice.is_reentrant and is_in_function():
+            return self._reentrant_block(around, module, args, kwargs)
+        if is_in_function() or (distributed.is_in_backward() and not choice.is_repeated):
+            raise InPython(_IN_FUNCTION)
+        follows = any(isinstance(tensor, Placeholder) for tensor in _tensors(args, kwargs))
+        follows = follows and not around.surroundings().checkpoints
+        if not follows and not has_matrices(module) and not self._is_placed_dropout(module):
+            raise InPython("")
+        invocation = self._find(module, args, kwargs, around)
+        if invocation.flops or self._is_placed_dropout(module):
+            return around.run(invocation)
+        # An activation, a norm or a lookup is not worth a call, but must not end a chain.
+        if follows and (outputs := around.chain.add(invocation, starts=False)) is not None:
+            return around.result(invocation, outputs)
+        raise InPython("")
+
+    def _is_placed_dropout(self, module: Module) -> bool:
+        """Such a module always runs on the workers, so that its draws do not depend on checkpoints."""
+        is_dropout = isinstance(module, torch.nn.Dropout) and module.training and module.p > 0
+        return is_dropout and self.runtime.layout.is_placed
+
+    def _reentrant_block(self, around: PythonCall, module: Module, args: Args, kwargs: Kwargs) -> object:
+        """Runs the first pass of a block that draws on the workers, so that it draws as without a checkpoint.
+
+        Any other block stays in Python, where its activations need not return to the script.
+        """
+        if not has_matrices(module) and not self._is_placed_dropout(module):
+            raise InPython("")
+        around.flush()
+        invocation = self._find(module, args, kwargs, around)
+        if not invocation.conversion.trace.draws:
+            raise InPython(_IN_FUNCTION)
+        with torch.enable_grad(), _torch.set_fwd_grad_enabled(True):  # the second pass must convert too
+            self._find(module, args, kwargs, around)
+        output = around.run(invocation)
+        around.flush()
+        return output
+
+    def _find(self, module: Module, args: Args, kwargs: Kwargs, around: PythonCall | None) -> Invocation:
+        """Returns a converted call. Raises ``InPython`` if the layout cannot use it, or Python is faster."""
+        layout, trains = self.runtime.layout, torch.is_grad_enabled()
+        given = _tensors(args, kwargs)
+        if not layout.gpus and (device := device_among(given)).type != "cpu" and device != device_of(module):
+            raise InPython(f"an argument is on {device}, and its weights are not")
+        size = elements(given)
+        has_choice = layout.is_open and not is_in_function() and not distributed.is_in_backward()
+        if has_choice and size < self._slower.get(trains, 0):
+            raise InPython(FASTER_IN_PYTHON)
+        flush = around.flush if around else lambda: None
+        invocation = self.conversions.find(
+            module, args, kwargs, around.surroundings() if around else None, flush
+        )
+        variant = invocation.variant
+        if not is_in_function() and not distributed.is_in_backward():
+            self._repeat_check(module, invocation)
+        if layout.forbids_fallback or (around and not invocation.flops):
+            return invocation
+        if variant.why_undivided is None:
+            flush()
+            variant.check_division(invocation.inputs(), invocation.tensors(), invocation.symbols)
+        if variant.why_undivided not in ("", ONE_SAMPLE) and self.conversions.must_divide(module):
+            raise InPython(f"{UNDIVIDED}: {variant.why_undivided}", opens=True)
+        calls = self.conversions.cache.calls
+        variant.skips_profile = has_choice and timing.starts_at_once(module, invocation, calls)
+        if has_choice and not variant.is_faster and timing.is_due(invocation, calls):
+            flush()
+            with rejecting_failures():
+                variant.is_faster = timing.workers_are_faster(module, invocation)
+            if not variant.is_faster:
+                self._slower[trains] = size * timing.valid_growth(invocation)
+                raise InPython(FASTER_IN_PYTHON)
+        return invocation
+
+    def _repeat_check(self, module: Module, invocation: Invocation) -> None:
+        """Compares the trace with the module again, if that is due."""
+        conversion = invocation.conversion
+        if at := conversion.repeats.count_call(invocation.symbols, lambda: device_of(module).type == "cpu"):
+            given = list(map(_with_values, invocation.given))
+            self.runtime.repeat_check(
+                self._path, lambda: conversion.repeat_check(module, given, invocation.objects, at)
+            )
+
+
+def _with_values(tensor: Tensor) -> Tensor:
+    """Replaces the result of a waiting block by random values, so that its chain need not end here."""
+    if not isinstance(tensor, Placeholder):
+        return tensor
+    values = torch.rand(tensor.shape, generator=torch.Generator().manual_seed(0), device="cpu")
+    return values.to(tensor.dtype).requires_grad_(tensor.requires_grad)
+
+
+def _tensors(args: Args, kwargs: Kwargs) -> list[Tensor]:
+    tensors: list[Tensor] = []
+    for part in (*args, *kwargs.values()):
+        if isinstance(part, Tensor):  # the usual case, and much faster
+            tensors.append(part)
+        elif part is not None:
+            tensors += [leaf for leaf in _torch.tree_leaves(part) if isinstance(leaf, Tensor)]
+    return tensors
+
+
+def _why_not_here() -> str:
+    """Returns why PyTorch's present state keeps a call from the workers, or an empty string."""
+    if threads.has_global_hooks():
+        return "a hook is registered for all modules"
+    if _torch.count_dispatch_modes() or _torch.get_tracing_state() or torch.compiler.is_compiling():
+        return "PyTorch traces or observes its operators"
+    if _torch.are_functorch_transforms_active() or _torch.is_in_forward_ad():
+        return "a torch.func transform or forward-mode differentiation is active"
+    return ""

@@ -1,0 +1,144 @@
+"""Loads a converted call in the processes of a fleet, and runs its phases there."""
+
+import weakref
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from ... import _native
+from ..._convert.calls.graphs import CallGraphs
+from ..._errors import Error, is_process_loss
+from ..._formats import PlanFile
+from ..._remote.fleet import Fleet, Regrouped
+from ..._remote.handle import Ref
+from ..._remote.link import Command, WorkerLink, encode_batch
+from .base import Gradients
+
+
+class JoinedResult(NamedTuple):
+    outputs: dict[int, list[Tensor]]
+    weight_gradients: dict[str, Tensor]
+    input_gradients: dict[tuple[int, int], Tensor]
+
+
+def _forget_with(owner: object, links: Iterable[WorkerLink], number: int) -> None:
+    for link in links:
+        weakref.finalize(owner, link.forgotten.append, number)
+
+
+class FleetProgram:
+    """``ranks`` has the job's rank for each of the plan's. ``reads`` has the tensors of each process that
+    takes part, where None is the script's. ``streamed`` and ``link_ratios`` are as in a ``SitePlan``.
+    """
+
+    def __init__(
+        self,
+        fleet: Fleet,
+        graphs: CallGraphs,
+        plan: PlanFile,
+        ranks: list[int],
+        reads: Mapping[WorkerLink | None, Collection[str]],
+        config: str,
+        warn_of_codec: Callable[[str], None],
+        streamed: Collection[str] = (),
+        link_ratios: Sequence[int] = (),
+    ) -> None:
+        self.fleet, self.warn_of_codec = fleet, warn_of_codec
+        self.number, self._epoch = next(fleet.numbers), fleet.epoch
+        self.links = [link for link in reads if link is not None]
+        text, differentiated = graphs.native
+        payload = text.encode()
+
+        def command(link: WorkerLink | None) -> Command:
+            return {
+                "do": "load",
+                "program": self.number,
+                "config": config,
+                "differentiated": differentiated,
+                "plan": plan,
+                "ranks": ranks,
+                "tensors": sorted(reads[link]),
+                "streamed": sorted(name for name in reads[link] if name in streamed),
+                "link_ratios": link_ratios,
+            }
+
+        _forget_with(self, self.links, self.number)
+        for link in self.links:
+            link.queue(command(link), payload)
+            fleet.start_asking(link)
+        own = encode_batch(1, 0, False, [{**command(None), "bytes": len(payload)}], [payload])
+        self.native = fleet.job.load(own)
+        for link in self.links:
+            fleet.reply(link)
+
+    @property
+    def is_usable(self) -> bool:
+        return self._epoch == self.fleet.epoch
+
+
+class FleetCall:
+    """The part of a ``PendingCall`` that does not depend on how tensors reach the worker processes."""
+
+    def __init__(
+        self,
+        program: FleetProgram,
+        tensors: dict[str, Tensor],
+        inputs: list[Tensor],
+        seed: int,
+        max_filled: int | None,
+    ) -> None:
+        self._loaded, self._seed, self._number = program, seed, next(program.fleet.numbers)
+        self._native = _native.Call(program.native, tensors, inputs, [], seed, max_filled)
+        self.sizes, self.runs_on_caller = self._native.sizes, program.native.runs_on_caller()
+        self.traces: list[object] = []
+        _forget_with(self, program.links, self._number)
+
+    def _queue_start(self, link: WorkerLink, tensors: dict[str, Ref], inputs: list[Ref]) -> None:
+        command = {"do": "call", "call": self._number, "program": self._loaded.number, "sizes": self.sizes}
+        link.queue(command | {"seed": self._seed, "tensors": tensors, "inputs": inputs})
+
+    def _run_everywhere(
+        self,
+        phase: _native.Phase,
+        gradients: Gradients,
+        arguments: Mapping[WorkerLink, Command],
+        result_of: Callable[[WorkerLink, dict[str, Any]], JoinedResult],
+    ) -> list[JoinedResult]:
+        """Returns each process's result, the script's first. ``arguments`` complete the command "run"."""
+        program, fleet = self._loaded, self._loaded.fleet
+        for link in program.links:
+            link.flush()
+        command = {"do": "run", "call": self._number, "phase": int(phase)}
+        failures: list[Exception] = []
+        self.traces = []
+        try:
+            requests = {
+                link.process: link.single_request({**command, **arguments[link]}) for link in program.links
+            }
+            own = fleet.job.run(requests, self._native, phase, gradients)
+        except Error as error:
+            if is_process_loss(error):
+                raise fleet.regroup(error) from None
+            failures.append(error)
+        parts, codec_warnings = [], []
+        for link in program.links:
+            try:
+                (answer,) = fleet.reply(link).answers
+                parts.append(result_of(link, answer))
+                self.traces.append(answer["trace"])
+                codec_warnings.append(answer["codec_warning"])
+            except Regrouped:
+                raise
+            except Exception as error:
+                failures.append(error)
+        if failures:
+            raise next(filter(_is_loss, failures), failures[0])
+        for warning in (own.codec_warning, *codec_warnings):
+            program.warn_of_codec(warning)
+        self.traces.append(_native.last_phase_trace(self._native))
+        return [JoinedResult(own.outputs, own.weight_gradients, own.input_gradients), *parts]
+
+
+def _is_loss(failure: Exception) -> bool:
+    return isinstance(failure, Error) and is_process_loss(failure)

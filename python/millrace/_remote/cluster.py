@@ -1,0 +1,87 @@
+"""Describes a fleet to the planner: by its measurements, or by what the keys put in their place."""
+
+import itertools
+import json
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from .. import _native
+from .._errors import invalid
+from .fleet import Fleet, Site
+
+Link = dict[str, float]
+
+# The share of a GPU's free memory that tensors can fill. The rest is the GPU's own overhead, which cannot be
+# measured beforehand: gaps in PyTorch's allocator, and the workspaces of its libraries.
+_GPU_SHARE = 0.9
+_WITHIN_PROCESS = {"bandwidth_bytes_per_s": 1e10, "latency_s": 1e-5}  # assumed between a process's GPUs
+
+
+class FleetCluster:
+    """``has_all_links`` is whether a cluster file describes the link between any two sites."""
+
+    def __init__(self, fleet: Fleet, parallel: Mapping[str, Any]) -> None:
+        self._fleet = fleet
+        self._speeds: dict[Site, float] = {}
+        self._memory: dict[Site, float] = {}
+        self._links: dict[frozenset[Site], Link] = {}
+        self.has_all_links = False
+        if parallel.get("cluster", "auto") != "auto":
+            self._read(parallel["cluster"])
+        if "memory_bytes" in parallel:
+            self._memory = dict.fromkeys(fleet.sites, float(parallel["memory_bytes"]))
+
+    def _read(self, path: str) -> None:
+        """Reads a cluster file. If it describes another number of devices, every link is its slowest."""
+        sites = self._fleet.sites
+        document, links = _native.read_cluster(path, len(sites))
+        cluster = json.loads(document)
+        speeds = _by_site(cluster["device"]["relative_speed"], sites)
+        self._speeds = {site: speed / speeds[sites[0]] for site, speed in speeds.items()}
+        self._memory = _by_site(cluster["device"]["memory_bytes"], sites)
+        slowest = _slowest([*cluster["level"], *cluster.get("link", [])])
+        self._links = dict.fromkeys(map(frozenset, itertools.combinations(sites, 2)), slowest)
+        for one, other, *values in links:
+            self._links[frozenset((sites[one], sites[other]))] = dict(zip(slowest, values, strict=True))
+        self.has_all_links = bool(links)
+
+    @property
+    def is_memory_measured(self) -> bool:
+        return not self._memory
+
+    def memory_bytes(self, site: Site) -> float:
+        """Returns the memory that tensors may take there."""
+        return self._memory.get(site) or site.memory_bytes * (1 if site.device.type == "cpu" else _GPU_SHARE)
+
+    def link(self, one: Site, other: Site) -> Link:
+        given = self._links.get(frozenset((one, other)))
+        return given or self._fleet.link_between(one, other) or _WITHIN_PROCESS
+
+    def document(self, dtype: torch.dtype) -> dict[str, object]:
+        """Returns the contents of a cluster file for the live sites, whose products are in this dtype."""
+        live, home = self._fleet.live_sites, self._fleet.home
+        links = []
+        for one, other in itertools.combinations(range(len(live)), 2):
+            ends = (live[other], home) if (one, other) == (0, len(live) - 1) else (live[one], live[other])
+            links.append({"from": one, "to": other} | self.link(*ends))
+        speeds = [self._speeds.get(site) or site.speed_in(dtype) / home.speed_in(dtype) for site in live]
+        return {
+            "level": [{"size": len(live)} | _slowest([_WITHIN_PROCESS, *links])],
+            "link": links,
+            "device": {"memory_bytes": [self.memory_bytes(site) for site in live], "relative_speed": speeds},
+        }
+
+
+def _slowest(links: list[Link]) -> Link:
+    link = min(links, key=lambda each: each["bandwidth_bytes_per_s"])
+    return {key: link[key] for key in _WITHIN_PROCESS}
+
+
+def _by_site(values: float | list[float], sites: list[Site]) -> dict[Site, float]:
+    listed = values if isinstance(values, list) else [values]
+    if len(listed) not in (1, len(sites)):
+        text = f"expected one value for all devices, or one for each of {len(sites)}"
+        raise invalid(text, "parallel.cluster")
+    return dict(zip(sites, itertools.cycle(listed)))

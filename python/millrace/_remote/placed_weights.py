@@ -1,0 +1,130 @@
+"""Records the site of each weight of a model, and which of them are trained or streamed."""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+
+from .. import _torch
+from .._quantized import codes_of
+from .fleet import Fleet, Site
+from .moves import Move
+from .planning import SitePlan
+from .sites import size_of
+from .streaming import StreamedWeights
+from .structure import LayerCosts, own_weights
+
+
+class PlacedWeights:
+    """Iterates over the weights with their sites. It moves none of them.
+
+    ``layer_names`` are those of the last plan, each with its site.
+    """
+
+    def __init__(self, fleet: Fleet) -> None:
+        self.fleet, self.streamed = fleet, StreamedWeights(fleet)
+        self.by_id: dict[int, Move] = {}
+        self.layer_names: list[tuple[Site, str]] = []
+        self.keeps_trained = False  # whether the script holds the trained weights of the workers' layers
+        self._known_trained = set[int]()  # weights that count as trained, even while they are frozen
+        self._versions: dict[int, int] = {}  # of the weights that the last call with gradients could train
+
+    def __iter__(self) -> Iterator[Move]:
+        return iter(self.by_id.values())
+
+    def tensors(self) -> list[Tensor]:
+        return [each.tensor for each in self]
+
+    def site_of_weight(self, tensor: Tensor) -> Site | None:
+        """Returns the site of the layers that read it, or None if it is not one of the model's weights."""
+        known = self.by_id.get(id(codes_of(tensor)))
+        return None if known is None else known.site
+
+    def site_of_module(self, module: Module) -> Site | None:
+        return next(filter(None, map(self.site_of_weight, module.parameters())), None)
+
+    def assign(self, costs: LayerCosts, plan: SitePlan, awaits_adapters: bool = False) -> None:
+        """Records a plan's sites. A tied weight goes to its first layer, or to the script if that has one."""
+        chosen: dict[int, Move] = {}
+        for weights, site in zip(costs.weights, plan.sites, strict=True):
+            for each in weights:
+                if id(each) not in chosen or site is self.fleet.home:
+                    chosen[id(each)] = Move(each, site)
+        self.by_id |= chosen
+        self.layer_names = list(zip(plan.sites, costs.names, strict=True))
+        self.streamed.choose(costs.weights, plan.streamed, self.streamable(chosen, awaits_adapters))
+
+    def streamable(self, weights: Mapping[int, Move], awaits_adapters: bool) -> set[int]:
+        """Returns the weights that may be streamed: the frozen ones.
+
+        While it ``awaits_adapters``, a mostly unfrozen model counts as frozen, since LoRA may yet freeze it.
+        """
+        sizes = {key: size_of(tensor) for key, (tensor, _) in weights.items()}
+        frozen = {key for key, (tensor, _) in weights.items() if not self.is_trained(tensor)}
+        is_mostly_unfrozen = 2 * sum(sizes[key] for key in frozen) < sum(sizes.values())
+        return set(weights) if awaits_adapters and is_mostly_unfrozen else frozen
+
+    def follow(self, model: Module) -> None:
+        """Adds the model's new weights, and forgets those that have left it."""
+        sites: dict[int, Move] = {}
+        self._inherit(model, self.fleet.home, sites)
+        self.by_id = sites
+        self.streamed.keep(self.tensors())
+        self._note_training()
+
+    def _inherit(self, module: Module, outer: Site, sites: dict[int, Move]) -> None:
+        """Collects the weights' sites. A new weight, such as an adapter, joins the nearest known one."""
+        own = own_weights(module)
+        children = list(module.children())
+        near = [*own, *(each for child in children for each in own_weights(child))] if children else own
+        site = next((self.by_id[id(each)].site for each in near if id(each) in self.by_id), outer)
+        for each in own:
+            sites.setdefault(id(each), self.by_id.get(id(each)) or Move(each, site))
+        for child in children:
+            self._inherit(child, site, sites)
+
+    def is_trained(self, weight: Tensor) -> bool:
+        return weight.requires_grad or id(weight) in self._known_trained
+
+    def trained(self) -> set[int]:
+        return {id(tensor) for tensor, _ in self if self.is_trained(tensor)}
+
+    def note_versions(self) -> None:
+        """Call it before a call, so that the next ``follow`` sees which weights have been updated."""
+        if torch.is_grad_enabled():
+            self._versions = {
+                id(tensor): _torch.version(tensor) for tensor, _ in self if tensor.requires_grad
+            }
+
+    def _note_training(self) -> None:
+        """Remembers adapters, and weights that have been updated.
+
+        Scripts freeze those for single calls, as for DPO's reference or a GAN's other half, which must not
+        move them. A model that is frozen before it was trained, as for LoRA, does count as frozen.
+        """
+        weights = {key: tensor for key, (tensor, _) in self.by_id.items()}
+        updated = {
+            key
+            for key, old in self._versions.items()
+            if key in weights and _torch.version(weights[key]) != old
+        }
+        self._known_trained = (self._known_trained | updated) & weights.keys()
+        if self.are_few_trained():
+            self._known_trained = self.trained()
+
+    def are_few_trained(self) -> bool:
+        """Whether the workers' layers have frozen weights, and no more trained ones than those."""
+        remote = [tensor for tensor, site in self if site.link]
+        trained = sum(size_of(each) for each in remote if self.is_trained(each))
+        frozen = sum(map(size_of, remote)) - trained
+        return frozen > 0 and trained <= frozen
+
+    def trained_bytes(self) -> Counter[Site]:
+        """Returns the bytes of the trained weights by the site that holds them."""
+        found = Counter[Site]()
+        for tensor, site in self:
+            if tensor.requires_grad:
+                found[self.fleet.home if self.keeps_trained else site] += size_of(tensor)
+        return found

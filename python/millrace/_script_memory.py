@@ -1,0 +1,110 @@
+"""Observes the memory that a script needs beside a plan's tensors: for its optimizer, and for itself."""
+
+import math
+import weakref
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn import Module
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
+from torch.utils.hooks import RemovableHandle
+
+from . import _native
+from ._mapped import in_files
+
+
+class ProcessMemory(NamedTuple):
+    """See millrace/base/process_memory.h."""
+
+    anonymous_bytes: int = 0
+    library_bytes: int = 0
+
+
+def process_memory(weights: Iterable[Tensor]) -> ProcessMemory:
+    """Measures this process without these weights, which a plan counts."""
+    anonymous, libraries = _native.process_memory()
+    plain = {id(each): each for each in weights if type(each) in (Tensor, torch.nn.Parameter) and each.is_cpu}
+    pairs = zip(plain.values(), in_files(list(plain.values())), strict=True)
+    held = sum(each.nbytes for each, is_in_file in pairs if not is_in_file)
+    return ProcessMemory(max(0, anonymous - held), libraries)
+
+
+@dataclass(frozen=True)
+class OptimizerNeeds:
+    """An optimizer's use of memory. The defaults are those of AdamW.
+
+    ``buffers`` are its tensors per weight. With gradient accumulation, a call's gradients exist beside their
+    sums. ``foreach`` and ``fused`` are PyTorch's arguments.
+    """
+
+    buffers: int = 2
+    foreach: bool | None = None
+    fused: bool = False
+    accumulates: bool = False
+
+    def temporaries(self, on_gpu: bool) -> tuple[int, int]:
+        """Returns how many copies of the largest weight, and of all weights, exist at once for a while."""
+        of_all = int(self.accumulates)
+        if self.fused:
+            return 0, of_all
+        if on_gpu if self.foreach is None else self.foreach:
+            return 0, max(of_all, min(1, self.buffers))
+        return min(2, self.buffers), of_all
+
+
+class OptimizerWatch:
+    """Assumes AdamW until the first optimizer step on a model's weights shows what the script uses."""
+
+    def __init__(self, model: Module) -> None:
+        self.needs = OptimizerNeeds()
+        self._model = weakref.ref(model)
+        self._hook: RemovableHandle | None = None
+        self._seen: OptimizerNeeds | None = None
+        self._calls = 0  # since the watch began
+
+    @property
+    def is_known(self) -> bool:
+        return self._seen is not None
+
+    def start(self) -> None:
+        """Watches the next step, unless one has been seen."""
+        if self._hook is None and self._seen is None:
+            self._hook, self._calls = register_optimizer_step_post_hook(self._after_step), 1
+
+    def stop(self) -> None:
+        if self._hook is not None:
+            self._hook.remove()
+            self._hook = None
+
+    def count_call(self) -> bool:
+        """Call it before each call of the model. Returns whether ``needs`` has just changed."""
+        if self._seen is None or self._hook is None:
+            self._calls += torch.is_grad_enabled()
+            return False
+        self.stop()
+        assumed, self.needs = self.needs, replace(self._seen, accumulates=self._calls > 1)
+        return self.needs != assumed
+
+    def _after_step(self, optimizer: Optimizer, args: object, kwargs: object) -> None:
+        if torch.compiler.is_compiling() or (model := self._model()) is None:
+            return
+        own = set(map(id, model.parameters()))
+        groups = [group for group in optimizer.param_groups if not own.isdisjoint(map(id, group["params"]))]
+        if not groups:
+            return
+        states = [(each, optimizer.state.get(each)) for group in groups for each in group["params"]]
+        weight_bytes = state_bytes = 0
+        for weight, state in states:
+            if isinstance(state, dict) and state:
+                weight_bytes += weight.nbytes
+                state_bytes += sum(each.nbytes for each in state.values() if _is_buffer(each))
+        buffers = math.ceil(round(state_bytes / max(1, weight_bytes), 1))
+        if self._seen is None or buffers > self._seen.buffers:  # of several optimizers, the largest
+            self._seen = OptimizerNeeds(buffers, groups[0].get("foreach"), bool(groups[0].get("fused")))
+
+
+def _is_buffer(state: object) -> bool:
+    return isinstance(state, Tensor) and state.layout == torch.strided and state.dim() > 0
