@@ -1,6 +1,6 @@
 // Collective programs: an all-reduce (sum, in place) written as data, one list of operations a
 // member. Torch-free: `comm` executes them on tensors over any engine, `cost.h` times them on a
-// cluster, `check.h` proves them well formed. Plain values; making one is a pure function.
+// cluster, their tests prove them well formed. Plain values; making one is a pure function.
 //
 // Meaning. P members each bring a data buffer of N elements and a scratch buffer. A member walks
 // its operations in order. A send never blocks and the member may go on; a receive blocks until its

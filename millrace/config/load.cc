@@ -20,7 +20,7 @@
 #include "millrace/core/optimizer_keys.h"
 #include "millrace/core/plan.h"
 #include "millrace/core/profile.h"
-#include "millrace/planner/planner.h"
+#include "millrace/planner/plan_run.h"
 #include "millrace/rule/rule.h"
 #include "millrace/schedule/policy.h"
 #include "millrace/schedule/registry.h"
@@ -368,7 +368,7 @@ class Checker {
                                 counted(plan.workers, "worker"), parallel().workers, plan.workers));
       }
       Plan adopted = plan;
-      adopted.schedule = parallel().schedule;
+      adopted.schedule = schedule_for(plan, parallel());
       adopted.microbatches = parallel().microbatches;
       check_policy();
       const Schedule schedule = make_schedule(adopted.schedule, schedule_config(adopted));

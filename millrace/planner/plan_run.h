@@ -94,6 +94,8 @@ PlanRequest plan_request(const Profile& profile, const Cluster& cluster, const P
 // Whether the planner chooses the open keys too, and not only the stages.
 bool planner_chooses_run(const ParallelConfig& keys, const PlanLimits& limits);
 
+// Returns the keys' schedule, or its placed variant if these stages need that.
+std::string schedule_for(const Plan& plan, const ParallelConfig& keys);
 // Gives a plan the keys' schedule, rule, microbatches, recomputation and sharding.
 void apply_keys(const ParallelConfig& keys, const PlanLimits& limits, Plan& plan);
 // Fixes the plan's choices in the keys, for the run's own config.toml and for later planning.

@@ -60,9 +60,13 @@ PlanRequest plan_request(const Profile& profile, const Cluster& cluster, const P
   return request;
 }
 
-void apply_keys(const ParallelConfig& keys, const PlanLimits& limits, Plan& plan) {
+std::string schedule_for(const Plan& plan, const ParallelConfig& keys) {
   const bool is_placed = is_placed_schedule(plan.schedule) || gives_a_rank_several_stages(plan);
-  plan.schedule = is_placed ? placed_variant(keys.schedule) : keys.schedule;
+  return is_placed ? placed_variant(keys.schedule) : keys.schedule;
+}
+
+void apply_keys(const ParallelConfig& keys, const PlanLimits& limits, Plan& plan) {
+  plan.schedule = schedule_for(plan, keys);
   plan.rule = keys.rule;
   plan.rule_options = limits.rule_options ? limits.rule_options(keys.rule) : Value::map();
   plan.microbatches = keys.microbatches;

@@ -107,7 +107,7 @@ void share_weights(std::vector<StageCost>& costs, const Plan& plan, const Profil
       costs[s].frozen_bytes /= frozen_weight_sharers(plan.stages[s], run);
     }
   }
-  if (!run.borrows_weights || run.ties.empty()) {
+  if (!run.borrows_weights) {
     return;
   }
   const std::map<std::string, int> stages = stages_by_layer(plan);
@@ -119,10 +119,21 @@ void share_weights(std::vector<StageCost>& costs, const Plan& plan, const Profil
       cost.borrowed_bytes = std::min(cost.parameter_bytes, cost.borrowed_bytes + tie.bytes);
     }
   }
+  for (std::size_t s = 0; s < plan.stages.size(); ++s) {  // replicas read the same weights too
+    const int64_t owned = costs[s].parameter_bytes - costs[s].borrowed_bytes;
+    costs[s].borrowed_bytes += owned - owned / std::ssize(plan.stages[s].ranks);
+  }
 }
 
-void add_overhead(Simulation& simulation, const Plan& plan, const Profile& profile,
-                  const std::vector<RankOverhead>& overhead) {
+void correct_peaks(Simulation& simulation, const Plan& plan, const Profile& profile,
+                  const PlanSimulation& run) {
+  // Such replicas add up their gradients layer by layer (call/internal/call_gradients.h).
+  if (run.borrows_weights && plan.num_stages() == 1 && plan.microbatches == 1) {
+    for (RankSimulation& rank : simulation.ranks) {
+      rank.memory.gradient_bytes /= std::ssize(plan.stages.front().ranks);
+    }
+  }
+  const std::vector<RankOverhead>& overhead = run.overhead;
   for (int rank = 0; rank < std::min(std::ssize(overhead), std::ssize(simulation.ranks)); ++rank) {
     MemoryUse& memory = simulation.ranks[rank].memory;
     memory.temporary_bytes = temporary_bytes(plan, profile, rank, overhead[rank]);

@@ -21,8 +21,8 @@ std::vector<bool> streamed_flags(const Plan& plan, const Profile& profile);
 void share_weights(std::vector<StageCost>& costs, const Plan& plan, const Profile& profile,
                    const PlanSimulation& run);
 
-// Adds each rank's overhead to its peak.
-void add_overhead(Simulation& simulation, const Plan& plan, const Profile& profile,
-                  const std::vector<RankOverhead>& overhead);
+// Adds each rank's overhead to its peak, and takes away the gradients that replicas share.
+void correct_peaks(Simulation& simulation, const Plan& plan, const Profile& profile,
+                  const PlanSimulation& run);
 
 }  // namespace millrace

@@ -367,7 +367,7 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
     for (RankSimulation& rank : simulation.ranks) {  // a part's overhead is not that of every rank
       rank.memory.temporary_bytes = rank.memory.process_bytes = 0;
     }
-    add_overhead(simulation, plan, profile, run.overhead);
+    correct_peaks(simulation, plan, profile, {.overhead = run.overhead});
     return simulation;
   }
   if (batch < 1) {
@@ -435,7 +435,7 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
   input.slowdown = run.slowdown;
   input.load = std::move(load);
   Simulation simulation = simulate(input);
-  add_overhead(simulation, plan, profile, run.overhead);
+  correct_peaks(simulation, plan, profile, run);
   return simulation;
 }
 

@@ -12,7 +12,7 @@ import torch
 from . import _native
 from ._convert import Conversion
 from ._convert.ir.model_format import Manifest, has_batch_norm
-from ._errors import invalid
+from ._errors import Error, invalid
 from ._formats import PlanFile, RunConfig, TrainTable
 from ._optimizer import KEYS
 from ._plan import Plan, stage_replicas
@@ -42,6 +42,8 @@ class Config:
             raise invalid(
                 f'this comes from the optimizer; set it there, not in train["{key}"]', f"train.{key}"
             )
+        if "workers" not in self.parallel and (of_file := _workers_of_file(self.parallel)) > self.least_workers():
+            self.parallel["workers"] = of_file
         tables = self.without_model()
         _native.check_config(json.dumps(tables))
         if tables["parallel"]["workers"] < processes:
@@ -136,6 +138,14 @@ def check_replacement(training: Conversion, plan: Plan) -> None:
     divides = plan.microbatches > 1 or max(stage_replicas(plan._file)) > 1
     if training.manifest["whole_batch"] and divides and _native.has_flush(plan.schedule):
         raise invalid(f"this layout divides the batch, but {training.manifest['whole_batch']}")
+
+
+def _workers_of_file(parallel: Table) -> int:
+    """Returns the workers of the plan file that the keys name, or 0 if there is no valid one."""
+    try:
+        return int(json.loads(_native.read_plan(str(parallel.get("plan", ""))))["workers"])
+    except Error:
+        return 0
 
 
 def _table(table: Table | None, name: str) -> dict[str, Any]:

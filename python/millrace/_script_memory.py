@@ -15,12 +15,19 @@ from torch.utils.hooks import RemovableHandle
 from . import _native
 from ._mapped import in_files
 
+# The code and the buffers of the kernels, and the loaded program. Worker processes have grown by 33 to 54 MB.
+_KERNEL_BYTES = 50_000_000
+
 
 class ProcessMemory(NamedTuple):
     """See millrace/base/process_memory.h."""
 
     anonymous_bytes: int = 0
     library_bytes: int = 0
+
+    def with_kernels(self) -> "ProcessMemory":
+        """Adds what the kernels of a step will load, to a measurement from before the first step."""
+        return self._replace(library_bytes=self.library_bytes + _KERNEL_BYTES)
 
 
 def process_memory(weights: Iterable[Tensor]) -> ProcessMemory:
@@ -29,7 +36,7 @@ def process_memory(weights: Iterable[Tensor]) -> ProcessMemory:
     plain = {id(each): each for each in weights if type(each) in (Tensor, torch.nn.Parameter) and each.is_cpu}
     pairs = zip(plain.values(), in_files(list(plain.values())), strict=True)
     held = sum(each.nbytes for each, is_in_file in pairs if not is_in_file)
-    return ProcessMemory(max(0, anonymous - held), libraries)
+    return ProcessMemory(max(0, anonymous - held), libraries).with_kernels()
 
 
 @dataclass(frozen=True)

@@ -17,10 +17,12 @@ def counted(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else plural}"
 
 
-def byte_count(count: float) -> str:
+def byte_count(count: float, is_precise: bool = False) -> str:
+    """With ``is_precise``, it has at least three significant digits."""
     for unit, size in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
         if count >= size:
-            return f"{count / size:,.{int(count < 100 * size)}f} {unit}"
+            decimals = 2 if is_precise and count < 10 * size else int(count < 100 * size)
+            return f"{count / size:,.{decimals}f} {unit}"
     return f"{count:.0f} B"
 
 

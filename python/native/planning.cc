@@ -179,6 +179,11 @@ void bind_planning(py::module_& module) {
                return to_json(to_value(plan), -1);
              });
   module.def("read_plan", [](const std::string& path) {
+    ParallelConfig keys;
+    keys.plan = path;
+    if (!keys.plan_is_file()) {
+      throw Error(ErrorCode::kInvalidArgument, "expected a plan file");
+    }
     return to_json(to_value(plan_from(read_document(path))), -1);
   });
   module.def("read_cluster", &read_cluster);

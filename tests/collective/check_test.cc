@@ -1,4 +1,4 @@
-#include "millrace/collective/check.h"
+#include "tests/collective/program_check.h"
 
 #include <gmock/gmock.h>
 

@@ -5,7 +5,7 @@
 
 #include <numeric>
 
-#include "millrace/collective/check.h"
+#include "tests/collective/program_check.h"
 #include "tests/base/caught.h"
 #include "tests/collective/configs.h"
 #include "tests/collective/run_serially.h"

@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "millrace/base/random.h"
-#include "millrace/collective/check.h"
+#include "tests/collective/program_check.h"
 #include "tests/collective/run_serially.h"
 
 namespace millrace {

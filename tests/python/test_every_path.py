@@ -4,6 +4,7 @@ A case builds a model and a loss. `before_step` changes something between steps,
 script can observe beside the weights. `told` is what an interface says that cannot give PyTorch's result.
 """
 
+import contextlib
 import functools
 import importlib
 import io
@@ -13,6 +14,7 @@ import multiprocessing
 import operator
 import os
 import sys
+import tempfile
 import threading
 import types
 import warnings
@@ -435,7 +437,7 @@ def test_streaming_gives_pytorchs_result(make):
     def behind_frozen_layers():
         case, widths = make(), [6, *[256] * 7, 6]
         frozen = nn.Sequential(*map(nn.Linear, widths, widths[1:])).double().requires_grad_(False)
-        case.model = mapped(nn.Sequential(frozen, case.model))
+        case.model = mapped(nn.Sequential(*frozen, case.model))
         return case
 
     streaming = functools.partial(with_parallelize, shows="streamed", parallel={"memory_bytes": 2e6})
@@ -481,14 +483,14 @@ def test_one_plan_file_runs_through_every_interface_on_one_host_and_across_hosts
 
     def through_trainer(case, processes):
         optimizer = torch.optim.SGD(case.model.parameters(), 0.01)
-        options = {"parallel": keys | {"workers": 2}, "processes": processes, "live": True, "verbose": False}
+        options = {"parallel": keys, "processes": processes, "live": True, "verbose": False}
         with millrace.Trainer(case.model, optimizer, loss=case.loss, **options) as trainer:
             assert trainer.plan(batches()[0]).stages == stages
             return run_steps(case, trainer.step)
 
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        for options in ({"parallel": keys | {"workers": 2}}, {"parallel": keys, "hosts": HOSTS[:2]}):
+        for options in ({"parallel": keys}, {"parallel": keys, "hosts": HOSTS[:2]}):
             assert_same_outcome(make, functools.partial(through_parallelize, **options))
     for processes in (1, 2):
         assert_same_outcome(make, functools.partial(through_trainer, processes=processes))
@@ -511,7 +513,6 @@ def test_one_plan_file_runs_through_every_interface_on_one_host_and_across_hosts
         ([{"layers": ["0", "1"], "ranks": [0, 1]}], "no replicas"),
         ([{"layers": ["0"], "ranks": [0]}, {"layers": ["1"], "ranks": [1]}, {"layers": ["2"], "ranks": [2]}], "more ranks"),
         ([{"layers": ["other"], "ranks": [0]}], "not those of the call: 0, 1"),
-        ([], "cannot be read"),
     ],
 )
 def test_hosts_warn_of_a_plan_file_that_they_cannot_follow(running_hosts, stages, reason):
@@ -523,4 +524,5 @@ def test_hosts_warn_of_a_plan_file_that_they_cannot_follow(running_hosts, stages
 
 
 if __name__ == "__main__":
-    print(f"{run_cases(3)} cases")
+    with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+        print(f"{run_cases(3)} cases")

@@ -105,7 +105,8 @@ class Ledger {
 
   // This rank's part of what replicas with a shared update hold once.
   int64_t share_of_bytes(int stage, int64_t bytes) const {
-    return std::ranges::count(run_.shared_update_stages, stage) > 0
+    return costs_[stage].borrowed_bytes == 0 &&
+                   std::ranges::count(run_.shared_update_stages, stage) > 0
                ? bytes / std::ssize(lowered_.stage_ranks[stage])
                : bytes;
   }

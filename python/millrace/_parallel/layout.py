@@ -212,8 +212,8 @@ class Layout:
     def _predict_memory(self, plan: CallPlan, planned: _native.HostPlan) -> bool:
         """Updates the plan's description of its memory. Returns whether it fits."""
         tensors, fits = planned.memory(self._optimizer)
-        process = self._process_bytes or 0
-        plan.memory = f"{byte_count(tensors + process)} at the peak, with {byte_count(tensors)} of tensors"
+        peak = byte_count(tensors + (self._process_bytes or 0), is_precise=True)
+        plan.memory = f"{peak} at the peak, with {byte_count(tensors)} of tensors"
         return fits
 
     def use_optimizer(self, needs: OptimizerNeeds) -> None:

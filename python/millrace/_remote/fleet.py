@@ -227,7 +227,7 @@ def _site(fields: dict[str, Any], names: list[str], links: list[WorkerLink]) -> 
     sizes = fields["index"], fields["threads"], fields["memory_bytes"], speeds.pop(torch.float32)
     site = Site(name, device, *sizes, link, speeds, tuple(fields["capability"]))
     if device.type == "cpu":
-        site.process = ProcessMemory(fields["anonymous_bytes"], fields["library_bytes"])
+        site.process = ProcessMemory(fields["anonymous_bytes"], fields["library_bytes"]).with_kernels()
     return site
 
 

@@ -57,6 +57,20 @@ def _overruling(layout: Layout, fleet: Fleet) -> ChooseSites | None:
     return None
 
 
+def _follow_keys(layout: Layout, fleet: Fleet, is_overruled: bool) -> dict[str, Site]:
+    """Returns each layer's site by a plan file, if there is one. Warns of keys that have no effect."""
+    ignored, sites = layout.keys_without_placed_effect(), {}
+    if "plan" not in ignored and (path := layout.parallel.get("plan", "placement")) != "placement":
+        ignored = [key for key in ignored if key != "workers"]  # it only says how many the file has
+        if is_overruled:
+            warn_of_ignored("plan", "the device map or the launcher's first process places the weights")
+        else:
+            sites = sites_in_file(path, fleet.sites)
+    if ignored:
+        warn_of_ignored(ignored[0])
+    return sites
+
+
 class PlacedWorkers(Workers):
     """Each layer of a call runs where its weights are, so the placement decides the stages."""
 
@@ -65,14 +79,8 @@ class PlacedWorkers(Workers):
         self.lock, self._fleet, self._report = fleet.lock, fleet, report
         self._console = Console(int(report.verbose))
         self._supplied = set[Site]()  # those that have been sent weights
-        overrule, ignored, file_sites = _overruling(layout, fleet), layout.keys_without_placed_effect(), {}
-        if ignored:
-            warn_of_ignored(ignored[0])
-        if "plan" not in ignored and (path := layout.parallel.get("plan", "placement")) != "placement":
-            if overrule is None:
-                file_sites = sites_in_file(path, fleet.sites)
-            else:
-                warn_of_ignored("plan", "the device map or the launcher's first process places the weights")
+        overrule = _overruling(layout, fleet)
+        file_sites = _follow_keys(layout, fleet, is_overruled=overrule is not None)
         self._model = weakref.ref(model)
         self._hub_kernels = SuspendedKernels(model)
         if self._hub_kernels and self.has_gpus:

@@ -62,11 +62,7 @@ def warn_of_ignored(key: str, reason: str = "each host or GPU runs one stage") -
 
 def sites_in_file(path: str, sites: Sequence[Site]) -> dict[str, Site]:
     """Returns the site of each layer of a plan file. It warns and returns none if they cannot follow it."""
-    try:
-        plan: PlanFile = json.loads(_native.read_plan(path))
-    except Error as error:
-        warn_of_ignored("plan", f"it cannot be read: {error.message}")
-        return {}
+    plan: PlanFile = json.loads(_native.read_plan(path))
     if plan.get("split_parts", 1) > 1 or max(stage_replicas(plan)) > 1:
         warn_of_ignored("plan", "placed weights have no replicas or splits")
     elif max(stage["ranks"][0] for stage in plan["stages"]) >= len(sites):

@@ -40,10 +40,11 @@ def _memory_of(placement: Placement, plan: SitePlan, site: Site) -> str:
     """Describes the site's predicted peak. A limit that the user gave is for tensors alone."""
     cluster, process = placement.planner.cluster, sum(site.process)
     tensors, limit = plan.needed_bytes[site] + plan.temporary_bytes[site], cluster.memory_bytes(site)
+    peak = byte_count(tensors + process, is_precise=True)
     if cluster.is_memory_measured:
-        return f"{byte_count(tensors + process)} of {byte_count(limit + site.process.anonymous_bytes)}"
+        return f"{peak} of {byte_count(limit + site.process.anonymous_bytes)}"
     text = f"{byte_count(tensors)} of {byte_count(limit)}"
-    return f"{text}, or {byte_count(tensors + process)} with the process itself" if process else text
+    return f"{text}, or {peak} with the process itself" if process else text
 
 
 def _memory_notes(placement: Placement, plan: SitePlan, keys: Mapping[str, object]) -> Iterator[str]:
