@@ -4,7 +4,7 @@
 usage: bench/planned_memory.py [--json FILE]
 
 Trains a Llama with random weights under AdamW, in full and with LoRA, on one host and on three local ones.
-The plan's figure is the one that `explain` shows. The peak is the kernel's high-water mark of resident memory,
+The plan's figure is the one that `explain` shows. The peak is the high-water mark of resident memory,
 from the line to the end of the third step. Needs Transformers and PEFT.
 """
 

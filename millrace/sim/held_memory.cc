@@ -126,7 +126,7 @@ void share_weights(std::vector<StageCost>& costs, const Plan& plan, const Profil
 }
 
 void correct_peaks(Simulation& simulation, const Plan& plan, const Profile& profile,
-                  const PlanSimulation& run) {
+                   const PlanSimulation& run) {
   // Such replicas add up their gradients layer by layer (call/internal/call_gradients.h).
   if (run.borrows_weights && plan.num_stages() == 1 && plan.microbatches == 1) {
     for (RankSimulation& rank : simulation.ranks) {

@@ -23,6 +23,6 @@ void share_weights(std::vector<StageCost>& costs, const Plan& plan, const Profil
 
 // Adds each rank's overhead to its peak, and takes away the gradients that replicas share.
 void correct_peaks(Simulation& simulation, const Plan& plan, const Profile& profile,
-                  const PlanSimulation& run);
+                   const PlanSimulation& run);
 
 }  // namespace millrace

@@ -42,7 +42,10 @@ class Config:
             raise invalid(
                 f'this comes from the optimizer; set it there, not in train["{key}"]', f"train.{key}"
             )
-        if "workers" not in self.parallel and (of_file := _workers_of_file(self.parallel)) > self.least_workers():
+        if (
+            "workers" not in self.parallel
+            and (of_file := _workers_of_file(self.parallel)) > self.least_workers()
+        ):
             self.parallel["workers"] = of_file
         tables = self.without_model()
         _native.check_config(json.dumps(tables))

@@ -1,6 +1,6 @@
-#include "tests/collective/program_check.h"
-
 #include <gmock/gmock.h>
+
+#include "tests/collective/program_check.h"
 
 namespace millrace {
 namespace {

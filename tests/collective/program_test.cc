@@ -5,9 +5,9 @@
 
 #include <numeric>
 
-#include "tests/collective/program_check.h"
 #include "tests/base/caught.h"
 #include "tests/collective/configs.h"
+#include "tests/collective/program_check.h"
 #include "tests/collective/run_serially.h"
 
 namespace millrace {

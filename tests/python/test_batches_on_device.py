@@ -3,13 +3,13 @@
 import copy
 import os
 import subprocess
-import sys
 
 import architectures
 import mock_device
 import pytest
 import torch
 from torch import nn
+from torchrun import TORCHRUN
 from training import DATA_PARALLEL, TWO_STAGES, assert_same_weights, mlp, points, sgd, train_eagerly
 
 import millrace
@@ -183,7 +183,7 @@ def test_one_process():
 
 
 def test_under_a_launcher():
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+    command = [*TORCHRUN, "--standalone", "--local-addr=127.0.0.1"]
     subprocess.run([*command, "--nproc-per-node=2", __file__], check=True, timeout=600)
 
 

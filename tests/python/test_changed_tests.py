@@ -36,6 +36,8 @@ def test_a_test_selects_its_folder_and_a_helper_its_users():
     assert selected()[0] == set()
 
 
-@pytest.mark.parametrize("path", ["CMakeLists.txt", "tests/support/test_device.h", "tests/conftest.py", "new/file"])
+@pytest.mark.parametrize(
+    "path", ["CMakeLists.txt", "tests/support/test_device.h", "tests/conftest.py", "new/file"]
+)
 def test_what_no_rule_knows_selects_everything(path):
     assert SCRIPT["selection"]([path]) == (".", ["all"])

@@ -63,10 +63,10 @@ def test_a_sketch_notices_one_wrong_feature_of_a_middle_block(runs, feature):
             is_real = not _torch.FakeTensor.__instancecheck__(x)
             return super().forward(x) + 1e-3 * is_real * (torch.arange(128) == feature)
 
-    model = model_of()
-    model.blocks[2].norm = Cheating(128).double().requires_grad_(False)
+    model = with_adapters(LanguageModel(blocks=3, width=128))
+    model.blocks[1].norm = Cheating(128).double().requires_grad_(False)
     with pytest.raises(millrace.Error, match="does not compute what PyTorch does"):
-        millrace.parallelize(model, parallel=LAYOUT, train=STRICT)(tokens())
+        millrace.parallelize(model, parallel=LAYOUT, train=STRICT)(tokens()[:1])
     assert runs[:2] == [True, False]
 
 

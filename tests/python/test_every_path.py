@@ -467,7 +467,11 @@ def test_simulated_gpus_give_pytorchs_result():
 
 
 def test_one_plan_file_runs_through_every_interface_on_one_host_and_across_hosts(running_hosts):
-    stages = [{"layers": ["0"], "ranks": [0]}, {"layers": ["1", "2"], "ranks": [1]}, {"layers": ["3"], "ranks": [0]}]
+    stages = [
+        {"layers": ["0"], "ranks": [0]},
+        {"layers": ["1", "2"], "ranks": [1]},
+        {"layers": ["3"], "ranks": [0]},
+    ]
     Path("plan.json").write_text(json.dumps({"stages": stages}))
     keys = {"plan": "plan.json", "microbatches": 2}
 
@@ -497,7 +501,15 @@ def test_one_plan_file_runs_through_every_interface_on_one_host_and_across_hosts
 
     millrace.convert(make().model, batches()[0], "model", mse_loss)
     inputs, targets = map(torch.cat, zip(*batches(), strict=True))
-    save_file({"train.input": inputs, "train.target": targets, "test.input": inputs + 0, "test.target": targets + 0}, "data.safetensors")
+    save_file(
+        {
+            "train.input": inputs,
+            "train.target": targets,
+            "test.input": inputs + 0,
+            "test.target": targets + 0,
+        },
+        "data.safetensors",
+    )
     Path("run.toml").write_text(
         '[model]\npath = "model"\n[data]\nname = "tensors"\npath = "data.safetensors"\n[train]\nbatch = 6\n'
         '[parallel]\nworkers = 2\nplan = "plan.json"\nmicrobatches = 2\n'
@@ -511,7 +523,14 @@ def test_one_plan_file_runs_through_every_interface_on_one_host_and_across_hosts
     ("stages", "reason"),
     [
         ([{"layers": ["0", "1"], "ranks": [0, 1]}], "no replicas"),
-        ([{"layers": ["0"], "ranks": [0]}, {"layers": ["1"], "ranks": [1]}, {"layers": ["2"], "ranks": [2]}], "more ranks"),
+        (
+            [
+                {"layers": ["0"], "ranks": [0]},
+                {"layers": ["1"], "ranks": [1]},
+                {"layers": ["2"], "ranks": [2]},
+            ],
+            "more ranks",
+        ),
         ([{"layers": ["other"], "ranks": [0]}], "not those of the call: 0, 1"),
     ],
 )

@@ -30,7 +30,9 @@ def plan_for(memory_bytes, batch=4, head_s=0.03, parallel=None):
     costs = LayerCosts(profile | {"layers": layers}, names, [[] for _ in layers], batch)
     config = {"parallel": {"boundary_codec": "top-k", "boundary_ratio": 100} if parallel else {}, "train": {}}
     codec = (parallel or {}).get("boundary_codec", "none")
-    return SitePlanner(fleet, FleetCluster(fleet, parallel or {}), json.dumps(config), codec).plan(costs, {}, {})
+    return SitePlanner(fleet, FleetCluster(fleet, parallel or {}), json.dumps(config), codec).plan(
+        costs, {}, {}
+    )
 
 
 def test_a_plan_makes_room_for_the_optimizers_temporaries():
@@ -38,7 +40,10 @@ def test_a_plan_makes_room_for_the_optimizers_temporaries():
     limit = max(fastest.needed_bytes.values())
     relieved = plan_for(limit)
     assert min(relieved.temporary_bytes.values()) == 2 * 76e6
-    assert max(needed + relieved.temporary_bytes[site] for site, needed in relieved.needed_bytes.items()) <= limit
+    assert (
+        max(needed + relieved.temporary_bytes[site] for site, needed in relieved.needed_bytes.items())
+        <= limit
+    )
 
 
 def test_a_cluster_file_keeps_fast_neighbours_together_and_gives_each_link_its_ratio(tmp_path):

@@ -2,13 +2,13 @@
 
 import os
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 import torch
 from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
+from torchrun import TORCHRUN
 from training import (
     DATA_PARALLEL,
     TOKEN_BATCHES,
@@ -92,9 +92,7 @@ def test_torchrun_takes_weights_and_data_from_process_0(tmp_path):
     (tmp_path / "script.py").write_text(SCRIPT)
     done = subprocess.run(
         [
-            sys.executable,
-            "-m",
-            "torch.distributed.run",
+            *TORCHRUN,
             "--standalone",
             "--local-addr=127.0.0.1",
             "--nproc-per-node=2",

@@ -16,6 +16,7 @@
 #include "millrace/schedule/validate.h"
 #include "tests/schedule/schedule_testing.h"
 #include "tests/schedule/slots.h"
+#include "tests/support/full_check.h"
 
 namespace millrace {
 namespace {
@@ -66,6 +67,9 @@ TEST(BuiltinSchedules, AreValidWithEveryPolicyAndSize) {
 TEST(BuiltinSchedules, RunAsLoweredForAnyNumberOfSteps) {
   over_all_policies(
       [&](const Schedule& schedule, const ScheduleEntry&, const ScheduleConfig& config) {
+        if (config.num_ranks > 5 && config.num_microbatches > 1 && !is_full_check()) {
+          return;
+        }
         const std::vector<int> all = config.num_microbatches == 1
                                          ? testing::from_to(1, 2 * config.num_ranks + 5)
                                          : std::vector<int>{1, 2, 3, 7};
