@@ -171,9 +171,10 @@ function(millrace_test_program target name label)
       set_property(TEST ${test} PROPERTY FAIL_REGULAR_EXPRESSION "Running 0 tests")
       file(STRINGS "${source}" uses_simulator REGEX "tests/support/simulated_gpu\\.h")
       if(uses_simulator AND TARGET millrace_cuda)
+        string(MAKE_C_IDENTIFIER "${test}" log)
         set_property(TEST ${test} APPEND PROPERTY ENVIRONMENT
                      "LD_PRELOAD=${PROJECT_BINARY_DIR}/tests/simulated_cuda/libcuda.so.1"
-                     "SIMULATED_CUDA_LOG=${PROJECT_BINARY_DIR}/tests/${test}.log")
+                     "SIMULATED_CUDA_LOG=${PROJECT_BINARY_DIR}/tests/${log}.log")
       endif()
       string(APPEND excluded ":${filter}")
     endif()

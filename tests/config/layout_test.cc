@@ -141,6 +141,16 @@ std::string unsupported_key(ExecutionPath path, const std::string& parallel,
   }
 }
 
+TEST(PathConstraints, PlacedWeightsWarnOfTheKeysThatTheyCannotFollow) {
+  const auto warned = [](const std::string& keys) {
+    const Value tables = keys_of(R"("train": {}, "parallel": {)" + keys + "}");
+    return to_json(*keys_for_calls(ExecutionPath::kPlaced, tables).find("warned"), -1);
+  };
+  EXPECT_EQ(warned(R"("stages": 2, "microbatches": 2)"), R"(["stages"])");
+  EXPECT_EQ(warned(R"("plan": "auto")"), R"(["plan"])");
+  EXPECT_EQ(warned(R"("plan": "plan.json")"), "[]");
+}
+
 TEST(PathConstraints, EachPathRejectsWhatItsColumnSays) {
   for (const ExecutionPath path : {ExecutionPath::kFallback, ExecutionPath::kParallelize}) {
     EXPECT_EQ(unsupported_key(path, R"("schedule": "zb-h1", "shard": "none")"), "");
@@ -155,7 +165,7 @@ TEST(PathConstraints, EachPathRejectsWhatItsColumnSays) {
                            keys_of(R"("parallel": {"stages": 2, "codec": "none", "replan": "once"},
                                       "train": {"epochs": 2, "kernels": "direct"})")),
             keys_of(R"("parallel": {"stages": 2}, "train": {"kernels": "direct"},
-                       "loop": {"epochs": 2})"));
+                       "loop": {"epochs": 2}, "warned": [])"));
 }
 
 TEST(PathConstraints, RowsNameDocumentedKeysWithTheDefaultsThatTheyNeed) {

@@ -71,7 +71,7 @@ TEST_F(OnADevice, EmbeddingChecksIndicesWhereverTheyAre) {
     const at::Tensor indices = at::arange(5, at::kLong).to(device);
     take_gpu_events();
     const at::Tensor rows = layer->forward({}, indices.narrow(0, 0, 4), table, saved);
-    EXPECT_EQ(take_gpu_events().to_host, device.is_cpu() ? 0 : 1);
+    EXPECT_EQ(take_gpu_events().host_waits, device.is_cpu() ? 0 : 1);
     EXPECT_EQ(distance_to(rows, sine_values({4, 3})), 0);
     EXPECT_THAT(caught([&] { layer->forward({}, indices, table, saved); }).message(),
                 HasSubstr("expects values in [0, 4), found 4"));

@@ -18,6 +18,8 @@ namespace {
 
 using UpdateOnADevice = ::millrace::testing::OnSimulatedGpus;
 
+std::map<std::string, int64_t> update_calls;  // the operators that updates have run on a GPU
+
 at::Tensor wave(int64_t elements, double frequency, at::ScalarType dtype) {
   return at::arange(elements, at::kDouble).add(1).mul(frequency).sin().to(dtype);
 }
@@ -47,6 +49,9 @@ Tensors updated_on(at::Device device, UpdateCase test) {
                       test.whole_offsets);
     const testing::GpuEvents traffic = testing::take_gpu_events();
     EXPECT_EQ(traffic.to_device + traffic.to_host, 0);
+    for (const auto& [name, count] : traffic.calls) {
+      update_calls[name] += count;
+    }
   }
   Tensors results = {on_host(target), on_host(gradient)};
   for (const OptimizerBuffer& buffer : optimizer->state()) {
@@ -132,11 +137,10 @@ TEST_F(UpdateOnADevice, TakesOneFusedCallPerGroup) {
     group.parameters = {"b"};
     group.settings.weight_decay = 0.5;
     test.config.groups = {group};
-    testing::take_gpu_events();
+    update_calls.clear();
     expect_same_update(test);
-    testing::GpuEvents counts = testing::take_gpu_events();
-    EXPECT_EQ(counts.calls["aten::_fused_" + name + "_"], 2 * test.steps) << name;
-    EXPECT_EQ(counts.calls["aten::mul"] + counts.calls["aten::div"] + counts.calls["aten::add"], 0);
+    EXPECT_EQ(update_calls["aten::_fused_" + name + "_"], 2 * test.steps) << name;
+    EXPECT_EQ(update_calls["aten::mul"] + update_calls["aten::div"] + update_calls["aten::add"], 0);
   }
 }
 

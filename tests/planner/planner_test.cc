@@ -404,13 +404,17 @@ TEST(EveryPlanner, MakesAWholePlanThatCostsWhatItSays) {
         EXPECT_EQ(plan.planner, planner.name);
         EXPECT_EQ(plan.workers, workers);
         EXPECT_LE(plan.num_used_ranks(), workers);
+        EXPECT_NO_THROW(check_plan(plan, layer_names(profile), profile.edges));
+        if (planner.traits.places_ends) {  // the formula assumes one stage per rank
+          EXPECT_EQ(plan.stages.back().ranks, std::vector{0});
+          continue;
+        }
         int rank = 0;
         for (const PlanStage& stage : plan.stages) {
           for (int r : stage.ranks) {
             EXPECT_EQ(r, rank++);  // consecutive, in stage order
           }
         }
-        EXPECT_NO_THROW(check_plan(plan, layer_names(profile), profile.edges));
         EXPECT_EQ(plan.minibatch_s, pipedream_minibatch_s(plan, profile, cluster));
         EXPECT_EQ(plan.one_worker_minibatch_s,
                   make_plan("one", {profile, cluster, workers, {}, {}, false}).minibatch_s);

@@ -33,7 +33,7 @@ from safetensors.torch import save_file
 from test_streaming import mapped
 from torch import nn
 from torch._subclasses.fake_tensor import FakeTensor
-from torch.nn.functional import mse_loss
+from torch.nn.functional import cross_entropy, mse_loss
 
 import millrace
 from millrace._parallel.routing.attachment import attachment_of
@@ -499,17 +499,11 @@ def test_one_plan_file_runs_through_every_interface_on_one_host_and_across_hosts
     for processes in (1, 2):
         assert_same_outcome(make, functools.partial(through_trainer, processes=processes))
 
-    millrace.convert(make().model, batches()[0], "model", mse_loss)
-    inputs, targets = map(torch.cat, zip(*batches(), strict=True))
-    save_file(
-        {
-            "train.input": inputs,
-            "train.target": targets,
-            "test.input": inputs + 0,
-            "test.target": targets + 0,
-        },
-        "data.safetensors",
-    )
+    inputs, classes = torch.randn(24, 6), torch.arange(24) % 4
+    millrace.convert(make().model.float(), (inputs[:6], classes[:6]), "model", cross_entropy)
+    parts = {"input": inputs, "target": classes}
+    tensors = {f"{split}.{name}": each.clone() for split in ("train", "test") for name, each in parts.items()}
+    save_file(tensors, "data.safetensors")
     Path("run.toml").write_text(
         '[model]\npath = "model"\n[data]\nname = "tensors"\npath = "data.safetensors"\n[train]\nbatch = 6\n'
         '[parallel]\nworkers = 2\nplan = "plan.json"\nmicrobatches = 2\n'

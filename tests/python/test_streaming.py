@@ -16,7 +16,8 @@ import millrace
 from millrace import _native
 from millrace._convert.weights.unread import UnreadTensor
 from millrace._parallel.calls import deferred
-from millrace._remote import streaming
+from millrace._parallel.workers import placed_plans
+from millrace._script_memory import ProcessMemory
 
 WIDTH, BLOCKS = 256, 8
 BLOCK_BYTES = 4 * WIDTH * WIDTH * 8
@@ -41,6 +42,10 @@ def resident_blocks(model):
         rf"{Path(model.file).name}\n.*?\nRss: *(\d+)", Path("/proc/self/smaps").read_text(), re.S
     )
     return 1024 * sum(map(int, mappings)) / BLOCK_BYTES
+
+
+def set_process_bytes(monkeypatch, size):
+    monkeypatch.setattr(placed_plans, "process_memory", lambda _: ProcessMemory(size))
 
 
 def adamw(model):
@@ -72,7 +77,7 @@ def test_it_composes_with_stages_on_hosts():
 def test_only_the_layers_that_have_room_stay_resident(monkeypatch):
     kept = []
     for own_bytes in (10**9, 0):
-        monkeypatch.setattr(streaming, "resident_bytes", lambda own_bytes=own_bytes: (own_bytes, 0))
+        set_process_bytes(monkeypatch, own_bytes)
         model = with_adapters(from_files())
         millrace.parallelize(model, parallel={"memory_bytes": 6 * BLOCK_BYTES}, verbose=False)
         for _ in range(2):
@@ -83,7 +88,7 @@ def test_only_the_layers_that_have_room_stay_resident(monkeypatch):
 
 
 def test_resident_layers_give_way_to_a_second_model(monkeypatch):
-    monkeypatch.setattr(streaming, "resident_bytes", lambda: (0, 0))
+    set_process_bytes(monkeypatch, 0)
 
     def script(wrap):
         model = wrap(with_adapters(from_files()))
@@ -139,7 +144,7 @@ def test_a_model_that_converts_only_in_blocks():
 
 
 def test_longer_sequences_make_more_layers_stream(monkeypatch):
-    monkeypatch.setattr(streaming, "resident_bytes", lambda: (0, 0))
+    set_process_bytes(monkeypatch, 0)
     model = with_adapters(from_files())
     millrace.parallelize(model, parallel={"memory_bytes": 7 * BLOCK_BYTES}, verbose=False)
     kept = []

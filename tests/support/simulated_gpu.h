@@ -57,6 +57,16 @@ inline GpuEvents take_gpu_events() {
   return events;
 }
 
+// Loads CUDA, which must happen before any test uses libtorch.
+class SimulatorEnvironment : public ::testing::Environment {
+  void SetUp() override {
+    if (has_simulated_gpus()) {
+      simulated_gpu();
+    }
+  }
+};
+inline const auto* const kSimulator = ::testing::AddGlobalTestEnvironment(new SimulatorEnvironment);
+
 // A fixture that skips its tests without the simulator.
 class OnSimulatedGpus : public ::testing::Test {
  protected:
@@ -64,7 +74,6 @@ class OnSimulatedGpus : public ::testing::Test {
     if (!has_simulated_gpus()) {
       GTEST_SKIP() << kNoSimulatedGpus;
     }
-    simulated_gpu();
     take_gpu_events();
   }
 };

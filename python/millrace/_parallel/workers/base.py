@@ -103,10 +103,13 @@ class Workers:
         try:
             yield
         except Error as error:
-            # The parts of a sequence wait for each other, so any failure has ended their world.
-            if is_process_loss(error) or self._layout.parallel.get("split") == "sequence":
+            if is_process_loss(error):
                 self.stop()
-            raise Error(error.message, code=error.code, key=error.key) from None
+                raise
+            # The parts of a sequence wait for each other, so any failure has ended their world.
+            if self._layout.parallel.get("split") == "sequence":
+                self.stop()
+            raise Error(error.message, code=error.code) from None
         except BaseException:  # Ctrl-C too: the processes would no longer agree on what comes next
             self.stop()
             raise

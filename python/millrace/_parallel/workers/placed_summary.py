@@ -28,23 +28,25 @@ def summary_rows(
     spans, rows = spans_of(placement), []
     for site in plan.needed_bytes:
         layers = " and ".join(text for own, text in spans if own is site) or "no layers"
-        text = f"{site.name}: {layers}; {_memory_of(placement, plan, site)}"
-        if plan.sent_bytes[site]:  # a plan does not count what Python code between blocks sends
-            text += f"; sends {byte_count(plan.sent_bytes[site])} per step"
+        text = "; ".join([f"{site.name}: {layers}", *_figures_of(placement, plan, site)])
         rows.append(("host" if placement.fleet.links else "device", text))
     notes = (*_memory_notes(placement, plan, keys), *_speed_notes(placement, plan, samples))
     return rows + [("note", note) for note in notes]
 
 
-def _memory_of(placement: Placement, plan: SitePlan, site: Site) -> str:
-    """Describes the site's predicted peak. A limit that the user gave is for tensors alone."""
+def _figures_of(placement: Placement, plan: SitePlan, site: Site) -> Iterator[str]:
+    """Describes the site's predicted peak and traffic. A limit that the user gave is for tensors alone."""
     cluster, process = placement.planner.cluster, sum(site.process)
     tensors, limit = plan.needed_bytes[site] + plan.temporary_bytes[site], cluster.memory_bytes(site)
     peak = byte_count(tensors + process, is_precise=True)
     if cluster.is_memory_measured:
-        return f"{peak} of {byte_count(limit + site.process.anonymous_bytes)}"
-    text = f"{byte_count(tensors)} of {byte_count(limit)}"
-    return f"{text}, or {peak} with the process itself" if process else text
+        yield f"{peak} of {byte_count(limit + site.process.anonymous_bytes)}"
+    else:
+        yield f"{byte_count(tensors)} of {byte_count(limit)}"
+    if plan.sent_bytes[site]:  # a plan does not count what Python code between blocks sends
+        yield f"sends {byte_count(plan.sent_bytes[site])} per step"
+    if process and not cluster.is_memory_measured:
+        yield f"{peak} with the process itself"
 
 
 def _memory_notes(placement: Placement, plan: SitePlan, keys: Mapping[str, object]) -> Iterator[str]:

@@ -57,9 +57,12 @@ class ProcessWorkers(Workers):
 
     def load(self, graphs: CallGraphs, tensors: dict[str, Tensor], plan: CallPlan, /) -> "ProcessProgram":
         assert self._weights is not None
-        with self.stopping_if_broken():
+        try:
             self._connection = self._connection or _Connection(self._layout, self._weights)
             return ProcessProgram(self, self._connection, graphs, plan, self._layout.runner_config)
+        except BaseException:  # some replies may be unread
+            self.stop()
+            raise
 
     def stop(self) -> None:
         connection, self._connection = self._connection, None
