@@ -3,6 +3,7 @@
 import os
 import shutil
 import signal
+import time
 
 import pytest
 from safetensors.torch import save_file
@@ -100,6 +101,8 @@ def test_fit_saves_and_exits_when_its_loader_workers_get_the_signal_too():
     def signal_all(event):
         if event.step == 2:
             (worker,) = loader._iterator._workers
+            # Killed while it prefetches, it would leave a lock or half a message that PyTorch waits for.
+            time.sleep(1)
             signal.raise_signal(signal.SIGTERM)
             os.kill(worker.pid, signal.SIGKILL)
             worker.join(60)

@@ -160,7 +160,7 @@ TEST_F(FusedOnADevice, AttentionTakesMasksAndGroupedKeysInOneCall) {
 }
 
 TEST_F(FusedOnADevice, OnlyACausalMaskBecomesTheFlag) {
-  const auto is_flagged = [](int diagonal, const at::Tensor& source) {
+  const auto needs_no_mask = [](int diagonal, const at::Tensor& source) {
     const gpus::GpuEvents events = expect_cpu_results(
         *attention_with({.has_mask = true, .diagonal = diagonal}), attention_operands(source));
     const std::string without_mask =
@@ -170,11 +170,12 @@ TEST_F(FusedOnADevice, OnlyACausalMaskBecomesTheFlag) {
   const at::Tensor full = at::ones({2, 1, 5, 5}, at::kBool);
   const at::Tensor padded = full.clone();
   padded.select(0, 1).select(2, 3).fill_(false);
-  EXPECT_TRUE(is_flagged(0, full));
-  EXPECT_FALSE(is_flagged(0, padded));
-  EXPECT_FALSE(is_flagged(1, full));
-  EXPECT_FALSE(is_flagged(0, full.to(at::kFloat)));
-  EXPECT_FALSE(is_flagged(0, at::ones({1, 1}, at::kBool)));
+  EXPECT_TRUE(needs_no_mask(0, full));
+  EXPECT_FALSE(needs_no_mask(0, padded));
+  EXPECT_FALSE(needs_no_mask(1, full));
+  EXPECT_FALSE(needs_no_mask(0, full.to(at::kFloat)));
+  // It hides nothing. As a causal flag it would give other results than the CPU's.
+  EXPECT_TRUE(needs_no_mask(0, at::ones({1, 1}, at::kBool)));
 }
 
 TEST_F(FusedOnADevice, AttentionWithoutAKernelKeepsItsScoresInFloat32) {

@@ -20,6 +20,7 @@
 #include "tests/model/passes/pass_cases.h"
 #include "tests/model/reference.h"
 #include "tests/support/simulated_gpu.h"
+#include "tests/support/test_device.h"
 
 namespace millrace::testing {
 namespace {
@@ -86,7 +87,10 @@ Tensors results_of_case(const PassCase& given, Target target, bool interleaved) 
   definition.graphs = [&given](std::size_t) { return given.graphs; };
   const GraphLayer layer(std::move(definition));
 
-  const at::Device device = target == Target::kDevice ? simulated_gpu() : at::Device(at::kCPU);
+  at::Device device = at::kCPU;
+  if (target == Target::kDevice) {  // the simulator has no recurrent kernels
+    device = given.name == "recurrence" ? test_device() : simulated_gpu();
+  }
   const at::ScalarType dtype = given.inputs[0].scalar_type();
   const ParameterStore store(dtype, device);
   const at::Tensor symbols = at::tensor({given.inputs[0].size(0)}, at::kLong);
