@@ -18,7 +18,12 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-SIZES = {"vocab_size": 16000, "hidden_size": 512, "intermediate_size": 1536, "num_hidden_layers": 12}
+SIZES: dict[str, Any] = {
+    "vocab_size": 16000,
+    "hidden_size": 512,
+    "intermediate_size": 1536,
+    "num_hidden_layers": 12,
+}
 SAMPLES, TOKENS, STEPS = 4, 128, 3
 UNITS = {"kB": 1e3, "MB": 1e6, "GB": 1e9}
 
