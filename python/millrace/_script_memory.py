@@ -15,8 +15,8 @@ from torch.utils.hooks import RemovableHandle
 from . import _native
 from ._mapped import in_files
 
-# The code and the buffers of the kernels, and the loaded program. Worker processes have grown by 33 to 54 MB.
-_KERNEL_BYTES = 50_000_000
+# The code and the buffers of the kernels, and the loaded program. Worker processes have grown by 33 to 67 MB.
+_KERNEL_BYTES = 60_000_000
 
 
 class ProcessMemory(NamedTuple):

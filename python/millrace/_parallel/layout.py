@@ -173,11 +173,16 @@ class Layout:
         return plans[order]
 
     def unprofiled_plan(
-        self, graphs: CallGraphs, order: str | None, checkpoints: bool, samples: int
+        self,
+        graphs: CallGraphs,
+        order: str | None,
+        checkpoints: bool,
+        samples: int,
+        tensors: dict[str, Tensor],
     ) -> CallPlan:
         """Returns a plan for one call, in which one worker has PyTorch's threads."""
         limits = _limits(graphs, order, checkpoints, samples, has_one_worker=True)
-        plan = self._planned(graphs, limits, samples, {}, [])
+        plan = self._planned(graphs, limits, samples, tensors, [])
         plan.fields["threads"], plan.most_elements = torch.get_num_threads(), 0
         return plan
 
@@ -190,6 +195,8 @@ class Layout:
         example: list[Tensor],
         trains: bool = False,
     ) -> CallPlan:
+        if self._process_bytes is None:  # later, the optimizer's state would count too
+            self._process_bytes = 0 if _native.uses_fixed_costs() else sum(process_memory(tensors.values()))
         train = json.dumps(self._train)
         planned = _native.plan_calls(
             self._request, limits, train, self._optimizer, graphs.native, tensors, example
@@ -201,10 +208,6 @@ class Layout:
             note = note or f"every worker computes all tokens in {layers}; for '{name}', {reason}"
         plan = CallPlan(fields, samples, note)
         if example and trains:
-            if self._process_bytes is None:
-                self._process_bytes = (
-                    0 if _native.uses_fixed_costs() else sum(process_memory(tensors.values()))
-                )
             self._predict_memory(plan, planned)
             self._training.append((plan, planned))
         return plan

@@ -272,7 +272,9 @@ class Variant:
             try:
                 with rejecting_failures():
                     plan = (
-                        runtime.layout.unprofiled_plan(graphs, order, computation.checkpoints, len(inputs[0]))
+                        runtime.layout.unprofiled_plan(
+                            graphs, order, computation.checkpoints, len(inputs[0]), tensors
+                        )
                         if self.skips_profile
                         else runtime.workers.plan(graphs, order, computation, inputs, weights)
                     )
