@@ -4,7 +4,7 @@ import re
 
 import pytest
 import torch
-from hosting import HOSTS
+from hosting import HOSTS, fleet_of
 from torch import nn
 from torch.optim.optimizer import _global_optimizer_post_hooks
 
@@ -73,4 +73,18 @@ def test_an_assumed_optimizer_rejects_no_model_that_fits_with_the_real_one():
     model = millrace.parallelize(four_layers(), parallel=keys, train={"fallback": "error"}, verbose=False)
     model(torch.ones(2, 256)).sum().backward()
     assert millrace.explain(model).native_share == 1
+    millrace.release(model)
+
+
+@pytest.mark.parametrize(("weights", "plans_again"), [(10.5, True), (100, False)])
+def test_hosts_plan_again_for_a_smaller_optimizer_only_if_memory_was_short(weights, plans_again):
+    keys = {"memory_bytes": weights * WEIGHT_BYTES}
+    model = millrace.parallelize(four_layers(), hosts=HOSTS[:2], parallel=keys, verbose=False)
+    optimizer, epochs = torch.optim.SGD(model.parameters()), []
+    for _ in range(3):
+        optimizer.zero_grad()
+        model(torch.ones(2, 256)).sum().backward()
+        optimizer.step()
+        epochs.append(fleet_of(model).epoch)
+    assert (epochs[1] > epochs[0]) == plans_again and epochs[2] == epochs[1]
     millrace.release(model)

@@ -33,6 +33,7 @@ from .placed_summary import spans_of, summary_rows
 
 _SHORT_OF_MEMORY = 0.75  # the share of a site's memory from which longer inputs are planned again
 _GROWTH_IN_SHORT_MEMORY = 1.2
+_WORTH_PLANNING = 0.95  # of the assumed memory, below which a plan that was short of it is made again
 
 _Profile = tuple[dict[str, object], list[tuple[str, str, str, int]]]  # with the tied weights
 
@@ -85,7 +86,7 @@ class PlacedPlans:
         # Each profile has the first plan that was made of it, which tells the inputs that it suits.
         self._profiles: dict[object, tuple[CallPlan, _Profile]] = {}
         self._plans: dict[object, PlacedPlan] = {}
-        self._last: tuple[PlacedPlan, Callable[[], SitePlan], Mapping[str, Any]] | None = None
+        self._last: tuple[PlacedPlan, SitePlan, Callable[[], SitePlan], Mapping[str, Any]] | None = None
         self._described, self._has_warned = list[object](), False
 
     def for_evaluation(self, graphs: CallGraphs, samples: int, weights: Mapping[str, Tensor]) -> PlacedPlan:
@@ -155,18 +156,19 @@ class PlacedPlans:
             placed.most_elements = _GROWTH_IN_SHORT_MEMORY * elements(inputs)
         if is_new:
             self._profiles[kind] = placed, profile
-        self._last = placed, scheduled, keys
+        self._last = placed, plan, scheduled, keys
         return placed
 
     def use_optimizer(self, needs: OptimizerNeeds) -> None:
-        """Replaces the assumed optimizer. If memory was short, or now is, the next call plans again."""
+        """Replaces the assumed optimizer. If that matters for the memory, the next call plans again."""
         planner, last, self._last = self._placement.planner, self._last, None
         planner.optimizer = needs
         if last is None or last[0].ranks != self._fleet.live_sites:
             return
-        placed, scheduled, keys = last
+        placed, assumed, scheduled, keys = last
         plan = scheduled()
-        if placed.most_elements < math.inf or planner.shortage(plan):
+        has_shrunk = planner.largest_share(plan) < _WORTH_PLANNING * planner.largest_share(assumed)
+        if planner.shortage(plan) or (has_shrunk and placed.most_elements < math.inf):
             self._plans.clear()
             self._placement.forget_review()
         else:
