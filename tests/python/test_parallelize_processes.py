@@ -29,9 +29,10 @@ from torch.nn.parallel import DistributedDataParallel
 import millrace
 
 
-def children():
+def children(process=None):
     """Of the main thread only: the entries of other threads vanish as they end."""
-    return set(Path(f"/proc/self/task/{os.getpid()}/children").read_text().split())
+    process = process or os.getpid()
+    return set(Path(f"/proc/{process}/task/{process}/children").read_text().split())
 
 
 def test_local_processes_survive_bad_batches_and_a_lost_process():
@@ -54,8 +55,9 @@ def test_local_processes_survive_bad_batches_and_a_lost_process():
         safetensors.torch.save_model(model, "weights")
         assert safetensors.torch.load_file("weights").keys() == model.state_dict().keys()
         pending = model(x, y)[1].sum()
-        for child in children() - before:
-            os.kill(int(child), signal.SIGKILL)
+        for supervisor in children() - before:
+            (worker,) = children(supervisor)
+            os.kill(int(worker), signal.SIGKILL)
             with pytest.raises(millrace.Error, match="process 1"):
                 model(x, y)
         yield descend(model, pending)
