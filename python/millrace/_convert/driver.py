@@ -58,7 +58,7 @@ def first_correct(
 
 
 def checked_once(key: str, check: Callable[[], Any], may_reuse: bool = True) -> Any:
-    """Returns what ``check`` has returned for this key in any earlier run, or else calls it now."""
+    """Returns the cached result for this key, or else calls ``check`` and caches its result."""
     result = cache.load(key) if may_reuse else None
     if result is None:
         cache.store(key, result := check())
