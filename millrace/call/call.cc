@@ -1,8 +1,10 @@
 #include "millrace/call/call.h"
 
 #include <algorithm>
+#include <cmath>
 #include <numeric>
 #include <string>
+#include <utility>
 
 #include "millrace/call/internal/rank_pass.h"
 #include "millrace/comm/device_tensors.h"
@@ -12,10 +14,33 @@
 #include "millrace/runtime/feed.h"
 
 namespace millrace {
+namespace {
+
+// Divides the samples in proportion to the shares. Empty if the result would have a microbatch that
+// is too small, or too many.
+std::vector<int64_t> sizes_by_shares(const std::vector<int64_t>& shares, int64_t samples,
+                                     int64_t least_samples, int64_t max_filled) {
+  const auto total = static_cast<double>(std::reduce(shares.begin(), shares.end()));
+  std::vector<int64_t> sizes;
+  int64_t before = 0;
+  int64_t dealt = 0;
+  for (const int64_t share : shares) {
+    before += share;
+    const int64_t end =
+        std::llround(static_cast<double>(samples) * static_cast<double>(before) / total);
+    sizes.push_back(end - std::exchange(dealt, end));
+  }
+  const auto is_too_small = [&](int64_t size) { return size > 0 && size < least_samples; };
+  const bool is_usable = std::ranges::none_of(sizes, is_too_small) &&
+                         std::ssize(sizes) - std::ranges::count(sizes, 0) <= max_filled;
+  return is_usable ? sizes : std::vector<int64_t>();
+}
+
+}  // namespace
 
 Call::Call(std::shared_ptr<const CallProgram> called, StateDict model_tensors,
            const Tensors& inputs, std::vector<int64_t> sizes, uint64_t draw_seed,
-           std::optional<int64_t> max_filled)
+           std::optional<int64_t> max_filled, const std::vector<int64_t>& shares)
     : program(std::move(called)), tensors(std::move(model_tensors)), seed(draw_seed) {
   const Batch whole = batch_of(inputs);
   const Model& model = program->model();
@@ -25,7 +50,13 @@ Call::Call(std::shared_ptr<const CallProgram> called, StateDict model_tensors,
   if (sizes.empty()) {
     const int64_t filled =
         model.converted->whole_batch.empty() ? std::min(parts, max_filled.value_or(parts)) : 1;
-    sizes = balanced_sizes(model, whole, program->skips_rows() ? filled : 1);
+    const std::vector<int64_t>& given = shares.empty() ? program->plan().microbatch_sizes : shares;
+    if (std::ssize(given) == parts) {
+      sizes = sizes_by_shares(given, whole.samples(), least_microbatch(model), filled);
+    }
+    if (sizes.empty()) {
+      sizes = balanced_sizes(model, whole, program->skips_rows() ? filled : 1);
+    }
     if (sizes.empty()) {
       sizes = microbatch_sizes(model, whole.samples(), filled);
     }

@@ -27,10 +27,12 @@ enum class CallPhase {
 
 struct Call {
   // `sizes` has the samples of each of the program's microbatches, which may be 0. If it is empty,
-  // the batch is divided as in training, and at most `max_filled` microbatches get samples. Throws
-  // Error(kInvalidArgument) if the sizes or the inputs do not fit the program.
+  // the batch is divided by `shares`, by the plan's sizes, or else as in training, and at most
+  // `max_filled` microbatches get samples. Throws Error(kInvalidArgument) if the sizes or the
+  // inputs do not fit the program.
   Call(std::shared_ptr<const CallProgram> called, StateDict model_tensors, const Tensors& inputs,
-       std::vector<int64_t> sizes, uint64_t draw_seed, std::optional<int64_t> max_filled = {});
+       std::vector<int64_t> sizes, uint64_t draw_seed, std::optional<int64_t> max_filled = {},
+       const std::vector<int64_t>& shares = {});
   ~Call();
   Call(const Call&) = delete;
   Call& operator=(const Call&) = delete;
@@ -42,10 +44,15 @@ struct Call {
   };
 
   std::shared_ptr<const CallProgram> program;
-  StateDict tensors;  // weights and constants; only read
+  StateDict tensors;  // weights and constants; only the copies of shared weights are written
   uint64_t seed;
   std::vector<Microbatch> microbatches;
   std::optional<CallPhase> last_phase;
+  // Whether the first phase renews the copies of shared weights.
+  bool sends_weights = false;
+  // Whether this process's weight gradients go into `kept_gradients`, without any exchange.
+  bool keeps_gradients = false;
+  StateDict kept_gradients;
   // By local rank. CallRunner makes them for the first phase, and must run the second one too.
   std::map<int, std::unique_ptr<internal::RankPass>> ranks;
 };

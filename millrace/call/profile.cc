@@ -1,7 +1,14 @@
 #include "millrace/call/profile.h"
 
 #include <algorithm>
+#include <map>
+#include <tuple>
+#include <utility>
+#include <vector>
 
+#include "millrace/base/clock.h"
+#include "millrace/base/cores.h"
+#include "millrace/base/median.h"
 #include "millrace/model/device.h"
 #include "millrace/profiler/fixed_costs.h"
 #include "millrace/profiler/profile_model.h"
@@ -25,6 +32,69 @@ int64_t samples_beyond_launches(const Profile& profile, int64_t batch) {
   return compute_s < kLeastFactor * launch_s ? std::min(batch, kGrowth * samples) : samples;
 }
 
+// Returns the samples for a second measurement, which tells how the time grows with them. They are
+// as many as are quick to measure and take little memory.
+int64_t affordable_samples(const Profile& profile, int64_t batch) {
+  constexpr double kMostPassS = 0.5;
+  constexpr double kMostStashBytes = 128e6;
+  constexpr double kMostGrowth = 8;
+  double compute_s = 0;
+  double stash_bytes = 0;
+  for (const LayerProfile& layer : profile.layers) {
+    compute_s += layer.compute_s();
+    stash_bytes += static_cast<double>(layer.stash_bytes + layer.workspace_bytes);
+  }
+  const double growth = std::min({kMostGrowth, kMostPassS / std::max(compute_s, 1e-9),
+                                  kMostStashBytes / std::max(stash_bytes, 1.0)});
+  const auto samples = static_cast<double>(profile.samples_per_microbatch);
+  return std::min(batch, static_cast<int64_t>(growth * samples));
+}
+
+// Gives layers of equal work and sizes their median times, so that noise does not decide the cuts.
+void pool_equal_layers(Profile& profile) {
+  std::map<std::tuple<double, double, int64_t, int64_t, int64_t>, std::vector<LayerProfile*>> equal;
+  for (LayerProfile& layer : profile.layers) {
+    if (layer.forward_flops > 0) {
+      equal[{layer.forward_flops, layer.flops(), layer.output_bytes, layer.parameter_bytes,
+             layer.stash_bytes}]
+          .push_back(&layer);
+    }
+  }
+  for (const auto& [key, layers] : equal) {
+    for (double LayerProfile::*time : {&LayerProfile::forward_s, &LayerProfile::input_gradient_s,
+                                       &LayerProfile::weight_gradient_s, &LayerProfile::update_s}) {
+      std::vector<double> seconds;
+      for (const LayerProfile* layer : layers) {
+        seconds.push_back(layer->*time);
+      }
+      const double typical_s = median(seconds);
+      for (LayerProfile* layer : layers) {
+        layer->*time = typical_s;
+        layer->launch_s = std::min(layer->launch_s, layer->compute_s());
+      }
+    }
+  }
+}
+
+// Returns the share of a core that a busy thread gets, under a quota or beside other work.
+double share_of_core() {
+  constexpr double kSpinS = 0.2;  // two periods of the usual quota
+  const double start_s = monotonic_s();
+  const double start_cpu_s = thread_cpu_s();
+  while (monotonic_s() < start_s + kSpinS) {
+  }
+  return std::clamp((thread_cpu_s() - start_cpu_s) / (monotonic_s() - start_s), 0.01, 1.0);
+}
+
+void stretch_times(Profile& profile, double factor) {
+  for (LayerProfile& layer : profile.layers) {
+    for (double* seconds :
+         {&layer.forward_s, &layer.input_gradient_s, &layer.weight_gradient_s, &layer.update_s}) {
+      *seconds *= factor;
+    }
+  }
+}
+
 }  // namespace
 
 Profile profile_call(const Model& model, const Batch& example, int64_t samples, int threads,
@@ -38,6 +108,7 @@ Profile profile_call(const Model& model, const Batch& example, int64_t samples, 
   request.limit_s = 2;
   request.timed = !uses_fixed_costs();
   request.peak = false;
+  request.takes_processor_time = threads == 1 && train.device == "cpu";
   if (const std::optional<double> free = free_device_bytes(compute_device(train.device, 0))) {
     constexpr double kGroupShare = 0.25;
     request.group_bytes =
@@ -45,7 +116,9 @@ Profile profile_call(const Model& model, const Batch& example, int64_t samples, 
   }
   const auto measure = [&request](int64_t count) {
     request.samples = count;
-    return request.timed ? profile_model(request) : with_fixed_costs(profile_model(request));
+    Profile measured = profile_model(request);
+    pool_equal_layers(measured);
+    return request.timed ? measured : with_fixed_costs(std::move(measured));
   };
   const bool is_divisible = samples < example.samples();
   Profile profile = measure(samples);
@@ -54,8 +127,16 @@ Profile profile_call(const Model& model, const Batch& example, int64_t samples, 
     samples = more;
     profile = measure(samples);
   }
+  if (const int64_t more = affordable_samples(profile, example.samples());
+      request.timed && train.device == "cpu" && more >= 2 * samples) {
+    samples = more;
+    profile = measure(samples);
+  }
   if (samples > 1 && is_divisible) {
     note_fixed_shares(profile, measure(fewer_samples(samples)));
+  }
+  if (request.timed && request.takes_processor_time) {
+    stretch_times(profile, 1 / share_of_core());
   }
   return profile;
 }

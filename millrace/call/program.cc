@@ -92,6 +92,8 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
 
   const std::vector<std::vector<int>> layers = stage_layers(plan_, model_);
   make_codecs(options, layers);
+  weight_buckets_ = make_weight_buckets(options.shared_weights, model_);
+  gradient_codec_ = options.gradient_codec;
   const std::vector<int> stage_of_layer = stages_of_layers(plan_, model_);
   for (const int rank : local_ranks) {
     for (const int stage : plan_.stages_of_rank(rank)) {
@@ -158,8 +160,14 @@ std::string CallProgram::codec_warning() const {
 // The layers share these tensor objects, so replacing their data reaches every graph.
 CallProgram::Binding::Binding(const CallProgram& program, const StateDict& tensors)
     : program_(program) {
+  const std::lock_guard lock(program.binding_mutex_);
   for (const auto& [name, own] : program.model_.converted->tensors) {
     if (program.bound_ && !program.bound_->contains(name)) {
+      continue;
+    }
+    if (program.num_bindings_ > 0) {
+      MILLRACE_CHECK(tensors.at(name).const_data_ptr() == own.value.const_data_ptr(),
+                     "two calls that overlap have different tensors");
       continue;
     }
     const auto is_usable = [&program, first = own.value.device()](at::Device device) {
@@ -174,6 +182,14 @@ CallProgram::Binding::Binding(const CallProgram& program, const StateDict& tenso
                   "the tensor " + in_quotes(name) + " is missing, or is not as it was converted");
     }
     own.value.set_data(found->second);
+  }
+  ++program.num_bindings_;
+}
+
+CallProgram::Binding::~Binding() {
+  const std::lock_guard lock(program_.binding_mutex_);
+  if (--program_.num_bindings_ == 0) {
+    program_.unbind();
   }
 }
 

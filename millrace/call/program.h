@@ -1,8 +1,10 @@
 // CallProgram: a converted model, divided and scheduled by a plan, whose weights belong to the
-// caller. It holds no tensor between passes. One pass at a time may use it.
+// caller. It holds no tensor between passes. Two phases may use it at once if they have the same
+// tensors, and take turns (call/core_turns.h).
 #pragma once
 
 #include <map>
+#include <memory>
 #include <mutex>
 #include <optional>
 #include <set>
@@ -10,6 +12,7 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/call/weight_buckets.h"
 #include "millrace/core/plan.h"
 #include "millrace/core/schedule.h"
 #include "millrace/model/device.h"
@@ -20,10 +23,13 @@
 namespace millrace {
 
 struct CallStage {
-  CallStage(const Model& model, const std::vector<int>& layers,
+  CallStage(const Model& model, const std::vector<int>& own_layers,
             const std::vector<int>& stage_of_layer, StagePart part, at::Device device)
-      : stage(model, layers, std::move(part), device), borders(model, stage, stage_of_layer) {}
+      : layers(own_layers),
+        stage(model, own_layers, std::move(part), device),
+        borders(model, stage, stage_of_layer) {}
 
+  std::vector<int> layers;  // of the model
   Stage stage;
   StageBorders borders;
   std::set<int64_t> microbatches;      // that this rank runs
@@ -47,6 +53,9 @@ struct CallOptions {
   // By layer, or empty: the sparsifier's ratio on the link to a stage that this layer starts. A
   // link of ratio 1 stays uncompressed.
   std::vector<int64_t> link_ratios{};
+  // The weights that processes exchange, and the codec of their gradients, which may be null.
+  std::vector<SharedWeight> shared_weights{};
+  std::shared_ptr<const Codec> gradient_codec{};
 };
 
 class CallProgram {
@@ -67,6 +76,8 @@ class CallProgram {
   const Plan& plan() const { return plan_; }
   const LoweredSchedule& schedule() const { return schedule_; }
   const LinkCodecs& codecs() const { return codecs_; }
+  const std::vector<WeightBucket>& weight_buckets() const { return weight_buckets_; }
+  const Codec* gradient_codec() const { return gradient_codec_.get(); }
   // Empty unless a codec of this process has lost much of a tensor (collective/codec_monitor.h).
   std::string codec_warning() const;
   int64_t num_microbatches() const { return schedule_.microbatches_per_step; }  // of all replicas
@@ -83,7 +94,7 @@ class CallProgram {
   class Binding {
    public:
     Binding(const CallProgram& program, const StateDict& tensors);
-    ~Binding() { program_.unbind(); }
+    ~Binding();
     Binding(const Binding&) = delete;
     Binding& operator=(const Binding&) = delete;
 
@@ -104,6 +115,10 @@ class CallProgram {
   bool has_extensions_ = false;
   LoweredSchedule schedule_;
   LinkCodecs codecs_;
+  std::vector<WeightBucket> weight_buckets_;
+  std::shared_ptr<const Codec> gradient_codec_;
+  mutable std::mutex binding_mutex_;
+  mutable int num_bindings_ = 0;
   mutable std::mutex warning_mutex_;
   std::string codec_warning_;
   std::optional<std::set<std::string>> bound_;  // CallOptions::tensors

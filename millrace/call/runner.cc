@@ -7,6 +7,7 @@
 #include <c10/core/impl/VirtualGuardImpl.h>
 
 #include <algorithm>
+#include <exception>
 #include <future>
 #include <utility>
 
@@ -44,7 +45,8 @@ std::vector<int> sharing_ranks(const Call& call) {
 
 }  // namespace
 
-CallRunner::CallRunner(World& world) : world_(world) {
+CallRunner::CallRunner(World& world, CoreTurns* turns, uint16_t lane)
+    : world_(world), turns_(turns), lane_(lane) {
   for (const int rank : world.local_ranks()) {
     communicators_[rank] = world.communicator(rank);
     peers_.try_emplace(rank);
@@ -152,35 +154,74 @@ CallResult CallRunner::run(Call& call, CallPhase phase, const std::vector<Tensor
   team_.set_threads(program.plan().threads, {});
   const std::vector<int> sharing = sharing_ranks(call);
   internal::ReplicaGradients shared(static_cast<int>(sharing.size()));
+  internal::LaneCommunicator of_process(*communicators_.begin()->second, lane_);
+  internal::WeightExchange exchange(program, of_process);
+  const bool shares_weights = !program.weight_buckets().empty();
+  const bool exchanges = shares_weights && phase != CallPhase::kForward && !call.keeps_gradients;
+  // A rank that is alone in its process exchanges each layer's weights and gradients between its
+  // other layers.
+  const bool is_alone = ranks.size() == 1;
+  const bool receives = shares_weights && std::exchange(call.sends_weights, false);
+  if (receives) {
+    exchange.send_weights(call.tensors);
+  }
+  if (!is_alone || !program.gpus().empty()) {
+    exchange.await_all_weights();
+  }
   const auto run_pass = [&](int rank) {
     const PooledTensors pooled(BlockPool::is_wanted() ? &pools_.at(rank) : nullptr);
-    const auto place = std::ranges::find(sharing, rank);
-    call.ranks.at(rank)->run(
-        phase, gradients, peers_of(program, rank),
-        {place == sharing.end() ? nullptr : &shared, static_cast<int>(place - sharing.begin())});
+    internal::CallParameters::Sharing sink{exchanges && is_alone ? &exchange : nullptr};
+    if (const auto place = std::ranges::find(sharing, rank); place != sharing.end()) {
+      sink = {&shared, static_cast<int>(place - sharing.begin())};
+    }
+    call.ranks.at(rank)->run(phase, gradients,
+                             {.communicator = *communicators_.at(rank),
+                              .lane = lane_,
+                              .peers = peers_of(program, rank),
+                              .sharing = sink,
+                              .arriving = receives && is_alone ? &exchange : nullptr,
+                              .turns = is_alone ? turns_ : nullptr});
   };
   if (runs_on_caller(program)) {
     run_here(ranks.front(), run_pass);
-  } else {
+  } else if (!ranks.empty()) {
     program.gpus().empty() ? run_on(ranks, run_pass) : run_on_gpus(program, run_pass);
   }
+  exchange.await_all_weights();
 
-  std::vector<CallResult> parts;
-  for (const auto& [rank, pass] : call.ranks) {
-    pass->take_results(parts);
+  CallResult joined;
+  std::exception_ptr failure;
+  try {
+    std::vector<CallResult> parts;
+    for (const auto& [rank, pass] : call.ranks) {
+      pass->take_results(parts);
+    }
+    shared.take_results(parts);
+    joined = join_ranks(program, std::move(parts));
+  } catch (...) {  // the other processes still wait for this one's gradients
+    failure = std::current_exception();
   }
-  shared.take_results(parts);
+  if (exchanges) {
+    joined.weight_gradients = exchange.sum_gradients(std::move(joined.weight_gradients));
+  }
+  if (failure) {
+    std::rethrow_exception(failure);
+  }
+  for (auto& [name, gradient] : joined.weight_gradients) {
+    move_to(gradient, call.tensors.at(name).device());
+  }
+  if (call.keeps_gradients) {
+    call.kept_gradients = std::exchange(joined.weight_gradients, {});
+  }
+  return joined;
+}
+
+CallResult CallRunner::join_ranks(const CallProgram& program, std::vector<CallResult> parts) {
+  const std::vector<int>& ranks = program.ranks();
   if (!parts.empty()) {
     parts.front().codec_warning = program.codec_warning();
   }
-  if (!program.gpus().empty()) {
-    CallResult joined = join_results(std::move(parts));
-    for (auto& [name, gradient] : joined.weight_gradients) {
-      move_to(gradient, call.tensors.at(name).device());
-    }
-    return joined;
-  }
-  if (ranks.size() == 1) {
+  if (!program.gpus().empty() || ranks.size() <= 1) {
     return join_results(std::move(parts));
   }
   return join_results(std::move(parts), [&](const ShareWork& work) {
@@ -189,6 +230,11 @@ CallResult CallRunner::run(Call& call, CallPhase phase, const std::vector<Tensor
            static_cast<int>(ranks.size()));
     });
   });
+}
+
+StateDict CallRunner::exchange_gradients(const CallProgram& program, StateDict terms) {
+  internal::LaneCommunicator of_process(*communicators_.begin()->second, lane_);
+  return internal::WeightExchange(program, of_process).sum_gradients(std::move(terms));
 }
 
 }  // namespace millrace

@@ -8,6 +8,7 @@
 
 #include <c10/core/Stream.h>
 
+#include <cstdint>
 #include <functional>
 #include <map>
 #include <memory>
@@ -17,6 +18,7 @@
 
 #include "millrace/base/block_pool.h"
 #include "millrace/call/call.h"
+#include "millrace/call/core_turns.h"
 #include "millrace/comm/world.h"
 #include "millrace/runtime/stage_peers.h"
 #include "millrace/runtime/team.h"
@@ -29,9 +31,12 @@ bool runs_on_caller(const CallProgram& program);
 
 class CallRunner {
  public:
-  explicit CallRunner(World& world);  // which outlives it
+  // Two runners may work at once if they have different lanes and share `turns`. That of lane 0
+  // goes first. The world and the turns outlive the runner.
+  explicit CallRunner(World& world, CoreTurns* turns = nullptr, uint16_t lane = 0);
 
   // Returns what this process's ranks have computed. A weight's gradient is on the weight's device.
+  // Of a shared weight only the owner gets one, which is the sum over all processes.
   // `gradients` has, per microbatch, one tensor for each output of the model: undefined where the
   // program takes none. kForward ignores it. Throws Error(kInvalidArgument) for a phase out of
   // order.
@@ -41,7 +46,11 @@ class CallRunner {
   // failure of a plan that divides sequences.
   CallResult run(Call& call, CallPhase phase, const std::vector<Tensors>& gradients);
 
+  // Sums gradients that calls have kept, as a phase does. All of the program's processes call it.
+  StateDict exchange_gradients(const CallProgram& program, StateDict terms);
+
  private:
+  CallResult join_ranks(const CallProgram& program, std::vector<CallResult> parts);
   void run_on(const std::vector<int>& ranks, const std::function<void(int)>& work);
   void run_here(int rank, const std::function<void(int)>& work);
   void run_on_gpus(const CallProgram& program, const std::function<void(int)>& work);
@@ -49,6 +58,8 @@ class CallRunner {
   std::map<int, LayerPeers*> peers_of(const CallProgram& program, int rank);  // by stage
 
   World& world_;
+  CoreTurns* const turns_;
+  const uint16_t lane_;
   std::map<int, std::unique_ptr<Communicator>> communicators_;               // by rank
   std::map<int, std::unordered_map<at::Device, c10::Stream>> copy_streams_;  // by rank
   std::map<int, BlockPool> pools_;                                           // by rank

@@ -5,6 +5,7 @@
 
 #include <algorithm>
 #include <array>
+#include <bit>
 #include <cstring>
 #include <mutex>
 #include <unordered_map>
@@ -44,26 +45,50 @@ class Snapshot::Entry {
 
 namespace {
 
-// Global, because libtorch's hook takes no context.
-struct StorageWatches {
-  std::mutex mutex;
-  // The storages that have the hook, and their entries, none of which has a copy.
-  std::unordered_map<c10::StorageImpl*, std::vector<Snapshot::Entry*>> of;
+struct StorageStamp {
+  c10::weak_intrusive_ptr<c10::StorageImpl> storage;  // keeps its address from being reused
+  int64_t number = 0;
 };
 
+// Global, because libtorch's hook takes no context. A storage has the hook if it is in either map.
+struct StorageWatches {
+  std::mutex mutex;
+  // None of these entries has a copy.
+  std::unordered_map<c10::StorageImpl*, std::vector<Snapshot::Entry*>> of;
+  std::unordered_map<c10::StorageImpl*, StorageStamp> stamps;
+  int64_t last_stamp = 0;
+  std::size_t stamps_after_sweep = 0;
+
+  std::mutex barrier_mutex;
+  std::map<const WriteBarrier*, std::function<void()>> barriers;
+
+  bool has_hook(c10::StorageImpl* storage) const {
+    return of.contains(storage) || stamps.contains(storage);
+  }
+};
+
+// It is never destroyed, because tensors may be written until the process ends.
 StorageWatches& storage_watches() {
-  static StorageWatches watches;
-  return watches;
+  static auto* const watches = new StorageWatches;
+  return *watches;
 }
 
 #if __has_include(<c10/core/StorageMaterializer.h>)
 // libtorch removes the hook when it returns.
 void before_write(c10::StorageImpl* storage) {
-  const std::lock_guard lock(storage_watches().mutex);
-  for (auto& entries = storage_watches().of[storage]; !entries.empty(); entries.pop_back()) {
+  StorageWatches& watches = storage_watches();
+  std::unique_lock lock(watches.mutex);
+  for (auto& entries = watches.of[storage]; !entries.empty(); entries.pop_back()) {
     entries.back()->make_copy();
   }
-  storage_watches().of.erase(storage);
+  watches.of.erase(storage);
+  if (watches.stamps.erase(storage) > 0) {
+    lock.unlock();
+    const std::lock_guard of_barriers(watches.barrier_mutex);
+    for (const auto& [barrier, wait] : watches.barriers) {
+      wait();
+    }
+  }
 }
 
 // Tensor.numpy() marks the storage as not resizable.
@@ -89,7 +114,7 @@ Snapshot::Entry::Entry(at::Tensor tensor, bool is_sampled)
   c10::StorageImpl* storage = tensor_.storage().unsafeGetStorageImpl();
   if (accepts_hook(*storage)) {
     set_hook(*storage, true);
-  } else if (!storage_watches().of.contains(storage)) {
+  } else if (!storage_watches().has_hook(storage)) {
     make_copy();
     return;
   }
@@ -101,7 +126,9 @@ Snapshot::Entry::~Entry() {
   const auto found = storage_watches().of.find(tensor_.storage().unsafeGetStorageImpl());
   if (found != storage_watches().of.end() && std::erase(found->second, this) > 0 &&
       found->second.empty()) {
-    set_hook(*found->first, false);
+    if (!storage_watches().stamps.contains(found->first)) {
+      set_hook(*found->first, false);
+    }
     storage_watches().of.erase(found);
   }
 }
@@ -170,9 +197,43 @@ std::size_t Snapshot::unwatchable_bytes(const StateDict& tensors) {
   const std::lock_guard lock(storage_watches().mutex);
   for (const auto& [name, tensor] : tensors) {
     c10::StorageImpl* storage = tensor.storage().unsafeGetStorageImpl();
-    bytes += accepts_hook(*storage) || storage_watches().of.contains(storage) ? 0 : tensor.nbytes();
+    bytes += accepts_hook(*storage) || storage_watches().has_hook(storage) ? 0 : tensor.nbytes();
   }
   return bytes;
+}
+
+int64_t write_stamp(const at::Tensor& tensor) {
+  constexpr int kOffsetShift = 36;
+  StorageWatches& watches = storage_watches();
+  const std::lock_guard lock(watches.mutex);
+  c10::StorageImpl* storage = tensor.storage().unsafeGetStorageImpl();
+  if (accepts_hook(*storage)) {
+    set_hook(*storage, true);
+    watches.stamps.erase(storage);
+  } else if (!watches.has_hook(storage)) {
+    return 0;
+  }
+  if (!watches.stamps.contains(storage)) {
+    if (watches.stamps.size() > 2 * watches.stamps_after_sweep) {
+      std::erase_if(watches.stamps, [](const auto& each) { return each.second.storage.expired(); });
+      watches.stamps_after_sweep = watches.stamps.size();
+    }
+    watches.stamps.emplace(
+        storage, StorageStamp{tensor.storage().getWeakStorageImpl(), ++watches.last_stamp});
+  }
+  // Views of one storage differ by their offsets.
+  const uint64_t offset = std::rotl(static_cast<uint64_t>(tensor.storage_offset()), kOffsetShift);
+  return static_cast<int64_t>(offset ^ static_cast<uint64_t>(watches.stamps.at(storage).number));
+}
+
+WriteBarrier::WriteBarrier(std::function<void()> wait) {
+  const std::lock_guard lock(storage_watches().barrier_mutex);
+  storage_watches().barriers[this] = std::move(wait);
+}
+
+WriteBarrier::~WriteBarrier() {
+  const std::lock_guard lock(storage_watches().barrier_mutex);
+  storage_watches().barriers.erase(this);
 }
 
 }  // namespace millrace

@@ -4,6 +4,8 @@
 #pragma once
 
 #include <cstddef>
+#include <cstdint>
+#include <functional>
 #include <map>
 #include <memory>
 #include <set>
@@ -34,6 +36,19 @@ class Snapshot {
 
  private:
   std::map<std::string, std::unique_ptr<Entry>> entries_;
+};
+
+// Returns a number that stays the same while the tensor has the same memory and libtorch hands out
+// no mutable pointer to it. It is 0 if that cannot be watched.
+int64_t write_stamp(const at::Tensor& tensor);
+
+// While it lives, `wait` runs before the first write to a tensor whose stamp has been taken.
+class WriteBarrier {
+ public:
+  explicit WriteBarrier(std::function<void()> wait);
+  ~WriteBarrier();
+  WriteBarrier(const WriteBarrier&) = delete;
+  WriteBarrier& operator=(const WriteBarrier&) = delete;
 };
 
 }  // namespace millrace

@@ -160,11 +160,21 @@ Support support_on(ExecutionPath path, const PathConstraint& row) {
   return path == ExecutionPath::kPlaced ? row.placed : row.parallelize;
 }
 
-// Whether this value of `plan` names a file or a planner that placed weights can follow.
-bool is_placeable(const Value& plan) {
-  ParallelConfig parallel;
-  parallel.plan = plan.string;
-  return parallel.plan_is_file() || planner_traits(parallel.plan).places_ends;
+// Whether a row of this support passes the value on to the calls or the loop.
+bool is_kept_value(Support support, const Value& value) {
+  switch (support) {
+    case Support::kYes:
+    case Support::kInLoop:
+      return true;
+    case Support::kWithFlushOrDelay:
+      return value.string == kDelayedSchedule || has_flush(*find_schedule(value.string).builtin);
+    case Support::kWithFlush:
+      return has_flush(*find_schedule(value.string).builtin);
+    case Support::kWithoutShards:
+      return value.string != "tensor";
+    default:
+      return false;
+  }
 }
 
 bool is_default(const std::string& path, const Value& value) {
@@ -177,9 +187,8 @@ std::string paths_table() {
   constexpr const char* kWords[] = {"yes",
                                     "yes",
                                     "ignored",
-                                    "ignored, with a warning",
-                                    "a file without replicas",
                                     "with a flush",
+                                    "with a flush, or `pipedream-2bw`",
                                     "`sequence` only",
                                     "default only",
                                     "no"};
@@ -227,22 +236,15 @@ Features execution_features(const TrainConfig& train, RunLayout layout, const Pl
 
 Value keys_for_calls(ExecutionPath path, const Value& tables) {
   std::map<std::string, Value> kept;
-  Value warned = Value::list();
   std::map<std::pair<int, std::string>, const char*> rejected;  // the first is reported
   for (const std::string table : {"parallel", "train"}) {
     for (const auto& [key, value] : tables.find(table)->object) {
       const std::string name = fmt::format("{}.{}", table, key);
       const PathConstraint& row = path_constraint(table, key, value);
       const Support support = support_on(path, row);
-      if (support == Support::kWarns || (support == Support::kPlanFile && !is_placeable(value))) {
-        warned.push(Value::of(key));
-      } else if (support == Support::kYes || support == Support::kPlanFile ||
-                 support == Support::kInLoop ||
-                 (support == Support::kWithFlush &&
-                  has_flush(*find_schedule(value.string).builtin)) ||
-                 (support == Support::kWithoutShards && value.string != "tensor")) {
+      if (is_kept_value(support, value)) {
         kept[support == Support::kInLoop ? "loop" : table].set(key, value);
-      } else if (support == Support::kWithFlush) {
+      } else if (support == Support::kWithFlush || support == Support::kWithFlushOrDelay) {
         rejected[{2, name}] = row.subject;
       } else if (support == Support::kNo || support == Support::kWithoutShards ||
                  (support == Support::kDefaultOnly && !is_default(name, value))) {
@@ -258,7 +260,6 @@ Value keys_for_calls(ExecutionPath path, const Value& tables) {
         .at_key(rejected.begin()->first.second);
   }
   Value result;
-  result.set("warned", warned);
   for (const char* table : {"parallel", "train", "loop"}) {
     result.set(table, kept.try_emplace(table, Value::map()).first->second);
   }

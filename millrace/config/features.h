@@ -37,7 +37,6 @@ bool rule_applies_sgd(const RunConfig& config);
 
 // Divides the keys of the checked tables "parallel" and "train" on a path that runs a module's
 // calls. The result has those of the calls in these two tables, and the training loop's in "loop".
-// "warned" lists the keys that need a warning because they have no effect.
 // Throws Error(kUnsupported) for a key that the path does not support.
 Value keys_for_calls(ExecutionPath path, const Value& tables);
 

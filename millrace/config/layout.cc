@@ -249,7 +249,7 @@ ChosenLayout layout_of_gpu_calls(const LayoutRequest& request, const ModelLimits
   return {parallel, model.samples, note};
 }
 
-// Each layer runs where its weights are, so only the microbatches and the recomputation are open.
+// Returns the keys that are fixed for calls with placed weights. Planning chooses the others.
 ChosenLayout layout_of_placed_calls(const LayoutRequest& request, const ModelLimits& model) {
   constexpr int64_t kForwardMicrobatchesPerLink = 4;
   ParallelKeys keys{request.parallel};
@@ -259,7 +259,8 @@ ChosenLayout layout_of_placed_calls(const LayoutRequest& request, const ModelLim
       note = "parallel.microbatch_size should be at least 1, and counts as 1";
       keys.set("microbatch_size", 1);
     }
-    keys.set_default("microbatches", microbatches_by_size(keys, model.samples, 1));
+    keys.set_default("microbatches",
+                     microbatches_by_size(keys, model.samples, keys.most_replicas(1)));
   }
   std::string reason = model.whole_batch;
   if (reason.empty() && model.mixes_samples && !keys.has_any({"microbatches"})) {

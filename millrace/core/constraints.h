@@ -112,13 +112,16 @@ enum class Support {
   kYes,
   kInLoop,  // the training loop applies the key, and the module's calls never see it
   kIgnored,
-  kWarns,     // it has no effect, and a warning says so
-  kPlanFile,  // a planner's name has no effect, and a warning says so
   kWithFlush,
-  kWithoutShards,  // any `split` but "tensor"
+  kWithFlushOrDelay,  // or kDelayedSchedule
+  kWithoutShards,     // any `split` but "tensor"
   kDefaultOnly,
   kNo,
 };
+
+// The one schedule without a flush that a script's calls can follow. It applies each step's
+// gradients one step late.
+inline constexpr std::string_view kDelayedSchedule = "pipedream-2bw";
 
 // A key belongs to the first row that names it, or else to its table's `*`. `*.*` stands for keys
 // whose value is a table, as a method's is.

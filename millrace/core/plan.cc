@@ -422,6 +422,32 @@ std::vector<int> Plan::stages_of_rank(int rank) const {
   return held;
 }
 
+// Reads the keys that apply only to a script's calls.
+static void read_call_keys(Reader& reader, Plan& plan) {
+  constexpr int64_t kMostSamples = int64_t{1} << 31U;
+  plan.pending_calls = static_cast<int>(bounded_count(reader, "pending_calls", 0, kRankLimit, 0));
+  if (reader.has("microbatch_sizes")) {
+    const std::vector<int64_t> sizes = reader.integers("microbatch_sizes");
+    if (sizes.empty() || std::ranges::min(sizes) < 0 || std::ranges::max(sizes) == 0 ||
+        std::ranges::max(sizes) > kMostSamples) {
+      throw reader.error("microbatch_sizes", "expected numbers of samples, not all of them 0");
+    }
+    plan.microbatch_sizes = sizes;
+  }
+  if (reader.has("weight_owners")) {
+    const std::vector<int64_t> owners = reader.integers("weight_owners");
+    std::size_t layers = 0;
+    for (const PlanStage& stage : plan.stages) {
+      layers += stage.layers.size();
+    }
+    const auto is_rank = [&plan](int64_t rank) { return rank >= 0 && rank < plan.workers; };
+    if (owners.size() != layers || !std::ranges::all_of(owners, is_rank)) {
+      throw reader.error("weight_owners", "expected one of the plan's ranks for each layer");
+    }
+    plan.weight_owners.assign(owners.begin(), owners.end());
+  }
+}
+
 Plan plan_from(const Document& document) {
   Reader reader(document);
   // A plan may be written by hand: the two members are checked where they stand, not asked for.
@@ -506,6 +532,7 @@ Plan plan_from(const Document& document) {
   if (reader.has("streamed_layers")) {
     plan.streamed_layers = reader.texts("streamed_layers");
   }
+  read_call_keys(reader, plan);
   if (reader.raw("kernels") != nullptr) {
     plan.kernels = kernel_choices_from(reader.object("kernels"));
   }
@@ -598,6 +625,16 @@ Value to_value(const Plan& plan) {
   }
   if (!plan.streamed_layers.empty()) {
     root.set("streamed_layers", value_list(plan.streamed_layers));
+  }
+  if (!plan.microbatch_sizes.empty()) {
+    root.set("microbatch_sizes", value_list(plan.microbatch_sizes));
+  }
+  if (!plan.weight_owners.empty()) {
+    root.set("weight_owners", value_list(std::vector<int64_t>(plan.weight_owners.begin(),
+                                                              plan.weight_owners.end())));
+  }
+  if (plan.pending_calls > 0) {
+    root.set("pending_calls", Value::of(plan.pending_calls));
   }
   if (plan.kernels) {
     root.set("kernels", to_value(*plan.kernels));

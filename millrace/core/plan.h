@@ -119,6 +119,13 @@ struct Plan {
   bool backend_collectives = false;
   // The layers whose frozen weights are loaded only while they compute. Each starts a stage.
   std::vector<std::string> streamed_layers{};
+  // The next three apply only to the calls of a script. The samples of each microbatch of a step,
+  // or empty for equal ones. Another batch is divided in proportion.
+  std::vector<int64_t> microbatch_sizes{};
+  // By layer: the rank that holds and updates its trained weights. Empty: its stage's first.
+  std::vector<int> weight_owners{};
+  // How many earlier calls may still run their backward passes when a call starts.
+  int pending_calls = 0;
 
   int num_stages() const { return static_cast<int>(stages.size()); }
   int num_used_ranks() const;

@@ -12,6 +12,7 @@
 #include "millrace/planner/placed.h"
 #include "millrace/planner/placement/placed_weights.h"
 #include "millrace/planner/placement/tied_ends.h"
+#include "millrace/schedule/placed_schedules.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
 #include "millrace/sim/split.h"
@@ -27,6 +28,21 @@ std::optional<std::string> why_rule_is_unverifiable(const Plan& plan, const std:
     return std::nullopt;
   }
   return "verify has no reference for this rule in this run";
+}
+
+// Returns the question for a placement, which chooses the open keys under any planner.
+PlanRequest placed_request(const Profile& profile, const Cluster& cluster,
+                           const ParallelConfig& keys, const PlanLimits& limits) {
+  PlanRequest request = plan_request(profile, cluster, keys, limits);
+  request.schedule = keys.schedule;
+  if (std::ranges::count(limits.open_keys, "microbatches") > 0) {
+    request.microbatches.reset();
+  }
+  if (std::ranges::count(limits.open_keys, "recompute") > 0) {
+    request.recompute.reset();
+  }
+  request.placement.chooses_layout = keys.plan == "auto";
+  return request;
 }
 
 class RunPlanner {
@@ -76,7 +92,7 @@ class RunPlanner {
   // Chooses the stages, and then the remedies for memory.
   void choose_plan() {
     if (!limits_.devices.empty()) {
-      adopt(internal::place_weights(whole_request(), limits_));
+      adopt(place_weights());
       return;
     }
     tolerating_frozen([this] { adopt(make_stages()); });
@@ -84,6 +100,24 @@ class RunPlanner {
       limits_.check(chosen_.plan);
     }
     tolerating_frozen([this] { fit_to_memory(); });
+  }
+
+  // Placement has a search of its own for 1f1b and gpipe. Another planner or schedule gives it the
+  // stages.
+  Plan place_weights() {
+    PlanRequest request = placed_request(profile_, cluster_, keys(), limits_);
+    PlanLimits limits = limits_;
+    const bool has_own_search = (keys().plan == "auto" || keys().plan == "placement") &&
+                                is_placed_schedule(placed_variant(keys().schedule));
+    if (!has_own_search && !limits.stages) {
+      chosen_.keys.microbatches = request.microbatches.value_or(2 * keys().workers);
+      if (planner_traits(keys().plan).chooses_run) {
+        chosen_.keys.plan = ParallelConfig().plan;
+      }
+      limits.stages = make_stages();
+      limits.changes = StageChanges::kKeys;
+    }
+    return internal::place_weights(request, limits);
   }
 
   // Runs the step, and again without the frozen weights if no plan fits a measured limit. The
@@ -316,6 +350,11 @@ ChosenPlan plan_run(const Profile& profile, const Cluster& cluster, const Parall
   with_two.microbatches = 2;
   std::erase(other.open_keys, "microbatches");
   return plan_run(profile, cluster, with_two, other);
+}
+
+std::optional<double> step_on_one_device_s(const Profile& profile, const Cluster& cluster,
+                                           const ParallelConfig& keys, const PlanLimits& limits) {
+  return internal::single_device_step_s(placed_request(profile, cluster, keys, limits), limits);
 }
 
 Profile with_frozen_share(Profile profile, double share) {

@@ -87,6 +87,10 @@ struct ChosenPlan {
 ChosenPlan plan_run(const Profile& profile, const Cluster& cluster, const ParallelConfig& keys,
                     const PlanLimits& limits);
 
+// For placed weights: returns the step of the fastest device alone, if the model fits one.
+std::optional<double> step_on_one_device_s(const Profile& profile, const Cluster& cluster,
+                                           const ParallelConfig& keys, const PlanLimits& limits);
+
 // Returns the question for a planner. It refers to the profile and the cluster.
 PlanRequest plan_request(const Profile& profile, const Cluster& cluster, const ParallelConfig& keys,
                          const PlanLimits& limits);

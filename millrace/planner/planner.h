@@ -20,6 +20,14 @@ struct RankedPlan {
   std::string reason;  // what its step consists of
 };
 
+// Who holds the trained weights of layers that run in other processes than a script's.
+enum class TrainedWeights {
+  kWorkers,
+  kScript,
+  kScriptIfFew,  // if no more are trained than frozen, and sending them costs little
+  kScriptIfFewOrFaster,
+};
+
 // What planner `placement` knows beyond the profile and the cluster.
 struct PlacementOptions {
   // Device 0 keeps so many of the first and of the last layers, if that leaves one for each other
@@ -31,6 +39,14 @@ struct PlacementOptions {
   std::vector<bool> can_stream{};
   // Whether the pipeline visits the devices in groups that fast links join, and not by number.
   bool orders_by_links = false;
+  // The rest applies to a script's calls.
+  TrainedWeights trained_weights = TrainedWeights::kWorkers;
+  bool chooses_layout = false;  // with replicas and unused devices, and not one pipeline
+  bool may_split_backward = false;
+  int least_devices = 1;
+  int most_devices = 1 << 18;
+  int most_replicas = 1 << 18;  // of a stage, unless the request names them
+  bool needs_equal_replicas = false;
 };
 
 // A planner's question. Restrictions left empty are the planner's to choose.

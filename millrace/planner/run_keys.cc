@@ -107,7 +107,7 @@ int split_degree(const ParallelConfig& keys) {
 bool may_move_tied_ends(const Plan& plan, const ParallelConfig& keys, const PlanLimits& limits) {
   const std::vector<int>& processes = limits.run.node_of_rank;
   const bool spans_processes = !processes.empty() && processes.front() != processes.back();
-  return !limits.stages && spans_processes &&
+  return !limits.stages && limits.devices.empty() && spans_processes &&
          (keys.plan == "auto" || keys.plan == ParallelConfig().plan) && plan.schedule == "1f1b" &&
          plan.rule == "bsp" && plan.shard == Shard::kNothing && plan.split_parts == 1 &&
          keys.replan == "never" && keys.deal != "on-demand" && !keys.balances_samples() &&

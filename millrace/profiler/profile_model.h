@@ -46,6 +46,8 @@ struct ProfileRequest {
   // If set, it makes the microbatch, and the dataset is not read.
   std::function<Batch(int64_t samples)> make_batch{};
   std::vector<int64_t> indices{};  // of the `samples` samples; empty: the dataset's first ones
+  // Whether one CPU thread is timed by its processor time, which a CPU quota does not distort.
+  bool takes_processor_time = false;
 };
 
 // Holds one group of consecutive layers at a time. A layer takes the figures of an identical one in

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cctype>
 #include <cstring>
+#include <functional>
 #include <utility>
 
 #include "millrace/base/text.h"
@@ -123,6 +124,37 @@ RunOperator read_operator(Reader& reader) {
   return command;
 }
 
+int small_number_in(const Value& value) {
+  constexpr int64_t kMost = 1 << 30;
+  return static_cast<int>(std::min(size_in(value), kMost));
+}
+
+SharedWeight read_shared_weight(const Value& value) {
+  const std::vector<Value>& fields = items_of(&value);
+  if (fields.size() != 5 || fields[0].kind != Value::Kind::kString) {
+    reject_message("a malformed shared weight");
+  }
+  SharedWeight weight{.name = fields[0].string,
+                      .owner = small_number_in(fields[1]),
+                      .first_layer = small_number_in(fields[3]),
+                      .has_gradient = size_in(fields[4]) > 0};
+  for (const Value& reader : items_of(&fields[2])) {
+    weight.readers.push_back(small_number_in(reader));
+  }
+  if (std::ranges::adjacent_find(weight.readers, std::greater_equal()) != weight.readers.end()) {
+    reject_message("readers that do not ascend");
+  }
+  return weight;
+}
+
+std::vector<OptionalRefs> read_output_gradients(Reader& reader) {
+  std::vector<OptionalRefs> gradients;
+  for (const Value& of_microbatch : items_of(reader.raw("gradients"))) {
+    gradients.push_back(read_optional_refs(&of_microbatch));
+  }
+  return gradients;
+}
+
 LoadProgram read_load(Reader& reader, std::string_view& payload) {
   const Value* plan = reader.raw("plan");
   LoadProgram command{
@@ -138,6 +170,11 @@ LoadProgram read_load(Reader& reader, std::string_view& payload) {
   if (std::ssize(command.ranks) != command.plan.workers) {
     reject_message("a plan for another number of ranks");
   }
+  if (const Value* shared = reader.raw("shared")) {
+    for (const Value& weight : items_of(shared)) {
+      command.shared.push_back(read_shared_weight(weight));
+    }
+  }
   return command;
 }
 
@@ -146,7 +183,9 @@ StartCall read_call(Reader& reader) {
                     .program = reader.integer("program"),
                     .inputs = read_refs(reader.raw("inputs")),
                     .sizes = reader.integers("sizes"),
-                    .seed = reader.count("seed", 0)};
+                    .seed = reader.count("seed", 0),
+                    .sends_weights = reader.boolean("sends_weights", false),
+                    .pending = reader.count("pending", 0, 0)};
   const Value* tensors = reader.raw("tensors");
   if (tensors == nullptr || tensors->kind != Value::Kind::kObject) {
     reject_message("a call without tensors");
@@ -162,12 +201,8 @@ RunPhase read_run(Reader& reader) {
   if (phase > static_cast<int64_t>(CallPhase::kBoth)) {
     reject_message("an unknown phase");
   }
-  RunPhase command{reader.integer("call"), static_cast<CallPhase>(phase)};
-  for (const Value& of_microbatch : items_of(reader.raw("gradients"))) {
-    command.gradients.push_back(read_optional_refs(&of_microbatch));
-  }
-  command.into = reader.count("into", 0, 0);
-  return command;
+  return {reader.integer("call"), static_cast<CallPhase>(phase), read_output_gradients(reader),
+          reader.count("into", 0, 0), reader.boolean("keeps_gradients", false)};
 }
 
 SetPrecision read_precision(Reader& reader) {
@@ -216,6 +251,16 @@ Command read_other_command(const std::string& kind, Reader& reader, std::string_
   }
   if (kind == "run") {
     return read_run(reader);
+  }
+  if (kind == "accumulate") {
+    return AccumulateGradients{reader.integer("sum"), reader.integer("call"),
+                               read_output_gradients(reader), reader.number("scale")};
+  }
+  if (kind == "exchange") {
+    return ExchangeGradients{reader.integer("sum")};
+  }
+  if (kind == "take") {
+    return TakeGradients{reader.integer("sum")};
   }
   if (kind == "precision") {
     return read_precision(reader);

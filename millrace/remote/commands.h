@@ -5,8 +5,8 @@
 // of the types below, and its "bytes" are the next ones of the payload. A reply has the same frame
 // (remote/executor.h).
 //
-// The script numbers storages, programs and calls in one series, from 1. Storages that a worker
-// creates by itself get negative numbers. A `device` is an index into the process's devices.
+// The script numbers storages, programs, calls and sums in one series, from 1. Storages that a
+// worker creates by itself get negative numbers. A `device` is an index into the process's devices.
 #pragma once
 
 #include <ATen/core/Tensor.h>
@@ -56,7 +56,7 @@ struct ReadBytes {
   int64_t count = 0;
 };
 
-// "forget": frees storages, programs and calls.
+// "forget": frees storages, programs, calls and sums.
 struct Forget {
   std::vector<int64_t> numbers{};
 };
@@ -113,9 +113,13 @@ struct LoadProgram {
   std::string config{};                 // the tables `parallel` and `train`, as JSON
   std::vector<std::string> streamed{};  // those of `tensors` that are streamed
   std::vector<int64_t> link_ratios{};   // see CallOptions
+  // Each is [name, owner, readers, first layer, whether it has a gradient].
+  std::vector<SharedWeight> shared{};
 };
 
-// "call": starts a call of a program. The other fields are the arguments of Call.
+// "call": starts a call of a program, once at most `pending` pieces of the accumulator's work are
+// unfinished. `tensors` are those that differ from the program's previous call. The other fields
+// are those of Call.
 struct StartCall {
   int64_t call = 0;
   int64_t program = 0;
@@ -123,14 +127,33 @@ struct StartCall {
   std::vector<TensorRef> inputs{};
   std::vector<int64_t> sizes{};
   int64_t seed = 0;
+  bool sends_weights = false;
+  int64_t pending = 0;
 };
 
-// "run": runs a phase of a call. The answer says where the parts of its CallResult are.
+// "run": runs a phase of a call. The answer says where the parts of its CallResult are. Small
+// outputs are in the reply's payload, which counts as storage 0.
 struct RunPhase {
   int64_t call = 0;
   CallPhase phase = CallPhase::kForward;
   std::vector<OptionalRefs> gradients{};
-  int64_t into = 0;  // a mapped storage that takes the results, or 0 for new storages
+  int64_t into = 0;              // a mapped storage that takes the results, or 0 for new storages
+  bool keeps_gradients = false;  // see Call
+};
+
+// "accumulate", "exchange" and "take" are the functions of Accumulator. The answer to "take" is
+// like that to "run", with a list of traces.
+struct AccumulateGradients {
+  int64_t sum = 0;
+  int64_t call = 0;
+  std::vector<OptionalRefs> gradients{};
+  double scale = 1;
+};
+struct ExchangeGradients {
+  int64_t sum = 0;
+};
+struct TakeGradients {
+  int64_t sum = 0;
 };
 
 // "precision": follows a change of the script's TF32 settings.
@@ -143,7 +166,8 @@ struct Exit {};
 
 using Command =
     std::variant<WriteBytes, ReadBytes, Forget, OpenCached, MapShared, AddToCache, RunOperator,
-                 RejectedOperator, LoadProgram, StartCall, RunPhase, SetPrecision, Exit>;
+                 RejectedOperator, LoadProgram, StartCall, RunPhase, AccumulateGradients,
+                 ExchangeGradients, TakeGradients, SetPrecision, Exit>;
 
 struct CommandBatch {
   int64_t number = 0;      // ascending; a batch may be sent again after a regrouping

@@ -3,6 +3,7 @@
 #include <utility>
 
 #include "millrace/base/heap.h"
+#include "millrace/base/value_list.h"
 #include "millrace/call/call_trace.h"
 #include "millrace/model/convert/signature.h"
 #include "millrace/remote/eager_operator.h"
@@ -42,42 +43,20 @@ Value describe_failure() {
   }
 }
 
-bool belongs_to_world(const Command& command) {
-  return std::holds_alternative<LoadProgram>(command) ||
-         std::holds_alternative<StartCall>(command) || std::holds_alternative<RunPhase>(command);
+// Whether the other processes run this command too, and would wait for this one.
+bool is_collective(const Command& command) {
+  return std::holds_alternative<RunPhase>(command) ||
+         std::holds_alternative<AccumulateGradients>(command) ||
+         std::holds_alternative<ExchangeGradients>(command) ||
+         std::holds_alternative<TakeGradients>(command);
 }
 
-// {"outputs": [[microbatch, [ref]]], "weights": {name: ref}, "inputs": [[input, microbatch, ref]],
-//  "codec_warning": text}
-Value store_result(CallResult result, int64_t into, TensorStore& store) {
-  int64_t offset = 0;
-  const auto add = [&](at::Tensor tensor) {
-    return into == 0 ? store.add(std::move(tensor)) : store.add_to_mapped(into, tensor, offset);
-  };
-  Value outputs = Value::list();
-  for (auto& [microbatch, tensors] : result.outputs) {
-    Value refs = Value::list();
-    for (at::Tensor& tensor : tensors) {
-      refs.push(add(std::move(tensor)));
-    }
-    outputs.push(Value::list({Value::of(microbatch), refs}));
-  }
-  Value weights = Value::map();
-  for (auto& [name, gradient] : result.weight_gradients) {
-    weights.set(name, add(std::move(gradient)));
-  }
-  Value inputs = Value::list();
-  for (auto& [key, gradient] : result.input_gradients) {
-    inputs.push(
-        Value::list({Value::of(key.first), Value::of(key.second), add(std::move(gradient))}));
-  }
-  Value answer;
-  answer.set("outputs", outputs);
-  answer.set("weights", weights);
-  answer.set("inputs", inputs);
-  answer.set("codec_warning", Value::of(result.codec_warning));
-  return answer;
+bool belongs_to_world(const Command& command) {
+  return std::holds_alternative<LoadProgram>(command) ||
+         std::holds_alternative<StartCall>(command) || is_collective(command);
 }
+
+Value trace_as_text(const Trace& trace) { return Value::of(to_json(to_value(trace), -1)); }
 
 }  // namespace
 
@@ -116,7 +95,7 @@ void Executor::attempt(const Command& command) {
   try {
     std::visit([this](const auto& each) { run(each); }, command);
   } catch (...) {
-    if (std::holds_alternative<RunPhase>(command)) {
+    if (is_collective(command)) {
       job_.check();
     }
     if (!error_) {
@@ -130,7 +109,16 @@ void Executor::forget_programs() {
   programs_.clear();
 }
 
+// Call it before a command that may write to the storage.
+void Executor::await_passes_reading(int64_t storage) {
+  if (read_by_accumulator_.contains(storage)) {
+    job_.accumulator().wait(0);
+    read_by_accumulator_.clear();
+  }
+}
+
 void Executor::run(const WriteBytes& command) {
+  await_passes_reading(command.storage);
   store_.write(command, command.is_on_host ? at::Device(at::kCPU) : job_.device(command.device));
 }
 
@@ -151,6 +139,7 @@ void Executor::run(const Forget& command) {
     store_.forget(number);
     calls_.erase(number);
     programs_.erase(number);
+    job_.accumulator().forget(number);
   }
 }
 
@@ -181,6 +170,9 @@ void Executor::run(const AddToCache& command) {
 }
 
 void Executor::run(const RunOperator& command) {
+  for (const TensorRef& input : command.inputs) {
+    await_passes_reading(input.storage);
+  }
   Value answer = run_eager_operator(command, job_.device(command.device), store_);
   if (!command.outputs) {
     answers_.push(std::move(answer));
@@ -195,42 +187,125 @@ void Executor::run(const LoadProgram& command) {
     throw Error(ErrorCode::kInvalidArgument, "the script's plan has an unknown schedule");
   }
   has_loaded_ = true;
-  programs_[command.program] = job_.load(command);
+  programs_[command.program] = {job_.load(command)};
 }
 
 void Executor::run(const StartCall& command) {
-  StateDict tensors;
+  HeldProgram& held = programs_.at(command.program);
   for (const auto& [name, ref] : command.tensors) {
+    held.tensors[name] = ref;
+  }
+  job_.accumulator().wait(command.pending);
+  HeldCall started;
+  StateDict tensors;
+  for (const auto& [name, ref] : held.tensors) {
     tensors[name] = store_.view(ref);
+    started.storages.push_back(ref.storage);
   }
   Tensors inputs;
   for (const TensorRef& ref : command.inputs) {
     inputs.push_back(store_.view(ref));
   }
-  calls_[command.call] = std::make_unique<Call>(programs_.at(command.program), std::move(tensors),
-                                                inputs, command.sizes, command.seed);
+  started.call =
+      std::make_shared<Call>(held.program, std::move(tensors), inputs, command.sizes, command.seed);
+  started.call->sends_weights = command.sends_weights;
+  calls_[command.call] = std::move(started);
 }
 
-void Executor::run(const RunPhase& command) {
-  std::vector<Tensors> gradients;
-  Call* call = nullptr;
-  try {
-    call = calls_.at(command.call).get();
-    for (const OptionalRefs& refs : command.gradients) {
-      Tensors& own = gradients.emplace_back();
-      for (const std::optional<TensorRef>& ref : refs) {
-        own.push_back(ref ? store_.view(*ref) : at::Tensor());
-      }
+std::vector<Tensors> Executor::views_of(const std::vector<OptionalRefs>& gradients) const {
+  std::vector<Tensors> views;
+  for (const OptionalRefs& refs : gradients) {
+    Tensors& own = views.emplace_back();
+    for (const std::optional<TensorRef>& ref : refs) {
+      own.push_back(ref ? store_.view(*ref) : at::Tensor());
     }
-  } catch (...) {  // the other processes would wait for this one's stages
+  }
+  return views;
+}
+
+// Ends the world if this process cannot take its part, because the others would wait for it.
+void Executor::prepare_or_abort(const std::function<void()>& prepare) {
+  try {
+    prepare();
+  } catch (...) {
     const Value failure = error_.value_or(describe_failure());
     job_.abort(Error(ErrorCode::kPeerLost,
                      "a worker cannot start the call: " + failure.find("message")->string));
     throw;
   }
-  Value answer =
-      store_result(job_.runner().run(*call, command.phase, gradients), command.into, store_);
-  answer.set("trace", Value::of(to_json(to_value(last_phase_trace(*call)), -1)));
+}
+
+// Returns {"outputs": [[microbatch, [ref]]], "weights": {name: ref},
+//          "inputs": [[input, microbatch, ref]], "codec_warning": text}.
+Value Executor::store_result(CallResult result, int64_t into) {
+  constexpr std::size_t kMostPayloadBytes = 1 << 16;
+  int64_t offset = 0;
+  const auto add = [&](at::Tensor tensor) {
+    return into == 0 ? store_.add(std::move(tensor)) : store_.add_to_mapped(into, tensor, offset);
+  };
+  Value outputs = Value::list();
+  for (auto& [microbatch, tensors] : result.outputs) {
+    Value refs = Value::list();
+    for (at::Tensor& tensor : tensors) {
+      const bool is_small = into == 0 && tensor.is_cpu() && tensor.nbytes() <= kMostPayloadBytes;
+      refs.push(is_small ? TensorStore::add_to_payload(tensor, payload_) : add(std::move(tensor)));
+    }
+    outputs.push(Value::list({Value::of(microbatch), refs}));
+  }
+  Value weights = Value::map();
+  for (auto& [name, gradient] : result.weight_gradients) {
+    weights.set(name, add(std::move(gradient)));
+  }
+  Value inputs = Value::list();
+  for (auto& [key, gradient] : result.input_gradients) {
+    inputs.push(
+        Value::list({Value::of(key.first), Value::of(key.second), add(std::move(gradient))}));
+  }
+  Value answer;
+  answer.set("outputs", outputs);
+  answer.set("weights", weights);
+  answer.set("inputs", inputs);
+  answer.set("codec_warning", Value::of(result.codec_warning));
+  return answer;
+}
+
+void Executor::run(const RunPhase& command) {
+  std::vector<Tensors> gradients;
+  Call* call = nullptr;
+  prepare_or_abort([&] {
+    call = calls_.at(command.call).call.get();
+    gradients = views_of(command.gradients);
+  });
+  if (command.phase == CallPhase::kBackward) {  // later calls may have other tensors
+    job_.accumulator().wait(0);
+  }
+  call->keeps_gradients = command.keeps_gradients;
+  Value answer = store_result(job_.runner().run(*call, command.phase, gradients), command.into);
+  answer.set("trace", trace_as_text(last_phase_trace(*call)));
+  answers_.push(std::move(answer));
+}
+
+void Executor::run(const AccumulateGradients& command) {
+  prepare_or_abort([&] {
+    const HeldCall held = calls_.at(command.call);
+    calls_.erase(command.call);
+    if (job_.accumulator().is_idle()) {
+      read_by_accumulator_.clear();
+    }
+    read_by_accumulator_.insert(held.storages.begin(), held.storages.end());
+    job_.accumulator().add(command.sum, held.call, views_of(command.gradients), command.scale);
+  });
+}
+
+void Executor::run(const ExchangeGradients& command) {
+  prepare_or_abort([&] { job_.accumulator().exchange(command.sum); });
+}
+
+void Executor::run(const TakeGradients& command) {
+  SummedGradients sum = job_.accumulator().take(command.sum);
+  Value answer = store_result(
+      {.outputs = {}, .weight_gradients = std::move(sum.gradients), .input_gradients = {}}, 0);
+  answer.set("traces", value_list(sum.traces, trace_as_text));
   answers_.push(std::move(answer));
 }
 

@@ -6,9 +6,11 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <map>
 #include <memory>
 #include <optional>
+#include <set>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -44,15 +46,31 @@ class Executor {
   void run(const LoadProgram& command);
   void run(const StartCall& command);
   void run(const RunPhase& command);
+  void run(const AccumulateGradients& command);
+  void run(const ExchangeGradients& command);
+  void run(const TakeGradients& command);
   static void run(const SetPrecision& command);
   void run(const Exit& command);
   void finish_reads();
+  void await_passes_reading(int64_t storage);
+  std::vector<Tensors> views_of(const std::vector<OptionalRefs>& gradients) const;
+  void prepare_or_abort(const std::function<void()>& prepare);
+  Value store_result(CallResult result, int64_t into);
 
   Job& job_;
   WeightCache cache_;
   TensorStore store_;
-  std::map<int64_t, std::shared_ptr<CallProgram>> programs_;
-  std::map<int64_t, std::unique_ptr<Call>> calls_;
+  struct HeldProgram {
+    std::shared_ptr<CallProgram> program;
+    std::map<std::string, TensorRef> tensors{};  // of its last call
+  };
+  struct HeldCall {
+    std::shared_ptr<Call> call;
+    std::vector<int64_t> storages{};  // of its tensors
+  };
+  std::map<int64_t, HeldProgram> programs_;
+  std::map<int64_t, HeldCall> calls_;
+  std::set<int64_t> read_by_accumulator_;  // storages, since it was last idle
   int64_t last_batch_ = 0;
   bool has_loaded_ = false;
   bool is_dismissed_ = false;

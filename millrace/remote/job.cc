@@ -37,9 +37,18 @@ Plan plan_on_world(const LoadProgram& command, int num_ranks) {
   if (std::ranges::min(command.ranks) < 0 || std::ranges::max(command.ranks) >= num_ranks) {
     throw Error(ErrorCode::kInvalidArgument, "the plan has a rank that the job lacks");
   }
+  for (const SharedWeight& weight : command.shared) {
+    const auto names_process = [num_ranks](int rank) {
+      return rank < num_ranks && rank % kRanksPerProcess == 0;
+    };
+    if (!names_process(weight.owner) || !std::ranges::all_of(weight.readers, names_process)) {
+      throw Error(ErrorCode::kInvalidArgument, "a shared weight has a process that the job lacks");
+    }
+  }
   Plan plan = command.plan;
   plan.workers = num_ranks;
   plan.memory.clear();
+  plan.weight_owners.clear();
   for (PlanStage& stage : plan.stages) {
     for (int& rank : stage.ranks) {
       rank = static_cast<int>(command.ranks.at(rank));
@@ -80,11 +89,13 @@ void Job::enter_world() {
     inbox_[process].push_back(message);
     arrived_.notify_all();
   });
-  runner_.emplace(*world_);
+  runner_.emplace(*world_, &turns_);
+  accumulator_.emplace(*world_, turns_);
 }
 
 void Job::exit_world() {
   if (world_ != nullptr) {
+    accumulator_.reset();
     runner_.reset();
     std::exchange(world_, nullptr)->listen({});
     inbox_.clear();
@@ -135,6 +146,10 @@ std::shared_ptr<CallProgram> Job::load(const LoadProgram& command) {
                       std::set(command.tensors.begin(), command.tensors.end())};
   options.streamed = {command.streamed.begin(), command.streamed.end()};
   options.link_ratios = command.link_ratios;
+  options.shared_weights = command.shared;
+  if (config.parallel.codec != "none") {
+    options.gradient_codec = make_codec(config.parallel);
+  }
   std::vector<int> ranks = world().local_ranks();
   if (!devices_.front().is_cpu()) {
     ranks.resize(devices_.size());

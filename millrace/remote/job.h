@@ -18,6 +18,7 @@
 #include <string>
 #include <vector>
 
+#include "millrace/call/accumulator.h"
 #include "millrace/call/runner.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/core/timeout.h"
@@ -54,6 +55,7 @@ class Job {
 
   std::shared_ptr<CallProgram> load(const LoadProgram& command);
   CallRunner& runner() { return *runner_; }
+  Accumulator& accumulator() { return *accumulator_; }
 
   // As Membership::regroup(). Programs and calls of the failed world must not run again.
   Regrouping regroup();
@@ -73,7 +75,9 @@ class Job {
   Membership membership_;
   std::optional<InprocWorld> alone_;  // if there is no other process
   World* world_ = nullptr;
+  CoreTurns turns_;
   std::optional<CallRunner> runner_;
+  std::optional<Accumulator> accumulator_;
   Value hardware_;
   int threads_ = 1;
   int64_t generation_ = 0;

@@ -171,6 +171,18 @@ Value TensorStore::add_to_mapped(int64_t storage, const at::Tensor& tensor, int6
   return ref_value(storage, copy);
 }
 
+Value TensorStore::add_to_payload(const at::Tensor& tensor, std::string& payload) {
+  constexpr std::size_t kAlignment = 16;
+  const at::Tensor values = tensor.resolve_conj().resolve_neg().contiguous();
+  payload.resize((payload.size() + kAlignment - 1) / kAlignment * kAlignment);
+  Value ref = ref_value(0, values);
+  ref.array[2] = Value::of(static_cast<int64_t>(payload.size() / values.itemsize()));
+  if (values.numel() > 0) {
+    payload.append(static_cast<const char*>(values.const_data_ptr()), values.nbytes());
+  }
+  return ref;
+}
+
 void TensorStore::forget(int64_t storage) {
   storages_.erase(storage);
   mapped_.erase(storage);

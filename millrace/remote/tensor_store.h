@@ -32,6 +32,9 @@ class TensorStore {
   // As add(), but copies the tensor into a mapped storage at `offset`, which it advances.
   Value add_to_mapped(int64_t storage, const at::Tensor& tensor, int64_t& offset);
 
+  // Appends a host tensor to a reply's payload, and returns its TensorRef there.
+  static Value add_to_payload(const at::Tensor& tensor, std::string& payload);
+
   void put_bytes(int64_t storage, const at::Tensor& bytes);
   void forget(int64_t storage);
 

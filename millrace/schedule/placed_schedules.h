@@ -12,9 +12,13 @@ namespace millrace {
 
 inline constexpr const char* kPlacedOneFOneB = "1f1b-placed";
 inline constexpr const char* kPlacedGpipe = "gpipe-placed";
+// These two divide the backward pass, and fill the end of the step with weight gradients.
+inline constexpr const char* kPlacedSplitOneFOneB = "1f1b-split-placed";
+inline constexpr const char* kPlacedSplitGpipe = "gpipe-split-placed";
 
 inline bool is_placed_schedule(const std::string& name) {
-  return name == kPlacedOneFOneB || name == kPlacedGpipe;
+  return name == kPlacedOneFOneB || name == kPlacedGpipe || name == kPlacedSplitOneFOneB ||
+         name == kPlacedSplitGpipe;
 }
 
 // Returns the placed form of 1f1b or gpipe. Any other name stays as it is.

@@ -119,7 +119,8 @@ void share_weights(std::vector<StageCost>& costs, const Plan& plan, const Profil
       cost.borrowed_bytes = std::min(cost.parameter_bytes, cost.borrowed_bytes + tie.bytes);
     }
   }
-  for (std::size_t s = 0; s < plan.stages.size(); ++s) {  // replicas read the same weights too
+  // Replicas that are threads read the same weights too.
+  for (std::size_t s = 0; run.script == nullptr && s < plan.stages.size(); ++s) {
     const int64_t owned = costs[s].parameter_bytes - costs[s].borrowed_bytes;
     costs[s].borrowed_bytes += owned - owned / std::ssize(plan.stages[s].ranks);
   }
@@ -128,7 +129,8 @@ void share_weights(std::vector<StageCost>& costs, const Plan& plan, const Profil
 void correct_peaks(Simulation& simulation, const Plan& plan, const Profile& profile,
                    const PlanSimulation& run) {
   // Such replicas add up their gradients layer by layer (call/internal/call_gradients.h).
-  if (run.borrows_weights && plan.num_stages() == 1 && plan.microbatches == 1) {
+  if (run.borrows_weights && run.script == nullptr && plan.num_stages() == 1 &&
+      plan.microbatches == 1) {
     for (RankSimulation& rank : simulation.ranks) {
       rank.memory.gradient_bytes /= std::ssize(plan.stages.front().ranks);
     }

@@ -25,6 +25,7 @@
 #include "millrace/sim/internal/memory.h"
 #include "millrace/sim/internal/run_list.h"
 #include "millrace/sim/link_codecs.h"
+#include "millrace/sim/script_costs.h"
 #include "millrace/sim/split.h"
 
 namespace millrace {
@@ -397,6 +398,9 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
                       ? PlanLoad()
                       : run.load->of_plan({plan, profile, lowered, even_samples, run.on_demand});
   const double samples = load.samples.value_or(even_samples);
+  if (run.script != nullptr) {
+    load = load_of_sizes(plan, profile, lowered, batch);
+  }
   SimulationInput input{
       .lowered = lowered,
       .costs = costs_with_ties(plan, profile, cluster, lowered, run.ties, samples),
@@ -412,6 +416,9 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
   for (StageCost& cost : input.costs) {
     if (!run.overlaps) {
       cost.pieces.clear();
+    }
+    if (run.script != nullptr) {  // add_script_costs() counts the update
+      cost.update_s = cost.shared_update_s = 0;
     }
     if (run.keeps_weight_casts && plan.shard != Shard::kZero3) {
       cost.workspace_bytes += cost.parameter_bytes / 2 * (schedule.flush ? 1 : 2);
@@ -430,12 +437,18 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
   input.link_bytes = link_bytes(plan, profile, links, samples);
   input.link_codecs = choose_link_codecs(run.boundary_codec, input);
   input.all_reduce_s = run.all_reduce_s;
+  if (run.script != nullptr) {  // and the exchange of gradients
+    input.all_reduce_s = [](const std::vector<int>&, double) { return 0.0; };
+  }
   input.pairwise_shards = run.pairwise_shards;
   input.on_demand = run.on_demand;
   input.slowdown = run.slowdown;
   input.load = std::move(load);
   Simulation simulation = simulate(input);
   correct_peaks(simulation, plan, profile, run);
+  if (run.script != nullptr) {
+    add_script_costs(simulation, plan, profile, cluster, run);
+  }
   return simulation;
 }
 

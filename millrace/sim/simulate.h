@@ -157,6 +157,7 @@ struct Simulation {
   std::vector<std::vector<MemoryPoint>> memory;  // one a rank
   Trace trace;               // all steps; its window_s spans all actions, not only computing
   LinkCodecs link_codecs{};  // the input's
+  double script_s = 0;       // of step_s, what a script spends between its calls' passes
 };
 
 std::vector<MemoryUse> memory_by_rank(const Simulation& simulation);  // the peaks
@@ -233,6 +234,8 @@ struct RankOverhead {
   int weight_copies = 0;
 };
 
+struct ScriptCosts;  // sim/script_costs.h
+
 // What a run adds to its plan; see SimulationInput for members of the same name.
 struct PlanSimulation {
   std::string policy{};  // empty: the schedule's own
@@ -262,6 +265,8 @@ struct PlanSimulation {
   // The ranks read a script's tensors, so the stages of one rank share their tied weights.
   bool borrows_weights = false;
   std::vector<RankOverhead> overhead{};  // by rank; further ranks have none
+  // If set, a script on rank 0 makes the steps, and each trained weight has one owner.
+  std::shared_ptr<const ScriptCosts> script{};
 };
 
 // Builds, lowers and simulates a plan: what `plan`, `simulate` and `train` print. `batch` is the

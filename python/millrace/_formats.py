@@ -25,6 +25,9 @@ class PlanFile(TypedDict, total=False):
     workers: int
     threads: int  # only if it is above 1
     streamed_layers: list[str]
+    microbatch_sizes: list[int]
+    weight_owners: list[int]  # by layer
+    pending_calls: int
     memory: list[dict[str, int]]  # by rank
     notes: list[str]
 

@@ -43,18 +43,23 @@ def process_memory(weights: Iterable[Tensor]) -> ProcessMemory:
 class OptimizerNeeds:
     """An optimizer's use of memory. The defaults are those of AdamW.
 
-    ``buffers`` are its tensors per weight. With gradient accumulation, a call's gradients exist beside their
+    ``buffers`` are its tensors per weight. If a step has several ``calls``, a call's gradients exist beside their
     sums. ``foreach`` and ``fused`` are PyTorch's arguments.
     """
 
     buffers: int = 2
     foreach: bool | None = None
     fused: bool = False
-    accumulates: bool = False
+    calls: int = 1
+
+    @property
+    def update_factor(self) -> float:
+        """The time of its step over that of plain SGD, from its passes over memory."""
+        return 1 + self.buffers * (0.7 if self.fused else 3)
 
     def temporaries(self, on_gpu: bool) -> tuple[int, int]:
         """Returns how many copies of the largest weight, and of all weights, exist at once for a while."""
-        of_all = int(self.accumulates)
+        of_all = int(self.calls > 1)
         if self.fused:
             return 0, of_all
         if on_gpu if self.foreach is None else self.foreach:
@@ -92,7 +97,7 @@ class OptimizerWatch:
             self._calls += torch.is_grad_enabled()
             return False
         self.stop()
-        assumed, self.needs = self.needs, replace(self._seen, accumulates=self._calls > 1)
+        assumed, self.needs = self.needs, replace(self._seen, calls=self._calls)
         return self.needs != assumed
 
     def _after_step(self, optimizer: Optimizer, args: object, kwargs: object) -> None:

@@ -127,8 +127,14 @@ next_sequence_number, is_fwd_grad_enabled = _C._autograd._get_sequence_nr, _C._i
 current_graph_task_id, current_autograd_node = _C._current_graph_task_id, _C._current_autograd_node
 set_fwd_grad_enabled = torch.autograd.forward_ad._set_fwd_grad_enabled
 keeps_graph = _C._autograd._get_current_graph_task_keep_graph
+will_execute_node = _C._will_engine_execute_node
 top_saved_tensors_hooks = _C._autograd._top_saved_tensors_default_hooks
 queue_callback = torch.autograd.Variable._execution_engine.queue_callback
+
+
+def has_scaled(scaler: torch.amp.GradScaler) -> bool:
+    return scaler._scale is not None
+
 
 # DistributedDataParallel, its reducer, and process groups.
 DDP_IGNORED, JOIN_CONFIG, NCCL_TIMEOUT = "_ddp_params_and_buffers_to_ignore", "_join_config", "_timeout"

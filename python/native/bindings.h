@@ -19,6 +19,7 @@ void bind_devices(py::module_& module);
 void bind_hosts(py::module_& module);
 void bind_layout(py::module_& module);
 void bind_model(py::module_& module);
+void bind_placement(py::module_& module);
 void bind_planning(py::module_& module);
 void bind_remote(py::module_& module);
 void bind_report(py::module_& module);

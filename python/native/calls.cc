@@ -109,13 +109,16 @@ void bind_calls(py::module_& module) {
       .value("BOTH", CallPhase::kBoth);
   py::class_<CallProgram, std::shared_ptr<CallProgram>>(module, "Program")
       .def("runs_on_caller", &runs_on_caller);
-  py::class_<Call>(module, "Call")
+  py::class_<Call, std::shared_ptr<Call>>(module, "Call")
       .def(py::init([](std::shared_ptr<CallProgram> program, const py::dict& tensors,
-                       const Batch& batch, std::vector<int64_t> sizes, uint64_t seed,
+                       const Batch& batch, const std::vector<int64_t>& shares, uint64_t seed,
                        std::optional<int64_t> max_filled) {
-        return std::make_unique<Call>(std::move(program), read_only_views(tensors),
-                                      tensors_of(batch), std::move(sizes), seed, max_filled);
+        return std::make_shared<Call>(std::move(program), read_only_views(tensors),
+                                      tensors_of(batch), std::vector<int64_t>(), seed, max_filled,
+                                      shares);
       }))
+      .def_readwrite("sends_weights", &Call::sends_weights)
+      .def_readwrite("keeps_gradients", &Call::keeps_gradients)
       .def_property_readonly("sizes", [](const Call& call) {
         std::vector<int64_t> sizes(call.microbatches.size());
         std::ranges::transform(call.microbatches, sizes.begin(), &Call::Microbatch::samples);
@@ -134,6 +137,13 @@ void bind_calls(py::module_& module) {
       .def_static("unwatchable_bytes", [](const py::dict& tensors) {
         return Snapshot::unwatchable_bytes(originals(tensors));
       });
+  module.def("write_stamps", [](const py::list& tensors) {
+    std::vector<int64_t> stamps;
+    for (const py::handle& tensor : tensors) {
+      stamps.push_back(write_stamp(original_tensor(tensor)));
+    }
+    return stamps;
+  });
   py::class_<BoundRunner>(module, "Runner")
       .def(py::init([](const std::string& config) {
         const py::gil_scoped_release released;

@@ -37,17 +37,54 @@ std::shared_ptr<CallProgram> load_here(remote::Job& job, const std::string& mess
   return job.load(std::get<remote::LoadProgram>(remote::read_commands(message).commands.at(0)));
 }
 
+void send_to_workers(remote::Job& job, const std::map<int, std::string>& messages) {
+  for (const auto& [process, message] : messages) {
+    job.send(process, message);
+  }
+}
+
 // No signal handler runs between sending and running, so the workers never wait in vain.
 CallResult run_with_workers(remote::Job& job, const std::map<int, std::string>& messages,
                             Call& call, CallPhase phase,
                             const std::vector<std::vector<py::object>>& given) {
   const std::vector<Tensors> gradients = output_gradients(given);
   const py::gil_scoped_release released;
-  for (const auto& [process, message] : messages) {
-    job.send(process, message);
-  }
+  send_to_workers(job, messages);
   try {
+    if (phase == CallPhase::kBackward) {  // as in the workers
+      job.accumulator().wait(0);
+    }
     return job.runner().run(call, phase, gradients);
+  } catch (const Error&) {
+    job.check();
+    throw;
+  }
+}
+
+void accumulate_with_workers(remote::Job& job, const std::map<int, std::string>& messages,
+                             int64_t sum, std::shared_ptr<Call> call,
+                             const std::vector<std::vector<py::object>>& given, double scale) {
+  std::vector<Tensors> gradients = output_gradients(given);
+  const py::gil_scoped_release released;
+  send_to_workers(job, messages);
+  job.accumulator().add(sum, std::move(call), std::move(gradients), scale);
+}
+
+void exchange_with_workers(remote::Job& job, const std::map<int, std::string>& messages,
+                           int64_t sum) {
+  send_to_workers(job, messages);
+  job.accumulator().exchange(sum);
+}
+
+// Returns the script's gradients of a sum, and its traces as JSON.
+std::pair<StateDict, std::vector<std::string>> take_sum(remote::Job& job, int64_t sum) {
+  try {
+    SummedGradients taken = job.accumulator().take(sum);
+    std::vector<std::string> traces;
+    for (const Trace& trace : taken.traces) {
+      traces.push_back(to_json(to_value(trace), -1));
+    }
+    return {std::move(taken.gradients), std::move(traces)};
   } catch (const Error&) {
     job.check();
     throw;
@@ -86,6 +123,13 @@ void bind_remote(py::module_& module) {
       .def("check", &remote::Job::check)
       .def("load", &load_here, without_gil)
       .def("run", &run_with_workers)
+      .def("accumulate", &accumulate_with_workers)
+      .def("exchange", &exchange_with_workers, without_gil)
+      .def("take", &take_sum, without_gil)
+      .def(
+          "await_passes",
+          [](remote::Job& job, int64_t most_pending) { job.accumulator().wait(most_pending); },
+          without_gil)
       .def(
           "regroup",
           [](remote::Job& job) {

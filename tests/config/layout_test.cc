@@ -141,14 +141,16 @@ std::string unsupported_key(ExecutionPath path, const std::string& parallel,
   }
 }
 
-TEST(PathConstraints, PlacedWeightsWarnOfTheKeysThatTheyCannotFollow) {
-  const auto warned = [](const std::string& keys) {
-    const Value tables = keys_of(R"("train": {}, "parallel": {)" + keys + "}");
-    return to_json(*keys_for_calls(ExecutionPath::kPlaced, tables).find("warned"), -1);
+TEST(PathConstraints, OnlyPlacedWeightsTakeAGradientCodecAndOneStepOfDelay) {
+  const auto kept = [](ExecutionPath path, const std::string& keys) {
+    return *keys_for_calls(path, keys_of(R"("train": {}, "parallel": {)" + keys + "}"))
+                .find("parallel");
   };
-  EXPECT_EQ(warned(R"("stages": 2, "microbatches": 2)"), R"(["stages"])");
-  EXPECT_EQ(warned(R"("plan": "auto")"), R"(["plan"])");
-  EXPECT_EQ(warned(R"("plan": "plan.json")"), "[]");
+  for (const char* keys : {R"("codec": "fp16")", R"("schedule": "pipedream-2bw")"}) {
+    EXPECT_EQ(kept(ExecutionPath::kPlaced, keys), keys_of(keys));
+    EXPECT_THROW(kept(ExecutionPath::kParallelize, keys), Error);
+  }
+  EXPECT_THROW(kept(ExecutionPath::kPlaced, R"("schedule": "pipedream")"), Error);
 }
 
 TEST(PathConstraints, EachPathRejectsWhatItsColumnSays) {
@@ -165,7 +167,7 @@ TEST(PathConstraints, EachPathRejectsWhatItsColumnSays) {
                            keys_of(R"("parallel": {"stages": 2, "codec": "none", "replan": "once"},
                                       "train": {"epochs": 2, "kernels": "direct"})")),
             keys_of(R"("parallel": {"stages": 2}, "train": {"kernels": "direct"},
-                       "loop": {"epochs": 2}, "warned": [])"));
+                       "loop": {"epochs": 2})"));
 }
 
 TEST(PathConstraints, RowsNameDocumentedKeysWithTheDefaultsThatTheyNeed) {

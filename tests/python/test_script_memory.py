@@ -22,7 +22,7 @@ def four_layers():
     ("kind", "options", "calls", "needs", "temporaries"),
     [
         (torch.optim.AdamW, {}, 1, OptimizerNeeds(), (2, 0)),
-        (torch.optim.AdamW, {"fused": True}, 2, OptimizerNeeds(fused=True, accumulates=True), (0, 1)),
+        (torch.optim.AdamW, {"fused": True}, 2, OptimizerNeeds(fused=True, calls=2), (0, 1)),
         (torch.optim.AdamW, {"amsgrad": True, "foreach": True}, 1, OptimizerNeeds(3, True), (0, 1)),
         (torch.optim.SGD, {}, 1, OptimizerNeeds(0), (0, 0)),
         (torch.optim.Adafactor, {}, 1, OptimizerNeeds(0), (0, 0)),

@@ -45,13 +45,15 @@ void ReplicaGradients::take_results(std::vector<CallResult>& results) {
 }
 
 CallParameters::CallParameters(const Stage& stage, const StateDict& tensors, bool widens,
-                               UnwrittenSums& unwritten, Sharing sharing)
+                               UnwrittenSums& unwritten, Sharing sharing,
+                               std::function<void(int)> before_layer)
     : weights_(stage.num_layers()),
       names_(stage.num_layers()),
       sums_(stage.num_layers()),
       widens_(widens),
       unwritten_(unwritten),
-      sharing_(sharing) {
+      sharing_(sharing),
+      before_layer_(std::move(before_layer)) {
   int layer = 0;
   for (const ParameterSlot& slot : stage.slots()) {
     while (stage.layer(layer).name() != slot.layer) {

@@ -3,6 +3,7 @@
 // that together they hold about one copy.
 #pragma once
 
+#include <functional>
 #include <map>
 #include <mutex>
 #include <optional>
@@ -14,14 +15,21 @@
 
 namespace millrace::internal {
 
+// Takes each layer's sums as soon as its last pass has finished them.
+class GradientSink {
+ public:
+  virtual ~GradientSink() = default;
+  virtual void add(int replica, int layer, StateDict sums) = 0;
+};
+
 // Collects the finished sums of a stage's replicas, which are numbered from 0. Thread-safe.
-class ReplicaGradients {
+class ReplicaGradients final : public GradientSink {
  public:
   explicit ReplicaGradients(int replicas) : replicas_(replicas) {}
 
   // A replica that is ahead of another also adds up, in replica order, the layers that all have
   // finished. The slowest never does.
-  void add(int replica, int layer, StateDict sums);
+  void add(int replica, int layer, StateDict sums) override;
   // Appends what each replica's terms have become. Their sum in this order is the gradient.
   void take_results(std::vector<CallResult>& results);
 
@@ -39,14 +47,16 @@ class ReplicaGradients {
 class CallParameters final : public PassParameters {
  public:
   struct Sharing {
-    ReplicaGradients* gradients = nullptr;
+    GradientSink* gradients = nullptr;
     int replica = 0;
   };
 
-  // With `widens`, the sums of 16-bit weights are in float32.
+  // With `widens`, the sums of 16-bit weights are in float32. `before_layer` gets the place of each
+  // layer in the stage, before every pass through it.
   CallParameters(const Stage& stage, const StateDict& tensors, bool widens,
-                 UnwrittenSums& unwritten, Sharing sharing);
+                 UnwrittenSums& unwritten, Sharing sharing, std::function<void(int)> before_layer);
 
+  void enter(Pass /*pass*/, int layer) override { before_layer_(layer); }
   const Tensors& weights(int layer) override { return weights_.at(layer); }
   const Tensors& sums(int layer) override;
   void leave(Pass pass, int layer) override;
@@ -68,6 +78,7 @@ class CallParameters final : public PassParameters {
   bool is_last_pass_ = false;
   UnwrittenSums& unwritten_;
   Sharing sharing_;
+  std::function<void(int)> before_layer_;
 };
 
 }  // namespace millrace::internal

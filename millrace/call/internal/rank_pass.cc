@@ -18,6 +18,7 @@ constexpr int64_t kMaxNarrowTerms = 4;
 RankPass::RankPass(const Call& call, Communicator& communicator)
     : call_(call),
       rank_(communicator.rank()),
+      communicator_(communicator, 0),
       casts_([this](const at::Tensor& tensor) { return is_reused_weight(tensor); }) {
   const CallProgram& program = *call.program;
   const LoweredSchedule& schedule = program.schedule();
@@ -34,7 +35,7 @@ RankPass::RankPass(const Call& call, Communicator& communicator)
         .codecs = &program.codecs(),
         .recorder = &*recorder_};
     LocalStage& own =
-        stages_.emplace(index, LocalStage{planned, {setup, *this, communicator}}).first->second;
+        stages_.emplace(index, LocalStage{planned, {setup, *this, communicator_}}).first->second;
     for (auto& [earlier, producer] : stages_) {
       producer.passes.connect(own.passes);
     }
@@ -42,9 +43,10 @@ RankPass::RankPass(const Call& call, Communicator& communicator)
 }
 
 void RankPass::run(CallPhase phase, const std::vector<Tensors>& gradients,
-                   std::map<int, LayerPeers*> peers, CallParameters::Sharing sharing) {
+                   Surroundings surroundings) {
   phase_ = phase;
-  peers_ = std::move(peers);
+  communicator_ = LaneCommunicator(surroundings.communicator, surroundings.lane);
+  surroundings_.emplace(std::move(surroundings));
   gradients_ = &gradients;
   std::vector<int> held;
   for (const auto& [index, own] : stages_) {
@@ -61,7 +63,8 @@ void RankPass::run(CallPhase phase, const std::vector<Tensors>& gradients,
     if (own.unfinished > 0) {
       repeats_weights_ = repeats_weights_ || own.unfinished > 1 || phase_ == CallPhase::kBoth;
       own.parameters.emplace(own.planned.stage, call_.tensors, own.unfinished > kMaxNarrowTerms,
-                             unwritten, sharing);
+                             unwritten, surroundings_->sharing,
+                             [this, &own](int layer) { before_layer(own.planned, layer); });
     }
   });
   if (std::vector<const CallStage*> visits = streamed_visits(); !visits.empty()) {
@@ -70,6 +73,7 @@ void RankPass::run(CallPhase phase, const std::vector<Tensors>& gradients,
   try {
     interpret(call_.program->schedule(), rank_, 1, *this);
   } catch (...) {
+    turn_.reset();
     stream_.reset();  // its thread reads tensors that are about to be unbound
     throw;
   }
@@ -105,7 +109,8 @@ void RankPass::take_results(std::vector<CallResult>& results) {
 
 void RankPass::log_failure(int64_t /*microbatch*/) {
   const ErrorCode code = error_of(std::current_exception()).code();
-  if (code == ErrorCode::kPeerLost || code == ErrorCode::kTimeout || !peers_.empty()) {
+  if (code == ErrorCode::kPeerLost || code == ErrorCode::kTimeout ||
+      !surroundings_->peers.empty()) {
     throw;
   }
   failure_ = std::current_exception();
@@ -182,34 +187,55 @@ void RankPass::await_weights(const Action& action) {
   }
 }
 
-// A pass that has just ended. Until `ready_s` it waited for its weights.
-void RankPass::record(const Action& action, double start_s, double ready_s) {
-  if (is_in_phase(action)) {
-    recorder_->add(action, start_s, monotonic_s(), stream_ ? ready_s - start_s : 0, 0);
+// Waits for the layer's weights, and for a more urgent call.
+void RankPass::before_layer(const CallStage& stage, int layer) {
+  if (surroundings_->arriving == nullptr && surroundings_->lane == 0) {
+    return;
   }
+  const double start_s = monotonic_s();
+  if (surroundings_->arriving != nullptr) {
+    surroundings_->arriving->await_weights(stage.layers.at(layer));
+  }
+  if (turn_) {
+    turn_->give_way();
+  }
+  waited_s_ += monotonic_s() - start_s;
+}
+
+// Runs `pass` for each of the action's microbatches, and records it.
+void RankPass::compute(const Action& action,
+                       const std::function<void(LocalStage&, int64_t)>& pass) {
+  if (!is_in_phase(action)) {
+    return;
+  }
+  const double start_s = monotonic_s();
+  await_weights(action);
+  turn_.emplace(surroundings_->turns, surroundings_->lane == 0);
+  waited_s_ = stream_ || surroundings_->turns != nullptr ? monotonic_s() - start_s : 0;
+  for (int64_t microbatch = action.first; microbatch <= action.last; ++microbatch) {
+    pass(stages_.at(action.stage), microbatch);
+  }
+  turn_.reset();
+  recorder_->add(action, start_s, monotonic_s(), waited_s_, 0);
 }
 
 Batch RankPass::load(int stage, int64_t microbatch, bool backward_follows,
                      LayerContext& context) const {
   const Call::Microbatch& part = call_.microbatches[microbatch];
   context = {.seed = call_.seed, .first_place = part.first, .backward_follows = backward_follows};
-  context.peers = peers_.contains(stage) ? peers_.at(stage) : nullptr;
+  const std::map<int, LayerPeers*>& peers = surroundings_->peers;
+  context.peers = peers.contains(stage) ? peers.at(stage) : nullptr;
   return part.batch;
 }
 
 void RankPass::forward(const Action& action) {
-  const double start_s = monotonic_s();
-  await_weights(action);
-  const double ready_s = monotonic_s();
-  LocalStage& own = stages_.at(action.stage);
-  PassParameters& parameters = own.pass_parameters();
-  const bool follows = phase_ == CallPhase::kBoth && own.planned.backward_follows;
-  for (int64_t m = action.first; is_in_phase(action) && m <= action.last; ++m) {
+  compute(action, [&](LocalStage& own, int64_t m) {
+    const bool follows = phase_ == CallPhase::kBoth && own.planned.backward_follows;
     StagePasses::Slot& slot = own.passes.begin(action.kind, m);
     const auto load_own = [&](LayerContext& context) {
       return load(action.stage, m, follows, context);
     };
-    own.passes.forward(slot, parameters, load_own, [&](const Batch&, const LossSums&) {
+    own.passes.forward(slot, own.pass_parameters(), load_own, [&](const Batch&, const LossSums&) {
       for (const at::Tensor& output : slot.outputs) {
         if (own.planned.stage.is_last() && output.defined()) {
           // It may be a constant itself, which is unbound after the phase.
@@ -218,19 +244,13 @@ void RankPass::forward(const Action& action) {
       }
     });
     own.passes.pass_outputs(slot);
-  }
-  record(action, start_s, ready_s);
+  });
 }
 
 void RankPass::backward(const Action& action) {
-  const double start_s = monotonic_s();
-  await_weights(action);
-  const double ready_s = monotonic_s();
-  LocalStage& own = stages_.at(action.stage);
-  const Stage& stage = own.planned.stage;
-  PassParameters& parameters = own.pass_parameters();
   const bool is_whole = action.kind == ActionKind::kBackward;
-  for (int64_t m = action.first; is_in_phase(action) && m <= action.last; ++m) {
+  compute(action, [&](LocalStage& own, int64_t m) {
+    const Stage& stage = own.planned.stage;
     StagePasses::Slot& slot = own.passes.begin(action.kind, m);
     if (is_whole) {
       before_weight_gradient(own, m);
@@ -238,7 +258,7 @@ void RankPass::backward(const Action& action) {
     const auto reload = [&](LayerContext& context) {
       return load(action.stage, m, is_whole, context);
     };
-    own.passes.backward(action.kind, slot, parameters, reload, [&] {
+    own.passes.backward(action.kind, slot, own.pass_parameters(), reload, [&] {
       if (stage.is_last()) {
         slot.stash.loss_gradients = gradients_->at(m);
       }
@@ -252,21 +272,16 @@ void RankPass::backward(const Action& action) {
     }
     own.passes.pass_gradients(slot);
     own.passes.end(action.kind, slot);
-  }
-  record(action, start_s, ready_s);
+  });
 }
 
 void RankPass::weight_gradient(const Action& action) {
-  const double start_s = monotonic_s();
-  LocalStage& own = stages_.at(action.stage);
-  PassParameters& parameters = own.pass_parameters();
-  for (int64_t m = action.first; is_in_phase(action) && m <= action.last; ++m) {
+  compute(action, [&](LocalStage& own, int64_t m) {
     StagePasses::Slot& slot = own.passes.begin(action.kind, m);
     before_weight_gradient(own, m);
-    own.passes.weight_gradient({&slot}, parameters, [] { return LayerDone(); });
+    own.passes.weight_gradient({&slot}, own.pass_parameters(), [] { return LayerDone(); });
     own.passes.end(action.kind, slot);
-  }
-  record(action, start_s, start_s);
+  });
 }
 
 void RankPass::send(const Action& action) {

@@ -14,7 +14,10 @@
 #include <vector>
 
 #include "millrace/call/call.h"
+#include "millrace/call/core_turns.h"
 #include "millrace/call/internal/call_gradients.h"
+#include "millrace/call/internal/lane_communicator.h"
+#include "millrace/call/internal/weight_exchange.h"
 #include "millrace/call/internal/weight_stream.h"
 #include "millrace/model/weight_casts.h"
 #include "millrace/runtime/recorder.h"
@@ -25,14 +28,23 @@ namespace millrace::internal {
 
 class RankPass final : public ActionHandler, public RankMicrobatches {
  public:
-  // `call` outlives the object, and `communicator` its last run().
+  // What one phase runs with. All of it outlives that phase.
+  struct Surroundings {
+    Communicator& communicator;
+    uint16_t lane = 0;
+    std::map<int, LayerPeers*> peers{};  // by stage, for those that divide sequences
+    // If set, the weight gradients go there, and not into the results.
+    CallParameters::Sharing sharing{};
+    WeightExchange* arriving = nullptr;  // has weights that are still on their way
+    CoreTurns* turns = nullptr;          // on lane 0 they are urgent
+  };
+
+  // `call` outlives the object.
   RankPass(const Call& call, Communicator& communicator);
 
-  // As CallRunner::run(), on the rank's thread. Throws only if communication fails.
-  // `peers` are by stage, for those that divide sequences, and outlive the call.
-  // With `sharing`, the weight gradients of its only stage go there, and not into its results.
-  void run(CallPhase phase, const std::vector<Tensors>& gradients, std::map<int, LayerPeers*> peers,
-           CallParameters::Sharing sharing);
+  // As CallRunner::run(), on the rank's thread. Throws only if communication fails. The `peers`
+  // outlive the call.
+  void run(CallPhase phase, const std::vector<Tensors>& gradients, Surroundings surroundings);
   // The microbatches with samples that this rank runs on a stage.
   int64_t num_filled(int stage) const;
   // Appends the result of each stage, ascending. Throws instead what a failed computation threw.
@@ -46,7 +58,7 @@ class RankPass final : public ActionHandler, public RankMicrobatches {
   void weight_gradient(const Action& action) override;
   void send(const Action& action) override;
   void receive(const Action& action) override;
-  // The runner adds the replicas' gradients, and the caller updates the weights.
+  // The runner sums the replicas' gradients, and the caller updates the weights.
   void reduce(const Action& /*action*/) override {}
   void norm(const Action& /*action*/) override {}
   void step(const Action& /*action*/) override {}
@@ -87,13 +99,17 @@ class RankPass final : public ActionHandler, public RankMicrobatches {
   bool reads_weights(const Action& action) const;
   std::vector<const CallStage*> streamed_visits() const;
   void await_weights(const Action& action);
-  void record(const Action& action, double start_s, double ready_s);
+  void before_layer(const CallStage& stage, int layer);
+  void compute(const Action& action, const std::function<void(LocalStage&, int64_t)>& pass);
   Batch load(int stage, int64_t microbatch, bool backward_follows, LayerContext& context) const;
 
   const Call& call_;
   const int rank_;
+  LaneCommunicator communicator_;
   std::map<int, LocalStage> stages_;  // by index
-  std::map<int, LayerPeers*> peers_;
+  std::optional<Surroundings> surroundings_;
+  std::optional<CoreTurns::Turn> turn_;  // during an action
+  double waited_s_ = 0;                  // within that action
   CallPhase phase_ = CallPhase::kForward;
   const std::vector<Tensors>* gradients_ = nullptr;  // during a phase
   bool repeats_weights_ = false;                     // several passes read each weight

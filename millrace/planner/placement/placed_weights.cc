@@ -1,12 +1,15 @@
 #include "millrace/planner/placement/placed_weights.h"
 
 #include <algorithm>
+#include <numeric>
 #include <optional>
 #include <utility>
 #include <vector>
 
 #include "millrace/planner/memory/streaming.h"
 #include "millrace/planner/memory/trial.h"
+#include "millrace/planner/placement/layout_search.h"
+#include "millrace/schedule/placed_schedules.h"
 #include "millrace/sim/held_memory.h"
 
 namespace millrace::internal {
@@ -49,14 +52,24 @@ bool streams_to_gpu(const LayerPlacement& placed, const Profile& profile,
   return false;
 }
 
+// Returns the best plan without streaming, for any ranks.
+LayerPlacement best_resident_placement(const PlanRequest& request) {
+  if (!request.placement.chooses_layout) {
+    return place_layers(request);
+  }
+  LayerPlacement best = search_layouts(request);
+  // One pipeline through all devices needs the least memory, and can stream.
+  const bool is_free = !request.stages && request.replicas.empty();
+  return best.missing_bytes > 0 && is_free ? place_layers(request) : best;
+}
+
 // Returns the best plan in which the layers have the ranks of `stages`, or any if that is null.
 LayerPlacement fitted_placement(PlanRequest request, const PlanLimits& limits, const Plan* stages) {
   const Profile& profile = request.profile;
-  LayerPlacement placed = stages == nullptr
-                              ? place_layers(request)
-                              : schedule_placed_layers(request, ranks_of_layers(*stages, profile),
-                                                       streamed_flags(*stages, profile));
-  if (placed.missing_bytes > 0 && std::ranges::count(request.placement.can_stream, true) > 0) {
+  LayerPlacement placed =
+      stages == nullptr ? best_resident_placement(request) : schedule_stages(request, *stages);
+  if (placed.missing_bytes > 0 && std::ranges::count(request.placement.can_stream, true) > 0 &&
+      placed.plan.max_replicas() == 1 && is_placed_schedule(placed.plan.schedule)) {
     StreamingOptions options = streaming_options(request.cluster, limits);
     options.moves_layers = stages == nullptr;
     placed = stream_weights(request, placed.devices, options);
@@ -79,7 +92,33 @@ bool is_worth_moving(const LayerPlacement& present, const LayerPlacement& best,
          (changes == StageChanges::kIfShortOrSlow && best.step_s < kWorthMoving * present.step_s);
 }
 
+// Returns `present`, or a faster plan in which every device is a replica. Its weights stay where
+// they are, so each device reads copies of the others'.
+LayerPlacement replicated_if_faster(const PlanRequest& request, LayerPlacement present) {
+  constexpr double kGainOfReplicas = 0.05;
+  const int64_t least_samples = int64_t{request.workers} * request.microbatches.value_or(1);
+  if (!request.placement.chooses_layout || request.placement.most_replicas < request.workers ||
+      request.profile.samples_per_microbatch < least_samples) {
+    return present;
+  }
+  Plan plan;
+  plan.workers = request.workers;
+  plan.stages = {{layer_names(request.profile), std::vector<int>(request.workers)}};
+  std::iota(plan.stages[0].ranks.begin(), plan.stages[0].ranks.end(), 0);
+  plan.weight_owners = present.plan.weight_owners;
+  LayerPlacement replicated = schedule_stages(request, plan);
+  const bool pays =
+      replicated.missing_bytes == 0 && is_better_placement(replicated, present, kGainOfReplicas);
+  return pays ? replicated : present;
+}
+
 }  // namespace
+
+std::optional<double> single_device_step_s(const PlanRequest& request, const PlanLimits& limits) {
+  const Cluster left = with_memory_left(request.cluster, limits);
+  const std::optional<LayerPlacement> best = best_single_device(on_cluster(request, left));
+  return best ? std::optional(best->step_s) : std::nullopt;
+}
 
 Plan place_weights(const PlanRequest& request, const PlanLimits& limits) {
   const Cluster left = with_memory_left(request.cluster, limits);
@@ -93,7 +132,11 @@ Plan place_weights(const PlanRequest& request, const PlanLimits& limits) {
     return present.plan;
   }
   const LayerPlacement best = fitted_placement(within, limits, nullptr);
-  return is_worth_moving(present, best, limits.changes) ? best.plan : present.plan;
+  if (is_worth_moving(present, best, limits.changes)) {
+    return best.plan;
+  }
+  return limits.changes == StageChanges::kIfShort ? replicated_if_faster(within, present).plan
+                                                  : present.plan;
 }
 
 }  // namespace millrace::internal

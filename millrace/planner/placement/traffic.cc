@@ -14,7 +14,10 @@ std::vector<double> sent_bytes_by_rank(const Plan& plan, const Profile& profile,
     const auto codec = codecs.find(links[i]);
     const int64_t each = codec == codecs.end() ? bytes[i] : encoded_bytes(*codec->second, bytes[i]);
     for (const int stage : {links[i].from, links[i].to}) {
-      sent[plan.stages[stage].ranks.front()] += static_cast<double>(each);
+      const std::vector<int>& ranks = plan.stages[stage].ranks;
+      for (const int rank : ranks) {
+        sent[rank] += static_cast<double>(each) / static_cast<double>(ranks.size());
+      }
     }
   }
   return sent;

@@ -8,7 +8,7 @@
 
 namespace millrace {
 
-// Returns the bytes that each rank sends in a step. `profile` is that of a whole minibatch.
+// Returns the bytes that each rank's stages send in a call. `profile` is that of a whole minibatch.
 std::vector<double> sent_bytes_by_rank(const Plan& plan, const Profile& profile,
                                        const LinkCodecs& codecs);
 

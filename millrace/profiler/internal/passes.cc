@@ -101,7 +101,8 @@ bool UpdateBarrier::wait() {
 Passes::Passes(const ProfileRequest& request, const std::vector<int>& layers, at::Device device)
     : request_(request),
       device_(device),
-      now_s_(takes_turns(request, device) ? thread_cpu_s : monotonic_s),
+      now_s_(request.takes_processor_time || takes_turns(request, device) ? thread_cpu_s
+                                                                          : monotonic_s),
       last_users_(find_last_users(*request.model)) {
   for (const int l : layers) {
     // Weights that it shares with another layer are a copy here: times and bytes are the same.

@@ -69,9 +69,9 @@ def parallelize(
         parallel: These keys of the ``[parallel]`` table: ``stages``, ``replicas``, ``workers``, ``threads``,
             ``microbatches``, ``microbatch_size``, ``schedule`` (any with a flush), ``chunks``, ``recompute``,
             ``plan``, ``cluster``, ``memory_bytes``, ``boundary_codec``, ``timeout_s``, and
-            ``split="sequence"`` with ``split_parts``. What it leaves open is planned. With hosts, devices
-            or streamed weights, ``stages``, ``replicas``, ``workers``, ``schedule`` and ``chunks`` are
-            ignored with a warning, and ``plan`` may name a file without replicas.
+            ``split="sequence"`` with ``split_parts``. What it leaves open is planned. With hosts or
+            devices, a worker is one of those, ``codec`` compresses the gradients between processes, and
+            ``schedule="pipedream-2bw"`` applies each gradient one step late.
         train: ``{"fallback": "error"}`` raises instead of running a call in Python. Also ``kernels``, and
             ``trained_weights``: whether ``"script"`` or ``"workers"`` hold them across hosts.
         processes: Local processes, this one included. They share the weights' memory.
@@ -106,7 +106,14 @@ def parallelize(
         raise invalid("devices cannot be combined with processes; for several pipelines, use torchrun")
     processes = 1 if is_launched() else processes
     config = Config(parallel, None, train, processes)
-    layout = Layout(ExecutionPath.PARALLELIZE, config.parallel, config.train, processes, forbids_fallback)
+    will_be_placed = hosts is not None or is_launched() or keeps_map or names not in ([], ["cpu"])
+    splits_sequence = config.parallel.get("split") == "sequence"
+    if splits_sequence and will_be_placed:
+        raise invalid(
+            "with hosts or devices, sequences are divided only by millrace.Trainer", "parallel.split"
+        )
+    tables = config.parallel, config.train
+    layout = Layout(ExecutionPath.PARALLELIZE, *tables, processes, forbids_fallback, will_be_placed)
     if isinstance(uncompiled(model), torch.nn.parallel.DistributedDataParallel):
         raise invalid("pass the module itself, without DistributedDataParallel around it")
     if any(parameter.is_meta for parameter in model.parameters()):
@@ -114,11 +121,6 @@ def parallelize(
     release(model)
     # Processes that share or broadcast the weights write them, which takes them out of their files.
     is_on_cpu = names in ([], ["cpu"]) and processes == 1 and world.size() <= 1 and not gpus_of(model)
-    splits_sequence = layout.parallel.get("split") == "sequence"
-    if splits_sequence and (hosts is not None or is_launched() or keeps_map or names not in ([], ["cpu"])):
-        raise invalid(
-            "with hosts or devices, sequences are divided only by millrace.Trainer", "parallel.split"
-        )
     # On one GPU there is nothing to divide, and bitsandbytes has its own kernels.
     if not gpus_of(model) or hosts is not None or is_launched() or keeps_map or names:
         bnb_layers.adopt_all(model, is_for_cpu=names in ([], ["cpu"]))
@@ -129,7 +131,7 @@ def parallelize(
             model,
             layout.parallel.get("memory_bytes"),
             layout.workers,
-            "plan" in layout.parallel or bool(layout.keys_without_placed_effect()),
+            bool(layout.stage_keys()),
             quantize,
             is_alone=hosts is None and not is_launched(),
         )
@@ -140,7 +142,7 @@ def parallelize(
     held = list(map(str, gpus_of(model))) if processes == 1 else []
     # Unless it asks for a pipeline, a script that has divided its model decides where the results are.
     held = held if keeps_map or hosts is not None or is_launched() else held[:1]
-    fleet = fleet_for(hosts, names, held, layout.runner_config, layout.timeout_s, may_stream)
+    fleet = fleet_for(hosts, names, held, layout.runner_config, layout.timeout_s, may_stream or layout.delays)
     if fleet is not None:
         remove_device_map(uncompiled(model))
         layout.place(trained_weights, fleet.gpus, keeps_devices=keeps_map)

@@ -23,6 +23,8 @@ from .._script_memory import OptimizerNeeds, process_memory
 from .._wording import byte_count, counted
 from . import world
 
+DELAYED_SCHEDULE = "pipedream-2bw"  # see millrace/core/constraints.h
+_STAGE_KEYS = ("stages", "replicas", "workers", "chunks", "schedule", "plan")
 _REPLANNED_GROWTH = 4  # a call is planned again once its batch has grown by this factor
 
 
@@ -32,7 +34,8 @@ class CallPlan:
 
     ``details`` are further rows of its description, and ``streamed`` names the tensors that it streams.
     Where memory is short, it holds only for inputs of at most ``most_elements``. ``memory`` describes the
-    predicted peak of a plan for this host's cores.
+    predicted peak of a plan for this host's cores. With ``sums_calls``, the workers keep each call's
+    gradients until the script reads their sum.
     """
 
     fields: PlanFile
@@ -42,6 +45,7 @@ class CallPlan:
     streamed: set[str] = field(default_factory=set)
     most_elements: float = math.inf
     memory: str = ""
+    sums_calls: bool = False
 
     @property
     def document(self) -> str:
@@ -68,7 +72,11 @@ def elements(inputs: Sequence[Tensor]) -> int:
 
 
 class Layout:
-    """Takes tables that ``Config`` has checked. Raises for a key that ``path`` does not support."""
+    """Takes tables that ``Config`` has checked. Raises for a key that ``path`` does not support.
+
+    If the weights ``will_be_placed``, it takes the keys of that path. ``delays`` is whether each step's
+    gradients are applied one step late.
+    """
 
     def __init__(
         self,
@@ -77,11 +85,17 @@ class Layout:
         train: Table,
         processes: int,
         forbids_fallback: bool,
+        will_be_placed: bool = False,
     ) -> None:
         if processes > 1 and world.size() > 1:
             raise invalid("the launcher has started the processes; leave out processes")
-        self._tables = json.dumps({"parallel": parallel, "train": train})
-        keys = json.loads(_native.keys_for_calls(path, self._tables))
+        tables = json.dumps({"parallel": parallel, "train": train})
+        keys = json.loads(
+            _native.keys_for_calls(_native.ExecutionPath.PLACED if will_be_placed else path, tables)
+        )
+        self.delays = keys["parallel"].get("schedule") == DELAYED_SCHEDULE
+        if self.delays:  # each call still has a flush
+            del keys["parallel"]["schedule"]
         self._path, self._parallel, self._train = path, json.dumps(keys["parallel"]), keys["train"]
         self.loop_keys = list[str](keys["loop"])  # those of ``train`` that Trainer's loop applies
         self.parallel: dict[str, Any] = keys["parallel"]
@@ -107,10 +121,9 @@ class Layout:
         self.workers, self.divides = self._request.call_workers(), self._request.may_divide_calls()
         self.is_open = self._request.leaves_calls_open()  # Python may be chosen
 
-    def keys_without_placed_effect(self) -> list[str]:
-        """Returns the keys of ``parallel`` that need a warning if the weights are placed."""
-        keys = json.loads(_native.keys_for_calls(_native.ExecutionPath.PLACED, self._tables))
-        return list[str](keys["warned"])
+    def stage_keys(self) -> dict[str, Any]:
+        """Returns the keys of ``parallel`` that constrain the stages."""
+        return {key: self.parallel[key] for key in _STAGE_KEYS if key in self.parallel}
 
     def placed_keys(
         self, graphs: CallGraphs, order: str | None, checkpoints: bool, samples: int, sites: Collection[Site]
@@ -135,7 +148,7 @@ class Layout:
     def runner_config(self) -> str:
         keys = ["timeout_s", "boundary_codec", "boundary_ratio"]
         if self.is_placed:
-            keys.append("threads")
+            keys += ["threads", "codec"]
         parallel = {"workers": self.workers} | {
             key: self.parallel[key] for key in keys if key in self.parallel
         }

@@ -10,7 +10,7 @@
   ``optimizers`` moves an optimizer's state to its weights.
 - ``placement`` gives each weight of a model a site, from a profile or from the estimates of ``structure``.
   ``planning`` asks the native planner, with the sites of ``cluster`` and the memory that ``ledger`` leaves.
-  ``placed_weights`` records the answer, and ``mover`` carries it out.
+  ``placed_weights`` records the answer, and ``mover`` carries it out. ``copies`` has the weights of replicas.
 - A weight on a GPU of the script's own process is an ordinary tensor. ``alignment`` brings the operands of
   Python code to it, and ``hooks`` keeps libraries from moving it away.
 """

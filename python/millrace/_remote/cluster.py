@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import statistics
 from collections.abc import Mapping
 from typing import Any
 
@@ -16,11 +17,18 @@ Link = dict[str, float]
 # The share of a GPU's free memory that tensors can fill. The rest is the GPU's own overhead, which cannot be
 # measured beforehand: gaps in PyTorch's allocator, and the workspaces of its libraries.
 _GPU_SHARE = 0.9
+# The speed of the core on which the times of Python and of messages were measured.
+_REFERENCE_FLOPS_PER_S = 6e10
+_MESSAGE_S, _BYTE_S = 1e-4, 6e-10  # of a process's core, to send or to receive
 _WITHIN_PROCESS = {"bandwidth_bytes_per_s": 1e10, "latency_s": 1e-5}  # assumed between a process's GPUs
 
 
 class FleetCluster:
-    """``has_all_links`` is whether a cluster file describes the link between any two sites."""
+    """``has_all_links`` is whether a cluster file describes the link between any two sites.
+
+    Measured steps correct it: ``speed_factors`` multiply the sites' speeds, and ``transfer_factor`` the time
+    of every message.
+    """
 
     def __init__(self, fleet: Fleet, parallel: Mapping[str, Any]) -> None:
         self._fleet = fleet
@@ -28,6 +36,8 @@ class FleetCluster:
         self._memory: dict[Site, float] = {}
         self._links: dict[frozenset[Site], Link] = {}
         self.has_all_links = False
+        self.speed_factors: dict[Site, float] = dict.fromkeys(fleet.sites, 1.0)
+        self.transfer_factor = 1.0
         if parallel.get("cluster", "auto") != "auto":
             self._read(parallel["cluster"])
         if "memory_bytes" in parallel:
@@ -59,17 +69,38 @@ class FleetCluster:
         given = self._links.get(frozenset((one, other)))
         return given or self._fleet.link_between(one, other) or _WITHIN_PROCESS
 
+    def slowness(self, site: Site) -> float:
+        """Returns how much longer one of the site's cores takes than the reference core."""
+        if site.device.type != "cpu":
+            return 1
+        return max(1.0, _REFERENCE_FLOPS_PER_S * site.threads / site.flops_per_s)
+
+    def message_costs(self, site: Site) -> dict[str, float]:
+        factor = self.transfer_factor * self.slowness(site)
+        return {"message_s": factor * _MESSAGE_S, "byte_s": factor * _BYTE_S}
+
     def document(self, dtype: torch.dtype) -> dict[str, object]:
         """Returns the contents of a cluster file for the live sites, whose products are in this dtype."""
         live, home = self._fleet.live_sites, self._fleet.home
-        links = []
+        links = {}
         for one, other in itertools.combinations(range(len(live)), 2):
-            ends = (live[other], home) if (one, other) == (0, len(live) - 1) else (live[one], live[other])
-            links.append({"from": one, "to": other} | self.link(*ends))
-        speeds = [self._speeds.get(site) or site.speed_in(dtype) / home.speed_in(dtype) for site in live]
+            link = self.link(live[one], live[other])
+            links[one, other] = (
+                link["bandwidth_bytes_per_s"] / self.transfer_factor,
+                link["latency_s"] * self.transfer_factor,
+            )
+        usual = statistics.mode(links.values() or [tuple(_WITHIN_PROCESS.values())])
+        speeds = [
+            self.speed_factors[site] * (self._speeds.get(site) or site.speed_in(dtype) / home.speed_in(dtype))
+            for site in live
+        ]
         return {
-            "level": [{"size": len(live)} | _slowest([_WITHIN_PROCESS, *links])],
-            "link": links,
+            "level": [{"size": len(live)} | dict(zip(_WITHIN_PROCESS, usual, strict=True))],
+            "link": [
+                {"from": one, "to": other} | dict(zip(_WITHIN_PROCESS, link, strict=True))
+                for (one, other), link in links.items()
+                if link != usual
+            ],
             "device": {"memory_bytes": [self.memory_bytes(site) for site in live], "relative_speed": speeds},
         }
 

@@ -7,9 +7,11 @@ import itertools
 import json
 import math
 import os
+import statistics
 import threading
 import weakref
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -24,6 +26,7 @@ from .._signals import on_stop_signal
 from .link import Command, WorkerLink
 
 _SIGNAL_S = 0.2  # between the moments at which a wait lets Python handle Ctrl-C
+_NOISE = 1.5  # the factor within which measured links count as equal
 _WHILE_ALIVE_S = 24 * 3600  # heartbeats end the wait for a worker that is lost
 
 
@@ -52,6 +55,9 @@ class Site:
     @property
     def is_lost(self) -> bool:
         return self.link is not None and self.link.is_lost
+
+
+Group = tuple[Site, ...]  # the replicas of a stage
 
 
 class Reply(NamedTuple):
@@ -87,8 +93,10 @@ class Fleet:
         self.sites = [_site(each, names, self.links) for each in hardware["devices"]]
         self.home = self.current = self.sites[0]
         self.gpus = [site.device for site in self.sites if not site.link and site.device.type != "cpu"]
-        self._ring: list[dict[str, float]] = hardware["links"]
+        self._ring: list[dict[str, float]] = _without_noise(hardware["links"])
         self.lock, self.numbers, self.epoch = threading.RLock(), itertools.count(1), 0
+        self.regroupings = 0
+        self.queued_work = Counter[WorkerLink | None]()  # of each process's accumulator, so far
         self.fetched_bytes = 0  # of all tensors that the script has read from its workers
         self._timeout_s, self._pid = timeout_s or _WHILE_ALIVE_S, os.getpid()
         self.close = weakref.finalize(self, _dismiss, self.job, self.links, hosts, self._pid)
@@ -102,13 +110,16 @@ class Fleet:
         return [site for site in self.sites if not site.is_lost]
 
     def link_between(self, one: Site, other: Site) -> dict[str, float] | None:
-        """Returns the measured link, or the slowest if it was not measured. None within a process."""
+        """Returns the measured link, or else that of the slower end. None within a process."""
         first, second = (site.link.first_process if site.link else 0 for site in (one, other))
         if first == second:
             return None
-        if (first + 1) % len(self._ring) == second:
-            return self._ring[first]
-        return min(self._ring, key=lambda link: link["bandwidth_bytes_per_s"])
+        for start, end in ((first, second), (second, first)):
+            if (start + 1) % len(self._ring) == end:
+                return self._ring[start]
+        # A link is as slow as its slower end, so a host is as fast as the better of its two links.
+        ends = (max(self._ring[process - 1], self._ring[process], key=_rate) for process in (first, second))
+        return min(ends, key=_rate)
 
     def send(self, link: WorkerLink, command: Command, payload: bytes | None = None) -> None:
         """Queues a command that has no answer."""
@@ -171,6 +182,16 @@ class Fleet:
             with contextlib.suppress(Regrouped):
                 self.reply(link)
 
+    @contextlib.contextmanager
+    def regrouping(self) -> Iterator[None]:
+        """Turns the loss of a worker into ``Regrouped``."""
+        try:
+            yield
+        except Regrouped:
+            raise
+        except Error as error:
+            raise self.regroup(error) from None
+
     def regroup(self, error: Error) -> Error:
         """Goes on with the workers that are left. Returns what to raise in place of ``error``."""
         if not is_process_loss(error):
@@ -189,7 +210,7 @@ class Fleet:
             link.is_lost = True
         for process, link in enumerate((link for link in self.links if not link.is_lost), 1):
             link.rejoin(process)
-        self.epoch += 1
+        self.epoch, self.regroupings = self.epoch + 1, self.regroupings + 1
         self.current = self.home
         if not newly_lost:
             return Regrouped(error.message, code=error.code)
@@ -216,6 +237,18 @@ class LocalFleet(Fleet):
         return error
 
 
+def _rate(link: dict[str, float]) -> float:
+    return link["bandwidth_bytes_per_s"]
+
+
+def _without_noise(links: list[dict[str, float]]) -> list[dict[str, float]]:
+    """Replaces the links whose rate is near the median by one typical link."""
+    if not links:
+        return links
+    typical = {key: statistics.median(link[key] for link in links) for key in links[0]}
+    return [typical if 1 / _NOISE < _rate(link) / _rate(typical) < _NOISE else link for link in links]
+
+
 def _site(fields: dict[str, Any], names: list[str], links: list[WorkerLink]) -> Site:
     process, device = fields["process"], torch.device(fields["name"])
     host = names[process] + (f" (process {process})" if names.count(names[process]) > 1 else "")
@@ -236,7 +269,7 @@ def _new_storages(answer: object) -> list[int]:
         answer = list(answer.values())
     if not isinstance(answer, list):
         return []
-    if len(answer) > 1 and isinstance(answer[1], str):
+    if len(answer) > 1 and isinstance(answer[0], int) and isinstance(answer[1], str):
         return answer[:1]
     return [number for item in answer for number in _new_storages(item)]
 

@@ -57,24 +57,25 @@ class Ledger:
                     site.memory_bytes += size_of(each)
 
     def _footprint(self, weights: Iterable[Tensor], copies: int) -> Counter[Site]:
-        """Returns the bytes of these weights at their sites, with so many ``copies`` of the trained ones.
+        """Returns the bytes of these weights, with so many ``copies`` of the trained ones at their holders.
 
         Streamed weights take memory only during their own calls, and do not count.
         """
         found = Counter[Site]()
         for each in {id(each): each for each in weights if each not in self.weights.streamed}.values():
-            site = self.weights.site_of_weight(each) or self._fleet.home
-            found[site] += size_of(each) * (copies if each.requires_grad else 1)
+            group, size = self.weights.group_of_weight(each), size_of(each)
+            holder = self.weights.holder_of(each) if id(each) in self.weights.by_id else self._fleet.home
+            for site in {*group, holder}:
+                own = copies if site is holder else min(copies, 2)  # the weight and its gradient
+                found[site] += size * (own if each.requires_grad else 1)
         return found
 
     def taken_beside(self, weights: Iterable[Tensor]) -> Counter[Site]:
         """Returns the memory that the model's other weights and the other models need."""
         copies = 2 + self._planner.optimizer.buffers  # with the weight and its gradient
-        taken = self._footprint(self.weights.tensors(), copies) - self._footprint(weights, copies)
-        if self.weights.keeps_trained:
-            copied = (tensor for tensor, site in self.weights if tensor.requires_grad and site.link)
-            taken[self._fleet.home] += copies * sum(map(size_of, copied))
-        return taken + self.taken_by_others()
+        own = set(map(id, weights))
+        others = (each for each in self.weights.tensors() if id(each) not in own)
+        return self._footprint(others, copies) + self.taken_by_others()
 
     def taken_by_others(self) -> Counter[Site]:
         """Returns the memory of the other models. One that has not been trained needs only its weights."""

@@ -89,10 +89,12 @@ class WorkerLink:
             self._job.send(self.process, self._batches[self._sent][1])
             self._sent += 1
 
-    def single_request(self, command: Command) -> bytes:
+    def single_request(self, command: Command, wants_reply: bool = True) -> bytes:
         """Returns a batch for the caller to send, after a ``flush``. It is never sent again."""
-        self._last_batch = self.awaited = self._last_batch + 1
-        return encode_batch(self.awaited, self._generation, True, [command], [])
+        self._last_batch += 1
+        if wants_reply:
+            self.awaited = self._last_batch
+        return encode_batch(self._last_batch, self._generation, wants_reply, [command], [])
 
     @property
     def can_repeat_request(self) -> bool:

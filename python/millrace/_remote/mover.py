@@ -42,10 +42,8 @@ class Mover:
         fleet, weights = self._fleet, self._weights
         wanted, on_host = [], []
         for tensor, site in weights:
-            if site.link and weights.keeps_trained and weights.is_trained(tensor):
-                wanted.append(Move(tensor, fleet.home))
-            elif site.link or not fleet.gpus or tensor not in weights.streamed:
-                wanted.append(Move(tensor, site))
+            if site.link or not fleet.gpus or tensor not in weights.streamed:
+                wanted.append(Move(tensor, weights.holder_of(tensor)))
             elif isinstance(tensor, Handle) or not tensor.is_cpu:  # it is streamed to a GPU
                 on_host.append((tensor, _HOST))
         if fleet.gpus:

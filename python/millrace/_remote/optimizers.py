@@ -5,7 +5,7 @@ import functools
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -53,7 +53,13 @@ class _StepTraffic:
             )
 
 
+class StepListener(Protocol):
+    def before_step(self, optimizer: Optimizer) -> None: ...
+    def after_step(self, optimizer: Optimizer) -> None: ...
+
+
 _traffic = weakref.WeakKeyDictionary[Optimizer, _StepTraffic]()
+step_listeners = weakref.WeakSet[StepListener]()  # they come before any tensor is moved
 
 
 @contextlib.contextmanager
@@ -69,6 +75,8 @@ def following_weights(has_gpus: Callable[[], bool]) -> Iterator[None]:
 
     def before_step(optimizer: Optimizer, args: object, kwargs: object) -> None:
         if not torch.compiler.is_compiling():
+            for listener in list(step_listeners):
+                listener.before_step(optimizer)
             traffic = _traffic.setdefault(optimizer, _StepTraffic())
             _settle(optimizer, has_gpus(), is_loaded=not traffic.steps)
             traffic.start(optimizer)
@@ -76,6 +84,8 @@ def following_weights(has_gpus: Callable[[], bool]) -> Iterator[None]:
     def after_step(optimizer: Optimizer, args: object, kwargs: object) -> None:
         if not torch.compiler.is_compiling() and optimizer in _traffic:
             _traffic[optimizer].finish(optimizer)
+        for listener in [] if torch.compiler.is_compiling() else list(step_listeners):
+            listener.after_step(optimizer)
 
     with (
         patched(Optimizer, "load_state_dict", load_state_dict),

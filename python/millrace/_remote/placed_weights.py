@@ -9,7 +9,7 @@ from torch.nn import Module
 
 from .. import _torch
 from .._quantized import codes_of
-from .fleet import Fleet, Site
+from .fleet import Fleet, Group, Site
 from .moves import Move
 from .planning import SitePlan
 from .sites import size_of
@@ -17,16 +17,26 @@ from .streaming import StreamedWeights
 from .structure import LayerCosts, own_weights
 
 
+def _holder_among(group: Group, owner: Site, is_trained: bool) -> Site:
+    """Returns the replica that holds a weight. A frozen one stays an ordinary tensor if it can."""
+    own = [site for site in group if site.link is None]
+    if owner in group and (is_trained or not own or owner in own):
+        return owner
+    return (own or group)[0]
+
+
 class PlacedWeights:
     """Iterates over the weights with their sites. It moves none of them.
 
-    ``layer_names`` are those of the last plan, each with its site.
+    A weight's site holds it, and ``replicas`` has all sites that read it, if those are several.
+    ``layer_names`` are those of the last plan, each with its sites.
     """
 
     def __init__(self, fleet: Fleet) -> None:
         self.fleet, self.streamed = fleet, StreamedWeights(fleet)
         self.by_id: dict[int, Move] = {}
-        self.layer_names: list[tuple[Site, str]] = []
+        self.replicas: dict[int, Group] = {}
+        self.layer_names: list[tuple[Group, str]] = []
         self.keeps_trained = False  # whether the script holds the trained weights of the workers' layers
         self._known_trained = set[int]()  # weights that count as trained, even while they are frozen
         self._versions: dict[int, int] = {}  # of the weights that the last call with gradients could train
@@ -42,18 +52,31 @@ class PlacedWeights:
         known = self.by_id.get(id(codes_of(tensor)))
         return None if known is None else known.site
 
+    def group_of_weight(self, tensor: Tensor) -> Group:
+        """Returns the sites of its layers' stage. Empty if it is not one of the model's weights."""
+        key = id(codes_of(tensor))
+        return self.replicas.get(key) or ((self.by_id[key].site,) if key in self.by_id else ())
+
+    def holder_of(self, tensor: Tensor) -> Site:
+        """Returns the site whose memory one of the model's weights belongs in."""
+        site = self.by_id[id(tensor)].site
+        return self.fleet.home if site.link and self.keeps_trained and self.is_trained(tensor) else site
+
     def site_of_module(self, module: Module) -> Site | None:
         return next(filter(None, map(self.site_of_weight, module.parameters())), None)
 
     def assign(self, costs: LayerCosts, plan: SitePlan, awaits_adapters: bool = False) -> None:
         """Records a plan's sites. A tied weight goes to its first layer, or to the script if that has one."""
         chosen: dict[int, Move] = {}
-        for weights, site in zip(costs.weights, plan.sites, strict=True):
+        for weights, group, owner in zip(costs.weights, plan.groups, plan.owners, strict=True):
             for each in weights:
-                if id(each) not in chosen or site is self.fleet.home:
+                site = _holder_among(group, owner, self.is_trained(each))
+                if id(each) not in chosen or (site is self.fleet.home and len(group) == 1):
                     chosen[id(each)] = Move(each, site)
+                    self.replicas[id(each)] = group
         self.by_id |= chosen
-        self.layer_names = list(zip(plan.sites, costs.names, strict=True))
+        self.replicas = {key: group for key, group in self.replicas.items() if len(group) > 1}
+        self.layer_names = list(zip(plan.groups, costs.names, strict=True))
         self.streamed.choose(costs.weights, plan.streamed, self.streamable(chosen, awaits_adapters))
 
     def streamable(self, weights: Mapping[int, Move], awaits_adapters: bool) -> set[int]:
@@ -69,21 +92,33 @@ class PlacedWeights:
     def follow(self, model: Module) -> None:
         """Adds the model's new weights, and forgets those that have left it."""
         sites: dict[int, Move] = {}
-        self._inherit(model, self.fleet.home, sites)
-        self.by_id = sites
+        replicas: dict[int, Group] = {}
+        self._inherit(model, (self.fleet.home, None), sites, replicas)
+        self.fleet.epoch += replicas.keys() != self.replicas.keys()  # programs know copies by these ids
+        self.by_id, self.replicas = sites, replicas
         self.streamed.keep(self.tensors())
         self._note_training()
 
-    def _inherit(self, module: Module, outer: Site, sites: dict[int, Move]) -> None:
+    def _inherit(
+        self,
+        module: Module,
+        outer: tuple[Site, Group | None],
+        sites: dict[int, Move],
+        replicas: dict[int, Group],
+    ) -> None:
         """Collects the weights' sites. A new weight, such as an adapter, joins the nearest known one."""
         own = own_weights(module)
         children = list(module.children())
         near = [*own, *(each for child in children for each in own_weights(child))] if children else own
-        site = next((self.by_id[id(each)].site for each in near if id(each) in self.by_id), outer)
+        known = next((key for key in map(id, near) if key in self.by_id), None)
+        site, group = outer if known is None else (self.by_id[known].site, self.replicas.get(known))
         for each in own:
-            sites.setdefault(id(each), self.by_id.get(id(each)) or Move(each, site))
+            key = id(each)
+            sites.setdefault(key, self.by_id.get(key) or Move(each, site))
+            if found := self.replicas.get(key) if key in self.by_id else group:
+                replicas.setdefault(key, found)
         for child in children:
-            self._inherit(child, site, sites)
+            self._inherit(child, (site, group), sites, replicas)
 
     def is_trained(self, weight: Tensor) -> bool:
         return weight.requires_grad or id(weight) in self._known_trained
@@ -116,7 +151,7 @@ class PlacedWeights:
 
     def are_few_trained(self) -> bool:
         """Whether the workers' layers have frozen weights, and no more trained ones than those."""
-        remote = [tensor for tensor, site in self if site.link]
+        remote = [tensor for tensor, site in self if site.link or id(tensor) in self.replicas]
         trained = sum(size_of(each) for each in remote if self.is_trained(each))
         frozen = sum(map(size_of, remote)) - trained
         return frozen > 0 and trained <= frozen

@@ -10,35 +10,49 @@ import copy
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from torch import Tensor
 from torch.nn import Module
 
 from .._cache_folder import check_room_to_save
 from .._errors import Error
+from .._formats import PlanFile
 from .._native import StageChanges
 from . import hooks, moves
+from .copies import WeightCopies
 from .fleet import Fleet, Site
 from .handle import Handle
 from .ledger import Ledger
 from .mover import Mover
 from .operands import forget_copies
 from .placed_weights import PlacedWeights
-from .planning import SitePlan, SitePlanner
+from .planning import SitePlan, SitePlanner, names_layout, without_layout
 from .sites import size_of
 from .storage import Progress, upload
 from .structure import LayerCosts, estimated_costs, weights_of
-
-_COPYING_SHARE = 0.1  # of a step, that sending trained weights and their gradients may take
 
 ChooseSites = Callable[[LayerCosts, list[Site]], list[Site]]
 
 _placements = weakref.WeakSet["Placement"]()
 
 
+def _weights_in(costs: LayerCosts) -> list[Tensor]:
+    return [each for layer in costs.weights for each in layer]
+
+
+@dataclass
+class Review:
+    """A plan from a profile, with the ``keys`` of ``parallel`` and the weights that were ``trained`` then."""
+
+    costs: LayerCosts
+    keys: Mapping[str, object]
+    plan: SitePlan
+    trained: set[int]
+
+
 class Placement:
-    """Decides when to plan again. ``trained_weights`` is "script", "workers" or "auto".
+    """Decides when to plan again. ``reviewed`` is the last plan from a profile, while it holds.
 
     ``overrule`` gets the first plan's layers and their sites, and returns the sites that they keep for good.
     """
@@ -48,17 +62,15 @@ class Placement:
         model: Module,
         fleet: Fleet,
         planner: SitePlanner,
-        trained_weights: str,
         overrule: ChooseSites | None = None,
     ) -> None:
         self.fleet, self.planner, self.weights = fleet, planner, PlacedWeights(fleet)
         self.ledger = Ledger(model, self.weights, planner)
-        self.is_copying_slow = False
+        self.copies = WeightCopies(fleet)
+        self.reviewed: Review | None = None
         self._model, self._mover = weakref.ref(model), Mover(model, self.weights)
-        self._mode, self._overrule = trained_weights, overrule
-        self._costs: LayerCosts | None = None  # of the last profile
-        self._keys: Mapping[str, object] = {}
-        self._reviewed: set[int] | None = None  # the trained weights of that time
+        self._overrule = overrule
+        self._is_profiled = self._needs_review = False
         self._live = fleet.live_sites
         self._has_checked_room = False
         hooks.install_for(fleet)
@@ -78,23 +90,25 @@ class Placement:
         if (costs := estimated_costs(model, *sizes)) is None:
             return
         earlier = [weights.site_of_weight(own[0]) or self.fleet.home for own in costs.weights]
-        weights.by_id, self.ledger.reserved = {}, Counter()
+        weights.by_id, weights.replicas, self.ledger.reserved, self.reviewed = {}, {}, Counter(), None
         weights.streamed.keep(())
         keys, taken = {"microbatches": costs.batch, "recompute": "none"}, self.ledger.taken_by_others
-        sites = self.planner.plan(costs, taken(), keys).sites
+        sites = [site for (site,) in self.planner.plan(costs, taken(), keys).groups]
         if self._overrule is not None:  # it may be a collective, and only some processes lack memory
             sites = earlier if trains else self._overrule(costs, sites)
         costs = estimated_costs(model, *sizes, trains) or costs
-        plan = self.planner.plan(costs, taken(), keys, sites=sites)
+        stages = self.planner.stages(costs.names, [(site,) for site in sites])
+        plan = self.planner.plan(costs, taken(), keys, stages=stages)
         if self.planner.shortage(plan):
-            fixed, able = sites if self._overrule else None, weights.streamed.able_sites(weights_of(model))
+            fixed, able = stages if self._overrule else None, weights.streamed.able_sites(weights_of(model))
             plan = self._fitting(  # no layer stays resident, because the activations are unknown
                 lambda: self.planner.plan(
-                    costs, taken(), keys, sites=fixed, can_stream=able, keeps_layers=False
+                    costs, taken(), keys, stages=fixed, can_stream=able, keeps_layers=False
                 ),
                 "training" if trains else "the weights",
             )
-        weights.assign(costs, plan, awaits_adapters=not trains and self._costs is None)
+        weights.assign(costs, plan, awaits_adapters=not trains and not self._is_profiled)
+        self._forget_copies()
         self._apply(model)
 
     def _give_way(self) -> None:
@@ -103,13 +117,14 @@ class Placement:
         if model is None or not (able := weights.streamed.able_sites(weights.tensors())):
             return
         layers, flags = [[tensor] for tensor, _ in weights], [site in able for _, site in weights]
-        weights.streamed.choose(layers, flags, weights.streamable(weights.by_id, self._costs is None))
+        weights.streamed.choose(layers, flags, weights.streamable(weights.by_id, not self._is_profiled))
+        self.reviewed = None
         self.forget_review()
         self._apply(model)
 
     def forget_review(self) -> None:
         """Makes the next training call plan the placement again."""
-        self.ledger.reserved, self._reviewed = Counter(), None
+        self.ledger.reserved, self._needs_review = Counter(), True
         self.fleet.epoch += 1
 
     def _fitting(self, make_plan: Callable[[], SitePlan], what: str = "training") -> SitePlan:
@@ -134,11 +149,15 @@ class Placement:
         if self._live != fleet.live_sites:
             self._place_after_loss(model)
         if trains and self._cannot_train():
-            before = weights.by_id, weights.layer_names, copy.copy(weights.streamed), self.ledger.reserved
+            before = (
+                vars(weights) | {"streamed": copy.copy(weights.streamed)},
+                self.ledger.reserved,
+                self.reviewed,
+            )
             try:
                 self._place_by_structure(model, trains=True)
             except Error:  # the script may go on with fewer trained weights
-                weights.by_id, weights.layer_names, weights.streamed, self.ledger.reserved = before
+                weights.__dict__, self.ledger.reserved, self.reviewed = before
                 raise
         moves.move_accumulators(fleet)
         self._apply(model)
@@ -163,29 +182,49 @@ class Placement:
         for tensor, _ in self.weights:
             if isinstance(tensor, Handle):
                 tensor.held.check()
-        costs, before = self._costs, self.weights.by_id
+        reviewed, before = self.reviewed, self.weights.by_id
         self.ledger.reserved = Counter()
-        if costs is None or not before.keys() >= {id(each) for layer in costs.weights for each in layer}:
+        if reviewed is None or not before.keys() >= set(map(id, _weights_in(reviewed.costs))):
             self._place_by_structure(model)
         else:
             self.weights.by_id = {key: each for key, each in before.items() if not each.site.is_lost}
-            self.weights.assign(costs, self._profiled_plan(costs, None, StageChanges.NEVER))
+            self.weights.replicas = {}
+            # The user's layout may need more sites than are left.
+            keys = without_layout(reviewed.keys)
+            self._adopt(reviewed.costs, keys, self.profiled_plan(reviewed.costs, keys))
         self._live = self.fleet.live_sites
 
-    def _profiled_plan(self, costs: LayerCosts, sites: list[Site] | None, changes: StageChanges) -> SitePlan:
+    def profiled_plan(
+        self,
+        costs: LayerCosts,
+        keys: Mapping[str, object],
+        stages: PlanFile | None = None,
+        changes: StageChanges = StageChanges.NEVER,
+    ) -> SitePlan:
         """Returns a plan that fits. The arguments are those of ``SitePlanner.plan``."""
-        weights = [each for layer in costs.weights for each in layer]
+        weights = _weights_in(costs)
         able = self.weights.streamed.able_sites([each for each in weights if not each.requires_grad])
         return self._fitting(
             lambda: self.planner.plan(
                 costs,
                 self.ledger.taken_beside(weights),
-                self._keys,
-                sites=sites,
+                keys,
+                stages=stages,
                 changes=changes,
                 can_stream=able,
             )
         )
+
+    def _adopt(self, costs: LayerCosts, keys: Mapping[str, object], plan: SitePlan) -> None:
+        groups_before = dict(self.weights.replicas)
+        self.weights.assign(costs, plan)
+        self.reviewed, self._needs_review = Review(costs, keys, plan, self.weights.trained()), False
+        if groups_before or self.weights.replicas or self._live != self.fleet.live_sites:
+            self._forget_copies()
+
+    def _forget_copies(self) -> None:
+        self.copies.keep(lambda key, site: site in self.weights.replicas.get(key, ()))
+        self.fleet.epoch += 1
 
     def _apply(self, model: Module) -> None:
         self.weights.follow(model)
@@ -193,9 +232,11 @@ class Placement:
         self._mover.apply(model)
 
     def _should_keep_trained(self) -> bool:
-        if self._mode != "auto":
-            return self._mode == "script"
-        return self.weights.are_few_trained() and not self.is_copying_slow
+        if self.planner.trained_weights != "auto":
+            return self.planner.trained_weights == "script"
+        if self.reviewed is not None and self.reviewed.trained >= self.weights.trained():
+            return self.reviewed.plan.keeps_trained
+        return self.weights.are_few_trained()
 
     def may_review(self, weights: Iterable[Tensor]) -> bool:
         """Whether a training call that reads these weights may decide the placement: they are most."""
@@ -203,45 +244,40 @@ class Placement:
         return 2 * read > sum(map(size_of, self.weights.tensors())) and self._overrule is None
 
     def wants_review(self, weights: Iterable[Tensor]) -> bool:
-        is_current = self._reviewed is not None and self._reviewed >= self.weights.trained()
-        return not is_current and self.may_review(weights)
+        is_current = self.reviewed is not None and self.reviewed.trained >= self.weights.trained()
+        return (self._needs_review or not is_current) and self.may_review(weights)
 
-    def review(
-        self, costs: LayerCosts, keys: Mapping[str, object], sites: list[Site], is_fixed: bool
-    ) -> None:
+    def review(self, costs: LayerCosts, keys: Mapping[str, object], stages: PlanFile, is_fixed: bool) -> None:
         """Plans for a profiled training call, and moves the weights.
 
-        ``sites`` are where its layers are now, or where they must be if that ``is_fixed``.
+        ``stages`` are where its layers are now, or where they must be if that ``is_fixed``.
         """
+        own = [[each for each in layer if id(each) in self.weights.by_id] for layer in costs.weights]
+        costs = replace(costs, weights=own)
+        if not self._is_profiled:
+            self.ledger.warn_of_unplaced_models()
+        self._is_profiled = True
+        has_sent = self.reviewed is not None or any(
+            isinstance(each, Handle) and each.held.number for each, _ in self.weights
+        )
+        if is_fixed:
+            plan = self.profiled_plan(costs, keys, stages)
+        elif names_layout(keys):
+            plan = self.profiled_plan(costs, keys)
+        elif len(self.fleet.gpus) > 1:
+            plan = self.profiled_plan(costs, keys, stages, StageChanges.IF_SHORT)
+        else:
+            plan = self.profiled_plan(
+                costs, keys, stages if has_sent else None, StageChanges.IF_SHORT_OR_SLOW
+            )
+        self.move_to(costs, keys, plan)
+
+    def move_to(self, costs: LayerCosts, keys: Mapping[str, object], plan: SitePlan) -> None:
+        """Moves the weights to where a plan of a profiled call says."""
         model = self._model()
         assert model is not None
-        own = [[each for each in layer if id(each) in self.weights.by_id] for layer in costs.weights]
-        self._costs, self._keys = replace(costs, weights=own), keys
-        if self._reviewed is None:
-            self.ledger.warn_of_unplaced_models()
-        if is_fixed:
-            plan = self._profiled_plan(self._costs, sites, StageChanges.NEVER)
-        elif len(self.fleet.gpus) > 1:
-            plan = self._profiled_plan(self._costs, sites, StageChanges.IF_SHORT)
-        else:
-            has_sent = any(isinstance(each, Handle) and each.held.number for each, _ in self.weights)
-            plan = self._profiled_plan(
-                self._costs, sites if has_sent else None, StageChanges.IF_SHORT_OR_SLOW
-            )
-        self.weights.assign(self._costs, plan)
-        self.is_copying_slow = False
-        if self._mode == "auto" and self._should_keep_trained():
-            self.is_copying_slow = self._copying_s() > _COPYING_SHARE * plan.step_s
+        self._adopt(costs, keys, plan)
         self._apply(model)
-        self._reviewed = self.weights.trained()
-
-    def _copying_s(self) -> float:
-        """Returns the seconds that sending the workers' trained weights and their gradients would take."""
-        link, home = self.planner.cluster.link, self.fleet.home
-        trained = ((tensor, site) for tensor, site in self.weights if tensor.requires_grad and site.link)
-        return sum(
-            2 * size_of(tensor) / link(home, site)["bandwidth_bytes_per_s"] for tensor, site in trained
-        )
 
     def upload(self, progress: Progress) -> None:
         """Sends the weights that the workers lack."""
@@ -249,13 +285,15 @@ class Placement:
 
     def release(self) -> None:
         """Brings back the weights and what follows them."""
+        self.copies.keep(lambda key, site: False)
         self._mover.bring_back(self._model(), [other.weights for other in self._others()])
 
     def close(self) -> bool:
         """Returns whether this was the fleet's last placement."""
         _placements.discard(self)
         self.ledger.close()
-        self.weights.by_id, self._costs = {}, None
+        self.weights.by_id, self.reviewed = {}, None
+        self.copies.keep(lambda key, site: False)
         self._mover.announce_targets(None)
         self.weights.streamed.keep(())
         if is_last := not self._others():

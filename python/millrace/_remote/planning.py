@@ -1,8 +1,10 @@
 """Asks the native planner how to divide layers among sites, and reads its answer."""
 
 import json
+import statistics
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from .. import _native
 from .._errors import Error
@@ -11,45 +13,106 @@ from .._native import StageChanges
 from .._script_memory import OptimizerNeeds
 from .._wording import byte_count
 from .cluster import FleetCluster
-from .fleet import Fleet, Site
+from .fleet import Fleet, Group, Site
 from .structure import LayerCosts
 
 _UNCOUNTED = ("temporary_bytes", "process_bytes")  # a plan makes room for them, but they cause no error
+# What the script's Python takes on the reference core (see ``cluster``), until steps have been measured.
+_CALL_S, _CALL_S_PER_TENSOR, _CALL_S_PER_WORKER = 1e-3, 2e-5, 5e-4
+_STEP_S_PER_HANDLE, _FUSED_STEP_S_PER_HANDLE = 8e-4, 2e-4
+
+
+_OWN_SEARCH = {"plan": ("auto", "placement"), "schedule": ("1f1b", "gpipe")}
+_LAYOUT_KEYS = ("workers", "stages", "replicas", "chunks")
+
+
+def names_layout(keys: Mapping[str, object]) -> bool:
+    """Whether these keys of ``parallel`` constrain the stages."""
+    return dict(keys) != without_layout(keys)
+
+
+def without_layout(keys: Mapping[str, object]) -> dict[str, object]:
+    """Returns the keys that leave the stages to the placement's own search."""
+    free = {key: value for key, value in keys.items() if key not in _LAYOUT_KEYS}
+    return free | {key: own[0] for key, own in _OWN_SEARCH.items() if keys.get(key, own[0]) not in own}
 
 
 @dataclass
 class SitePlan:
-    """``sites`` and ``streamed`` are by layer. The dicts have an entry for each site that is not lost.
+    """``groups``, ``owners`` and ``streamed`` are by layer. The dicts have each site that is not lost.
 
+    ``script_s`` is the script's own part of ``step_s``, and ``busy_s`` a site's computing in one call.
     ``needed_bytes`` are those of all tensors at a site, without the optimizer's temporaries. Under an
     adaptive codec, ``link_ratios`` has the compression of the link that leads to each layer.
     """
 
     fields: PlanFile
-    sites: list[Site]
+    groups: list[Group]
+    owners: list[Site]  # of the trained weights
     streamed: list[bool]
     step_s: float
+    script_s: float
+    busy_s: dict[Site, float]
     needed_bytes: dict[Site, float]
     temporary_bytes: dict[Site, int]
     sent_bytes: dict[Site, float]
     link_ratios: list[int]
 
+    @property
+    def used_sites(self) -> set[Site]:
+        return {site for group in self.groups for site in group}
+
+    @property
+    def keeps_trained(self) -> bool:
+        """Whether the script's process owns the trained weights, although workers run layers."""
+        return any(site.link for site in self.used_sites) and not any(site.link for site in self.owners)
+
+    def stages(self) -> PlanFile:
+        """Returns its stages and owners, for planning the rest again."""
+        fields = self.fields.copy()
+        fields.pop("microbatch_sizes", None)
+        return fields
+
 
 class SitePlanner:
-    """``config`` has the runners' tables, and ``codec`` is the user's ``boundary_codec``."""
+    """``config`` has the runners' tables, and ``codec`` is the user's ``boundary_codec``.
 
-    def __init__(self, fleet: Fleet, cluster: FleetCluster, config: str, codec: str) -> None:
-        self.cluster, self.optimizer = cluster, OptimizerNeeds()
+    ``trained_weights`` is the user's key. With ``delays``, gradients are applied one step late. Measured steps
+    add ``extra_call_s`` to the script's time.
+    """
+
+    def __init__(
+        self,
+        fleet: Fleet,
+        cluster: FleetCluster,
+        config: str,
+        codec: str,
+        trained_weights: str = "auto",
+        delays: bool = False,
+    ) -> None:
+        self.cluster, self.optimizer, self.extra_call_s = cluster, OptimizerNeeds(), 0.0
+        self.trained_weights, self.delays = trained_weights, delays
         self._fleet, self._config, self._codec = fleet, config, codec
 
     def stages(
-        self, names: list[str], sites: Sequence[Site], streamed: Sequence[bool], schedule: str
+        self, names: list[str], groups: Sequence[Group], streamed: Sequence[bool] = (), schedule: str = "1f1b"
     ) -> PlanFile:
         """Returns the plan in which the layers have these sites. Its ranks number the live sites."""
-        live = self._fleet.live_sites
-        ranks = list(map(live.index, sites))
-        plan: PlanFile = json.loads(_native.placed_stages(names, ranks, len(live), list(streamed), schedule))
+        rank_of = {site: rank for rank, site in enumerate(self._fleet.live_sites)}
+        ranks = [[rank_of[site] for site in group] for group in groups]
+        plan: PlanFile = json.loads(
+            _native.placed_stages(names, ranks, len(rank_of), list(streamed), schedule)
+        )
         return plan
+
+    def groups_of(self, stages: PlanFile) -> list[Group]:
+        """Returns each layer's sites."""
+        live = self._fleet.live_sites
+        return [
+            tuple(live[rank] for rank in stage["ranks"])
+            for stage in stages["stages"]
+            for _ in stage["layers"]
+        ]
 
     def plan(
         self,
@@ -57,20 +120,49 @@ class SitePlanner:
         taken: Mapping[Site, float],
         keys: Mapping[str, object],
         *,
-        sites: Sequence[Site] | None = None,
-        streamed: Sequence[bool] = (),
+        stages: PlanFile | None = None,
         changes: StageChanges = StageChanges.NEVER,
         can_stream: Collection[Site] = (),
         keeps_layers: bool = True,
     ) -> SitePlan:
         """Plans with the ``keys`` of ``parallel``, beside the memory that others have ``taken``.
 
-        The layers stay at their ``sites``, as far as ``changes`` says. Either the ``streamed`` layers are
-        given, or the sites that ``can_stream`` do so if they must. Unless it ``keeps_layers``, they then
-        stream all their layers.
+        The ``stages`` stay, as far as ``changes`` says. Either they name the streamed layers, or the sites that
+        ``can_stream`` do so if they must. Unless it ``keeps_layers``, they then stream all their layers.
         """
+        request = self._request(costs, taken, keys, stages, can_stream) | {
+            "keeps_layers_resident": keeps_layers
+        }
+        return self._read(_native.plan_placed_calls(json.dumps(request), costs.ties, changes), costs, taken)
+
+    def predict(self, costs: LayerCosts, taken: Mapping[Site, float], fields: PlanFile) -> SitePlan:
+        """Returns the prediction for a whole plan."""
+        request = self._request(costs, taken, {}, fields)
+        return self._read(_native.predict_placed_calls(json.dumps(request), costs.ties), costs, taken)
+
+    def one_site_s(
+        self, costs: LayerCosts, taken: Mapping[Site, float], keys: Mapping[str, object]
+    ) -> float | None:
+        """Returns the step of the fastest site alone, or None if the model fits none."""
+        return _native.predict_one_device(json.dumps(self._request(costs, taken, keys, None)), costs.ties)
+
+    def sums_calls(self, costs: LayerCosts) -> bool:
+        """Whether the workers sum the gradients of a step's calls."""
+        accumulates = self.optimizer.calls > 1 and bool(self._fleet.links) and not self._fleet.gpus
+        return costs.can_sum_calls and (accumulates or self.delays)
+
+    def _request(
+        self,
+        costs: LayerCosts,
+        taken: Mapping[Site, float],
+        keys: Mapping[str, Any],
+        stages: PlanFile | None,
+        can_stream: Collection[Site] = (),
+    ) -> dict[str, object]:
         live, config = self._fleet.live_sites, json.loads(self._config)
-        config["parallel"] |= {"plan": "placement", "workers": len(live), **keys}
+        config["parallel"] |= {"plan": "placement", **keys, "workers": len(live)}
+        is_searched = keys.get("plan") == "auto"
+        most_sites = min(len(live), keys.get("workers", len(live)))
         request = {
             "profile": costs.profile,
             "batch": costs.batch,
@@ -79,35 +171,70 @@ class SitePlanner:
             "boundary_codec": self._codec,
             "optimizer_buffers": self.optimizer.buffers,
             "devices": [self._device(site, taken.get(site, 0), site in can_stream) for site in live],
-            "first_layers": costs.first_layers,
-            "last_layers": costs.last_layers,
-            "orders_by_links": self.cluster.has_all_links,
+            "script": self._script_costs(costs),
+            "placement": {
+                "first_layers": costs.first_layers,
+                "last_layers": costs.last_layers,
+                "orders_by_links": self.cluster.has_all_links,
+                "trained_weights": {"auto": "faster" if is_searched else "few"}.get(
+                    self.trained_weights, self.trained_weights
+                ),
+                "may_split_backward": is_searched,
+                "least_devices": most_sites if "workers" in keys else 1,
+                "most_devices": most_sites,
+                "most_replicas": costs.most_replicas,
+                "needs_equal_replicas": costs.mixes_samples,
+            },
             "is_memory_measured": self.cluster.is_memory_measured,
-            "keeps_layers_resident": keeps_layers,
+            "keeps_layers_resident": True,
         }
-        if sites is not None:
-            request["stages"] = self.stages(costs.names, sites, streamed, "1f1b")
-        document, step_s, sent, ratios = _native.plan_placed_calls(json.dumps(request), costs.ties, changes)
-        fields: PlanFile = json.loads(document)
+        return request if stages is None else request | {"stages": stages}
+
+    def _script_costs(self, costs: LayerCosts) -> dict[str, object]:
+        slowness, optimizer = self.cluster.slowness(self._fleet.home), self.optimizer
+        trained = [count for layer in costs.weights if (count := sum(each.requires_grad for each in layer))]
+        per_handle = _FUSED_STEP_S_PER_HANDLE if optimizer.fused else _STEP_S_PER_HANDLE
+        call_s = slowness * (_CALL_S + _CALL_S_PER_TENSOR * sum(map(len, costs.weights)))
+        has_cpus_only = all(site.device.type == "cpu" for site in self._fleet.sites)
+        return {
+            "call_s": max(0.0, call_s + self.extra_call_s),
+            "call_s_per_worker": slowness * _CALL_S_PER_WORKER,
+            "step_s_per_handle_layer": slowness * per_handle * statistics.fmean(trained or [0]),
+            "update_factor": optimizer.update_factor,
+            "calls": optimizer.calls,
+            "sums_calls": self.sums_calls(costs),
+            "may_overlap_calls": self.sums_calls(costs) and has_cpus_only and not costs.mixes_samples,
+            "delays": self.delays,
+            "input_bytes": costs.input_bytes,
+            "output_bytes": costs.output_bytes,
+        }
+
+    def _read(self, answer: str, costs: LayerCosts, taken: Mapping[Site, float]) -> SitePlan:
+        found, live = json.loads(answer), self._fleet.live_sites
+        fields: PlanFile = found["plan"]
         memory = dict(zip(live, fields["memory"], strict=True))
         return SitePlan(
             fields,
-            sites=[live[stage["ranks"][0]] for stage in fields["stages"] for _ in stage["layers"]],
+            groups=self.groups_of(fields),
+            owners=[live[rank] for rank in fields["weight_owners"]],
             streamed=[name in fields.get("streamed_layers", ()) for name in costs.names],
-            step_s=step_s,
+            step_s=found["step_s"],
+            script_s=found["script_s"],
+            busy_s=dict(zip(live, found["busy_s"], strict=True)),
             needed_bytes={
                 site: taken.get(site, 0) + sum(size for part, size in parts.items() if part not in _UNCOUNTED)
                 for site, parts in memory.items()
             },
             temporary_bytes={site: parts.get("temporary_bytes", 0) for site, parts in memory.items()},
-            sent_bytes=dict(zip(live, sent, strict=True)),
-            link_ratios=ratios,
+            sent_bytes=dict(zip(live, found["sent_bytes"], strict=True)),
+            link_ratios=found["link_ratios"],
         )
 
     def _device(self, site: Site, taken: float, can_stream: bool) -> dict[str, object]:
         is_gpu = site.device.type != "cpu"
         of_largest, of_all = self.optimizer.temporaries(on_gpu=is_gpu and site.link is None)
-        return {
+        return self.cluster.message_costs(site) | {
+            "process": site.link.first_process if site.link else 0,
             "taken_bytes": taken,
             "is_gpu": is_gpu,
             "can_stream": can_stream,

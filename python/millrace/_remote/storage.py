@@ -3,7 +3,7 @@
 import ctypes
 import itertools
 import weakref
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Protocol
 
@@ -51,12 +51,14 @@ class RemoteStorage:
     is_copy_shared = False  # with a clone
     was_cloned = is_read_only = False
     is_in_host_memory = False  # of its worker, although its site is a GPU
+    known_checksum = ""  # of a copy that is never written
     lent_checksum = ""  # of the copy when the script got its address
     _followers: "weakref.WeakSet[RemoteStorage] | None" = None
     _watchers: "weakref.WeakSet[WriteWatcher] | None" = None
 
     def __init__(self, fleet: Fleet, site: Site, size: int, origin: Origin | None = None) -> None:
         self.fleet, self.site, self.size, self.origin = fleet, site, size, origin or Origin()
+        self.serial = next(_serials)  # never used again, unlike its id
         _storages.add(self)
 
     def __del__(self) -> None:
@@ -188,6 +190,7 @@ class RemoteStorage:
             self.example, self.is_copy_shared = None, False
 
 
+_serials = itertools.count()
 _storages = weakref.WeakSet[RemoteStorage]()
 
 
@@ -214,7 +217,7 @@ def upload(storages: Iterable[RemoteStorage], progress: Progress | None = None) 
         sent, cached = 0, sum(each.size for each in group if each.number)
         for storage in (each for each in group if not each.number):
             number = next(fleet.numbers)
-            for count in _write(link, storage, number):
+            for count in _write(link, storage, number, range(storage.size)):
                 sent += count
                 if progress is not None and sent + cached < total:
                     progress(storage.site, sent, cached, total)
@@ -231,6 +234,8 @@ def upload(storages: Iterable[RemoteStorage], progress: Progress | None = None) 
 
 
 def _checksum(storage: RemoteStorage) -> str:
+    if storage.known_checksum:
+        return storage.known_checksum
     checksum = _native.checksum(values := storage.values().cpu())
     _native.release_pages(values)
     return checksum
@@ -250,13 +255,24 @@ def _open_cached(link: WorkerLink, checksums: dict[RemoteStorage, str]) -> None:
         storage.number = number if is_cached else 0
 
 
-def _write(link: WorkerLink, storage: RemoteStorage, number: int) -> Iterator[int]:
+def upload_part(storage: RemoteStorage, part: range) -> None:
+    """Creates a storage on its worker with only these bytes of its copy. The others are undefined."""
+    assert storage.site.link is not None
+    storage.check()
+    number = next(storage.fleet.numbers)
+    deque(_write(storage.site.link, storage, number, part), maxlen=0)
+    storage.number, storage.copy = number, None
+
+
+def _write(link: WorkerLink, storage: RemoteStorage, number: int, part: range) -> Iterator[int]:
     """Sends the bytes in chunks, and yields the size of each."""
     command = {"do": "write", "storage": number, "device": storage.site.index, "size": storage.size}
     command |= {"host": True} if storage.is_in_host_memory else {}
-    for offset in range(0, storage.size or 1, _CHUNK_BYTES):
-        chunk = storage.values()[offset : offset + _CHUNK_BYTES].cpu()
-        payload = ctypes.string_at(chunk.const_data_ptr(), chunk.numel()) if chunk.numel() else b""
+    for offset in part[::_CHUNK_BYTES] or [0]:
+        payload = b""
+        if part:
+            chunk = storage.values()[offset : min(offset + _CHUNK_BYTES, part.stop)].cpu()
+            payload = ctypes.string_at(chunk.const_data_ptr(), chunk.numel())
         storage.fleet.send(link, command | {"offset": offset}, payload)
         yield len(payload)
 

@@ -23,6 +23,7 @@ class LayerCosts:
     """A profile of a chain of layers, the weights that each reads, and the batch to plan for.
 
     The script's host keeps the ``first_layers`` and the ``last_layers``. The products are in ``dtype``.
+    The remaining fields describe a profiled call: what it exchanges with the script, and what its graphs allow.
     """
 
     profile: dict[str, object]
@@ -33,6 +34,11 @@ class LayerCosts:
     first_layers: int = 1
     last_layers: int = 1
     dtype: torch.dtype = torch.float32
+    input_bytes: int = 0
+    output_bytes: int = 0
+    most_replicas: int = 1
+    mixes_samples: bool = False
+    can_sum_calls: bool = False
 
 
 def own_weights(module: Module) -> list[Tensor]:

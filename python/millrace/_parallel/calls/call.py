@@ -13,7 +13,7 @@ from ..._convert.check import reference
 from ..._convert.ir import half, sizes
 from ..._convert.ir.graph import Value
 from ..._convert.masks import with_full_masks_on_host
-from ..._convert.module import autocast
+from ..._convert.module import autocast, state
 from ..._convert.module.copies import contiguous_clones
 from ..._devices import device_among, leaves_autocast, moved
 from ..._errors import Error, invalid
@@ -24,14 +24,22 @@ from ..._remote.tensor import fetched
 from ..ddp.distributed import is_in_backward
 from ..layout import CallPlan
 from ..reporting.timeline import PhaseTrace
+from ..workers.accumulation import Accumulation, SummedCall
 from ..workers.base import PendingCall
+from ..workers.placed import PlacedWorkers
+from ..workers.placed_calls import GradientSum, PlacedCall
 from . import nodes
-from .deferred import DeferredTensor, Forward
+from .deferred import DeferredTensor, Forward, plain_operators
 from .variant import PlannedProgram, Variant, is_fatal
 
 Values = dict[Value, Tensor]
 _LONG_PASS_FLOPS = 1 << 30
 _LARGE_BYTES = 1 << 20
+_CANNOT_DELAY = (
+    "gradients cannot be delayed for a call with float16, with inputs that need gradients, with hooks on its "
+    "weights, or with create_graph=True; leave out the schedule"
+)
+_Saved = tuple[PlannedProgram, PendingCall]
 
 
 class ConvertedCall:
@@ -88,8 +96,11 @@ class ConvertedCall:
         self._seeded = variant.seeded
         self._parts: list[int] = []  # the samples of each microbatch
         self._normalized: list[int] = []  # the samples of each group that batch norm normalizes
-        self._saved: tuple[PlannedProgram, PendingCall] | None = None  # until the backward pass
+        self._saved: _Saved | None = None  # until the backward pass
         self._unscaled: Values | None = None  # gradients that were computed with the model's own loss
+        self._has_kept = False  # the workers have those instead, in the call of _saved
+        self._holds = 0  # the pending sums that may have to repeat this call
+        self._has_started = False
         self._assumed_scale = 1.0  # the loss's gradient that _unscaled assumes
         self._differentiated: set[Value] = set()  # outputs whose graph the script has not retained
         self._sums: dict[str, str] = {}  # checksums of the module's tensors, if a repetition is likely
@@ -121,17 +132,22 @@ class ConvertedCall:
     def _outputs(self, deferred: tuple[Value, ...]) -> Values:
         """Runs the forward passes, and the backward passes too if the loss's gradient is predictable."""
         variant, scale = self.variant, self.variant.loss_scale
+        self._saved, self._has_kept = None, False
         program, pending = self._start(self._seeded, deferred)
         graphs, self.plan = program.graphs, program.plan
         if not is_in_backward():
             variant.repeat_check(graphs, self._inputs, self._tensors, self._symbols)
         self._free_cores(program.plan, pending)
-        if variant.is_loss(self._seeded) and variant.expects_backward and (not scale or scale.is_predictable):
+        is_expected = variant.expects_backward and (not scale or scale.is_predictable)
+        if variant.is_loss(self._seeded) and is_expected and not self.plan.fields.get("pending_calls"):
+            if self.plan.sums_calls and isinstance(pending, PlacedCall):
+                pending.keep_gradients()
+                self._saved, self._has_kept = (program, pending), True
             self._assumed_scale = scale.value if scale else 1.0
             (loss,) = self._seeded
             seeds = {loss: torch.full((), self._assumed_scale, dtype=loss.dtype, device=self._device)}
             result = self._run_phase(pending, Phase.BOTH, graphs.split(seeds, self._parts, self._symbols))
-            self._unscaled = graphs.gradients(result)
+            self._unscaled = None if self._has_kept else graphs.gradients(result)
         else:
             result = self._run_phase(pending, Phase.FORWARD, [])
             self._saved = (program, pending)
@@ -189,6 +205,9 @@ class ConvertedCall:
     ) -> tuple[PlannedProgram, PendingCall]:
         """Creates the call on the workers. A repetition must keep the microbatches that affect its values."""
         program = self.variant.program(seeded, deferred, self._inputs, self._tensors, self._own)
+        if not self._has_started:  # the first plan may have moved the weights
+            self._tensors = self.variant.runtime.workers.for_passes(self._tensors, self._own)
+            self._has_started = True
         mixes, normalizes_parts = program.graphs.mixes_samples, program.plan.normalizes_parts
         # A GPU draws its random numbers per microbatch.
         drawn = sum(map(bool, self._parts)) if self._draws_on_gpu else 0
@@ -202,6 +221,62 @@ class ConvertedCall:
             raise Error("its repetition would normalize other microbatches", code="unsupported")
         self._parts, self._normalized = pending.sizes, normalized
         return program, pending
+
+    def add_to_pending(self, seeds: Values, keeps_graph: bool, accumulates: Callable[[], bool]) -> bool:
+        """Leaves the weights' gradients with the workers, if it can. Otherwise ``backward`` must follow.
+
+        The backward pass ``accumulates`` if its only effect would be to add to every leaf's ``.grad``.
+        """
+        workers = self.variant.runtime.workers
+        if not isinstance(workers, PlacedWorkers) or workers.why_unavailable():
+            return False
+        accumulation = workers.accumulation
+        if not (self.plan.sums_calls or accumulation.delays) or not accumulates():
+            return False
+        is_plain = not torch.is_grad_enabled() and all(map(_torch.has_storage, seeds.values()))
+        if not (self.plan.sums_calls and is_plain and all(map(nodes.is_unobserved, self.leaves.values()))):
+            if accumulation.delays:
+                raise Error(_CANNOT_DELAY, code="unsupported", key="parallel.schedule")
+            return False
+        seeds = {value: seed.to(value.dtype, copy=True) for value, seed in seeds.items()}
+        with workers.lock, autocast.disabled():
+            if not accumulation.accepts(self._weights_with_gradients(seeds)):
+                return False
+            workers.repeating(lambda: self._add_to(accumulation, seeds))
+        if not keeps_graph:
+            self._differentiated.update(seeds)
+        return True
+
+    def _weights_with_gradients(self, seeds: Values) -> dict[str, Tensor]:
+        reached = set(self.variant.reached(self.leaves, seeds))
+        return {name: self.leaves[value] for name, value in self._trace.sources.items() if value in reached}
+
+    def _add_to(self, accumulation: Accumulation, seeds: Values) -> None:
+        saved, _, has_kept = self._begin_backward(seeds)
+        if saved is None:
+            saved = self._start_again(frozenset(seeds))
+            self._run_phase(saved[1], Phase.FORWARD, [])
+        program, pending = saved
+        assert isinstance(pending, PlacedCall)
+        self.variant.seeded = frozenset(seeds)
+        self._holds += 1
+        if accumulation.delays:  # its passes read copies of the weights
+            self._versions = {}
+        show = None if has_kept else self.variant.runtime.report.timeline.adding_later(pending.lanes)
+        summed = SummedCall(lambda: self._repeat(seeds), self._release, show)
+        gradients = [] if has_kept else program.graphs.split(seeds, self._parts, self._symbols)
+        scale = float(*seeds.values()) if has_kept else 1.0
+        accumulation.add(pending, self._weights_with_gradients(seeds), gradients, scale, summed)
+
+    def _repeat(self, seeds: Values) -> dict[str, Tensor]:
+        """Computes the gradients of a pending backward pass again, by the names of the weights."""
+        with plain_operators(), state.patched(self, "_differentiated", set()):
+            found = self.backward(seeds, keeps_graph=True)
+        return {name: found[value] for name, value in self._trace.sources.items() if value in found}
+
+    def _release(self) -> None:
+        self._holds -= 1
+        self.free()
 
     def backward(self, seeds: Values, keeps_graph: bool) -> Values:
         """Returns the leaves' gradients, given ``seeds``, the gradients of some outputs."""
@@ -242,21 +317,42 @@ class ConvertedCall:
         """Frees the batch and the weights once no output can be differentiated any more."""
         self._unreachable.update(unreachable)
         left = set(self.variant.differentiable) - self._unreachable
-        if all(self.variant.share_activations([value], self._differentiated) for value in left):
+        is_used_up = all(self.variant.share_activations([value], self._differentiated) for value in left)
+        if is_used_up and not self._holds:
             self._inputs, self._tensors, self._own, self.leaves = [], {}, {}, {}
 
-    def _backward_natively(self, seeds: Values) -> Values:
+    def _begin_backward(self, seeds: Values) -> tuple[_Saved | None, Values | None, bool]:
+        """Checks a backward pass, and takes what the forward pass has left for it.
+
+        That is the call on the workers, gradients that were computed in advance, and whether the workers have
+        kept those instead.
+        """
         variant, seeded = self.variant, frozenset(seeds)
         saved, unscaled = (self._saved, self._unscaled) if seeded == self._seeded else (None, None)
         if variant.loss_scale and variant.is_loss(seeded):
             variant.loss_scale.note(float(*seeds.values()))
             unscaled = unscaled if variant.loss_scale.value == self._assumed_scale else None
         saved = saved if saved is not None and saved[0].loaded.is_usable else None
+        has_kept = saved is not None and self._has_kept
         has_activations = saved is not None and saved[0].plan.fields["recompute"] == "none"
-        self._check(seeds, repeats=unscaled is None and not has_activations)
+        self._check(seeds, repeats=unscaled is None and not has_kept and not has_activations)
         self._saved = self._unscaled = None
         variant.deferral.before_update()
         variant.expects_backward, variant.is_guessing = True, False
+        return saved, unscaled, has_kept
+
+    def _start_again(self, seeded: frozenset[Value]) -> _Saved:
+        is_usual = seeded == self.variant.seeded
+        return self._start(seeded, self.variant.deferred(self._symbols, self._tensors) if is_usual else ())
+
+    def _backward_natively(self, seeds: Values) -> Values:
+        variant, seeded = self.variant, frozenset(seeds)
+        saved, unscaled, has_kept = self._begin_backward(seeds)
+        if saved is not None and has_kept:
+            assert isinstance(saved[1], PlacedCall)
+            total = GradientSum(saved[1])
+            total.add(saved[1], [], float(*seeds.values()))
+            return saved[0].graphs.gradients(total.take())
         if unscaled is not None and variant.loss_scale:
             return unscaled
         if unscaled is not None:
@@ -271,8 +367,7 @@ class ConvertedCall:
         if saved is not None:
             (program, pending), phase = saved, Phase.BACKWARD
         else:
-            deferred = variant.deferred(self._symbols, self._tensors) if seeded == variant.seeded else ()
-            (program, pending), phase = self._start(seeded, deferred), Phase.BOTH
+            (program, pending), phase = self._start_again(seeded), Phase.BOTH
         variant.seeded = seeded
         self._free_cores(program.plan, pending)
         result = self._run_phase(pending, phase, program.graphs.split(seeds, self._parts, self._symbols))

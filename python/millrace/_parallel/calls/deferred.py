@@ -171,7 +171,7 @@ class _Repetition:
             self._preserved.before_write(storage)
 
     def outputs(self) -> list[Tensor]:
-        with self._lock, _plain_operators():
+        with self._lock, plain_operators():
             self._has_tried = True
             if self._snapshot is not None:
                 try:
@@ -185,7 +185,7 @@ class _Repetition:
 
 
 @contextlib.contextmanager
-def _plain_operators() -> Iterator[None]:
+def plain_operators() -> Iterator[None]:
     """Suspends the modes of whatever code reads an output."""
     with (
         _torch.disable_current_modes(),
@@ -214,7 +214,7 @@ class DeferredTensor(IndirectTensor, StandIn):
 
     def computed(self) -> Tensor:
         if not isinstance(source := self._source, Tensor):
-            with _plain_operators():  # the result may be a view of a weight or of another output
+            with plain_operators():  # the result may be a view of a weight or of another output
                 values = source()
                 own = torch.empty_strided(self.shape, self.stride(), dtype=self.dtype, device="cpu")
                 source = self._source = own.copy_(values)

@@ -29,6 +29,7 @@ class Differentiable(Protocol):
     variant: Variant
     leaves: _Values
 
+    def add_to_pending(self, seeds: _Values, keeps_graph: bool, accumulates: Callable[[], bool]) -> bool: ...
     def backward(self, seeds: _Values, keeps_graph: bool) -> _Values: ...
     def repeat_in_python(self, seeds: _Values, stops: Sequence[Value], reason: str) -> _Values: ...
     def free(self, *unreachable: Value) -> None: ...
@@ -73,6 +74,8 @@ class _CallNode(torch.autograd.Function):
         call, leaves = ctx.call, ctx.call.leaves
         pairs = zip(call.variant.differentiable, gradients, strict=True)
         seeds = {value: gradient for value, gradient in pairs if gradient is not None}
+        if seeds and call.add_to_pending(seeds, _torch.keeps_graph(), lambda: _reaches_all_inputs(ctx)):
+            return None, None, *[None] * len(call.variant.leaves)
         found = call.backward(seeds, _torch.keeps_graph()) if seeds else {}
         for value, leaf in leaves.items():
             if value not in found:
@@ -81,6 +84,19 @@ class _CallNode(torch.autograd.Function):
             elif leaf.is_leaf and not leaf.is_contiguous():  # fused optimizers expect equal strides
                 found[value] = torch.empty_like(leaf).copy_(found[value])
         return None, None, *map(found.get, call.variant.leaves)
+
+
+def _reaches_all_inputs(node: Any) -> bool:
+    """Whether the running backward pass goes on to all inputs of the node, unlike one with ``inputs``."""
+    try:
+        return all(_torch.will_execute_node(each) for each, _ in node.next_functions if each is not None)
+    except RuntimeError:  # autograd.grad returns a leaf's gradient, and accumulates nothing
+        return False
+
+
+def is_unobserved(tensor: Tensor) -> bool:
+    """Whether it is a leaf whose gradient no hook waits for."""
+    return tensor.is_leaf and not _torch.tensor_hooks(tensor) and not _torch.post_accumulate_hooks(tensor)
 
 
 def _skip_when_unreached(hooks: _torch.Hooks | None, accumulated: Tensor | None = None) -> None:

@@ -284,7 +284,7 @@ class Variant:
                         if each.device != tensors[name].device and name not in computation.trace.updates
                     }
                     _native.return_freed_memory()  # of converting and profiling
-                    loaded = runtime.workers.load(graphs, tensors, plan)
+                    loaded = runtime.workers.load(graphs, tensors, plan, weights)
             except Error as error:
                 if error.code in ("unsupported", "internal") and not is_fatal(error):  # it would fail again
                     self._graphs[key] = Error(error.message, code=error.code)

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from ..._convert.calls.graphs import CallGraphs
 from ..._convert.rejection import module_name, without_advice
-from ..._errors import Error, warn
+from ..._errors import Error, invalid, warn
 from ..._wording import counted
 from ..layout import CallPlan, elements
 from .page import PageSource
@@ -51,6 +51,14 @@ class Explanation:
     fallbacks: dict[str, str]
     _table: str
     _source: PageSource = field(default=PageSource(), compare=False)
+    _plan: str = field(default="", compare=False)
+
+    def save_plan(self, path: str | os.PathLike[str] = "plan.json") -> Path:
+        """Writes a parallelized module's plan, which ``parallel={"plan": path}`` repeats. Returns its path."""
+        if not self._plan:
+            raise invalid("there is no plan, because no call has run on Millrace's workers")
+        Path(path).write_text(self._plan, encoding="utf-8")
+        return Path(path)
 
     def save_report(self, path: str | os.PathLike[str] = "report.html") -> Path:
         """Writes a web page that needs no other file, and returns its path.
@@ -293,9 +301,8 @@ class Report:
         rows += [("note", note) for note in self._notes]
         fallbacks = {path: "\n".join(reasons) for path, reasons in self._fallbacks.items()}
         source = PageSource(self._name, self.timeline.calls(work is self._work[True]))
-        return Explanation(
-            *layout, work.calls, self._conversions.total(), share, fallbacks, table(rows), source
-        )
+        conversions, document = self._conversions.total(), plan.document if plan else ""
+        return Explanation(*layout, work.calls, conversions, share, fallbacks, table(rows), source, document)
 
 
 def table(rows: Sequence[tuple[str, str]]) -> str:

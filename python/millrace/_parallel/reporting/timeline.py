@@ -4,7 +4,7 @@ import json
 import statistics
 import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -53,6 +53,7 @@ class TimedCall:
 class Timeline:
     def __init__(self) -> None:
         self._calls = {trains: deque[TimedCall](maxlen=_KEPT_CALLS + 1) for trains in (False, True)}
+        self.extra_work = 0  # counts what has made calls take longer than others will
         self._latest = self._calls[True]  # those of the current call's kind
 
     def begin_call(self, trains: bool) -> None:
@@ -68,8 +69,14 @@ class Timeline:
         else:
             self.note_extra_work()
 
+    def adding_later(self, lanes: Mapping[int, Lane]) -> Callable[[Sequence[object]], None]:
+        """Returns a function that adds the traces of a phase which starts now, and runs behind the script."""
+        start_s, phases = time.monotonic(), self._latest[-1].phases if self._latest else []
+        return lambda traces: phases.append(PhaseTrace(start_s, start_s, traces, lanes, False))
+
     def note_extra_work(self) -> None:
         """Marks the current call as one that takes longer than others will."""
+        self.extra_work += 1
         if self._latest:
             self._latest[-1].is_typical = False
 

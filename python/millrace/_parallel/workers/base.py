@@ -90,7 +90,10 @@ class Workers:
         tensors = {name: each.detach().contiguous() for name, each in weights.items()}
         return self._layout.plan(graphs, order, computation.checkpoints, inputs, tensors)
 
-    def load(self, graphs: CallGraphs, tensors: dict[str, Tensor], plan: CallPlan, /) -> LoadedProgram:
+    def load(
+        self, graphs: CallGraphs, tensors: dict[str, Tensor], plan: CallPlan, weights: Mapping[str, Tensor], /
+    ) -> LoadedProgram:
+        """``tensors`` are aliases or copies of the module's ``weights``."""
         raise NotImplementedError
 
     def stop(self) -> None:
@@ -145,6 +148,10 @@ class Workers:
     def spare_bytes(self) -> int:
         """The bytes of weights that may be copied, beyond what a call's activations take."""
         return 0
+
+    def for_passes(self, tensors: dict[str, Tensor], weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Returns what a call's passes read in place of these aliases of the ``weights``."""
+        return tensors
 
     def before_python(self) -> None:
         """Precedes a call that runs in Python."""

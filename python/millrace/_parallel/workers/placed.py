@@ -1,6 +1,7 @@
 """The workers of a model whose weights are placed on several hosts or devices."""
 
 import contextlib
+import gc
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TypeVar
@@ -8,6 +9,7 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 from torch.nn import Module
+from torch.optim import Optimizer
 
 from ... import _torch
 from ..._console import Console
@@ -18,8 +20,9 @@ from ..._convert.capture import row_kernels
 from ..._convert.ir.model_format import graphs_of
 from ..._devices import device_among, returned
 from ..._errors import Error
-from ..._remote import alignment, hooks, start
+from ..._remote import alignment, hooks, optimizers, start
 from ..._remote.cluster import FleetCluster
+from ..._remote.copies import Stamp, stamps_of
 from ..._remote.fleet import Fleet, Regrouped, Site
 from ..._remote.handle import Handle, site_of
 from ..._remote.placement import ChooseSites, Placement
@@ -31,14 +34,25 @@ from ..._wording import byte_count
 from .. import world
 from ..layout import CallPlan, Layout
 from ..reporting.report import Report
-from .base import Workers
+from .accumulation import Accumulation
+from .base import LoadedProgram, Workers
 from .device_map import DeviceMap, remove_device_map
 from .hub_kernels import HUB_KERNELS_NOTE, SuspendedKernels
-from .placed_calls import PlacedProgram
-from .placed_plans import PlacedPlan, PlacedPlans, sites_in_file, warn_of_ignored
+from .placed_calls import AlternatingProgram, PlacedProgram
+from .placed_keys import LayoutKeys
+from .placed_operands import ProgramOperands
+from .placed_plans import PlacedPlan, PlacedPlans
 
 _R = TypeVar("_R")
 _LONG_TRANSFER_BYTES = 32 << 20
+_DELAY_NOTE = (
+    "each step applies the gradients of the step before, so the first has none, and a resumed run drops one"
+)
+_DELAY_IN_PYTHON = (
+    "this call would run in Python, where its gradients cannot be delayed; leave out the schedule, or see "
+    "millrace.explain for why it does not convert"
+)
+_NO_SCALER = "a GradScaler cannot unscale gradients that are one step late; use bfloat16, or no scaler"
 _STREAMED_HEAD = (
     "its last layer's weight has no room on the GPU, so Python code that goes where that weight is, as TRL's "
     "loss does, computes on the CPU; pass quantize=, or use a smaller batch"
@@ -57,18 +71,10 @@ def _overruling(layout: Layout, fleet: Fleet) -> ChooseSites | None:
     return None
 
 
-def _follow_keys(layout: Layout, fleet: Fleet, is_overruled: bool) -> dict[str, Site]:
-    """Returns each layer's site by a plan file, if there is one. Warns of keys that have no effect."""
-    ignored, sites = layout.keys_without_placed_effect(), {}
-    if "plan" not in ignored and (path := layout.parallel.get("plan", "placement")) != "placement":
-        ignored = [key for key in ignored if key != "workers"]  # it only says how many the file has
-        if is_overruled:
-            warn_of_ignored("plan", "the device map or the launcher's first process places the weights")
-        else:
-            sites = sites_in_file(path, fleet.sites)
-    if ignored:
-        warn_of_ignored(ignored[0])
-    return sites
+def _has_scaler() -> bool:
+    """Whether a ``GradScaler`` has scaled a loss."""
+    scalers = (each for each in gc.get_objects() if issubclass(type(each), torch.amp.GradScaler))
+    return any(each.is_enabled() and _torch.has_scaled(each) for each in scalers)
 
 
 class PlacedWorkers(Workers):
@@ -80,7 +86,7 @@ class PlacedWorkers(Workers):
         self._console = Console(int(report.verbose))
         self._supplied = set[Site]()  # those that have been sent weights
         overrule = _overruling(layout, fleet)
-        file_sites = _follow_keys(layout, fleet, is_overruled=overrule is not None)
+        keys = LayoutKeys(layout, fleet, is_overruled=overrule is not None)
         self._model = weakref.ref(model)
         self._hub_kernels = SuspendedKernels(model)
         if self._hub_kernels and self.has_gpus:
@@ -90,9 +96,16 @@ class PlacedWorkers(Workers):
                 FleetCluster(fleet, layout.parallel),
                 layout.parallel.get("boundary_codec", "none"),
             )
-            planner = SitePlanner(fleet, cluster, layout.runner_config, codec)
-            self.placement = Placement(model, fleet, planner, layout.trained_weights, overrule)
-        self._plans = PlacedPlans(layout, self.placement, report, file_sites)
+            planner = SitePlanner(
+                fleet, cluster, layout.runner_config, codec, layout.trained_weights, layout.delays
+            )
+            self.placement = Placement(model, fleet, planner, overrule)
+        self._plans = PlacedPlans(layout, self.placement, report, keys)
+        self.accumulation = Accumulation(fleet, layout.delays)
+        self._versions: dict[int, tuple[Stamp, Tensor]] = {}  # with a delay, this step's copy of each weight
+        optimizers.step_listeners.add(self)
+        if layout.delays:
+            report.note(_DELAY_NOTE)
         self._device_map = DeviceMap.install(model, fleet.gpus) if fleet.gpus else None
         self._update_device_map()
         if fleet.gpus:
@@ -137,8 +150,39 @@ class PlacedWorkers(Workers):
     def before_call(self) -> None:
         self._refresh(trains=torch.is_grad_enabled())
         super().before_call()
-        if self._optimizer.is_known:
-            self._plans.forget_weights()
+        if torch.is_grad_enabled() and not self.accumulation.is_within_step and not self.why_unavailable():
+            with self.lock:
+                self._plans.correct()
+
+    def _updates_model(self, optimizer: Optimizer) -> bool:
+        known = self.placement.weights.by_id
+        return any(id(each) in known for group in optimizer.param_groups for each in group["params"])
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        if self._updates_model(optimizer):
+            self.accumulation.settle()
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        if self._updates_model(optimizer):
+            self.accumulation.end_step()
+            self._versions = {}
+            self._plans.end_step()
+
+    def for_passes(self, tensors: dict[str, Tensor], weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """With a delay, a step's passes read copies of the trained weights, which outlast the update."""
+        if not self.accumulation.delays:
+            return tensors
+        if not self.accumulation.steps and not self.accumulation.is_within_step and _has_scaler():
+            raise Error(_NO_SCALER, code="unsupported", key="parallel.schedule")
+        names = [name for name, each in weights.items() if self.placement.weights.is_trained(each)]
+        copies = {}
+        for name, stamp in zip(names, stamps_of([tensors[name] for name in names]), strict=True):
+            known = self._versions.get(id(weights[name]))
+            if known is None or stamp is None or known[0] != stamp:
+                with torch.inference_mode(False):
+                    known = self._versions[id(weights[name])] = stamp, tensors[name].clone()
+            copies[name] = known[1]
+        return tensors | copies
 
     def _refresh(self, trains: bool = False) -> None:
         """Places new and replaced weights. Only a call that ``trains`` checks that training fits."""
@@ -152,6 +196,8 @@ class PlacedWorkers(Workers):
             self._plans.use_optimizer(needs)
 
     def before_python(self) -> None:
+        if self.accumulation.delays and torch.is_grad_enabled():
+            raise Error(_DELAY_IN_PYTHON, code="unsupported", key="parallel.schedule")
         self._send_weights()
         if (model := self._model()) is not None and self._fleet.gpus and self.streams:
             last = weights_of(model)[-1]
@@ -205,16 +251,26 @@ class PlacedWorkers(Workers):
         self._update_device_map()
         return plan
 
-    def load(self, graphs: CallGraphs, tensors: dict[str, Tensor], plan: CallPlan, /) -> PlacedProgram:
+    def load(
+        self, graphs: CallGraphs, tensors: dict[str, Tensor], plan: CallPlan, weights: Mapping[str, Tensor], /
+    ) -> LoadedProgram:
         assert isinstance(plan, PlacedPlan)
-        for layer, site in zip(graphs.manifest["layers"], plan.sites, strict=True):
+        for layer, group in zip(graphs.manifest["layers"], plan.groups, strict=True):
+            site = max(group, key=lambda site: site.link is not None)
             nodes = (node for graph in graphs_of(layer) for node in graph["nodes"])
             if site.link is not None and any(node["op"] == row_kernels.OPERATOR for node in nodes):
                 raise Error(
                     f"'{layer['name']}' calls a Triton kernel, which {site.name} cannot", code="unsupported"
                 )
         self.placement.upload(self._show_progress)
-        return PlacedProgram(self._fleet, graphs, plan, self._layout.runner_config, self.warn_of_codec)
+        programs, config, accumulation = [], self._layout.runner_config, self.accumulation
+        for version in range(2 if accumulation.delays else 1):
+            operands = ProgramOperands(graphs, plan, weights, self.placement, version)
+            operands.bind(tensors, self._show_progress)  # sends the replicas' frozen weights
+            programs.append(PlacedProgram(self._fleet, graphs, plan, operands, config, self.warn_of_codec))
+        return (
+            AlternatingProgram(programs, lambda: accumulation.steps) if accumulation.delays else programs[0]
+        )
 
     def _show_progress(self, site: Site, sent: int, cached: int, total: int) -> None:
         line = f"millrace: sending weights to {site.name}: {byte_count(sent + cached)} of {byte_count(total)}"
@@ -227,6 +283,8 @@ class PlacedWorkers(Workers):
 
     def return_weights(self) -> None:
         with self.lock:
+            self.accumulation.close()
+            self._versions = {}
             self.placement.release()
             if (model := self._model()) is not None:
                 hooks.models_on_gpus.pop(model, None)
@@ -237,5 +295,8 @@ class PlacedWorkers(Workers):
 
     def stop(self) -> None:
         """Leaves the fleet. Its worker processes end once no handle needs them."""
+        optimizers.step_listeners.discard(self)
+        with contextlib.suppress(Error):  # nobody is left to read these gradients
+            self.accumulation.close()
         self._plans.forget_weights()
         self.placement.close()

@@ -1,26 +1,29 @@
 """Runs a converted call on the sites of its layers."""
 
 import itertools
+import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
 
 import torch
 from torch import Tensor
 
 from ... import _native
 from ..._convert.calls.graphs import CallGraphs
-from ..._convert.ir.model_format import graphs_of, inputs_read, tensors_read
-from ..._remote.fleet import Fleet, Regrouped, Site
+from ..._convert.ir.model_format import graphs_of, inputs_read
+from ..._remote.fleet import Fleet, Group, Regrouped, Reply, Site
 from ..._remote.handle import Handle, Ref, View, site_of
-from ..._remote.link import WorkerLink
-from ..._remote.operands import StoredView, current_values, operands_at
+from ..._remote.link import Command, WorkerLink
+from ..._remote.operands import StoredView, current_values, input_at, operands_at
 from ..._remote.storage import fetch
 from ..._remote.tensor import RemoteTensor
 from ..reporting.timeline import Lane
 from .base import Gradients
-from .placed_plans import PlacedPlan, tensors_of_layers
-from .programs import FleetCall, FleetProgram, JoinedResult
+from .placed_operands import Process, ProgramOperands
+from .placed_plans import PlacedPlan
+from .programs import FleetCall, FleetProgram, JoinedResult, forget_with
+
+_LEAST_DIVIDED_BYTES = 1 << 16  # of an input, from which a replica gets only its own samples
 
 
 def _in_reach(tensor: Tensor, fleet: Fleet) -> Tensor:
@@ -28,55 +31,64 @@ def _in_reach(tensor: Tensor, fleet: Fleet) -> Tensor:
     return tensor if tensor.is_cpu or tensor.device in fleet.gpus else tensor.to(fleet.home.device)
 
 
-def _lanes_of(sites: Sequence[Site], fleet: Fleet) -> dict[int, Lane]:
+def _lanes_of(groups: Sequence[Group], fleet: Fleet) -> dict[int, Lane]:
     """Numbers ranks and stages as the plan does, in which streamed layers are no stages of their own."""
     lanes = {
         site.rank: Lane(index, [], site.name, site.link is not None)
         for index, site in enumerate(fleet.live_sites)
     }
-    for stage, (site, _) in enumerate(itertools.groupby(sites)):
-        lanes[site.rank].stages.append(stage)
+    for stage, (group, _) in enumerate(itertools.groupby(groups)):
+        for site in group:
+            lanes[site.rank].stages.append(stage)
     return lanes
 
 
 class PlacedProgram(FleetProgram):
-    """A program in the processes of its layers. ``reads`` has each one's tensors, and their sites."""
+    """A program in the processes of its layers, and in those that own its weights."""
 
     def __init__(
         self,
         fleet: Fleet,
         graphs: CallGraphs,
         plan: PlacedPlan,
+        operands: ProgramOperands,
         config: str,
         warn_of_codec: Callable[[str], None],
     ) -> None:
-        self.sites, self.streamed, self.lanes = plan.sites, plan.streamed, _lanes_of(plan.sites, fleet)
-        manifest, statistics = graphs.manifest, graphs.manifest["statistics"]
-        self.reads: dict[WorkerLink | None, dict[str, Site]] = defaultdict(dict, {None: {}})
-        self.inputs: dict[WorkerLink | None, set[int]] = defaultdict(lambda: inputs_read(statistics))
-        self.first_sites: dict[WorkerLink | None, Site] = {None: fleet.home}
-        tensors = tensors_of_layers(manifest)
-        for site, layer, names in zip(plan.sites, manifest["layers"], tensors, strict=True):
-            self.first_sites.setdefault(site.link, site)
-            self.reads[site.link] = dict.fromkeys(names, site) | self.reads[site.link]
-            self.inputs[site.link].update(*map(inputs_read, graphs_of(layer)))
-        for link, site in self.first_sites.items():
-            self.reads[link] = dict.fromkeys(tensors_read(statistics), site) | self.reads[link]
+        self.plan, self.operands, self.lanes = plan, operands, _lanes_of(plan.groups, fleet)
+        self._regroupings = fleet.regroupings
+        self._of_statistics = inputs_read(graphs.manifest["statistics"])
+        self._divisible = {
+            index for index, value in enumerate(graphs.trace.inputs) if value.shape[:1] == ("B",)
+        }
+        self._inputs: dict[Process, set[int]] = defaultdict(set)
+        self._copies: dict[Process, set[int]] = defaultdict(set)  # of the pipeline, in which it has a rank
+        for group, layer in zip(plan.groups, graphs.manifest["layers"], strict=True):
+            read = set[int]().union(*map(inputs_read, graphs_of(layer)))
+            for copy, site in enumerate(group):
+                self._inputs[site.link] |= read
+                self._copies[site.link].add(copy)
         ranks = [0 if site.is_lost else site.rank for site in plan.ranks]  # a lost one has no stage
         super().__init__(
             fleet,
             graphs,
             plan.fields,
             ranks,
-            self.reads,
+            operands.reads,
             config,
             warn_of_codec,
             plan.streamed,
             plan.link_ratios,
+            operands.shared_rows(),
         )
 
     def check_usable(self) -> None:
         if not self.is_usable:
+            raise Regrouped("the workers have regrouped", code="peer-lost")
+
+    def check_loaded(self) -> None:
+        """Raises if the workers have forgotten it. After a new placement they still have it."""
+        if self._regroupings != self.fleet.regroupings:
             raise Regrouped("the workers have regrouped", code="peer-lost")
 
     def start(
@@ -84,12 +96,55 @@ class PlacedProgram(FleetProgram):
     ) -> "PlacedCall":
         return PlacedCall(self, tensors, inputs, seed, max_filled)
 
+    def microbatches_of(self, link: WorkerLink, count: int) -> range:
+        """Returns a range of the ``count`` microbatches that includes all which a worker runs."""
+        copies, each = self._copies[link], self.plan.fields["microbatches"]
+        if not self.plan.has_equal_copies or not copies:
+            return range(count)
+        return range(min(copies) * each, (max(copies) + 1) * each)
 
-def _for_stage(tensor: Tensor, name: str, program: PlacedProgram) -> Tensor:
-    """Returns the tensor where the script's ranks read it."""
-    if name in program.streamed:
-        return tensor.cpu()
-    return tensor if tensor.device in program.fleet.gpus else tensor.to(program.reads[None][name].device)
+    def send_inputs(self, link: WorkerLink, inputs: list[Tensor], sizes: list[int]) -> dict[int, StoredView]:
+        """Sends the inputs that a worker reads. Of large ones a replica gets only its own samples."""
+        own = self.microbatches_of(link, len(sizes))
+        samples = range(sum(sizes[: own.start]), sum(sizes[: own.stop]))
+        sent = {}
+        for index in sorted(self._of_statistics | self._inputs[link]):
+            is_divided = index in self._divisible and index not in self._of_statistics
+            rows = samples if is_divided and inputs[index].nbytes >= _LEAST_DIVIDED_BYTES else None
+            sent[index] = input_at(self.fleet, self.operands.first_sites[link], inputs[index], rows)
+        return sent
+
+    def handle(self, link: WorkerLink, ref: Ref, site: Site | None = None) -> Tensor:
+        return RemoteTensor.from_worker(self.fleet, site or self.operands.first_sites[link], ref)
+
+    def gradient_handles(self, link: WorkerLink, refs: Mapping[str, Ref]) -> dict[str, Tensor]:
+        sites = self.operands.reads[link]
+        return {name: self.handle(link, ref, sites[name]) for name, ref in refs.items()}
+
+    def messages(self, commands: Mapping[WorkerLink, Command]) -> dict[int, bytes]:
+        """Returns the batches of one piece of the accumulators' work, and counts it."""
+        for link in self.links:
+            link.flush()
+        for process in (None, *self.links):
+            self.fleet.queued_work[process] += 1
+            self.operands.version.last_work[process] = self.fleet.queued_work[process]
+        return {link.process: link.single_request(commands[link], wants_reply=False) for link in self.links}
+
+
+class AlternatingProgram:
+    """Two programs for calls whose gradients are delayed, so that the passes of two steps can overlap."""
+
+    def __init__(self, programs: Sequence[PlacedProgram], step: Callable[[], int]) -> None:
+        self._programs, self._step = programs, step
+
+    @property
+    def is_usable(self) -> bool:
+        return self._programs[0].is_usable
+
+    def start(
+        self, tensors: dict[str, Tensor], inputs: list[Tensor], seed: int, max_filled: int | None
+    ) -> "PlacedCall":
+        return self._programs[self._step() % 2].start(tensors, inputs, seed, max_filled)
 
 
 class PlacedCall(FleetCall):
@@ -103,101 +158,189 @@ class PlacedCall(FleetCall):
         seed: int,
         max_filled: int | None,
     ) -> None:
-        self._program, self._tensors, fleet = program, tensors, program.fleet
-        names = list(program.reads[None])
-        own = zip(names, current_values([tensors[name] for name in names]), strict=True)
-        here = {name: _for_stage(each, name, program) for name, each in own}
-        inputs = [_in_reach(each, fleet) for each in inputs]
-        super().__init__(program, here, inputs, seed, max_filled)
+        self.program, self.tensors, fleet = program, tensors, program.fleet
         self.lanes: Mapping[int, Lane] = program.lanes
+        self._binding = binding = program.operands.bind(tensors)
+        inputs = [_in_reach(each, fleet) for each in inputs]
+        fleet.job.await_passes(self._most_pending(None))
+        shares = program.plan.fields.get("microbatch_sizes", ())
+        super().__init__(program, binding.own, inputs, seed, max_filled, shares)
+        self._native.sends_weights = binding.sends_weights
         for link in program.links:
-            operands: dict[str, StoredView] = {}
-            for site in dict.fromkeys(program.reads[link].values()):
-                names = [name for name, own in program.reads[link].items() if own is site]
-                operands |= zip(
-                    names, operands_at(fleet, site, [tensors[name] for name in names]), strict=True
-                )
-            read = sorted(program.inputs[link])
-            sent = operands_at(
-                fleet, program.first_sites[link], [inputs[index] for index in read], keeps=False, on_host=True
-            )
-            refs = {index: each.ref for index, each in zip(read, sent, strict=True)}
+            sent = program.send_inputs(link, inputs, self.sizes)
+            refs = [
+                sent[index].ref if index in sent else View.of(each).ref(0)
+                for index, each in enumerate(inputs)
+            ]
             program.check_usable()
+            pending = self._most_pending(link)
             self._queue_start(
-                link,
-                {name: each.ref for name, each in operands.items()},
-                [refs.get(index) or View.of(each).ref(0) for index, each in enumerate(inputs)],
+                link, binding.refs[link], refs, sends_weights=binding.sends_weights, pending=pending
             )
+        program.operands.confirm(binding)
+        program.plan.meter.count_call()
 
-    def run(self, phase: _native.Phase, gradients: Gradients) -> JoinedResult:
-        program, fleet, last = self._program, self._program.fleet, self._program.sites[-1]
+    def _most_pending(self, process: Process) -> int:
+        """Returns how much of a process's earlier work may be unfinished when this call starts."""
+        program = self.program
+        most = program.plan.most_pending_work
+        if self._binding.has_changed:  # no earlier pass may still read this version
+            most = min(most, program.fleet.queued_work[process] - program.operands.version.last_work[process])
+        return most
+
+    def keep_gradients(self) -> None:
+        """Makes the next phase leave its weight gradients in the processes, for a ``GradientSum``."""
+        self._native.keeps_gradients = True
+
+    def _divided(self, gradients: Gradients) -> tuple[Gradients, dict[WorkerLink, Command], object]:
+        """Returns the script's output gradients, the workers' as arguments, and what keeps those alive."""
+        program, fleet, last = self.program, self.program.fleet, self.program.plan.groups[-1]
         gradients = [
             [None if each is None else _in_reach(current_values([each])[0], fleet) for each in part]
             for part in gradients
         ]
-        seeds = [
-            [None if each is None else operands_at(fleet, last, [each], keeps=False)[0] for each in part]
-            for part in (gradients if last.link else ())
-        ]
+        sent: dict[tuple[WorkerLink, int], StoredView] = {}
+        arguments: dict[WorkerLink, Command] = {link: {"gradients": []} for link in program.links}
+        for link, site in {site.link: site for site in last if site.link and gradients}.items():
+            own = program.microbatches_of(link, len(gradients))
+            refs: list[list[Ref | None]] = [[None] * len(part) for part in gradients]
+            for microbatch in own:
+                for index, each in enumerate(gradients[microbatch]):
+                    if each is not None:
+                        if (link, id(each)) not in sent:
+                            (sent[link, id(each)],) = operands_at(fleet, site, [each], keeps=False)
+                        refs[microbatch][index] = sent[link, id(each)].ref
+            arguments[link] = {"gradients": refs}
+        return gradients if any(site.link is None for site in last) else [], arguments, sent
+
+    def run(self, phase: _native.Phase, gradients: Gradients) -> JoinedResult:
+        program = self.program
+        own, arguments, _alive = self._divided(gradients)
         program.check_usable()
-        refs = [[each.ref if each else None for each in part] for part in seeds]
-        arguments = {link: {"gradients": refs if link is last.link else []} for link in program.links}
-        return self._joined(
-            self._run_everywhere(phase, [] if last.link else gradients, arguments, self._result_of)
-        )
-
-    def _result_of(self, link: WorkerLink, answer: dict[str, Any]) -> JoinedResult:
-        program = self._program
-
-        def handle(ref: Ref, site: Site) -> Tensor:
-            return RemoteTensor.from_worker(program.fleet, site, ref)
-
-        outputs = {
-            index: [handle(ref, program.sites[-1]) for ref in refs] for index, refs in answer["outputs"]
-        }
-        weights = {name: handle(ref, program.reads[link][name]) for name, ref in answer["weights"].items()}
-        inputs = {
-            (index, part): handle(ref, program.first_sites[link]) for index, part, ref in answer["inputs"]
-        }
-        return JoinedResult(outputs, weights, inputs)
-
-    def _joined(self, parts: Sequence[JoinedResult]) -> JoinedResult:
-        """Fetches all results, except the gradients of weights that live where they were computed."""
-        fleet, home = self._program.fleet, self._program.fleet.home.device
-
-        def stays(name: str, gradient: Tensor) -> bool:
-            return site_of(self._tensors[name], fleet) is site_of(gradient, fleet)
-
-        leaving = [each for part in parts for own in part.outputs.values() for each in own]
-        leaving += [each for part in parts for each in part.input_gradients.values()]
-        leaving += [
-            each for part in parts for name, each in part.weight_gradients.items() if not stays(name, each)
-        ]
-        fetch(each.held for each in leaving if isinstance(each, Handle))
-
-        def here(tensor: Tensor, device: torch.device = home) -> Tensor:
-            if not isinstance(tensor, Handle):
-                return tensor.to(device)
-            copy = torch.empty_like(values := tensor.current(), device=device)
-            _native.queue_copy(copy, values)
-            return copy
-
-        joined = JoinedResult({}, {}, {})
-        for part in parts:
-            joined.outputs.update({index: list(map(here, own)) for index, own in part.outputs.items()})
-            for key, term in part.input_gradients.items():
-                earlier = joined.input_gradients.get(key)
-                joined.input_gradients[key] = here(term) if earlier is None else earlier + here(term)
-            for name, term in part.weight_gradients.items():
-                weight = self._tensors[name]
-                if not stays(name, term):
-                    term = (
-                        weight.new_empty(weight.shape).copy_(here(term))
-                        if isinstance(weight, Handle)
-                        else here(term, weight.device)
-                    )
-                elif isinstance(term, Handle) and isinstance(weight, Handle):
-                    term.held.follow(weight.held)
-                earlier = joined.weight_gradients.get(name)
-                joined.weight_gradients[name] = term if earlier is None else earlier.add_(term)
+        keeps = {"keeps_gradients": self._native.keeps_gradients}
+        arguments = {link: {**each, **keeps} for link, each in arguments.items()}
+        sends_weights, start_s = self._native.sends_weights, time.monotonic()
+        parts = self._run_everywhere(phase, own, arguments, self._result_of)
+        if sends_weights:
+            program.operands.note_delivery(self._binding)
+        joined = _joined(program.fleet, parts, self.tensors)
+        program.plan.meter.add(time.monotonic() - start_s, self.traces, program.lanes)
         return joined
+
+    def add_to(self, number: int, gradients: Gradients, scale: float) -> None:
+        """See ``GradientSum.add``."""
+        program = self.program
+        own, arguments, _alive = self._divided(gradients)
+        program.check_loaded()
+        command = {"do": "accumulate", "sum": number, "call": self._number, "scale": scale}
+        must_wait = bool(gradients) and not program.operands.allow_passes_behind(self._binding, self.tensors)
+        messages = program.messages({link: {**command, **each} for link, each in arguments.items()})
+        program.fleet.job.accumulate(messages, number, self._native, own, scale)
+        if must_wait:
+            program.fleet.job.await_passes(0)
+
+    def _result_of(self, link: WorkerLink, reply: Reply) -> JoinedResult:
+        program, (answer,) = self.program, reply.answers
+        last = next((site for site in program.plan.groups[-1] if site.link is link), None)
+        payload = reply.payload.clone() if answer["outputs"] else reply.payload  # which aligns it
+
+        def output(ref: Ref) -> Tensor:
+            return program.handle(link, ref, last) if ref[0] else View.in_ref(ref).on(payload)
+
+        outputs = {index: list(map(output, refs)) for index, refs in answer["outputs"]}
+        inputs = {(index, part): program.handle(link, ref) for index, part, ref in answer["inputs"]}
+        return JoinedResult(outputs, program.gradient_handles(link, answer["weights"]), inputs)
+
+
+class GradientSum:
+    """The weight gradients of some calls of one program, which stay in its processes until they are taken.
+
+    After a lost worker, each method raises ``Regrouped``. ``traces`` has those of each backward phase.
+    """
+
+    def __init__(self, first: PlacedCall) -> None:
+        self.program, self._tensors = first.program, first.tensors
+        self.traces: list[tuple[object, ...]] = []
+        self._number, self._is_exchanged = next(self.program.fleet.numbers), False
+        forget_with(self, self.program.links, self._number)
+
+    def add(self, call: PlacedCall, gradients: Gradients, scale: float) -> None:
+        """Adds the gradients that the call has kept, times ``scale``, without waiting.
+
+        If it has only run forward, its backward passes run first, with the ``gradients`` of its outputs.
+        """
+        with self.program.fleet.regrouping():
+            call.add_to(self._number, gradients, scale)
+
+    def exchange(self) -> None:
+        """Starts to bring the sums to the weights' owners."""
+        program = self.program
+        program.check_loaded()
+        if not self._is_exchanged:
+            messages = program.messages(dict.fromkeys(program.links, {"do": "exchange", "sum": self._number}))
+            self._is_exchanged = True
+            with program.fleet.regrouping():
+                program.fleet.job.exchange(messages, self._number)
+
+    def take(self) -> JoinedResult:
+        """Waits for the sums. It may be called once."""
+        program, fleet, start_s = self.program, self.program.fleet, time.monotonic()
+        self.exchange()
+        parts, traces = [], []
+        with fleet.regrouping():
+            for link in program.links:
+                fleet.start_asking(link, {"do": "take", "sum": self._number})
+            gradients, own_traces = fleet.job.take(self._number)
+        for link in program.links:
+            answers = fleet.reply(link).answers
+            program.check_loaded()
+            parts.append(JoinedResult({}, program.gradient_handles(link, answers[-1]["weights"]), {}))
+            traces.append(answers[-1]["traces"])
+        self.traces = list(zip(own_traces, *traces, strict=True))
+        joined = _joined(fleet, [JoinedResult({}, gradients, {}), *parts], self._tensors)
+        program.plan.meter.add(time.monotonic() - start_s, list(itertools.chain(*self.traces)), program.lanes)
+        return joined
+
+
+def _joined(fleet: Fleet, parts: Sequence[JoinedResult], weights: Mapping[str, Tensor]) -> JoinedResult:
+    """Fetches all results, except the gradients of weights that live where they were computed."""
+    home = fleet.home.device
+
+    def stays(name: str, gradient: Tensor) -> bool:
+        return site_of(weights[name], fleet) is site_of(gradient, fleet)
+
+    leaving = [each for part in parts for own in part.outputs.values() for each in own]
+    leaving += [each for part in parts for each in part.input_gradients.values()]
+    leaving += [
+        each
+        for part in parts
+        for name, each in part.weight_gradients.items()
+        if isinstance(each, Handle) and not stays(name, each)
+    ]
+    fetch(each.held for each in leaving if isinstance(each, Handle))
+
+    def here(tensor: Tensor, device: torch.device = home) -> Tensor:
+        if not isinstance(tensor, Handle):
+            return tensor.to(device)
+        copy = torch.empty_like(values := tensor.current(), device=device)
+        _native.queue_copy(copy, values)
+        return copy
+
+    joined = JoinedResult({}, {}, {})
+    for part in parts:
+        joined.outputs.update({index: list(map(here, own)) for index, own in part.outputs.items()})
+        for key, term in part.input_gradients.items():
+            earlier = joined.input_gradients.get(key)
+            joined.input_gradients[key] = here(term) if earlier is None else earlier + here(term)
+        for name, term in part.weight_gradients.items():
+            weight = weights[name]
+            if not isinstance(weight, Handle):
+                is_there = not isinstance(term, Handle) and not fleet.gpus
+                term = term if is_there else here(term, weight.device)
+            elif not stays(name, term):
+                term = weight.new_empty(weight.shape).copy_(here(term))
+            elif isinstance(term, Handle):
+                term.held.follow(weight.held)
+            earlier = joined.weight_gradients.get(name)
+            joined.weight_gradients[name] = term if earlier is None else earlier.add_(term)
+    return joined

@@ -5,8 +5,8 @@ import itertools
 import json
 import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -19,35 +19,59 @@ from ..._convert.ir.model_format import Manifest, graphs_of, tensors_read
 from ..._convert.module.elsewhere import with_examples
 from ..._devices import moved
 from ..._errors import Error, warn
-from ..._formats import PlanFile
-from ..._plan import stage_replicas
-from ..._remote.fleet import Site
+from ..._remote.fleet import Group, Site
 from ..._remote.placement import Placement
-from ..._remote.planning import SitePlan
+from ..._remote.planning import SitePlan, names_layout, without_layout
 from ..._remote.sites import size_of
 from ..._remote.structure import LayerCosts
 from ..._script_memory import OptimizerNeeds, process_memory
 from ..layout import CallPlan, Layout, elements
 from ..reporting.report import Report
+from .placed_corrections import Corrections
+from .placed_keys import LayoutKeys
 from .placed_summary import spans_of, summary_rows
+from .step_meter import StepMeter
 
 _SHORT_OF_MEMORY = 0.75  # the share of a site's memory from which longer inputs are planned again
 _GROWTH_IN_SHORT_MEMORY = 1.2
 _WORTH_PLANNING = 0.95  # of the assumed memory, below which a plan that was short of it is made again
+_WORTH_LOADING = 0.95  # of the present step's time, below which other microbatches are taken
+_STEPS_BETWEEN_CORRECTIONS = (1, 8, 64)  # the last one repeats
+_LOADED_KEYS = ("schedule", "microbatches", "recompute", "pending_calls")  # those that a program depends on
+_PLANNING_ERRORS = ("invalid-argument", "unsupported", "out-of-memory")
 
-_Profile = tuple[dict[str, object], list[tuple[str, str, str, int]]]  # with the tied weights
+_Profile = tuple[dict[str, Any], list[tuple[str, str, str, int]]]  # with the tied weights
 
 
 @dataclass(eq=False, kw_only=True)
 class PlacedPlan(CallPlan):
-    sites: list[Site]  # by layer
+    """``most_pending_work`` is how much of the accumulators' work may be unfinished when a call starts."""
+
+    groups: list[Group]  # by layer
     ranks: list[Site]  # those that the plan numbers
     link_ratios: list[int] = field(default_factory=list)  # see SitePlan
+    most_pending_work: int = 0
+    meter: StepMeter = field(default_factory=StepMeter)
 
     @property
     def stages(self) -> int:
         """The schedule gives each streamed layer a stage of its own, which does not count here."""
-        return len(list(itertools.groupby(self.sites)))
+        return len(list(itertools.groupby(self.groups))) if self.streamed else len(self.fields["stages"])
+
+    @property
+    def has_equal_copies(self) -> bool:
+        """Whether each copy of the pipeline runs consecutive microbatches."""
+        return self.fields["schedule"].endswith("-placed")
+
+
+@dataclass
+class _MainPlan:
+    """The plan of the call that has decided the placement."""
+
+    placed: PlacedPlan
+    prediction: SitePlan
+    costs: LayerCosts
+    keys: Mapping[str, Any]
 
 
 def tensors_of_layers(manifest: Manifest) -> list[set[str]]:
@@ -57,48 +81,43 @@ def tensors_of_layers(manifest: Manifest) -> list[set[str]]:
     ]
 
 
-def warn_of_ignored(key: str, reason: str = "each host or GPU runs one stage") -> None:
-    warn(f"millrace: parallel[{key!r}] has no effect, because {reason}")
-
-
-def sites_in_file(path: str, sites: Sequence[Site]) -> dict[str, Site]:
-    """Returns the site of each layer of a plan file. It warns and returns none if they cannot follow it."""
-    plan: PlanFile = json.loads(_native.read_plan(path))
-    if plan.get("split_parts", 1) > 1 or max(stage_replicas(plan)) > 1:
-        warn_of_ignored("plan", "placed weights have no replicas or splits")
-    elif max(stage["ranks"][0] for stage in plan["stages"]) >= len(sites):
-        warn_of_ignored("plan", f"it has more ranks than the {len(sites)} hosts or GPUs")
-    else:
-        return {layer: sites[stage["ranks"][0]] for stage in plan["stages"] for layer in stage["layers"]}
-    return {}
-
-
 class PlacedPlans:
-    """``file_sites`` are those of a plan file. ``spare_bytes`` is as for ``Workers``."""
+    """``spare_bytes`` is as for ``Workers``."""
 
-    def __init__(
-        self, layout: Layout, placement: Placement, report: Report, file_sites: dict[str, Site]
-    ) -> None:
+    def __init__(self, layout: Layout, placement: Placement, report: Report, keys: LayoutKeys) -> None:
         self.spare_bytes = 0
         self._layout, self._placement, self._report = layout, placement, report
-        self._fleet, self._file_sites = placement.fleet, file_sites
+        self._fleet, self._keys = placement.fleet, keys
         self._threads: int = layout.parallel.get("threads", self._fleet.home.threads)
         # Each profile has the first plan that was made of it, which tells the inputs that it suits.
         self._profiles: dict[object, tuple[CallPlan, _Profile]] = {}
         self._plans: dict[object, PlacedPlan] = {}
-        self._last: tuple[PlacedPlan, SitePlan, Callable[[], SitePlan], Mapping[str, Any]] | None = None
+        self._main: _MainPlan | None = None
+        self._corrections, self._waits = Corrections(placement), iter(_STEPS_BETWEEN_CORRECTIONS)
+        self._steps_to_measure: float = next(self._waits)  # of the main plan, until the next correction
+        self._extra_work = report.timeline.extra_work
         self._described, self._has_warned = list[object](), False
 
     def for_evaluation(self, graphs: CallGraphs, samples: int, weights: Mapping[str, Tensor]) -> PlacedPlan:
         """Returns the plan of a call without a backward pass, which needs no profile."""
-        names, layers = _layers_of(graphs, weights)
-        sites = self._sites_of(layers)
-        keys, _ = self._layout.placed_keys(graphs, None, False, samples, set(sites))
+        planner, (names, layers) = self._placement.planner, _layers_of(graphs, weights)
+        groups = self._groups_of(layers)
+        keys, _ = self._layout.placed_keys(graphs, None, False, samples, {group[0] for group in groups})
         flags = self._placement.weights.streamed.of_layers(layers)
-        fields = self._placement.planner.stages(names, sites, flags, keys["schedule"])
+        fields = planner.stages(names, groups, flags, keys["schedule"])
         fields["microbatches"], fields["threads"] = keys["microbatches"], self._threads
-        streamed = self._streamed(weights)
-        return PlacedPlan(fields, samples, "", sites=sites, ranks=self._fleet.live_sites, streamed=streamed)
+        plan = PlacedPlan(
+            fields,
+            samples,
+            "",
+            groups=planner.groups_of(fields),
+            ranks=self._fleet.live_sites,
+            streamed=self._streamed(weights),
+            most_pending_work=int(planner.delays),
+        )
+        if self._main and plan.has_equal_copies and set(plan.groups) == set(self._main.placed.groups):
+            fields["microbatch_sizes"] = _sizes_like(self._main.placed, keys["microbatches"])
+        return plan
 
     def for_training(
         self,
@@ -111,94 +130,195 @@ class PlacedPlans:
         """Finds or makes a plan. The first call that reads most of the weights may move them."""
         placement, manifest, samples = self._placement, graphs.manifest, len(inputs[0])
         (names, layers), own = _layers_of(graphs, weights), list(weights.values())
-        keys, note = self._layout.placed_keys(graphs, order, checkpoints, samples, self._fleet.sites)
+        of_call, note = self._layout.placed_keys(graphs, order, checkpoints, samples, self._fleet.sites)
         shapes = [(each["kind"], each["shape"]) for each in manifest["tensors"]]
         kind = json.dumps([names, shapes, manifest["whole_batch"], manifest["inputs"]])
         earlier, profile = self._profiles.get(kind, (None, ({}, [])))
         if is_new := earlier is None or not earlier.suits(inputs):
-            profile = self._profile(graphs, inputs, weights, keys.get("microbatches") == 1)
-        dtype = half.compute_dtype(graphs.trace) or torch.float32
-        costs = LayerCosts(profile[0], names, layers, samples, profile[1], dtype=dtype)
-        given = self._given_sites(names) if placement.may_review(own) else None
-
-        def review() -> None:
-            placement.review(costs, keys, given or self._sites_of(layers), is_fixed=given is not None)
-
-        def scheduled() -> SitePlan:
-            sites, flags = given or self._sites_of(layers), placement.weights.streamed.of_layers(layers)
-            taken = placement.ledger.taken_beside(own)
-            return placement.planner.plan(costs, taken, keys, sites=sites, streamed=flags)
+            profile = self._profile(graphs, inputs, weights, of_call.get("microbatches") == 1)
+        costs = _costs_of(graphs, profile, layers, inputs, of_call)
 
         def cache_key() -> object:
-            return kind, json.dumps(keys), frozenset(self._streamed(weights)), *self._sites_of(layers)
+            return kind, json.dumps(of_call), frozenset(self._streamed(weights)), *self._groups_of(layers)
 
         if placement.wants_review(own):
-            review()
+            self._review(costs, of_call)
         if not is_new and (known := self._plans.get(cache_key())) and known.suits(inputs):
             return known
-        plan = scheduled()
+        plan, keys = self._scheduled(costs, of_call)
         if placement.planner.shortage(plan) and placement.may_review(own):
             with contextlib.suppress(Error):  # the summary warns instead
-                review()  # these inputs are larger, and more weights may have to be streamed
-            plan = scheduled()
+                self._review(costs, of_call)  # these inputs are larger, and more may have to be streamed
+            plan, keys = self._scheduled(costs, of_call)
         placement.ledger.reserve(plan)
+        pending = plan.fields.get("pending_calls", 0)
         placed = self._plans[cache_key()] = PlacedPlan(
             plan.fields | {"threads": self._threads},
             samples,
-            note,
-            self._describe(plan, samples, keys),
-            sites=plan.sites,
+            "" if plan.fields["microbatches"] == 1 and _divides(plan, costs) else note,
+            groups=plan.groups,
             ranks=self._fleet.live_sites,
             streamed=self._streamed(weights),
             link_ratios=plan.link_ratios,
+            sums_calls=placement.planner.sums_calls(costs),
+            most_pending_work=pending + placement.planner.delays,  # the exchange is work too
         )
         if placement.planner.largest_share(plan) > _SHORT_OF_MEMORY or any(plan.streamed):
             placed.most_elements = _GROWTH_IN_SHORT_MEMORY * elements(inputs)
         if is_new:
             self._profiles[kind] = placed, profile
-        self._last = placed, plan, scheduled, keys
+        is_main = self._is_reviewed(costs)
+        placed.details = self._describe(costs, plan, keys, predicts=is_main)
+        if is_main or placement.reviewed is None:
+            own_weights = [
+                [each for each in layer if id(each) in placement.weights.by_id] for layer in layers
+            ]
+            self._main = _MainPlan(placed, plan, replace(costs, weights=own_weights), keys)
         return placed
 
-    def use_optimizer(self, needs: OptimizerNeeds) -> None:
-        """Replaces the assumed optimizer. If that matters for the memory, the next call plans again."""
-        planner, last, self._last = self._placement.planner, self._last, None
-        planner.optimizer = needs
-        if last is None or last[0].ranks != self._fleet.live_sites:
-            return
-        placed, assumed, scheduled, keys = last
-        plan = scheduled()
-        has_shrunk = planner.largest_share(plan) < _WORTH_PLANNING * planner.largest_share(assumed)
-        if planner.shortage(plan) or (has_shrunk and placed.most_elements < math.inf):
-            self._plans.clear()
-            self._placement.forget_review()
+    def _review(self, costs: LayerCosts, of_call: dict[str, Any]) -> None:
+        """Lets a call decide the placement. Keys that no plan can follow are dropped, with a warning."""
+        placement, given = self._placement, self._keys.stages_for(costs.names)
+        present = placement.planner.stages(costs.names, self._groups_of(costs.weights))
+        self._plans.clear()
+        try:
+            placement.review(costs, self._keys.beside(of_call), given or present, is_fixed=given is not None)
+        except Error as error:
+            if error.code not in _PLANNING_ERRORS or not (given or names_layout(self._keys.keys)):
+                raise
+            self._keys.drop(error.message)
+            self._review(costs, of_call)
+
+    def _is_reviewed(self, costs: LayerCosts) -> bool:
+        """Whether the call has the layers and weights of the one that has decided the placement."""
+        reviewed, by_id = self._placement.reviewed, self._placement.weights.by_id
+        return (
+            reviewed is not None
+            and reviewed.costs.names == costs.names
+            and all(
+                [id(each) for each in own if id(each) in by_id] == list(map(id, others))
+                for own, others in zip(costs.weights, reviewed.costs.weights, strict=True)
+            )
+        )
+
+    def _scheduled(self, costs: LayerCosts, of_call: dict[str, Any]) -> tuple[SitePlan, dict[str, Any]]:
+        """Plans a call for weights that stay where they are. Returns its keys too."""
+        placement, keys = self._placement, of_call | {"plan": without_layout(self._keys.keys)["plan"]}
+        if placement.reviewed is not None and self._is_reviewed(costs):
+            keys = (
+                self._keys.beside(of_call)
+                if names_layout(placement.reviewed.keys) or self._keys.file
+                else keys
+            )
+            stages = placement.reviewed.plan.fields if self._keys.file else placement.reviewed.plan.stages()
         else:
-            placed.details = summary_rows(self._placement, plan, placed.samples, keys)
+            groups, flags = (
+                self._groups_of(costs.weights),
+                placement.weights.streamed.of_layers(costs.weights),
+            )
+            stages = placement.planner.stages(costs.names, groups, flags)
+            stages["weight_owners"] = list(map(self._owner_rank, costs.weights, groups))
+        taken = placement.ledger.taken_beside(each for layer in costs.weights for each in layer)
+        return placement.planner.plan(costs, taken, keys, stages=stages), keys
+
+    def _owner_rank(self, layer: Sequence[Tensor], group: Group) -> int:
+        weights = self._placement.weights
+        trained = (each for each in layer if id(each) in weights.by_id and weights.is_trained(each))
+        return self._fleet.live_sites.index(next(map(weights.holder_of, trained), group[0]))
+
+    def use_optimizer(self, needs: OptimizerNeeds) -> None:
+        """Replaces the assumed optimizer. If that matters for the memory or the calls, it plans again."""
+        placement, planner, main = self._placement, self._placement.planner, self._main
+        planner.optimizer = needs
+        if main is None or main.placed.ranks != self._fleet.live_sites:
+            return
+        taken = placement.ledger.taken_beside(each for layer in main.costs.weights for each in layer)
+        plan = planner.predict(main.costs, taken, main.prediction.fields)
+        has_shrunk = planner.largest_share(plan) < _WORTH_PLANNING * planner.largest_share(main.prediction)
+        is_misjudged = planner.shortage(plan) or (has_shrunk and main.placed.most_elements < math.inf)
+        if is_misjudged or (needs.calls > 1 and planner.sums_calls(main.costs)):
+            self._plans.clear()
+            placement.forget_review()
+        else:
+            main.prediction = plan
+            main.placed.details = self._describe(main.costs, plan, main.keys, self._is_reviewed(main.costs))
+
+    def end_step(self) -> None:
+        """Follows each optimizer step."""
+        extra_work, self._extra_work = self._extra_work, self._report.timeline.extra_work
+        self._corrections.steps += 1
+        if self._main is not None:
+            self._main.placed.meter.end_step(is_typical=extra_work == self._extra_work)
+        if self._placement.reviewed is None and (self._keys.file or names_layout(self._keys.keys)):
+            self._keys.drop("no converted call reads most of the weights")
+
+    def correct(self) -> None:
+        """Corrects the main plan by its measured steps, if that is due. Call it between two steps."""
+        main, placement = self._main, self._placement
+        if main is None or main.placed.meter.count < self._steps_to_measure:
+            return
+        self._steps_to_measure = next(self._waits, _STEPS_BETWEEN_CORRECTIONS[-1])
+        main.placed.meter.count = 0
+        # A GPU's trace shows when its work was queued, and not how long it took.
+        is_timed = (
+            all(site.device.type == "cpu" for site in self._fleet.sites) and not _native.uses_fixed_costs()
+        )
+        if not is_timed or len(self._fleet.sites) == 1 or not self._is_reviewed(main.costs):
+            return
+        if main.placed.ranks != self._fleet.live_sites or main.placed.streamed:
+            return
+        self._report.timeline.note_extra_work()
+        main.prediction = self._corrections.fit(main.costs, main.prediction, main.placed.meter.steps)
+        if self._keys.file is None:
+            with contextlib.suppress(Error):  # no plan fits any more, so this one stays
+                if self._change_plan(main):
+                    return
+        main.placed.details = self._describe(main.costs, main.prediction, main.keys, predicts=True)
+
+    def _change_plan(self, main: _MainPlan) -> bool:
+        """Takes a better plan if that pays. Returns whether the next call must load its program again."""
+        placement, present = self._placement, main.prediction
+        rescheduled = placement.profiled_plan(main.costs, main.keys, present.stages())
+        best = placement.profiled_plan(main.costs, main.keys)
+        steps = self._corrections.steps_until_moving(main.costs, rescheduled, best)
+        if steps <= 0:
+            placement.ledger.reserved, self._corrections.steps = Counter(), 0
+            placement.move_to(main.costs, main.keys, best)
+            self._waits = iter(_STEPS_BETWEEN_CORRECTIONS)
+            self._steps_to_measure = next(self._waits) + 1
+        else:
+            self._steps_to_measure = min(self._steps_to_measure, steps)
+            if rescheduled.step_s > _WORTH_LOADING * present.step_s:
+                return False
+            if all(rescheduled.fields.get(key) == present.fields.get(key) for key in _LOADED_KEYS):
+                equal = [1] * present.fields["microbatches"] * main.placed.replicas
+                main.placed.fields["microbatch_sizes"] = rescheduled.fields.get("microbatch_sizes", equal)
+                main.prediction = rescheduled
+                main.placed.meter.steps.clear()
+                return False
+        self._plans.clear()
+        self._main = None
+        self._fleet.epoch += 1
+        return True
 
     def forget_weights(self) -> None:
-        """Drops the references to the last call's weights, which only ``use_optimizer`` needs."""
-        self._last = None
-
-    def _given_sites(self, names: list[str]) -> list[Site] | None:
-        """Returns the plan file's site for each of these layers, or None if there is no such file."""
-        if self._file_sites and list(self._file_sites) != names:
-            warn_of_ignored("plan", f"its layers are not those of the call: {', '.join(names)}")
-            self._file_sites = {}
-        sites = list(self._file_sites.values())
-        return sites if sites and not any(site.is_lost for site in sites) else None
+        """Drops the references to the model's weights."""
+        self._main = None
 
     def _streamed(self, weights: Mapping[str, Tensor]) -> set[str]:
         return {name for name, each in weights.items() if each in self._placement.weights.streamed}
 
-    def _sites_of(self, layers: Sequence[Sequence[Tensor]]) -> list[Site]:
-        """Returns where most of each layer's weights are. A layer without any joins the one before."""
-        sites = [self._fleet.home]
+    def _groups_of(self, layers: Sequence[Sequence[Tensor]]) -> list[Group]:
+        """Returns where most of each layer's weights are. A layer without any joins its neighbour."""
+        found = []
         for weights in layers:
-            sizes = Counter[Site]()
+            sizes = Counter[Group]()
             for each in weights:
-                if (site := self._placement.weights.site_of_weight(each)) is not None:
-                    sizes[site] += size_of(each)
-            sites.append(max(sizes, key=sizes.__getitem__, default=sites[-1]))
-        return sites[1:]
+                if group := self._placement.weights.group_of_weight(each):
+                    sizes[group] += size_of(each)
+            found.append(max(sizes, key=sizes.__getitem__, default=()))
+        first = next(filter(None, found), (self._fleet.home,))
+        return list(itertools.accumulate(found, lambda before, own: own or before, initial=first))[1:]
 
     def _profile(
         self, graphs: CallGraphs, inputs: Sequence[Tensor], weights: Mapping[str, Tensor], is_whole: bool
@@ -216,10 +336,12 @@ class PlacedPlans:
             self._fleet.home.process = process_memory(self._placement.ledger.all_placed())
         return json.loads(profile), ties
 
-    def _describe(self, plan: SitePlan, samples: int, keys: Mapping[str, object]) -> list[tuple[str, str]]:
+    def _describe(
+        self, costs: LayerCosts, plan: SitePlan, keys: Mapping[str, object], predicts: bool
+    ) -> list[tuple[str, str]]:
         """Returns the rows of the plan's summary. It prints them if the placement is new."""
         placement = self._placement
-        rows = summary_rows(placement, plan, samples, keys)
+        rows = summary_rows(placement, costs, plan, keys, predicts)
         self.spare_bytes = self._bytes_for_copies(plan)
         state = [spans_of(placement), placement.weights.keeps_trained, plan.streamed.count(True)]
         if state != self._described:
@@ -244,3 +366,44 @@ def _layers_of(graphs: CallGraphs, weights: Mapping[str, Tensor]) -> tuple[list[
     """Returns the names of the layers, and the weights that each reads."""
     names = [layer["name"] for layer in graphs.manifest["layers"]]
     return names, [[weights[name] for name in sorted(read)] for read in tensors_of_layers(graphs.manifest)]
+
+
+def _costs_of(
+    graphs: CallGraphs,
+    profile: _Profile,
+    layers: list[list[Tensor]],
+    inputs: Sequence[Tensor],
+    of_call: Mapping[str, Any],
+) -> LayerCosts:
+    (document, ties), samples = profile, len(inputs[0])
+    most_replicas = 1 if graphs.manifest["whole_batch"] else samples
+    if graphs.mixes_samples:  # replicas share their statistics only with one microbatch each
+        most_replicas = min(most_replicas, samples // 2 if of_call.get("microbatches") == 1 else 1)
+    output_bytes = document["layers"][-1]["output_bytes"] * samples // document["samples_per_microbatch"]
+    return LayerCosts(
+        document,
+        [layer["name"] for layer in graphs.manifest["layers"]],
+        layers,
+        samples,
+        ties,
+        dtype=half.compute_dtype(graphs.trace) or torch.float32,
+        input_bytes=sum(map(size_of, inputs)),
+        output_bytes=output_bytes * (2 if of_call["schedule"] == "gpipe" else 1),
+        most_replicas=max(1, most_replicas),
+        mixes_samples=graphs.mixes_samples,
+        can_sum_calls=not graphs.trace.differentiated and not half.has_float16(graphs.trace),
+    )
+
+
+def _divides(plan: SitePlan, costs: LayerCosts) -> bool:
+    """Whether the plan's sites work at once, although it has one microbatch."""
+    is_replicated = all(len(group) > 1 for group in plan.groups) and costs.most_replicas > 1
+    return is_replicated or len(plan.used_sites) == 1
+
+
+def _sizes_like(plan: PlacedPlan, microbatches: int) -> list[int]:
+    """Returns sizes that give each copy of the pipeline its share under ``plan``, in so many microbatches."""
+    each = plan.fields["microbatches"]
+    sizes = plan.fields.get("microbatch_sizes", [1] * each * plan.replicas)
+    shares = [sum(sizes[start : start + each]) for start in range(0, len(sizes), each)]
+    return [share for share in shares for _ in range(microbatches)]

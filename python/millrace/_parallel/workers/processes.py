@@ -8,14 +8,13 @@ tensors, in memory that all share. No worker process runs Python, so a call with
 import json
 import math
 from collections.abc import Mapping
-from typing import Any
 
 from torch import Tensor
 from torch.nn import Module
 
 from ... import _native
 from ..._convert.calls.graphs import CallGraphs
-from ..._remote.fleet import LocalFleet
+from ..._remote.fleet import LocalFleet, Reply
 from ..._remote.handle import Ref, View
 from ..._remote.link import WorkerLink
 from ..layout import CallPlan, Layout
@@ -55,7 +54,9 @@ class ProcessWorkers(Workers):
         self._weights: SharedWeights | None = SharedWeights(model)
         self._connection: _Connection | None = None
 
-    def load(self, graphs: CallGraphs, tensors: dict[str, Tensor], plan: CallPlan, /) -> "ProcessProgram":
+    def load(
+        self, graphs: CallGraphs, tensors: dict[str, Tensor], plan: CallPlan, weights: Mapping[str, Tensor], /
+    ) -> "ProcessProgram":
         assert self._weights is not None
         try:
             self._connection = self._connection or _Connection(self._layout, self._weights)
@@ -144,8 +145,9 @@ class ProcessCall(FleetCall):
             }
             return _joined(*self._run_everywhere(phase, gradients, arguments, self._result_of))
 
-    def _result_of(self, link: WorkerLink, answer: dict[str, Any]) -> JoinedResult:
+    def _result_of(self, link: WorkerLink, reply: Reply) -> JoinedResult:
         """Returns views of the worker process's inbox, which its next phase overwrites."""
+        (answer,) = reply.answers
 
         def tensor(ref: Ref) -> Tensor:
             view = View.in_ref(ref)

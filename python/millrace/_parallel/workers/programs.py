@@ -2,7 +2,7 @@
 
 import weakref
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from torch import Tensor
 
@@ -10,7 +10,7 @@ from ... import _native
 from ..._convert.calls.graphs import CallGraphs
 from ..._errors import Error, is_process_loss
 from ..._formats import PlanFile
-from ..._remote.fleet import Fleet, Regrouped
+from ..._remote.fleet import Fleet, Regrouped, Reply
 from ..._remote.handle import Ref
 from ..._remote.link import Command, WorkerLink, encode_batch
 from .base import Gradients
@@ -22,14 +22,15 @@ class JoinedResult(NamedTuple):
     input_gradients: dict[tuple[int, int], Tensor]
 
 
-def _forget_with(owner: object, links: Iterable[WorkerLink], number: int) -> None:
+def forget_with(owner: object, links: Iterable[WorkerLink], number: int) -> None:
     for link in links:
         weakref.finalize(owner, link.forgotten.append, number)
 
 
 class FleetProgram:
     """``ranks`` has the job's rank for each of the plan's. ``reads`` has the tensors of each process that
-    takes part, where None is the script's. ``streamed`` and ``link_ratios`` are as in a ``SitePlan``.
+    takes part, where None is the script's. ``streamed`` and ``link_ratios`` are as in a ``SitePlan``, and ``shared`` as in the
+    command "load".
     """
 
     def __init__(
@@ -43,6 +44,7 @@ class FleetProgram:
         warn_of_codec: Callable[[str], None],
         streamed: Collection[str] = (),
         link_ratios: Sequence[int] = (),
+        shared: Sequence[object] = (),
     ) -> None:
         self.fleet, self.warn_of_codec = fleet, warn_of_codec
         self.number, self._epoch = next(fleet.numbers), fleet.epoch
@@ -61,9 +63,10 @@ class FleetProgram:
                 "tensors": sorted(reads[link]),
                 "streamed": sorted(name for name in reads[link] if name in streamed),
                 "link_ratios": link_ratios,
+                "shared": shared,
             }
 
-        _forget_with(self, self.links, self.number)
+        forget_with(self, self.links, self.number)
         for link in self.links:
             link.queue(command(link), payload)
             fleet.start_asking(link)
@@ -87,23 +90,26 @@ class FleetCall:
         inputs: list[Tensor],
         seed: int,
         max_filled: int | None,
+        shares: Sequence[int] = (),
     ) -> None:
         self._loaded, self._seed, self._number = program, seed, next(program.fleet.numbers)
-        self._native = _native.Call(program.native, tensors, inputs, [], seed, max_filled)
+        self._native = _native.Call(program.native, tensors, inputs, list(shares), seed, max_filled)
         self.sizes, self.runs_on_caller = self._native.sizes, program.native.runs_on_caller()
         self.traces: list[object] = []
-        _forget_with(self, program.links, self._number)
+        forget_with(self, program.links, self._number)
 
-    def _queue_start(self, link: WorkerLink, tensors: dict[str, Ref], inputs: list[Ref]) -> None:
+    def _queue_start(
+        self, link: WorkerLink, tensors: dict[str, Ref], inputs: list[Ref], **others: object
+    ) -> None:
         command = {"do": "call", "call": self._number, "program": self._loaded.number, "sizes": self.sizes}
-        link.queue(command | {"seed": self._seed, "tensors": tensors, "inputs": inputs})
+        link.queue(command | {"seed": self._seed, "tensors": tensors, "inputs": inputs} | others)
 
     def _run_everywhere(
         self,
         phase: _native.Phase,
         gradients: Gradients,
         arguments: Mapping[WorkerLink, Command],
-        result_of: Callable[[WorkerLink, dict[str, Any]], JoinedResult],
+        result_of: Callable[[WorkerLink, Reply], JoinedResult],
     ) -> list[JoinedResult]:
         """Returns each process's result, the script's first. ``arguments`` complete the command "run"."""
         program, fleet = self._loaded, self._loaded.fleet
@@ -124,8 +130,9 @@ class FleetCall:
         parts, codec_warnings = [], []
         for link in program.links:
             try:
-                (answer,) = fleet.reply(link).answers
-                parts.append(result_of(link, answer))
+                reply = fleet.reply(link)
+                (answer,) = reply.answers
+                parts.append(result_of(link, reply))
                 self.traces.append(answer["trace"])
                 codec_warnings.append(answer["codec_warning"])
             except Regrouped:

@@ -15,7 +15,9 @@ class ThreadWorkers(Workers):
     runner: _native.Runner | None = None
     generation = 0  # counts the runners that have been stopped
 
-    def load(self, graphs: CallGraphs, tensors: dict[str, Tensor], plan: CallPlan, /) -> "ThreadProgram":
+    def load(
+        self, graphs: CallGraphs, tensors: dict[str, Tensor], plan: CallPlan, weights: Mapping[str, Tensor], /
+    ) -> "ThreadProgram":
         self.runner = self.runner or _native.Runner(self._layout.runner_config)
         return ThreadProgram(self, self.runner.load(graphs.native, tensors, plan.document))
 

@@ -1,0 +1,72 @@
+// Accumulator: sums the weight gradients of several calls in this process, so that they cross the
+// links once. Its work runs in order on a thread of its own, behind the script and the forward
+// passes of later calls. With GPUs it runs on the caller's thread, because the GPUs queue it.
+//
+// All processes of a program give it the same work in the same order. A sum is named by a number,
+// and belongs to one program. A failure is kept until the sum is taken.
+//
+// A write to a stamped tensor (call/snapshot.h) waits until all work is done, since that work may
+// read the tensor. wait() is for any thread, and the rest for one.
+#pragma once
+
+#include <condition_variable>
+#include <cstdint>
+#include <exception>
+#include <functional>
+#include <map>
+#include <memory>
+#include <mutex>
+#include <vector>
+
+#include "millrace/call/runner.h"
+#include "millrace/call/snapshot.h"
+#include "millrace/core/trace.h"
+#include "millrace/exchange/background.h"
+
+namespace millrace {
+
+struct SummedGradients {
+  StateDict gradients;        // as in CallResult
+  std::vector<Trace> traces;  // of the backward phases that ran here, in order
+};
+
+class Accumulator {
+ public:
+  Accumulator(World& world, CoreTurns& turns);  // both outlive it
+  ~Accumulator() { wait(0); }
+  Accumulator(const Accumulator&) = delete;
+  Accumulator& operator=(const Accumulator&) = delete;
+
+  // Adds a call's gradients, times `scale`. If the call has only run forward, its backward phase
+  // runs first, with `gradients`. Otherwise it must have kept its gradients.
+  void add(int64_t sum, std::shared_ptr<Call> call, std::vector<Tensors> gradients, double scale);
+  // Brings the sums of shared weights to their owners. Nothing may be added afterwards.
+  void exchange(int64_t sum);
+  // Waits for the exchange, and forgets the sum. Throws the first failure of its work.
+  SummedGradients take(int64_t sum);
+  void forget(int64_t sum) { sums_.erase(sum); }
+
+  // Waits until at most so many pieces of work are unfinished.
+  void wait(int64_t most_pending);
+  bool is_idle();
+
+ private:
+  struct Sum;
+
+  std::shared_ptr<Sum> find(int64_t sum) const;
+  void start(const std::shared_ptr<Sum>& sum, std::function<void()> work);
+
+  CallRunner runner_;
+  std::map<int64_t, std::shared_ptr<Sum>> sums_;
+  std::mutex mutex_;
+  std::condition_variable progressed_;
+  int64_t num_started_ = 0;  // these three are guarded by mutex_
+  int64_t num_done_ = 0;
+  // Finished work. The caller's thread frees it, because a script's tensors may need Python's lock
+  // for that, which a waiting writer holds.
+  std::vector<std::function<void()>> finished_;
+  Background thread_;
+  WriteBarrier barrier_{[this] { wait(0); }};
+};
+
+}  // namespace millrace

@@ -1,0 +1,23 @@
+// Chooses the layout of a script's calls: which devices take part, the stages, and the replicas of
+// each. One device alone is always a candidate, unless the request rules it out.
+//
+// It screens many chains of devices with one cut each, and then searches the cuts of the best few.
+// The chains take the fastest devices, or those with the fastest links. They are equal copies of a
+// pipeline, or have the replicas that PipeDream's partitioner proposes. Pure functions.
+#pragma once
+
+#include <optional>
+
+#include "millrace/planner/placement/candidate.h"
+
+namespace millrace {
+
+// Returns the fastest plan that fits, or else the one that lacks the least memory. Throws
+// Error(kInvalidArgument) if the devices or layers are too few for the request's stages and
+// replicas.
+LayerPlacement search_layouts(const PlanRequest& request);
+
+// Returns the fastest plan that fits one device, if any does.
+std::optional<LayerPlacement> best_single_device(const PlanRequest& request);
+
+}  // namespace millrace

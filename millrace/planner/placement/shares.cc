@@ -1,0 +1,133 @@
+#include "millrace/planner/placement/shares.h"
+
+#include <algorithm>
+#include <functional>
+#include <map>
+#include <numeric>
+#include <string_view>
+
+#include "millrace/schedule/placed_schedules.h"
+
+namespace millrace {
+namespace {
+
+// Returns the seconds that each copy's busiest rank would take for the whole batch.
+std::vector<double> seconds_of_copies(const Plan& plan, const PlanRequest& request) {
+  std::map<std::string_view, double> of_layer;
+  for (const LayerProfile& layer : request.profile.layers) {
+    of_layer[layer.name] = layer.compute_s();
+  }
+  std::vector<double> of_rank(plan.workers);
+  std::vector<double> of_copy(plan.max_replicas());
+  for (const PlanStage& stage : plan.stages) {
+    double seconds = 0;
+    for (const std::string& layer : stage.layers) {
+      seconds += of_layer.at(layer);
+    }
+    for (std::size_t copy = 0; copy < of_copy.size(); ++copy) {
+      const int rank = stage.ranks[copy];
+      of_rank[rank] += seconds / request.cluster.speed_of(rank);
+      of_copy[copy] = std::max(of_copy[copy], of_rank[rank]);
+    }
+  }
+  return of_copy;
+}
+
+// Returns the samples of each copy. Each further sample goes to the copy that would end first. Of
+// equal ones that is the last, since the script's rank has other work.
+std::vector<int64_t> samples_of_copies(const std::vector<double>& seconds, int64_t batch) {
+  constexpr double kLeastS = 1e-12;
+  double speed = 0;
+  for (const double each : seconds) {
+    speed += 1 / std::max(each, kLeastS);
+  }
+  std::vector<int64_t> samples;
+  for (const double each : seconds) {
+    samples.push_back(
+        static_cast<int64_t>(static_cast<double>(batch) / std::max(each, kLeastS) / speed));
+  }
+  const auto next_end = [&](std::size_t copy) {
+    return static_cast<double>(samples[copy] + 1) * seconds[copy];
+  };
+  for (int64_t left = batch - std::reduce(samples.begin(), samples.end()); left > 0; --left) {
+    std::size_t best = 0;
+    for (std::size_t copy = 1; copy < samples.size(); ++copy) {
+      best = next_end(copy) <= next_end(best) ? copy : best;
+    }
+    ++samples[best];
+  }
+  return samples;
+}
+
+// Returns the ranks among which a stage's trained weights are spread.
+std::vector<int> possible_owners(const PlanStage& stage, const PlanRequest& request,
+                                 bool script_owns) {
+  std::vector<int> ranks = stage.ranks;
+  const std::vector<int>& processes = request.run.node_of_rank;
+  std::erase_if(ranks, [&](int rank) {
+    return script_owns && rank != 0 && (processes.empty() || processes[rank] != processes[0]);
+  });
+  return ranks.empty() ? std::vector{0} : ranks;
+}
+
+}  // namespace
+
+std::vector<int64_t> sizes_by_speed(const Plan& plan, const PlanRequest& request) {
+  if (!is_placed_schedule(plan.schedule) || plan.max_replicas() == 1) {
+    return {};
+  }
+  std::vector<int64_t> sizes;
+  for (const int64_t samples : samples_of_copies(seconds_of_copies(plan, request),
+                                                 request.profile.samples_per_microbatch)) {
+    for (int microbatch = 0; microbatch < plan.microbatches; ++microbatch) {
+      sizes.push_back((samples + plan.microbatches - 1 - microbatch) / plan.microbatches);
+    }
+  }
+  const bool are_equal = std::ranges::adjacent_find(sizes, std::not_equal_to()) == sizes.end();
+  return are_equal ? std::vector<int64_t>() : sizes;
+}
+
+std::vector<int> choose_owners(const Plan& plan, const PlanRequest& request, bool script_owns) {
+  std::map<std::string_view, double> bytes_of;
+  for (const LayerProfile& layer : request.profile.layers) {
+    bytes_of[layer.name] = static_cast<double>(layer.parameter_bytes);
+  }
+  for (const TiedWeight& tie : request.run.ties) {
+    bytes_of.at(tie.user) = std::max(0.0, bytes_of.at(tie.user) - static_cast<double>(tie.bytes));
+  }
+  std::map<std::vector<int>, std::vector<std::string_view>> layers_of_ranks;
+  for (const PlanStage& stage : plan.stages) {
+    std::vector<std::string_view>& layers =
+        layers_of_ranks[possible_owners(stage, request, script_owns)];
+    layers.insert(layers.end(), stage.layers.begin(), stage.layers.end());
+  }
+  std::map<std::string_view, int> owner_of;
+  for (const auto& [ranks, layers] : layers_of_ranks) {
+    double bytes = 0;
+    double speed = 0;
+    for (const std::string_view layer : layers) {
+      bytes += bytes_of.at(layer);
+    }
+    for (const int rank : ranks) {
+      speed += request.cluster.speed_of(rank);
+    }
+    // A layer goes to the rank in whose share its middle lies.
+    auto rank = ranks.begin();
+    double share_end = bytes * request.cluster.speed_of(*rank) / speed;
+    double before = 0;
+    for (const std::string_view layer : layers) {
+      while (rank + 1 != ranks.end() && before + bytes_of.at(layer) / 2 > share_end) {
+        share_end += bytes * request.cluster.speed_of(*++rank) / speed;
+      }
+      owner_of[layer] = *rank;
+      before += bytes_of.at(layer);
+    }
+  }
+  std::vector<int> owners;
+  for (const LayerProfile& layer : request.profile.layers) {
+    owners.push_back(owner_of.at(layer.name));
+  }
+  return owners;
+}
+
+}  // namespace millrace

@@ -1,0 +1,104 @@
+"""Corrects a placement's predictions by its measured steps, and decides whether another plan pays.
+
+A profile takes a moment, on one host. Steps show each site's speed, the script's own time, and what messages
+cost. The weights move once the time that has been lost so far would have paid for the move.
+"""
+
+import math
+import statistics
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from ..._remote.fleet import Site
+from ..._remote.placement import Placement
+from ..._remote.planning import SitePlan
+from ..._remote.sites import size_of
+from ..._remote.structure import LayerCosts
+from .step_meter import MeasuredStep
+
+_NOISE = 1.1  # the factor within which sites count as equally mispredicted
+_LEAST_TRANSFER_SHARE = 0.02  # of a step, below which it says nothing about messages
+_TRANSFER_FACTORS = 0.25, 32.0
+_WORTH_MOVING = 0.92  # of the present step's time
+
+
+class Corrections:
+    """``steps`` counts those under the present layout."""
+
+    def __init__(self, placement: Placement) -> None:
+        self.steps = 0
+        self._placement, self._planner = placement, placement.planner
+        # Measured over predicted steps, for the layouts that have run. The fit cannot explain all.
+        self._errors: dict[object, float] = {}
+
+    def fit(self, costs: LayerCosts, plan: SitePlan, steps: Sequence[MeasuredStep]) -> SitePlan:
+        """Changes the planner's figures so that it predicts these steps. Returns the new prediction."""
+        planner, cluster = self._planner, self._planner.cluster
+        taken = self._placement.ledger.taken_beside(each for layer in costs.weights for each in layer)
+        calls = statistics.median_low(step.calls for step in steps)
+        planner.optimizer = replace(planner.optimizer, calls=calls)
+        step_s = statistics.median(step.seconds for step in steps)
+        script_s = statistics.median(step.seconds - step.passes_s for step in steps)
+
+        def predicted() -> SitePlan:
+            return planner.predict(costs, taken, plan.fields)
+
+        self._fit_speeds(predicted(), steps)
+        planner.extra_call_s += (script_s - predicted().script_s) / calls
+        factor, with_messages_s = cluster.transfer_factor, predicted().step_s
+        cluster.transfer_factor = factor / 1000
+        without_s = predicted().step_s
+        if with_messages_s - without_s > _LEAST_TRANSFER_SHARE * with_messages_s:
+            factor *= (step_s - without_s) / (with_messages_s - without_s)
+        cluster.transfer_factor = min(max(factor, _TRANSFER_FACTORS[0]), _TRANSFER_FACTORS[1])
+        fitted = predicted()
+        self._errors[_layout_of(plan)] = step_s / fitted.step_s
+        return fitted
+
+    def _fit_speeds(self, plan: SitePlan, steps: Sequence[MeasuredStep]) -> None:
+        """The profile's own error is common to all sites, so unused ones get the typical correction."""
+        measured = [step.busy_s() for step in steps]
+        errors = {
+            site: statistics.median(each[rank] for each in measured) / predicted_s
+            for rank, (site, predicted_s) in enumerate(plan.busy_s.items())
+            if predicted_s > _LEAST_TRANSFER_SHARE * max(plan.busy_s.values())
+            and all(rank in each for each in measured)
+        }
+        typical = statistics.median(errors.values() or [1])
+        factors = self._planner.cluster.speed_factors
+        for site in factors:
+            error = errors.get(site, typical)
+            factors[site] /= typical if 1 / _NOISE < error / typical < _NOISE else error
+
+    def expected_s(self, plan: SitePlan) -> float:
+        return plan.step_s * self._errors.get(_layout_of(plan), 1)
+
+    def steps_until_moving(self, costs: LayerCosts, present: SitePlan, best: SitePlan) -> float:
+        """Returns after how many further steps the weights should move. It is infinite if they never should."""
+        present_s, best_s = self.expected_s(present), self.expected_s(best)
+        if _layout_of(best) == _layout_of(present) or best_s > _WORTH_MOVING * present_s:
+            return math.inf
+        return self._moving_s(costs, present, best) / (present_s - best_s) - self.steps
+
+    def _moving_s(self, costs: LayerCosts, present: SitePlan, best: SitePlan) -> float:
+        """Returns the time of sending what the sites lack. All of it passes through the script."""
+        sent, home = Counter[Site](), self._placement.fleet.home
+        with_state = 1 + self._planner.optimizer.buffers
+        layers = zip(costs.weights, present.groups, best.groups, present.owners, best.owners, strict=True)
+        for weights, old_group, new_group, old_owner, new_owner in layers:
+            trained = sum(size_of(each) for each in weights if each.requires_grad)
+            for site in set(new_group) - set(old_group):
+                sent[site] += sum(map(size_of, weights)) - trained
+            for site in (old_owner, new_owner) if old_owner is not new_owner else ():
+                sent[site] += with_state * trained
+        return _seconds_to_send(self._placement, home, sent)
+
+
+def _seconds_to_send(placement: Placement, home: Site, sent: Mapping[Site, int]) -> float:
+    link = placement.planner.cluster.link
+    return sum(size / link(home, site)["bandwidth_bytes_per_s"] for site, size in sent.items() if site.link)
+
+
+def _layout_of(plan: SitePlan) -> object:
+    return tuple(plan.groups), plan.keeps_trained

@@ -1,0 +1,84 @@
+"""The user's keys that constrain a placed model's stages, and a plan file that gives them."""
+
+import json
+from typing import Any
+
+from ... import _native
+from ..._errors import warn
+from ..._formats import PlanFile
+from ..._remote.fleet import Fleet
+from ..._remote.planning import names_layout, without_layout
+from ..layout import Layout
+
+
+def _is_file(schedule: str) -> bool:
+    return schedule.endswith(".sched")
+
+
+class LayoutKeys:
+    """``keys`` are those of ``parallel``. A plan is ``is_overruled`` if something else places the weights."""
+
+    def __init__(self, layout: Layout, fleet: Fleet, is_overruled: bool) -> None:
+        self.keys: dict[str, Any] = layout.stage_keys()
+        self.file: PlanFile | None = None
+        self._fleet = fleet
+        if _native.names_plan_file(path := self.keys.get("plan", "auto")):
+            self._read(path)
+        if is_overruled:
+            self.drop("the device map or the launcher's first process places the weights")
+        elif _is_file(self.keys.get("schedule", "")) and fleet.links:
+            self.drop("worker processes run only the builtin schedules")
+        if names_layout(self.keys) and self.keys.get("plan", "placement") == "placement":
+            self.keys["plan"] = "auto"
+        # Fixed costs cannot show which layout pays, so they get the one pipeline through all sites.
+        self.keys.setdefault("plan", "placement" if _native.uses_fixed_costs() else "auto")
+
+    def _read(self, path: str) -> None:
+        plan: dict[str, Any] = json.loads(_native.read_plan(path))
+        sites, used = len(self._fleet.sites), {rank for stage in plan["stages"] for rank in stage["ranks"]}
+        self.keys, self.file = {}, {}
+        if plan.get("split_parts", 1) > 1:
+            self.drop("placed weights have no splits")
+        elif max(*used, *plan.get("weight_owners", ()), 0) >= sites:
+            self.drop(f"it has more ranks than the {sites} hosts or GPUs")
+        else:
+            kept = {key: plan[key] for key in ("microbatch_sizes", "weight_owners") if key in plan}
+            idle = sorted(set(range(sites)) - used)
+            header = {key: plan[key] for key in ("artifact", "version", "stages")}
+            self.file = header | kept | {"workers": sites, "idle_ranks": idle}  # type: ignore[assignment]
+            self.keys = {"plan": "placement", "microbatches": plan["microbatches"]}
+            if plan["recompute"] != "none":
+                self.keys["recompute"] = plan["recompute"]
+            if not _is_file(plan["schedule"]) and _native.has_flush(plan["schedule"]):
+                self.keys["schedule"] = plan["schedule"]
+
+    def drop(self, reason: str) -> None:
+        """Warns that the stages cannot be as the user has said, and leaves them to the planner."""
+        free = without_layout(self.keys)
+        dropped = (
+            ["plan"]
+            if self.file is not None
+            else [key for key in self.keys if free.get(key) != self.keys[key]]
+        )
+        if dropped:
+            warn(f"millrace: parallel[{dropped[0]!r}] has no effect, because {reason}")
+        self.keys = {} if self.file is not None else {key: free[key] for key in free if key not in dropped}
+        self.keys.setdefault("plan", "placement" if _native.uses_fixed_costs() else "auto")
+        self.file = None
+
+    def stages_for(self, names: list[str]) -> PlanFile | None:
+        """Returns the file's stages if they suit a call with these layers."""
+        if (
+            self.file is not None
+            and [name for stage in self.file["stages"] for name in stage["layers"]] != names
+        ):
+            self.drop(f"its layers are not those of the call: {', '.join(names)}")
+        if self.file is not None and len(self._fleet.live_sites) < len(self._fleet.sites):
+            self.drop("a worker was lost")
+        return self.file
+
+    def beside(self, of_call: dict[str, Any]) -> dict[str, Any]:
+        """Returns the keys for the call that decides the placement. Its own microbatches come first."""
+        return of_call | {
+            key: value for key, value in self.keys.items() if key == "schedule" or key not in of_call
+        }

@@ -1,0 +1,225 @@
+"""Decides how each tensor of a placed program reaches the processes that read it, and keeps them current."""
+
+from collections import defaultdict
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from torch import Tensor
+
+from ..._convert.calls.graphs import CallGraphs
+from ..._convert.ir.model_format import tensors_read
+from ..._remote.copies import Stamp, stamps_of
+from ..._remote.fleet import Site
+from ..._remote.handle import Handle, Ref, site_of
+from ..._remote.link import WorkerLink
+from ..._remote.operands import StoredView, current_values, operands_at
+from ..._remote.placement import Placement
+from ..._remote.storage import Progress
+from .placed_plans import PlacedPlan, tensors_of_layers
+
+Process = WorkerLink | None  # None is the script's
+
+
+class Shared(NamedTuple):
+    """A trained weight that its owner sends to the other ``readers``."""
+
+    key: int  # see WeightCopies
+    owner: Process
+    readers: frozenset[Process]
+    first_layer: int
+    has_gradient: bool
+
+
+class Binding(NamedTuple):
+    """The tensors of one call. ``refs`` are those that differ from the previous call's, by worker."""
+
+    own: dict[str, Tensor]
+    refs: dict[WorkerLink, dict[str, Ref]]
+    stamps: list[Stamp]
+    has_changed: bool
+    sends_weights: bool
+
+
+class ProgramOperands:
+    """``reads`` has each process's tensors, and the sites of those. ``version`` numbers the trained ones' copies.
+
+    A call's work in Python grows with the tensors that have changed, and not with the number of workers.
+    """
+
+    def __init__(
+        self,
+        graphs: CallGraphs,
+        plan: PlacedPlan,
+        weights: Mapping[str, Tensor],
+        placement: Placement,
+        version: int,
+    ) -> None:
+        fleet = placement.fleet
+        self._fleet, self._plan, self._copies = fleet, plan, placement.copies
+        self.version = placement.copies.trained[version]
+        self.reads: dict[Process, dict[str, Site]] = defaultdict(dict, {None: {}})
+        self.first_sites: dict[Process, Site] = {None: fleet.home}
+        first_layers: dict[str, int] = {}
+        for index, names in enumerate(tensors_of_layers(graphs.manifest)):
+            first_layers = dict.fromkeys(names, index) | first_layers
+            for site in plan.groups[index]:
+                self.first_sites.setdefault(site.link, site)
+                self.reads[site.link] = dict.fromkeys(names, site) | self.reads[site.link]
+        of_statistics = tensors_read(graphs.manifest["statistics"])
+        self._keys = {
+            name: id(each)
+            for name, each in weights.items()
+            if id(each) in placement.weights.by_id and name not in graphs.trace.updates
+        }
+        self.trained = {name for name in self._keys if placement.weights.is_trained(weights[name])}
+        candidates = {name: first_layers[name] for name in sorted(first_layers) if name not in of_statistics}
+        self.shared = self._find_shared(graphs, candidates, weights)
+        for process, site in self.first_sites.items():
+            self.reads[process] = dict.fromkeys(of_statistics, site) | self.reads[process]
+        self._names = sorted({name for names in self.reads.values() for name in names})
+        self._shared_at = [
+            (index, self.shared[name]) for index, name in enumerate(self._names) if name in self.shared
+        ]
+        self._stamps: list[Stamp] | None = None  # of the last call that all workers have been told of
+        self._held: dict[tuple[Site, str], StoredView] = {}  # copies that only this program knows
+        self._received: dict[str, Tensor] = {}  # the script's copies of shared weights
+
+    def _find_shared(
+        self, graphs: CallGraphs, first_layers: dict[str, int], tensors: Mapping[str, Tensor]
+    ) -> dict[str, Shared]:
+        """Also adds each weight to what its owner reads."""
+        parameters = {name for layer in graphs.manifest["layers"] for name in layer["parameters"]}
+        shared = {}
+        for name, first_layer in first_layers.items():
+            if name in self.trained:
+                holder = site_of(tensors[name], self._fleet)
+                readers = frozenset(process for process, names in self.reads.items() if name in names)
+                if readers != {holder.link}:
+                    shared[name] = Shared(
+                        self._keys[name], holder.link, readers, first_layer, name in parameters
+                    )
+                    self.first_sites.setdefault(holder.link, holder)
+                    self.reads[holder.link].setdefault(name, holder)
+        return shared
+
+    def shared_rows(self) -> list[object]:
+        """Returns the shared weights for the command "load"."""
+
+        def rank(process: Process) -> int:
+            site = self.first_sites[process]
+            return site.rank - site.index
+
+        return [
+            [
+                name,
+                rank(each.owner),
+                sorted(map(rank, each.readers)),
+                each.first_layer,
+                int(each.has_gradient),
+            ]
+            for name, each in self.shared.items()
+        ]
+
+    def _stamps_of(self, tensors: Mapping[str, Tensor]) -> list[Stamp]:
+        return stamps_of([tensors[name] for name in self._names])
+
+    def allow_passes_behind(self, binding: Binding, tensors: Mapping[str, Tensor]) -> bool:
+        """Returns whether a call's passes may run while the script goes on: a write would wait for them.
+
+        If the call's tensors are not the latest, the program's next call waits for its passes.
+        """
+        if binding.stamps != self._stamps:
+            self._stamps = None
+        return None not in binding.stamps and binding.stamps == self._stamps_of(tensors)
+
+    def bind(self, tensors: Mapping[str, Tensor], progress: Progress | None = None) -> Binding:
+        """Sends what has changed. Call ``confirm`` once the workers' commands have the result."""
+        is_watched = len(self.reads) > 1 or self._plan.sums_calls
+        stamps = self._stamps_of(tensors) if is_watched else []
+        earlier, self._stamps = self._stamps, None
+        if earlier is None:
+            changed = dict(zip(self._names, stamps, strict=False))
+        else:
+            triples = zip(self._names, earlier, stamps, strict=False)
+            changed = {name: new for name, old, new in triples if new is None or new != old}
+            for name, old in zip(self._names, earlier, strict=False):
+                if name in changed and self._is_at_same_place(name, old, changed[name]):
+                    del changed[name]
+        refs = self._send(tensors, changed, is_first=earlier is None, progress=progress)
+        own = self._own_tensors(tensors)
+        delivered = self.version.delivered
+        sends_weights = any(
+            stamps[index] is None or delivered.get(each.key) != (stamps[index], each.readers)
+            for index, each in self._shared_at
+        )
+        return Binding(own, refs, stamps, sends_weights or stamps != earlier or None in stamps, sends_weights)
+
+    def _is_at_same_place(self, name: str, old: Stamp, new: Stamp) -> bool:
+        """Whether no worker needs to hear of a tensor's new values, because it holds or receives them."""
+        if isinstance(old, tuple) and isinstance(new, tuple):
+            return old[2:] == new[2:] and name in self.trained
+        return name in self.shared and self.shared[name].owner is None
+
+    def _send(
+        self,
+        tensors: Mapping[str, Tensor],
+        changed: dict[str, Stamp],
+        is_first: bool,
+        progress: Progress | None,
+    ) -> dict[WorkerLink, dict[str, Ref]]:
+        refs: dict[WorkerLink, dict[str, Ref]] = {link: {} for link in self.reads if link is not None}
+        frozen, others = [], defaultdict[Site, list[str]](list)
+        for link, of_link in refs.items():
+            sites = self.reads[link]
+            for name in changed.keys() & sites.keys():
+                site, tensor = sites[name], tensors[name]
+                if name in self.shared and self.shared[name].owner is not link:
+                    if is_first:
+                        of_link[name] = self.version.on_worker(self._keys[name], site, tensor).ref
+                elif isinstance(tensor, Handle) and (holder := tensor.held.location()).link is link:
+                    others[holder].append(name)
+                elif name in self._keys and name not in self.trained:
+                    frozen.append((link, name, (self._keys[name], site, tensor, changed[name])))
+                else:
+                    others[site].append(name)
+        copies = self._copies.of_frozen([wanted for *_, wanted in frozen], progress)
+        for (link, name, _), copy in zip(frozen, copies, strict=True):
+            refs[link][name] = copy.ref
+        for site, names in others.items():
+            assert site.link is not None
+            for name, operand in zip(
+                names, operands_at(self._fleet, site, [tensors[name] for name in names]), strict=True
+            ):
+                refs[site.link][name] = operand.ref
+                if operand.held is not getattr(tensors[name], "held", None):
+                    self._held[site, name] = operand
+        return refs
+
+    def _own_tensors(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Returns the tensors where the script's ranks read them."""
+        sites, fleet = self.reads[None], self._fleet
+        if not self._received:
+            self._received = {
+                name: self.version.in_script(each.key, sites[name], tensors[name])
+                for name, each in self.shared.items()
+                if each.owner is not None and name in sites
+            }
+        names = [name for name in sites if name not in self._received]
+        own = dict(zip(names, current_values([tensors[name] for name in names]), strict=True))
+        for name, tensor in own.items() if fleet.gpus else ():
+            if name in self._plan.streamed:
+                own[name] = tensor.cpu()
+            elif tensor.device not in fleet.gpus:
+                own[name] = tensor.to(sites[name].device)
+        return own | self._received
+
+    def confirm(self, binding: Binding) -> None:
+        self._stamps = binding.stamps
+        for _, each in self._shared_at if binding.sends_weights else ():
+            self.version.delivered.pop(each.key, None)
+
+    def note_delivery(self, binding: Binding) -> None:
+        """Call it when a phase has sent the shared weights."""
+        self.version.delivered |= {
+            each.key: (binding.stamps[index], each.readers) for index, each in self._shared_at
+        }

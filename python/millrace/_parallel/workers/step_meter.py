@@ -1,0 +1,63 @@
+"""Measures the optimizer steps that run under one plan."""
+
+import json
+import statistics
+import time
+from collections import Counter, deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from ..reporting.timeline import Lane
+
+_KEPT_STEPS, _MOST_PHASES = 9, 512
+
+
+@dataclass
+class MeasuredStep:
+    """``passes_s`` is the time in which the script has waited for the plan's calls."""
+
+    seconds: float = 0
+    passes_s: float = 0
+    calls: int = 0
+    phases: list[tuple[Sequence[object], Mapping[int, Lane]]] = field(default_factory=list)
+
+    def busy_s(self) -> Counter[int]:
+        """Returns the computing of each of the plan's ranks in one call."""
+        seconds = Counter[int]()
+        for traces, lanes in self.phases:
+            for rank in (rank for trace in traces for rank in json.loads(str(trace))["ranks"]):
+                seconds[lanes[rank["rank"]].rank] += rank["compute_s"] / self.calls
+        return seconds
+
+
+class StepMeter:
+    """``steps`` are the latest typical ones, and ``count`` says how many there have been."""
+
+    def __init__(self) -> None:
+        self.steps, self.count = deque[MeasuredStep](maxlen=_KEPT_STEPS), 0
+        self._step: MeasuredStep | None = None  # nothing is recorded before a step has ended
+        self._start_s = 0.0
+
+    def count_call(self) -> None:
+        if self._step is not None:
+            self._step.calls += 1
+
+    def add(self, seconds: float, traces: Sequence[object], lanes: Mapping[int, Lane]) -> None:
+        if self._step is not None:
+            self._step.passes_s += seconds
+            self._step.phases.append((traces, lanes))
+            if len(self._step.phases) > _MOST_PHASES:
+                self._step = None
+
+    def end_step(self, is_typical: bool) -> None:
+        step, now_s = self._step, time.monotonic()
+        if step is not None and not step.calls:  # a second optimizer's
+            return
+        if step is not None and is_typical:
+            step.seconds = now_s - self._start_s
+            self.steps.append(step)
+            self.count += 1
+        self._step, self._start_s = MeasuredStep(), now_s
+
+    def median_s(self) -> float:
+        return statistics.median(step.seconds for step in self.steps)

@@ -1,0 +1,125 @@
+"""The copies of a model's weights at the sites that read them but do not hold them.
+
+The script sends those of frozen weights, once. Those of trained weights are only memory here, which the
+exchange of a call fills (millrace/call/internal/weight_exchange.h).
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from .. import _native
+from .._mapped import in_foreign_memory
+from .fleet import Fleet, Site
+from .handle import Handle, View
+from .link import WorkerLink
+from .operands import StoredView, current_values
+from .sites import size_of
+from .storage import Progress, RemoteStorage, upload, upload_part
+
+# Stays equal while a tensor's values do. That of a handle is its storage, the writes, and its place on the
+# worker. None: its changes cannot be seen.
+Stamp = int | tuple[int, int, int, int] | None
+
+
+def stamps_of(tensors: Sequence[Tensor]) -> list[Stamp]:
+    plain = {str(index): each for index, each in enumerate(tensors) if not isinstance(each, Handle)}
+    of_plain = iter(_native.write_stamps(list(plain.values())))
+    stamps = [
+        _stamp_of_handle(each) if isinstance(each, Handle) else next(of_plain) or None for each in tensors
+    ]
+    for index in in_foreign_memory({key: each for key, each in plain.items() if each.is_cpu}):
+        stamps[int(index)] = None
+    return stamps
+
+
+def _stamp_of_handle(handle: Handle) -> Stamp:
+    held = handle.held
+    if held.lent_checksum:
+        held.take_back()
+    if held.site.link is None or not held.number:
+        return None
+    return held.serial, held.writes, held.number, int(handle.storage_offset())
+
+
+@dataclass
+class _FrozenCopy:
+    stamp: Stamp
+    held: RemoteStorage
+
+
+class TrainedCopies:
+    """One version of the trained weights. Keys are the ids of weights.
+
+    ``delivered`` has the stamp that an exchange has last sent, with its readers. ``last_work`` is the fleet's
+    ``queued_work`` after the last work that reads this version.
+    """
+
+    def __init__(self, fleet: Fleet) -> None:
+        self._fleet = fleet
+        self.memory: dict[tuple[int, Site], RemoteStorage | Tensor] = {}
+        self.delivered: dict[int, Hashable] = {}
+        self.last_work = Counter[WorkerLink | None]()
+
+    def on_worker(self, key: int, site: Site, like: Tensor) -> StoredView:
+        held = self.memory.get((key, site))
+        if not isinstance(held, RemoteStorage) or held.size != size_of(like):
+            held = RemoteStorage(self._fleet, site, size_of(like))
+            upload_part(held, range(0))
+            self.memory[key, site] = held
+            self.delivered.pop(key, None)
+        return StoredView(held, View.of(like)._replace(offset=0))
+
+    def in_script(self, key: int, site: Site, like: Tensor) -> Tensor:
+        copy = self.memory.get((key, site))
+        if not isinstance(copy, Tensor) or (copy.shape, copy.dtype) != (like.shape, like.dtype):
+            with torch.inference_mode(False):
+                copy = self.memory[key, site] = torch.empty(like.shape, dtype=like.dtype, device=site.device)
+            self.delivered.pop(key, None)
+        return copy
+
+
+class WeightCopies:
+    """All of a model's programs share them. ``trained`` has a version for each step that is in flight."""
+
+    def __init__(self, fleet: Fleet) -> None:
+        self._fleet = fleet
+        self._frozen: dict[tuple[int, Site], _FrozenCopy] = {}
+        self.trained = defaultdict[int, TrainedCopies](lambda: TrainedCopies(fleet))
+
+    def of_frozen(
+        self, wanted: Sequence[tuple[int, Site, Tensor, Stamp]], progress: Progress | None
+    ) -> list[StoredView]:
+        """Returns the copy of each contiguous tensor at its site. Sends those whose values have changed."""
+        contents: dict[int, tuple[Tensor, str]] = {}
+        for key, site, tensor, stamp in wanted:
+            copy = self._frozen.get((key, site))
+            if copy is not None and stamp is not None and copy.stamp == stamp:
+                continue
+            if key not in contents:
+                values = current_values([tensor])[0].reshape(-1).view(torch.uint8)
+                contents[key] = values, _native.checksum(values.cpu())
+            values, checksum = contents[key]
+            if copy is None or copy.held.known_checksum != checksum or not copy.held.number:
+                copy = self._frozen[key, site] = _FrozenCopy(
+                    stamp, RemoteStorage(self._fleet, site, len(values))
+                )
+                copy.held.copy, copy.held.known_checksum, copy.held.is_frozen = values, checksum, True
+            copy.stamp = stamp
+        storages = [self._frozen[key, site].held for key, site, *_ in wanted]
+        if not all(held.number for held in storages):
+            upload(storages, progress)
+        views = (View.of(tensor)._replace(offset=0) for _, _, tensor, _ in wanted)
+        return list(map(StoredView, storages, views))
+
+    def has_frozen(self, key: int, site: Site) -> bool:
+        return (key, site) in self._frozen
+
+    def keep(self, is_needed: Callable[[int, Site], bool]) -> None:
+        """Frees the other copies. Programs that were loaded before must not run again."""
+        self._frozen = {place: copy for place, copy in self._frozen.items() if is_needed(*place)}
+        for version in self.trained.values():
+            version.memory, version.delivered = {}, {}
