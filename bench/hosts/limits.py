@@ -35,6 +35,9 @@ class CpuQuota:
         """Puts the calling process, and those that it starts, under the quota."""
         (self.folder / "cgroup.procs").write_text(str(os.getpid()))
 
+    def command(self, words: list[str]) -> list[str]:
+        return ["sh", "-c", _ENTER, str(self.folder), *words]
+
     def limit(self, cores: float) -> None:
         (self.folder / "cpu.cfs_period_us").write_text(str(_CPU_PERIOD_US))
         (self.folder / "cpu.cfs_quota_us").write_text(str(round(cores * _CPU_PERIOD_US)))

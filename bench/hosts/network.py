@@ -13,7 +13,7 @@ from pathlib import Path
 from speed.link import ADDRESSES, sent_bytes
 from speed.resident import Launch, ResidentJob, socket_in
 
-from .limits import Limits
+from .limits import CpuQuota, Limits
 
 _PREPARE = 'hostname "$0" && mount -t tmpfs none /dev/shm && exec "$@"'
 
@@ -29,18 +29,20 @@ class Network:
         (folder := self.folder / f"host{host}").mkdir(exist_ok=True)
         return folder
 
-    def _on(self, host: int, command: list[str], limits: Limits | None = None) -> list[str]:
+    def _on(self, host: int, command: list[str], limits: Limits | CpuQuota | None = None) -> list[str]:
         words = ["ip", "netns", "exec", self.spaces[host]]
         if limits:  # ip would hide /sys/fs/cgroup
             words = limits.command(["nsenter", f"--net=/run/netns/{self.spaces[host]}"])
         words += ["unshare", "--uts", "--ipc", "--mount", "sh", "-c", _PREPARE, f"host{host}"]
+        if isinstance(limits, CpuQuota):  # it may use its share on any core
+            return [*words, *command]
         return [*words, "taskset", "--cpu-list", str(self._cores[host % len(self._cores)]), *command]
 
     def job(
         self,
         hosts: int,
         is_millrace: bool,
-        limits: Sequence[Limits] = (),
+        limits: Sequence[Limits | CpuQuota] = (),
         module: str = "hosts.scripts",
         on_every_host: bool = False,
     ) -> ResidentJob:

@@ -1,7 +1,7 @@
 import sys
 from multiprocessing.connection import Client
 
-from . import checkpoints, downloaded, generating, training
+from . import checkpoints, downloaded, generating, scaling, training
 from .common import Script
 
 SCRIPTS: dict[str, Script] = {
@@ -12,6 +12,7 @@ SCRIPTS: dict[str, Script] = {
     "resume": checkpoints.resume,
     "trainer-resume": checkpoints.trainer_resume,
     "fine-tune": downloaded.fine_tune,
+    "scaling": scaling.train,
     "generate": generating.generate,
 }
 

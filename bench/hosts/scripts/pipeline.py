@@ -1,4 +1,4 @@
-"""A tied Llama on two hosts with ``torch.distributed.pipelining``, balanced from the times of its parts."""
+"""A tied Llama on several hosts with ``torch.distributed.pipelining``, balanced from the times of its parts."""
 
 import itertools
 import time
@@ -53,7 +53,11 @@ def _backward_s(forward: Callable[[], Any]) -> float:
 class _Balance(NamedTuple):
     step_s: float
     microbatches: int
-    beside_head: int  # the blocks on the host that has the head
+    beside_head: int  # the blocks on the host that has the head; the others share the rest evenly
+
+
+def _evenly(blocks: int, hosts: int) -> list[int]:
+    return [(blocks + host) // hosts for host in range(hosts)]
 
 
 def _balance(model: Any, shape: Shape, microbatches: int, is_v: bool) -> _Balance:
@@ -64,30 +68,33 @@ def _balance(model: Any, shape: Shape, microbatches: int, is_v: bool) -> _Balanc
     model.zero_grad()
 
     def with_blocks(count: int) -> _Balance:
-        loads = head_s + count * block_s, (shape.blocks - count) * block_s
-        return _Balance(microbatches * max(loads) + (0 if is_v else min(loads)), microbatches, count)
+        others = _evenly(shape.blocks - count, dist.get_world_size() - 1)
+        loads = [head_s + count * block_s, *(blocks * block_s for blocks in others)]
+        filling_s = 0 if is_v else sum(loads) - max(loads)
+        return _Balance(microbatches * max(loads) + filling_s, microbatches, count)
 
-    return min(map(with_blocks, range(2, shape.blocks - 1)))
+    return min(map(with_blocks, range(2 if is_v else 0, shape.blocks - dist.get_world_size() + 1)))
 
 
 class Pipeline(nn.Module):
     """This host's stages.
 
-    With 1F1B both hosts hold the tied weight, and sum its gradient. With ``is_v`` the schedule is ZB-V, whose
-    four stages leave both ends on host 0.
+    With 1F1B the first and the last host hold the tied weight, and sum its gradient. With ``is_v`` the
+    schedule is ZB-V, whose four stages on two hosts leave both ends on host 0.
     """
 
     def __init__(self, model: Any, shape: Shape, is_v: bool) -> None:
         super().__init__()
-        rank, counts = dist.get_rank(), [each for each in _MICROBATCHES if each <= shape.samples]
+        rank, hosts = dist.get_rank(), dist.get_world_size()
+        counts = [each for each in _MICROBATCHES if hosts <= each <= shape.samples]
         chosen = [min(_balance(model, shape, count, is_v) for count in counts) if rank == 0 else None]
         dist.broadcast_object_list(chosen)
         assert chosen[0] is not None
         _, microbatches, near = chosen[0]
         far = shape.blocks - near
         first = min(near, far // 2)  # makes the four stages about equal
-        sizes = [first, far // 2, far - far // 2, near - first] if is_v else [far, near]
-        ranks = [0, 1, 1, 0] if is_v else [0, 1]
+        sizes = [first, far // 2, far - far // 2, near - first] if is_v else [*_evenly(far, hosts - 1), near]
+        ranks = [0, 1, 1, 0] if is_v else list(range(hosts))
         self.layout = f"stages of {sizes} blocks, {microbatches} microbatches"
         spans = [range(*ends) for ends in itertools.pairwise([0, *itertools.accumulate(sizes)])]
         own = [index for index, owner in enumerate(ranks) if owner == rank]
@@ -105,7 +112,8 @@ class Pipeline(nn.Module):
             scale_grads=False,
         )
         self._is_first, self._is_last, self._sums_tied = rank == 0, rank == ranks[-1], not is_v
-        self._tied = [model.lm_head.weight] if rank == 0 or not is_v else []
+        self._tied = [model.lm_head.weight] if rank in (0, ranks[-1]) else []
+        self._ends = dist.new_group([0, hosts - 1])
         model.model.embed_tokens.sparse = True  # or every microbatch would fill and add a whole table
 
     def backward(self, batch: Tensor) -> float | None:
@@ -115,5 +123,5 @@ class Pipeline(nn.Module):
         targets = {"target": batch, "losses": losses} if self._is_last else {}
         self._schedule.step(*([batch] if self._is_first else []), **targets, return_outputs=False)
         for weight in self._tied if self._sums_tied else ():
-            dist.all_reduce(weight.grad)
+            dist.all_reduce(weight.grad, group=self._ends)
         return sum(each.item() for each in losses) if losses else None

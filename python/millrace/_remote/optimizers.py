@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import itertools
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -97,6 +98,8 @@ def following_weights(has_gpus: Callable[[], bool]) -> Iterator[None]:
 
 def _settle(optimizer: Optimizer, has_gpus: bool, is_loaded: bool) -> None:
     """Moves gradients and state to their weights. State that ``is_loaded`` may come from a checkpoint."""
+    if not (has_gpus or is_loaded or _has_handles(optimizer)):
+        return
     pairs = [
         (each, weight)
         for weight in _weights(optimizer)
@@ -119,6 +122,13 @@ def _settle(optimizer: Optimizer, has_gpus: bool, is_loaded: bool) -> None:
     if is_loaded and optimizer.state:
         _copy_mapped_state(optimizer)
         _native.return_freed_memory()
+
+
+def _has_handles(optimizer: Optimizer) -> bool:
+    weights, states = list(_weights(optimizer)), optimizer.state.values()
+    of_states = itertools.chain.from_iterable(each.values() for each in states if isinstance(each, dict))
+    kinds = set(map(type, itertools.chain(weights, (each.grad for each in weights), of_states)))
+    return any(issubclass(kind, Handle) for kind in kinds)
 
 
 def _send_now(fleet: Fleet, pairs: list[tuple[Tensor, Tensor]]) -> None:

@@ -130,8 +130,18 @@ class PlacedWeights:
         """Call it before a call, so that the next ``follow`` sees which weights have been updated."""
         if torch.is_grad_enabled():
             self._versions = {
-                id(tensor): _torch.version(tensor) for tensor, _ in self if tensor.requires_grad
+                key: _torch.version(tensor)
+                for key, (tensor, _) in self.by_id.items()
+                if key not in self._known_trained and tensor.requires_grad
             }
+
+    def _updated(self) -> set[int]:
+        """Returns the weights that have been updated for the first time."""
+        versions = ((key, old) for key, old in self._versions.items() if key in self.by_id)
+        return {key for key, old in versions if _torch.version(self.by_id[key].tensor) != old}
+
+    def has_new_training(self) -> bool:
+        return not self._updated() <= self._known_trained
 
     def _note_training(self) -> None:
         """Remembers adapters, and weights that have been updated.
@@ -139,13 +149,7 @@ class PlacedWeights:
         Scripts freeze those for single calls, as for DPO's reference or a GAN's other half, which must not
         move them. A model that is frozen before it was trained, as for LoRA, does count as frozen.
         """
-        weights = {key: tensor for key, (tensor, _) in self.by_id.items()}
-        updated = {
-            key
-            for key, old in self._versions.items()
-            if key in weights and _torch.version(weights[key]) != old
-        }
-        self._known_trained = (self._known_trained | updated) & weights.keys()
+        self._known_trained = (self._known_trained | self._updated()) & self.by_id.keys()
         if self.are_few_trained():
             self._known_trained = self.trained()
 

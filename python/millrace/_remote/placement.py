@@ -15,10 +15,12 @@ from dataclasses import dataclass, replace
 from torch import Tensor
 from torch.nn import Module
 
+from .. import _torch
 from .._cache_folder import check_room_to_save
 from .._errors import Error
 from .._formats import PlanFile
 from .._native import StageChanges
+from .._quantized import codes_of
 from . import hooks, moves
 from .copies import WeightCopies
 from .fleet import Fleet, Site
@@ -30,7 +32,7 @@ from .placed_weights import PlacedWeights
 from .planning import SitePlan, SitePlanner, names_layout, without_layout
 from .sites import size_of
 from .storage import Progress, upload
-from .structure import LayerCosts, estimated_costs, weights_of
+from .structure import LayerCosts, estimated_costs, registered_tensors, weights_of
 
 ChooseSites = Callable[[LayerCosts, list[Site]], list[Site]]
 
@@ -73,6 +75,8 @@ class Placement:
         self._is_profiled = self._needs_review = False
         self._live = fleet.live_sites
         self._has_checked_room = False
+        self._settled: object = None  # the model's state when its weights were last placed
+        self._can_train = False  # whether training was then found to fit
         hooks.install_for(fleet)
         self._place_by_structure(model)
         self.ledger.open()
@@ -148,6 +152,23 @@ class Placement:
         fleet.notice_losses()
         if self._live != fleet.live_sites:
             self._place_after_loss(model)
+        moves.move_accumulators(fleet)
+        if self._state_of(model) != self._settled or weights.has_new_training() or (trains and not self._can_train):
+            self._follow(model, trains)
+            self._settled, self._can_train = self._state_of(model), trains
+        weights.note_versions()
+
+    def _state_of(self, model: Module) -> object:
+        """Returns a value that stays equal while no weight needs another place."""
+        tensors = list(map(codes_of, registered_tensors(model)))
+        memory = [
+            (each.held.serial, each.held.site) if isinstance(each, Handle) else _torch.has_storage(each) and _torch.storage_id(each)
+            for each in tensors
+        ]
+        return self.fleet.epoch, list(map(id, tensors)), [each.requires_grad for each in tensors], memory
+
+    def _follow(self, model: Module, trains: bool) -> None:
+        weights = self.weights
         if trains and self._cannot_train():
             before = (
                 vars(weights) | {"streamed": copy.copy(weights.streamed)},
@@ -159,11 +180,9 @@ class Placement:
             except Error:  # the script may go on with fewer trained weights
                 weights.__dict__, self.ledger.reserved, self.reviewed = before
                 raise
-        moves.move_accumulators(fleet)
         self._apply(model)
         if trains and not self._has_checked_room:
             self._check_room_to_save()
-        weights.note_versions()
 
     def _check_room_to_save(self) -> None:
         if trained := sum(size for site, size in self.weights.trained_bytes().items() if site.link):
@@ -227,6 +246,7 @@ class Placement:
         self.fleet.epoch += 1
 
     def _apply(self, model: Module) -> None:
+        self._settled = None
         self.weights.follow(model)
         self.weights.keeps_trained = self._should_keep_trained()
         self._mover.apply(model)

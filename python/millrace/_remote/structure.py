@@ -1,5 +1,7 @@
 """Estimates a model's layers from its submodules, for placing weights before any call has been profiled."""
 
+import itertools
+import operator
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -57,6 +59,18 @@ def own_weights(module: Module) -> list[Tensor]:
 
 def weights_of(module: Module) -> list[Tensor]:
     return list({id(each): each for part in module.modules() for each in own_weights(part)}.values())
+
+
+def registered_tensors(model: Module) -> list[Tensor]:
+    """Returns all parameters and buffers, with repeats. It is many times as fast as the module's iterators."""
+    found: list[Tensor | None] = []
+    level, values = [model], operator.methodcaller("values")
+    while level:
+        for registry in (_torch.parameters, _torch.buffers):
+            found += itertools.chain.from_iterable(map(values, filter(None, map(registry, level))))
+        children = itertools.chain.from_iterable(map(values, filter(None, map(_torch.children, level))))
+        level = [each for each in children if each is not None]
+    return [each for each in found if each is not None]
 
 
 def _blocks_in(module: Module) -> list[Module]:

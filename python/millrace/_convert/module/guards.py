@@ -1,9 +1,10 @@
 """Tests whether anything has changed that a trace read beside its inputs, which makes it invalid."""
 
 import functools
+import itertools
 import operator
 import types
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Protocol
 
@@ -28,6 +29,54 @@ class Holder(Protocol):
     def get(self, name: str, default: object, /) -> object: ...
 
 
+_Entry = tuple[str, Holder, str, object, _Test]  # a label, a place, a value that passes at once, and the test
+
+
+class _QuickTests:
+    """Sufficient conditions for the most common tests, which run without a Python function for each.
+
+    A model with adapters has about ten thousand.
+    """
+
+    def __init__(self) -> None:
+        self._holders, self._names, self._values = list[dict[str, object]](), list[str](), list[object]()
+        self._modules, self._classes = list[object](), list[type]()
+        self._empty: list[Any] = []
+        self._registries, self._keys = list[Mapping[str, object]](), list[list[str]]()
+
+    def add(self, holder: Holder, name: str, value: object, is_module: bool = False) -> bool:
+        """Returns False for a value that may change while it stays the same object."""
+        is_empty = isinstance(value, CONTAINERS) and not value
+        is_mutable = isinstance(value, (*CONTAINERS, Tensor)) or is_array(value)
+        if type(holder) not in (dict, OrderedDict) or (is_mutable and not is_empty):
+            return False
+        self._holders.append(holder)  # type: ignore[arg-type]
+        self._names.append(name)
+        self._values.append(value)
+        if is_empty:
+            self._empty.append(value)
+        if is_module:
+            self._modules.append(value)
+            self._classes.append(type(value))
+        return True
+
+    def add_keys(self, registry: Mapping[str, object]) -> None:
+        if isinstance(registry, dict) and not registry:
+            self._empty.append(registry)
+        else:
+            self._registries.append(registry)
+            self._keys.append(list(registry))
+
+    def hold(self) -> bool:
+        present = map(dict.get, self._holders, self._names, itertools.repeat(MISSING))
+        return (
+            all(map(operator.is_, present, self._values))
+            and not any(self._empty)
+            and list(map(type, self._modules)) == self._classes
+            and list(map(list, self._registries)) == self._keys
+        )
+
+
 class Guards:
     """The attributes and variables that a ``Watcher`` saw the model read, with their values.
 
@@ -39,7 +88,8 @@ class Guards:
         self._versions = versions
         self._places: dict[tuple[int, str], tuple[str, Holder, str]] = {}
         self._registries: dict[int, tuple[str, Mapping[str, object]]] = {}
-        self._tests: list[tuple[str, Holder, str, object, _Test]] = []
+        self._tests: list[_Entry] = []
+        self._quick, self._other_tests = _QuickTests(), list[_Entry]()
 
     def add(self, label: str, holder: Holder, name: str) -> None:
         self._places.setdefault((id(holder), name), (label, holder, name))
@@ -57,27 +107,31 @@ class Guards:
 
     def freeze(self) -> None:
         """Takes the present values as those that later ones are compared with."""
-        self._tests = []
+        self._tests, self._quick, self._other_tests = [], _QuickTests(), []
         for label, holder, name in self._places.values():
             value: Any = holder.get(name, MISSING)
             is_mutable = isinstance(value, (*CONTAINERS, Tensor)) or is_array(value)
             are_hooks = name == _torch.FORWARD_HOOKS and is_mutable
             test = self._test_hooks(value) if are_hooks else self._test(value)
             self._tests.append((label, holder, name, object() if is_mutable else value, test))
+            if not self._quick.add(holder, name, value):
+                self._other_tests.append(self._tests[-1])
         first: dict[int, tuple[Mapping[str, object], str]] = {}
         for label, registry in self._registries.values():
             self._tests.append((label, {"": registry}, "", None, _has_keys(list(registry))))
+            self._quick.add_keys(registry)
             for name, value in registry.items():
                 if isinstance(value, Tensor):
                     test = _like(value, *first.setdefault(id(value), (registry, name)))
-                    value = object()
                 else:
-                    test, value = _same_module(value), object()
-                self._tests.append((f"{label}.{name}", registry, name, value, test))
+                    test = _same_module(value)
+                self._tests.append((f"{label}.{name}", registry, name, object(), test))
+                if not self._quick.add(registry, name, value, is_module=True):
+                    self._other_tests.append(self._tests[-1])
 
     def changes(self) -> Iterator[str]:
         """Yields the label of each value that differs from the frozen one."""
-        for label, holder, name, value, test in self._tests:
+        for label, holder, name, value, test in self._other_tests if self._quick.hold() else self._tests:
             now = holder.get(name, MISSING)
             if now is not value and not test(now):
                 yield label

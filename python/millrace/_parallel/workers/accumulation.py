@@ -4,6 +4,7 @@ A step's calls add to sums in their processes, which cross the links once. Until
 ``PendingGradient``. With a delay, it stands for the gradient of the previous step instead.
 """
 
+import gc
 import weakref
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -21,6 +22,7 @@ from .base import Gradients
 from .placed_calls import GradientSum, PlacedCall, PlacedProgram
 
 _MOST_CALLS = 1024  # of one sum; each keeps its inputs
+_NO_SCALER = "a GradScaler cannot unscale gradients that are one step late; use bfloat16, or no scaler"
 
 
 @dataclass
@@ -59,6 +61,12 @@ def _repeated(number: int, call: SummedCall) -> Mapping[str, Tensor]:
     except Exception as error:
         error.add_note(f"millrace: this is from the backward pass of the step's call {number}")
         raise
+
+
+def _has_scaler() -> bool:
+    """Whether a ``GradScaler`` has scaled a loss."""
+    scalers = (each for each in gc.get_objects() if issubclass(type(each), torch.amp.GradScaler))
+    return any(each.is_enabled() and _torch.has_scaled(each) for each in scalers)
 
 
 class _Step:
@@ -173,6 +181,8 @@ class Accumulation:
     def accepts(self, weights: Mapping[str, Tensor]) -> bool:
         """Whether a call's gradients can join the pending ones. If not, those are finished."""
         if self.delays:
+            if not self.steps and self._current is None and _has_scaler():
+                raise Error(_NO_SCALER, code="unsupported", key="parallel.schedule")
             return True
         if (step := self._current) is not None:
             is_untouched = all(map(step.is_pending_on, step.weights.values()))

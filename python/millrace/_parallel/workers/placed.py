@@ -1,7 +1,6 @@
 """The workers of a model whose weights are placed on several hosts or devices."""
 
 import contextlib
-import gc
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TypeVar
@@ -52,7 +51,6 @@ _DELAY_IN_PYTHON = (
     "this call would run in Python, where its gradients cannot be delayed; leave out the schedule, or see "
     "millrace.explain for why it does not convert"
 )
-_NO_SCALER = "a GradScaler cannot unscale gradients that are one step late; use bfloat16, or no scaler"
 _STREAMED_HEAD = (
     "its last layer's weight has no room on the GPU, so Python code that goes where that weight is, as TRL's "
     "loss does, computes on the CPU; pass quantize=, or use a smaller batch"
@@ -69,12 +67,6 @@ def _overruling(layout: Layout, fleet: Fleet) -> ChooseSites | None:
     if (agree := layout.agree) is not None:
         return lambda _, sites: [fleet.sites[index] for index in agree([site.index for site in sites])]
     return None
-
-
-def _has_scaler() -> bool:
-    """Whether a ``GradScaler`` has scaled a loss."""
-    scalers = (each for each in gc.get_objects() if issubclass(type(each), torch.amp.GradScaler))
-    return any(each.is_enabled() and _torch.has_scaled(each) for each in scalers)
 
 
 class PlacedWorkers(Workers):
@@ -172,8 +164,6 @@ class PlacedWorkers(Workers):
         """With a delay, a step's passes read copies of the trained weights, which outlast the update."""
         if not self.accumulation.delays:
             return tensors
-        if not self.accumulation.steps and not self.accumulation.is_within_step and _has_scaler():
-            raise Error(_NO_SCALER, code="unsupported", key="parallel.schedule")
         names = [name for name, each in weights.items() if self.placement.weights.is_trained(each)]
         copies = {}
         for name, stamp in zip(names, stamps_of([tensors[name] for name in names]), strict=True):

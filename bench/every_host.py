@@ -1,0 +1,140 @@
+#!/usr/bin/env python3
+"""Measures what further hosts give to the one line, and rewrites the table of docs/performance.md.
+
+The hosts are network namespaces with a throttled link and a CPU quota each. All sides of a setting stay
+resident and take turns. Needs root, ip, tc, tcmalloc and control groups of version 1, and exits with status 77
+without them. Without a setting, it only writes the table from the results.
+"""
+
+import argparse
+import contextlib
+import json
+import math
+import os
+import signal
+import statistics
+import sys
+import tempfile
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from hosts.limits import cpu_quota
+from hosts.network import Network
+from hosts.settings import SETTINGS, Setting, Side
+from hosts.shapes import TINY
+from speed.link import linked_namespaces
+from speed.machine import describe_machine
+from speed.processes import RunError
+from speed.resident import ResidentJob
+from speed.timing import alternate
+
+RESULTS = Path(__file__).with_suffix(".json")
+PAGE = Path(__file__).absolute().parents[1] / "docs/performance.md"
+HEADER = "| Training | Hosts (cores each) | Link | Step, s | Predicted, s | Speedup |"
+WARM_STEPS = 4  # after which Millrace has corrected its plan
+LOSS_TOLERANCE = 2e-3  # relative; DDP rounds its gradients to float16
+
+
+@contextlib.contextmanager
+def started(network: Network, setting: Setting, name: str, side: Side) -> Iterator[tuple[ResidentJob, list[Any]]]:
+    """Yields a side's job after its first steps, with their replies. Its quotas hold from then on.
+
+    Millrace measures the hosts, so its quotas hold from before the line.
+    """
+    is_millrace, tag = side.kind == "millrace", "".join(filter(str.isalpha, name))
+    with contextlib.ExitStack() as stack:
+        quotas = [stack.enter_context(cpu_quota(f"{tag}{host}")) for host in range(len(side.cores))]
+        job = stack.enter_context(network.job(len(quotas), is_millrace, quotas))
+        setup = {key: getattr(setting, key) for key in ("shape", "lora", "calls")}
+        job.ask(setup | {"script": "scaling", "kind": side.kind, "parallel": side.parallel})
+        is_planned = is_millrace and len(quotas) > 1
+        replies = [] if is_planned else job.ask(WARM_STEPS)
+        for quota, cores in zip(quotas, side.cores, strict=True):
+            quota.limit(cores)
+        yield job, replies or job.ask(WARM_STEPS)
+        for quota in quotas:
+            quota.lift()
+
+
+def mean_losses(replies: list[Any]) -> list[float]:
+    known = [reply["losses"] for reply in replies if reply["losses"][0] is not None]
+    return list(map(statistics.mean, zip(*known, strict=True)))
+
+
+def measure(setting: Setting, rounds: int) -> dict[str, Any]:
+    hosts = max(len(side.cores) for side in setting.sides.values())
+    found: dict[str, dict[str, Any]] = {}
+
+    def turn(name: str, job: ResidentJob) -> float:
+        replies = job.ask(setting.steps + 1)
+        found[name]["losses"] += mean_losses(replies)
+        found[name]["layout"] = replies[0]["layout"]
+        return float(statistics.mean(reply["step_s"] for reply in replies))
+
+    with contextlib.ExitStack() as stack:
+        spaces = stack.enter_context(linked_namespaces(setting.rate, hosts))
+        network, turns = Network(spaces, Path(stack.enter_context(tempfile.TemporaryDirectory()))), {}
+        for name, side in setting.sides.items():
+            job, replies = stack.enter_context(started(network, setting, name, side))
+            found[name], turns[name] = {"losses": mean_losses(replies)}, partial(turn, name, job)
+        for name, seconds in alternate(turns, rounds).items():
+            found[name]["step_s"] = seconds
+            print(f"{name}: {' '.join(f'{each:.3f}' for each in seconds)} s\n{found[name]['layout']}", flush=True)
+    exact = [found[name]["losses"] for name, side in setting.sides.items() if "schedule" not in side.parallel]
+    for losses in zip(*exact, strict=True):
+        if not math.isclose(min(losses), max(losses), rel_tol=LOSS_TOLERANCE):
+            raise RunError(f"the losses differ: {exact}")
+    return {"machine": describe_machine(len(os.sched_getaffinity(0))), "sides": found}
+
+
+def row(setting: Setting, found: dict[str, Any]) -> str:
+    (first, own), *others = found["sides"].items()
+    cores = setting.sides[first].cores
+    speedups = []
+    for name, other in others:
+        ratios = [theirs / ours for theirs, ours in zip(other["step_s"], own["step_s"], strict=True)]
+        speedups.append(f"{statistics.median(ratios):.2f} over {name}")
+    predicted = next((line.split()[1] for line in own["layout"].splitlines() if line.startswith("step")), "")
+    hosts = f"{len(cores)} ({', '.join(map(str, cores if len(set(cores)) > 1 else cores[:1]))})"
+    link = setting.rate.replace("gbit", " Gbit/s").replace("mbit", " Mbit/s")
+    step = f"{statistics.median(own['step_s']):.3g}"
+    return f"| {' | '.join([setting.title, hosts, link, step, predicted, ', '.join(speedups)])} |"
+
+
+def table(results: dict[str, Any]) -> str:
+    rows = [row(setting, results[name]) for name, setting in SETTINGS.items() if name in results]
+    return "\n".join([HEADER, "| --- " * 6 + "|", *rows]) + "\n"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("settings", nargs="*", metavar="SETTING", help=f"of: {', '.join(SETTINGS)}")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--tiny", action="store_true", help="use a tiny Llama, to try the benchmark itself")
+    parser.add_argument("--json", type=Path, help="keep the results in this file, and leave the page as it is")
+    args = parser.parse_args()
+    if unknown := set(args.settings) - set(SETTINGS):
+        parser.error(f"unknown setting: {', '.join(sorted(unknown))}")
+    if args.tiny and not args.json:
+        parser.error("--tiny needs --json")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the namespaces are removed
+    path = args.json or RESULTS
+    results = json.loads(path.read_text()) if path.exists() else {}
+    for name in args.settings:
+        setting = replace(SETTINGS[name], shape=TINY) if args.tiny else SETTINGS[name]
+        try:
+            results[name] = measure(setting, args.rounds)
+        except RunError as error:
+            sys.exit(str(error))
+        path.write_text(json.dumps(results, indent=1) + "\n")
+        print(row(setting, results[name]), flush=True)
+    if not args.json:
+        before, rest = PAGE.read_text().split(HEADER)
+        PAGE.write_text(before + table(results) + "\n" + rest.split("\n\n", 1)[1])
+
+
+if __name__ == "__main__":
+    main()

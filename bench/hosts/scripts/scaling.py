@@ -1,0 +1,105 @@
+"""The script of bench/every_host.py. It reports once it has a model, and then after each turn of steps."""
+
+import itertools
+import time
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from speed.allocator import check_tcmalloc
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.nn import functional as F
+
+from .common import LEARNING_RATE, Report, Setup, llama, lora_config, parallelized, tokens
+from .images import ImagePipeline, images, vgg16
+from .pipeline import Pipeline
+
+Step = Callable[[int], float | None]  # computes a step's gradients, and returns its loss if it has it
+
+_LORA_RANK = 4
+_DDP_BUCKET_MB = 4  # so that the exchange overlaps with the backward pass of a small model
+
+
+def _model(setup: Setup) -> Any:
+    if setup["shape"] is None:
+        return vgg16()
+    model = llama(setup["shape"])
+    model.config.use_cache = False
+    if setup["calls"] > 1:  # the usual recipe of large models, and TRL's default
+        model.gradient_checkpointing_enable()
+    if setup["lora"]:
+        import peft
+
+        model = peft.get_peft_model(model, lora_config(_LORA_RANK))
+    return model.train()
+
+
+def _own_loop(model: Any, setup: Setup, rank: int = 0, copies: int = 1) -> Step:
+    """Reads each call's loss, as Transformers' Trainer does."""
+
+    def of_images(step: int) -> float:
+        inputs, labels = images(step)
+        loss = F.cross_entropy(model(inputs), labels)
+        loss.backward()  # type: ignore[no-untyped-call]
+        return loss.item()
+
+    def of_tokens(step: int) -> float:
+        total = 0.0
+        for part in tokens(setup["shape"], step).chunk(copies)[rank].chunk(setup["calls"]):
+            loss = model(input_ids=part, labels=part).loss / setup["calls"]
+            loss.backward()
+            total += loss.item()
+        return total
+
+    return of_images if setup["shape"] is None else of_tokens
+
+
+def _side(model: Any, setup: Setup) -> tuple[Any, Step]:
+    """Returns the module whose weights this process updates, and its step."""
+    if setup["kind"] == "millrace":
+        return parallelized(model, setup), _own_loop(model, setup)
+    check_tcmalloc()
+    if setup["kind"] == "eager":
+        return model, _own_loop(model, setup)
+    dist.init_process_group("gloo")
+    if setup["kind"] == "ddp":
+        wrapped = torch.nn.parallel.DistributedDataParallel(
+            model, gradient_as_bucket_view=True, bucket_cap_mb=_DDP_BUCKET_MB
+        )
+        wrapped.register_comm_hook(None, fp16_compress_hook)
+        return wrapped, _own_loop(wrapped, setup, dist.get_rank(), dist.get_world_size())
+    if setup["shape"] is None:
+        stage = ImagePipeline(model)
+        return stage, lambda step: stage.backward(*images(step))
+    pipeline = Pipeline(model, setup["shape"], is_v=False)
+    return pipeline, lambda step: pipeline.backward(tokens(setup["shape"], step))
+
+
+def _layout(module: Any, setup: Setup) -> dict[str, str]:
+    if setup["kind"] != "millrace":
+        return {"layout": getattr(module, "layout", "")}
+    import millrace
+
+    rows = str(millrace.explain(module)).splitlines()
+    return {"layout": "\n".join(row for row in rows if row.split()[0] in ("plan", "host", "step"))}
+
+
+def train(setup: Setup, report: Report) -> None:
+    """Each message is a number of steps. The first of them is not timed, because it follows a pause."""
+    model = _model(setup)
+    if setup["kind"] == "millrace":
+        import millrace  # noqa: F401
+    count: Any = report()
+    module, step = _side(model, setup)
+    trained = [each for each in module.parameters() if each.requires_grad]
+    optimizer = torch.optim.AdamW(trained, LEARNING_RATE, fused=True)
+    numbers = itertools.count()
+    while True:
+        ends_s, losses = [], []
+        for number in itertools.islice(numbers, count):
+            losses.append(step(number))
+            optimizer.step()
+            optimizer.zero_grad()
+            ends_s.append(time.perf_counter())
+        count = report(step_s=(ends_s[-1] - ends_s[0]) / (count - 1), losses=losses, **_layout(module, setup))

@@ -1,0 +1,77 @@
+"""The settings of bench/every_host.py. The first side of each is compared with the others."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+
+from .shapes import LLAMA_14M, SMOLLM2_135M, THIN, Shape
+
+_SLOW = 0.22  # of a core, so that eight hosts run side by side on two
+
+
+@dataclass(frozen=True)
+class Side:
+    """``kind`` is "millrace", "eager", "ddp" or "pipeline". ``cores`` are each host's quota."""
+
+    kind: str
+    cores: tuple[float, ...]
+    parallel: Mapping[str, object] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class Setting:
+    """A ``shape`` of None stands for VGG-16. A step has ``calls`` calls, and a turn ``steps`` timed steps."""
+
+    title: str
+    sides: Mapping[str, Side]
+    shape: Shape | None = LLAMA_14M
+    lora: bool = False
+    calls: int = 1
+    rate: str = "1gbit"
+    steps: int = 2
+
+
+def _sides(hosts: int, cores: float, *others: str, **parallel: object) -> dict[str, Side]:
+    every = (cores,) * hosts
+    known = {
+        "one host": Side("millrace", (cores,)),
+        "PyTorch on one host": Side("eager", (cores,)),
+        "DDP": Side("ddp", every),
+        "pipelining": Side("pipeline", every),
+        "the exact plan": Side("millrace", every),
+        "replicas by hand": Side("millrace", every, {"replicas": hosts}),
+        "stages by hand": Side("millrace", every, {"stages": hosts}),
+    }
+    return {"Millrace": Side("millrace", every, parallel)} | {name: known[name] for name in others}
+
+
+_LARGE_BATCH = replace(LLAMA_14M, samples=32, length=128)
+_SINGLE_SAMPLES = replace(LLAMA_14M, samples=8, length=128)
+_DELAY = {"schedule": "pipedream-2bw"}
+_BY_HAND = "one host", "replicas by hand", "stages by hand"
+
+SETTINGS = {
+    "lora-2": Setting("LoRA", _sides(2, 1, "one host", "DDP"), lora=True),
+    "lora-8": Setting("LoRA", _sides(8, _SLOW, "DDP"), lora=True),
+    "full-2": Setting("full", _sides(2, 1, "one host")),
+    "full-4": Setting("full", _sides(4, _SLOW, "DDP", "pipelining"), steps=1),
+    "full-8": Setting("full", _sides(8, _SLOW, "DDP", "pipelining"), steps=1),
+    "accumulated": Setting(
+        "LoRA with checkpointing, 8 calls of one sample", _sides(3, 0.44, "one host"), _SINGLE_SAMPLES, lora=True, calls=8, steps=1
+    ),
+    "slow-script": Setting(
+        "full, the script on a slow host",
+        {"Millrace": Side("millrace", (0.11, 0.66, 0.66)), "a fast host": Side("millrace", (0.66,))},
+    ),
+    "thin": Setting("full, 30 layers of width 16, `workers=2`", _sides(2, 1, "PyTorch on one host", workers=2), THIN, steps=10),
+    "large-lora-4": Setting("LoRA, 32 x 128 tokens", _sides(4, 0.44, "one host"), _LARGE_BATCH, lora=True, steps=1),
+    "large-lora-8": Setting("LoRA, 32 x 128 tokens", _sides(8, _SLOW, "one host"), _LARGE_BATCH, lora=True, steps=1),
+    "large-full-4": Setting("full, 32 x 128 tokens", _sides(4, 0.44, "one host"), _LARGE_BATCH, steps=1),
+    "large-full-8": Setting("full, 32 x 128 tokens", _sides(8, _SLOW, "one host"), _LARGE_BATCH, steps=1),
+    "smollm2": Setting("full, SmolLM2-135M's shape", _sides(2, 1, "one host", "pipelining"), SMOLLM2_135M, steps=1),
+    "vgg-16": Setting("VGG-16, `stages=2`", _sides(2, 1, "pipelining", stages=2), None, steps=1),
+    "delay": Setting("full, one step of delay", _sides(8, _SLOW, "the exact plan", **_DELAY)),
+    "delay-slow": Setting("LoRA, one step of delay", _sides(8, _SLOW, "the exact plan", **_DELAY), lora=True, rate="10mbit"),
+    "slow-link": Setting("full", _sides(2, 1, "one host", "stages by hand"), rate="10mbit", steps=1),
+    "medium-link": Setting("LoRA", _sides(4, 0.44, *_BY_HAND), lora=True, rate="100mbit", steps=1),
+    "fast-link": Setting("full", _sides(4, 0.44, *_BY_HAND), rate="10gbit", steps=1),
+}
