@@ -2,8 +2,8 @@
 """Measures what further hosts give to the one line, and rewrites the table of docs/performance.md.
 
 The hosts are network namespaces with a throttled link and a CPU quota each. All sides of a setting stay
-resident and take turns. Needs root, ip, tc, tcmalloc and control groups of version 1, and exits with status 77
-without them. Without a setting, it only writes the table from the results.
+resident and take turns. Needs root, ip, tc, tcmalloc and control groups of version 1, and exits with status
+77 without them. Without a setting, it only writes the table from the results.
 """
 
 import argparse
@@ -34,12 +34,14 @@ from speed.timing import alternate
 RESULTS = Path(__file__).with_suffix(".json")
 PAGE = Path(__file__).absolute().parents[1] / "docs/performance.md"
 HEADER = "| Training | Hosts (cores each) | Link | Step, s | Predicted, s | Speedup |"
-WARM_STEPS = 4  # after which Millrace has corrected its plan
+WARM_STEPS = 6  # after which Millrace has corrected its plan
 LOSS_TOLERANCE = 2e-3  # relative; DDP rounds its gradients to float16
 
 
 @contextlib.contextmanager
-def started(network: Network, setting: Setting, name: str, side: Side) -> Iterator[tuple[ResidentJob, list[Any]]]:
+def started(
+    network: Network, setting: Setting, name: str, side: Side
+) -> Iterator[tuple[ResidentJob, list[Any]]]:
     """Yields a side's job after its first steps, with their replies. Its quotas hold from then on.
 
     Millrace measures the hosts, so its quotas hold from before the line.
@@ -82,7 +84,10 @@ def measure(setting: Setting, rounds: int) -> dict[str, Any]:
             found[name], turns[name] = {"losses": mean_losses(replies)}, partial(turn, name, job)
         for name, seconds in alternate(turns, rounds).items():
             found[name]["step_s"] = seconds
-            print(f"{name}: {' '.join(f'{each:.3f}' for each in seconds)} s\n{found[name]['layout']}", flush=True)
+            print(
+                f"{name}: {' '.join(f'{each:.3f}' for each in seconds)} s\n{found[name]['layout']}",
+                flush=True,
+            )
     exact = [found[name]["losses"] for name, side in setting.sides.items() if "schedule" not in side.parallel]
     for losses in zip(*exact, strict=True):
         if not math.isclose(min(losses), max(losses), rel_tol=LOSS_TOLERANCE):
@@ -114,7 +119,9 @@ def main() -> None:
     parser.add_argument("settings", nargs="*", metavar="SETTING", help=f"of: {', '.join(SETTINGS)}")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--tiny", action="store_true", help="use a tiny Llama, to try the benchmark itself")
-    parser.add_argument("--json", type=Path, help="keep the results in this file, and leave the page as it is")
+    parser.add_argument(
+        "--json", type=Path, help="keep the results in this file, and leave the page as it is"
+    )
     args = parser.parse_args()
     if unknown := set(args.settings) - set(SETTINGS):
         parser.error(f"unknown setting: {', '.join(sorted(unknown))}")

@@ -56,21 +56,39 @@ SETTINGS = {
     "full-4": Setting("full", _sides(4, _SLOW, "DDP", "pipelining"), steps=1),
     "full-8": Setting("full", _sides(8, _SLOW, "DDP", "pipelining"), steps=1),
     "accumulated": Setting(
-        "LoRA with checkpointing, 8 calls of one sample", _sides(3, 0.44, "one host"), _SINGLE_SAMPLES, lora=True, calls=8, steps=1
+        "LoRA with checkpointing, 8 calls of one sample",
+        _sides(3, 0.44, "one host"),
+        _SINGLE_SAMPLES,
+        lora=True,
+        calls=8,
+        steps=1,
     ),
     "slow-script": Setting(
         "full, the script on a slow host",
         {"Millrace": Side("millrace", (0.11, 0.66, 0.66)), "a fast host": Side("millrace", (0.66,))},
     ),
-    "thin": Setting("full, 30 layers of width 16, `workers=2`", _sides(2, 1, "PyTorch on one host", workers=2), THIN, steps=10),
-    "large-lora-4": Setting("LoRA, 32 x 128 tokens", _sides(4, 0.44, "one host"), _LARGE_BATCH, lora=True, steps=1),
-    "large-lora-8": Setting("LoRA, 32 x 128 tokens", _sides(8, _SLOW, "one host"), _LARGE_BATCH, lora=True, steps=1),
+    "thin": Setting(
+        "full, 30 layers of width 16, `workers=2`",
+        _sides(2, 1, "PyTorch on one host", workers=2),
+        THIN,
+        steps=10,
+    ),
+    "large-lora-4": Setting(
+        "LoRA, 32 x 128 tokens", _sides(4, 0.44, "one host"), _LARGE_BATCH, lora=True, steps=1
+    ),
+    "large-lora-8": Setting(
+        "LoRA, 32 x 128 tokens", _sides(8, _SLOW, "one host"), _LARGE_BATCH, lora=True, steps=1
+    ),
     "large-full-4": Setting("full, 32 x 128 tokens", _sides(4, 0.44, "one host"), _LARGE_BATCH, steps=1),
     "large-full-8": Setting("full, 32 x 128 tokens", _sides(8, _SLOW, "one host"), _LARGE_BATCH, steps=1),
-    "smollm2": Setting("full, SmolLM2-135M's shape", _sides(2, 1, "one host", "pipelining"), SMOLLM2_135M, steps=1),
+    "smollm2": Setting(
+        "full, SmolLM2-135M's shape", _sides(2, 1, "one host", "pipelining"), SMOLLM2_135M, steps=1
+    ),
     "vgg-16": Setting("VGG-16, `stages=2`", _sides(2, 1, "pipelining", stages=2), None, steps=1),
     "delay": Setting("full, one step of delay", _sides(8, _SLOW, "the exact plan", **_DELAY)),
-    "delay-slow": Setting("LoRA, one step of delay", _sides(8, _SLOW, "the exact plan", **_DELAY), lora=True, rate="10mbit"),
+    "delay-slow": Setting(
+        "LoRA, one step of delay", _sides(8, _SLOW, "the exact plan", **_DELAY), lora=True, rate="10mbit"
+    ),
     "slow-link": Setting("full", _sides(2, 1, "one host", "stages by hand"), rate="10mbit", steps=1),
     "medium-link": Setting("LoRA", _sides(4, 0.44, *_BY_HAND), lora=True, rate="100mbit", steps=1),
     "fast-link": Setting("full", _sides(4, 0.44, *_BY_HAND), rate="10gbit", steps=1),

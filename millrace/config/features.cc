@@ -186,6 +186,7 @@ std::string paths_table() {
   // In the order of Support.
   constexpr const char* kWords[] = {"yes",
                                     "yes",
+                                    "under torchrun, with a rule",
                                     "ignored",
                                     "with a flush",
                                     "with a flush, or `pipedream-2bw`",
@@ -244,6 +245,8 @@ Value keys_for_calls(ExecutionPath path, const Value& tables) {
       const Support support = support_on(path, row);
       if (is_kept_value(support, value)) {
         kept[support == Support::kInLoop ? "loop" : table].set(key, value);
+      } else if (support == Support::kUnderLauncher && !is_default(name, value)) {
+        kept["launcher"].set(key, value);
       } else if (support == Support::kWithFlush || support == Support::kWithFlushOrDelay) {
         rejected[{2, name}] = row.subject;
       } else if (support == Support::kNo || support == Support::kWithoutShards ||
@@ -260,7 +263,7 @@ Value keys_for_calls(ExecutionPath path, const Value& tables) {
         .at_key(rejected.begin()->first.second);
   }
   Value result;
-  for (const char* table : {"parallel", "train", "loop"}) {
+  for (const char* table : {"parallel", "train", "loop", "launcher"}) {
     result.set(table, kept.try_emplace(table, Value::map()).first->second);
   }
   return result;

@@ -37,6 +37,7 @@ bool rule_applies_sgd(const RunConfig& config);
 
 // Divides the keys of the checked tables "parallel" and "train" on a path that runs a module's
 // calls. The result has those of the calls in these two tables, and the training loop's in "loop".
+// "launcher" has those that need a launcher's processes.
 // Throws Error(kUnsupported) for a key that the path does not support.
 Value keys_for_calls(ExecutionPath path, const Value& tables);
 

@@ -110,7 +110,8 @@ enum class ExecutionPath {
 
 enum class Support {
   kYes,
-  kInLoop,  // the training loop applies the key, and the module's calls never see it
+  kInLoop,         // the training loop applies the key, and the module's calls never see it
+  kUnderLauncher,  // the processes of a launcher apply the key between their steps
   kIgnored,
   kWithFlush,
   kWithFlushOrDelay,  // or kDelayedSchedule

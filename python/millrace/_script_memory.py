@@ -43,14 +43,15 @@ def process_memory(weights: Iterable[Tensor]) -> ProcessMemory:
 class OptimizerNeeds:
     """An optimizer's use of memory. The defaults are those of AdamW.
 
-    ``buffers`` are its tensors per weight. If a step has several ``calls``, a call's gradients exist beside their
-    sums. ``foreach`` and ``fused`` are PyTorch's arguments.
+    ``buffers`` are its tensors per weight. If a step has several ``calls``, a call's gradients exist beside
+    their sums. ``foreach`` and ``fused`` are PyTorch's arguments. Without those, Adam is fused on workers.
     """
 
     buffers: int = 2
     foreach: bool | None = None
     fused: bool = False
     calls: int = 1
+    is_fused_on_workers: bool = True
 
     @property
     def update_factor(self) -> float:
@@ -115,7 +116,9 @@ class OptimizerWatch:
                 state_bytes += sum(each.nbytes for each in state.values() if _is_buffer(each))
         buffers = math.ceil(round(state_bytes / max(1, weight_bytes), 1))
         if self._seen is None or buffers > self._seen.buffers:  # of several optimizers, the largest
-            self._seen = OptimizerNeeds(buffers, groups[0].get("foreach"), bool(groups[0].get("fused")))
+            foreach, fused = groups[0].get("foreach"), groups[0].get("fused")
+            is_plain_adam = isinstance(optimizer, torch.optim.Adam) and foreach is None and fused is None
+            self._seen = OptimizerNeeds(buffers, foreach, bool(fused), is_fused_on_workers=is_plain_adam)
 
 
 def _is_buffer(state: object) -> bool:

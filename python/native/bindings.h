@@ -23,6 +23,7 @@ void bind_placement(py::module_& module);
 void bind_planning(py::module_& module);
 void bind_remote(py::module_& module);
 void bind_report(py::module_& module);
+void bind_rules(py::module_& module);
 void bind_trainer(py::module_& module);
 
 // Shares the tensor's memory, on any device. None gives an undefined tensor.

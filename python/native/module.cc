@@ -135,6 +135,7 @@ PYBIND11_MODULE(_native, module) {
   millrace::bind_launchers_and_cores(module);
   millrace::bind_model(module);
   millrace::bind_placement(module);
+  millrace::bind_rules(module);
   millrace::bind_planning(module);
   millrace::bind_remote(module);
   millrace::bind_report(module);

@@ -148,8 +148,9 @@ TEST(PathConstraints, OnlyPlacedWeightsTakeAGradientCodecAndOneStepOfDelay) {
   };
   for (const char* keys : {R"("codec": "fp16")", R"("schedule": "pipedream-2bw")"}) {
     EXPECT_EQ(kept(ExecutionPath::kPlaced, keys), keys_of(keys));
-    EXPECT_THROW(kept(ExecutionPath::kParallelize, keys), Error);
   }
+  EXPECT_EQ(kept(ExecutionPath::kParallelize, R"("codec": "fp16")"), Value::map());
+  EXPECT_THROW(kept(ExecutionPath::kParallelize, R"("schedule": "pipedream-2bw")"), Error);
   EXPECT_THROW(kept(ExecutionPath::kPlaced, R"("schedule": "pipedream")"), Error);
 }
 
@@ -167,7 +168,7 @@ TEST(PathConstraints, EachPathRejectsWhatItsColumnSays) {
                            keys_of(R"("parallel": {"stages": 2, "codec": "none", "replan": "once"},
                                       "train": {"epochs": 2, "kernels": "direct"})")),
             keys_of(R"("parallel": {"stages": 2}, "train": {"kernels": "direct"},
-                       "loop": {"epochs": 2})"));
+                       "loop": {"epochs": 2}, "launcher": {})"));
 }
 
 TEST(PathConstraints, RowsNameDocumentedKeysWithTheDefaultsThatTheyNeed) {

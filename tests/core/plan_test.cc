@@ -96,6 +96,17 @@ TEST(PlanTest, RandomPlansRoundTrip) {
   }
 }
 
+TEST(PlanTest, TheKeysOfAScriptRoundTrip) {
+  Plan plan = good_plan();
+  plan.microbatch_sizes = {3, 0};
+  plan.weight_owners = {0, 2, 2, 4, 3, 3};
+  plan.pending_calls = 2;
+  const Plan read = plan_from(as_document(to_value(plan)));
+  EXPECT_EQ(read.microbatch_sizes, plan.microbatch_sizes);
+  EXPECT_EQ(read.weight_owners, plan.weight_owners);
+  EXPECT_EQ(read.pending_calls, 2);
+}
+
 TEST(PlanTest, HandWrittenPlansNeedOnlyStages) {
   const Plan plan = plan_from(parse_toml(
       "[[stages]]\nlayers = [\"a\"]\nranks = [0]\n[[stages]]\nlayers = [\"b\"]\nranks = [1]\n",
@@ -147,6 +158,11 @@ TEST(PlanTest, RefusesBadForms) {
   refuse("minibatch_s", Value::of(std::nan("")), "minibatch_s", "finite");
   refuse("memory", Value::list({to_value(good_plan())}), "memory[0].weight_bytes", "missing");
   refuse("stages.0.rank", ranks({1}), "stages[0].rank", "did you mean `ranks`");
+  refuse("microbatch_sizes", ranks({0, 0}), "microbatch_sizes", "not all of them 0");
+  refuse("microbatch_sizes", ranks({2, -1}), "microbatch_sizes", "numbers of samples");
+  refuse("weight_owners", ranks({0}), "weight_owners", "for each layer");
+  refuse("weight_owners", ranks({0, 0, 0, 0, 0, 5}), "weight_owners", "one of the plan's ranks");
+  refuse("pending_calls", Value::of(-1), "pending_calls", "0 or more");
   refuse("version", Value::of(2), "version", "expected version 1");
   EXPECT_EQ(caught([&] { plan_from(as_document(without(good, "stages.0.ranks"))); }).key(),
             "stages[0].ranks");

@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from method_index import ENTRY_POINTS, KEYS, ROOT
+from method_index import ENTRY_POINTS, KEYS, NEED_HOSTS, ROOT
 
 import millrace
 from millrace import _native
@@ -17,9 +17,11 @@ def test_every_row_names_known_entry_points():
 
 @pytest.mark.parametrize("paper", KEYS)
 def test_a_row_names_parallelize_if_that_accepts_its_keys(paper):
-    arguments = _native.ExecutionPath.PARALLELIZE, json.dumps(KEYS[paper])
+    path = _native.ExecutionPath.PLACED if paper in NEED_HOSTS else _native.ExecutionPath.PARALLELIZE
+    arguments = path, json.dumps(KEYS[paper])
     if "`parallelize`" in ENTRY_POINTS[paper]:
         kept = json.loads(_native.keys_for_calls(*arguments))
+        kept["parallel"] |= kept["launcher"]  # test_parallelize_rules.py trains with every rule
         assert {table: kept[table] for table in KEYS[paper]} == KEYS[paper]
     else:
         with pytest.raises(millrace.Error, match=r"needs millrace\.Trainer"):

@@ -142,7 +142,16 @@ std::vector<std::string> worker_command_seeds() {
               R"({"do":"map","storage":4,"process":1,"descriptor":9,"copies":true},)" +
               R"({"do":"call","call":3,"program":2,"sizes":[1,1],"seed":0,)" + R"("inputs":[)" +
               ref + R"(],"tensors":{"w":)" + ref + "}}," +
-              R"({"do":"run","call":3,"phase":2,"into":4,"gradients":[[null,)" + ref + "]]}]}ab"};
+              R"({"do":"run","call":3,"phase":2,"into":4,"gradients":[[null,)" + ref + "]]}]}ab",
+          start + R"({"do":"load","program":2,"bytes":0,"differentiated":[],"ranks":[0,16],)" +
+              R"("tensors":["w"],"config":"","shared":[["w",0,[0,1],0,1]],"plan":{)" +
+              R"("schedule":"gpipe-placed","stages":[{"layers":["a"],"ranks":[0,1]}],)" +
+              R"("microbatch_sizes":[3,1],"weight_owners":[0],"pending_calls":1}},)" +
+              R"({"do":"call","call":3,"program":2,"sizes":[3,1],"seed":0,"inputs":[],)" +
+              R"("tensors":{},"sends_weights":true,"pending":1},)" +
+              R"({"do":"run","call":3,"phase":0,"gradients":[],"keeps_gradients":true},)" +
+              R"({"do":"accumulate","sum":5,"call":3,"scale":0.5,"gradients":[[)" + ref + "]]}," +
+              R"({"do":"exchange","sum":5},{"do":"take","sum":5}]})"};
 }
 
 }  // namespace

@@ -27,6 +27,7 @@ def looped(schedule):
     return {"parallel": {"workers": 2, "schedule": schedule, "microbatches": 4}, "train": {}}
 
 
+NEED_HOSTS = {"PipeDream-2BW"}  # under parallelize
 KEYS = {
     "PipeDream": pipeline(schedule="pipedream", microbatches=1),
     "PipeDream-2BW": pipeline(schedule="pipedream-2bw"),
@@ -44,11 +45,11 @@ KEYS = {
     "Slim-DP": replicas(rule="slim"),
     "SpikePipe": pipeline(schedule="spikepipe", microbatches=1),
     "V-TiMePReSt": pipeline(schedule="v-timeprest"),
-    "Theano-MPI": replicas(rule="easgd", collective="asa"),
+    "Theano-MPI": replicas(rule="easgd"),
     "BLASX": one_worker(out_of_core={"speeds": [1, 1]}),
     "DASO": replicas(rule="daso"),
     "DFLOP": pipeline(assignment="balanced"),
-    "dPRO": replicas(rule="gradient-flow"),  # it applies the proposed messages
+    "dPRO": replicas(rule="gradient-flow", collective="ring"),  # it applies the proposed messages
     "DSSP": replicas(rule="dssp"),
     "FireCaffe": replicas(collective="tree"),
     "From Promise to Practice": replicas(rule="decentralized"),

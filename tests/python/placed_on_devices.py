@@ -106,6 +106,23 @@ def whole_model():
     assert_close(train_step(model, optimizers[0], batch), train_step(plain, optimizers[1], batch))
 
 
+@scenario(IN_ONE_PROCESS, STREAMS)
+def replicas():
+    plain = LanguageModel(blocks=2)
+    with pair(plain, parallel={"replicas": 2}, **STRICT) as model:
+        train_both(model, plain, steps=3)
+        assert (millrace.explain(model).stages, millrace.explain(model).replicas) == (1, 2)
+        assert devices_of(model) == set(GPUS)  # each updates a part of the weights
+
+
+@scenario(ON_HOSTS)
+def replicas_beside_a_worker():
+    plain = LanguageModel(blocks=2)
+    with pair(plain, hosts=["localhost"] * 2, parallel={"replicas": 2}, **STRICT) as model:
+        train_both(model, plain, steps=3)
+        assert millrace.explain(model).replicas == 2
+
+
 @contextlib.contextmanager
 def on_new_streams():
     before = [torch.accelerator.current_stream(index) for index in range(2)]

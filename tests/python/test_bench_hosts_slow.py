@@ -1,4 +1,4 @@
-"""bench/across_hosts.py at its tiny size. The program itself compares the sides' losses and tokens."""
+"""The benchmarks across hosts at their tiny size. They compare the sides' losses and tokens themselves."""
 
 import json
 import subprocess
@@ -53,3 +53,14 @@ def test_generating_and_saving_an_adapter_move_no_frozen_weight():
         assert 0 < run["waits"] <= 2 * 3 * 4  # per worker and token
         assert run["sent_bytes"] / 4 < WEIGHT_BYTES / 10
     assert found["lora"]["saving_bytes"] < WEIGHT_BYTES / 100
+
+
+def test_every_host_compares_resident_sides_under_quotas():
+    words = [sys.executable, BENCH / "every_host.py", "lora-2", "--tiny", "--rounds=1", "--json=found.json"]
+    status = subprocess.run(words, timeout=1200, check=False).returncode
+    if status == 77:
+        pytest.skip("cannot make network namespaces or control groups")
+    assert status == 0
+    sides = json.loads(Path("found.json").read_text())["lora-2"]["sides"]
+    assert list(sides) == ["Millrace", "one host", "DDP"]
+    assert "predicted" in sides["Millrace"]["layout"]

@@ -102,7 +102,14 @@ def test_other_ways_to_get_gradients_between_pending_calls(keys):
     def script(wrap):
         model = wrap(LanguageModel(blocks=3))
         optimizer = adamw(model)
-        ways = [lambda _, loss: [loss.backward()], with_penalty, with_hook, of_some_inputs, twice, replacing_data]
+        ways = [
+            lambda _, loss: [loss.backward()],
+            with_penalty,
+            with_hook,
+            of_some_inputs,
+            twice,
+            replacing_data,
+        ]
         for way in [*ways, lambda model, loss: torch.autograd.grad(loss, list(model.parameters()))]:
             accumulate(model, 2, 6)
             yield from way(model, model(tokens(6))[0])
@@ -136,7 +143,13 @@ def train_with_delay(model, calls, is_delayed_by_hand):
 
 @pytest.mark.parametrize(
     ("keys", "calls", "has_adapters"),
-    [({}, 1, False), ({}, 3, True), ({"replicas": 3}, 1, True), ({"replicas": 3}, 2, False), ({"plan": "auto"}, 1, False)],
+    [
+        ({}, 1, False),
+        ({}, 3, True),
+        ({"replicas": 3}, 1, True),
+        ({"replicas": 3}, 2, False),
+        ({"plan": "auto"}, 1, False),
+    ],
     ids=str,
 )
 def test_with_a_delay_each_step_applies_the_gradients_of_the_step_before(keys, calls, has_adapters):
@@ -163,3 +176,29 @@ def test_a_delay_refuses_what_it_cannot_delay():
         scaler.scale((model := delayed())(tokens())[0]).backward()
     with pytest.raises(millrace.Error, match="without a flush needs"):
         millrace.parallelize(LanguageModel(), parallel=DELAY)
+
+
+@pytest.mark.parametrize("options", [{}, {"amsgrad": True, "maximize": True}], ids=str)
+@pytest.mark.parametrize("kind", [torch.optim.Adam, torch.optim.AdamW])
+def test_adam_is_one_operator_per_worker(kind, options, fleet, monkeypatch):  # noqa: F811
+    plain = LanguageModel()
+    weight = plain.blocks[0].get_parameter(
+        next(n for n, p in plain.blocks[0].named_parameters() if p.dim() > 1)
+    )
+    weight.data = weight.data.t().contiguous().t()  # the fused kernel would ignore its strides
+    model = millrace.parallelize(copy.deepcopy(plain), hosts=HOSTS, train={"trained_weights": "workers"})
+    optimizers = {each: kind(each.parameters(), 0.01, weight_decay=0.1, **options) for each in (plain, model)}
+    commands, send = [], fleet.send
+    monkeypatch.setattr(
+        fleet, "send", lambda link, command, *rest: send(link, commands.append(command) or command, *rest)
+    )
+    for batch in (tokens() for _ in range(3)):
+        for each, optimizer in optimizers.items():
+            each(batch)[0].backward()
+            commands.clear()
+            optimizer.step()
+            optimizer.zero_grad()
+    operators = [each["op"] for each in commands if each["do"] == "op"]
+    assert sum("_fused_adam" in each for each in operators) == len(fleet.links) and len(operators) < 16
+    millrace.release(model)
+    torch.testing.assert_close(model.state_dict(), plain.state_dict())

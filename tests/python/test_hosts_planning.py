@@ -22,7 +22,9 @@ def layer(name, seconds, megabytes):
 def plan_for(memory_bytes, batch=4, head_s=0.03, parallel=None):
     sites = [Site(f"host{n}", torch.device("cpu"), 0, 1, memory_bytes, 1e11, None) for n in range(4)]
     link = {"bandwidth_bytes_per_s": 125e6, "latency_s": 1e-4}
-    fleet = SimpleNamespace(home=sites[0], sites=sites, live_sites=sites, link_between=lambda *_: link)
+    fleet = SimpleNamespace(
+        home=sites[0], sites=sites, live_sites=sites, links=[], gpus=[], link_between=lambda *_: link
+    )
     layers = [layer("embedding", 0.001, 164), *(layer(f"block{n}", 0.02, 76) for n in range(24))]
     layers.append(layer("head", head_s, 0))
     profile = {"artifact": "profile", "version": 1, "model": "", "samples_per_microbatch": 1}
@@ -51,6 +53,7 @@ def test_a_cluster_file_keeps_fast_neighbours_together_and_gives_each_link_its_r
     cluster = tmp_path / "cluster.json"
     cluster.write_text(json.dumps({"level": [{"size": 4, "bandwidth_bytes_per_s": 2.5e6}], "link": fast}))
     plan = plan_for(1e11, parallel={"cluster": str(cluster), "boundary_codec": "ada-top-k"})
-    assert [site.name for site, _ in itertools.groupby(plan.sites)] == [f"host{n}" for n in (0, 2, 1, 3, 0)]
-    pairs = zip(itertools.pairwise(plan.sites), plan.link_ratios[1:], strict=True)
+    sites = [site for (site,) in plan.groups]
+    assert [site.name for site, _ in itertools.groupby(sites)] == [f"host{n}" for n in (0, 2, 1, 3, 0)]
+    pairs = zip(itertools.pairwise(sites), plan.link_ratios[1:], strict=True)
     assert [ratio for (before, site), ratio in pairs if site is not before] == [10, 100, 10, 100]

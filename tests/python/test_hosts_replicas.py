@@ -12,7 +12,6 @@ from hosting import (
     LanguageModel,
     Traffic,
     fleet_of,
-
     remote_sites,
     socket_bytes,
     tokens,
@@ -80,7 +79,9 @@ def random_plan(generator, layers):
         copies = generator.choice([count for count in (1, 2, 3, 4) if len(ranks) % count == 0])
         groups = [ranks[start : start + copies] for start in range(0, len(ranks), copies)]
         groups += groups[:1] if len(groups) > 1 and generator.random() < 0.5 else []
-        schedule = generator.choice(["1f1b-placed", "gpipe-placed", "1f1b-split-placed", "gpipe-split-placed"])
+        schedule = generator.choice(
+            ["1f1b-placed", "gpipe-placed", "1f1b-split-placed", "gpipe-split-placed"]
+        )
     else:
         cut = generator.randint(1, len(ranks))
         groups, schedule = list(filter(None, (ranks[:cut], ranks[cut:]))), "1f1b"
@@ -94,7 +95,9 @@ def random_plan(generator, layers):
         "schedule": schedule,
         "microbatches": microbatches,
         "recompute": generator.choice(["none", "layer"]),
-        "stages": [{"layers": layers[a:b], "ranks": own} for own, a, b in zip(groups, cuts, cuts[1:], strict=False)],
+        "stages": [
+            {"layers": layers[a:b], "ranks": own} for own, a, b in zip(groups, cuts, cuts[1:], strict=False)
+        ],
         "microbatch_sizes": [generator.randint(1, 3) for _ in range(microbatches * max(map(len, groups)))],
         "weight_owners": [generator.randrange(4) for _ in layers],
     }
@@ -109,7 +112,9 @@ def saved_plan(model, path):
 
 @pytest.fixture(scope="module")
 def layers(fleet, tmp_path_factory):
-    plan = saved_plan(millrace.parallelize(LanguageModel(blocks=3), hosts=FOUR), tmp_path_factory.mktemp("p") / "p.json")
+    plan = saved_plan(
+        millrace.parallelize(LanguageModel(blocks=3), hosts=FOUR), tmp_path_factory.mktemp("p") / "p.json"
+    )
     return [layer for stage in plan["stages"] for layer in stage["layers"]]
 
 
@@ -216,7 +221,9 @@ def test_a_replica_sees_a_write_to_a_frozen_weight_and_gets_no_other_again(fleet
 
 def test_replicas_share_their_batch_norm_statistics():
     def script(wrap):
-        blocks = [nn.Sequential(nn.Conv2d(3, 3, 3, padding=1), nn.BatchNorm2d(3), nn.ReLU()) for _ in range(2)]
+        blocks = [
+            nn.Sequential(nn.Conv2d(3, 3, 3, padding=1), nn.BatchNorm2d(3), nn.ReLU()) for _ in range(2)
+        ]
         model = wrap(nn.Sequential(*blocks, nn.Flatten(), nn.Linear(3 * 32 * 32, 2)).double())
         optimizer = torch.optim.SGD(model.parameters(), 0.01)
         for samples in (9, 9, 5):

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from method_index import ENTRY_POINTS, KEYS
+from method_index import ENTRY_POINTS, KEYS, NEED_HOSTS
 from torch import nn
 from torch.nn.functional import cross_entropy
 
@@ -59,12 +59,17 @@ def test_trainer_balances_padded_batches():
     assert model(**batch).item() < before
 
 
-@pytest.mark.parametrize("paper", [paper for paper in KEYS if "`parallelize`" in ENTRY_POINTS[paper]])
+ONE_PROCESS = [paper for paper in KEYS if "rule" not in KEYS[paper]["parallel"]]
+
+
+@pytest.mark.parametrize("paper", [paper for paper in ONE_PROCESS if "`parallelize`" in ENTRY_POINTS[paper]])
 def test_parallelize_lowers_the_loss(paper):
+    """test_parallelize_rules.py trains with the exchange rules."""
     model, inputs, target = classifier()
     before = cross_entropy(model(inputs), target).item()
     train = KEYS[paper]["train"] | {"fallback": "error"}
-    model = millrace.parallelize(model, parallel=KEYS[paper]["parallel"], train=train)
+    hosts = ["localhost"] * 2 if paper in NEED_HOSTS else None
+    model = millrace.parallelize(model, parallel=KEYS[paper]["parallel"], train=train, hosts=hosts)
     optimizer = optimizers(model, "sgd")
     for _ in range(8):
         optimizer.zero_grad()

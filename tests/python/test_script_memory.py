@@ -14,6 +14,10 @@ from millrace._script_memory import OptimizerNeeds, OptimizerWatch, process_memo
 WEIGHT_BYTES = 256 * 256 * 4
 
 
+def other_needs(*args, **kwargs):
+    return OptimizerNeeds(*args, **kwargs, is_fused_on_workers=False)
+
+
 def four_layers():
     return nn.Sequential(*(nn.Linear(256, 256, bias=False) for _ in range(4)))
 
@@ -22,10 +26,10 @@ def four_layers():
     ("kind", "options", "calls", "needs", "temporaries"),
     [
         (torch.optim.AdamW, {}, 1, OptimizerNeeds(), (2, 0)),
-        (torch.optim.AdamW, {"fused": True}, 2, OptimizerNeeds(fused=True, calls=2), (0, 1)),
-        (torch.optim.AdamW, {"amsgrad": True, "foreach": True}, 1, OptimizerNeeds(3, True), (0, 1)),
-        (torch.optim.SGD, {}, 1, OptimizerNeeds(0), (0, 0)),
-        (torch.optim.Adafactor, {}, 1, OptimizerNeeds(0), (0, 0)),
+        (torch.optim.AdamW, {"fused": True}, 2, other_needs(fused=True, calls=2), (0, 1)),
+        (torch.optim.AdamW, {"amsgrad": True, "foreach": True}, 1, other_needs(3, True), (0, 1)),
+        (torch.optim.SGD, {}, 1, other_needs(0), (0, 0)),
+        (torch.optim.Adafactor, {}, 1, other_needs(0), (0, 0)),
     ],
 )
 def test_the_first_step_shows_the_optimizer(kind, options, calls, needs, temporaries):

@@ -1,4 +1,4 @@
-"""A tied Llama on several hosts with ``torch.distributed.pipelining``, balanced from the times of its parts."""
+"""A tied Llama on several hosts with ``torch.distributed.pipelining``, balanced by the times of its parts."""
 
 import itertools
 import time

@@ -87,6 +87,7 @@ def _layout(module: Any, setup: Setup) -> dict[str, str]:
 
 def train(setup: Setup, report: Report) -> None:
     """Each message is a number of steps. The first of them is not timed, because it follows a pause."""
+    torch.set_num_threads(1)  # no host has more than one core
     model = _model(setup)
     if setup["kind"] == "millrace":
         import millrace  # noqa: F401

@@ -49,6 +49,7 @@ def parallelize(
     model: Model,
     *,
     parallel: Table | None = None,
+    rule: Table | None = None,
     train: Table | None = None,
     processes: int = 1,
     hosts: Sequence[str] | str | os.PathLike[str] | None = None,
@@ -72,6 +73,8 @@ def parallelize(
             ``split="sequence"`` with ``split_parts``. What it leaves open is planned. With hosts or
             devices, a worker is one of those, ``codec`` compresses the gradients between processes, and
             ``schedule="pipedream-2bw"`` applies each gradient one step late.
+        rule: The options of ``parallel["rule"]``. Under torchrun, that exchange rule takes the place of
+            averaging the gradients.
         train: ``{"fallback": "error"}`` raises instead of running a call in Python. Also ``kernels``, and
             ``trained_weights``: whether ``"script"`` or ``"workers"`` hold them across hosts.
         processes: Local processes, this one included. They share the weights' memory.
@@ -105,7 +108,7 @@ def parallelize(
     if (keeps_map or names not in ([], ["cpu"])) and processes > 1:
         raise invalid("devices cannot be combined with processes; for several pipelines, use torchrun")
     processes = 1 if is_launched() else processes
-    config = Config(parallel, None, train, processes)
+    config = Config(parallel, rule, train, processes)
     will_be_placed = hosts is not None or is_launched() or keeps_map or names not in ([], ["cpu"])
     splits_sequence = config.parallel.get("split") == "sequence"
     if splits_sequence and will_be_placed:
@@ -113,7 +116,9 @@ def parallelize(
             "with hosts or devices, sequences are divided only by millrace.Trainer", "parallel.split"
         )
     tables = config.parallel, config.train
-    layout = Layout(ExecutionPath.PARALLELIZE, *tables, processes, forbids_fallback, will_be_placed)
+    layout = Layout(
+        ExecutionPath.PARALLELIZE, *tables, processes, forbids_fallback, will_be_placed, config.rule
+    )
     if isinstance(uncompiled(model), torch.nn.parallel.DistributedDataParallel):
         raise invalid("pass the module itself, without DistributedDataParallel around it")
     if any(parameter.is_meta for parameter in model.parameters()):
@@ -156,7 +161,10 @@ def parallelize(
 
 
 def release(model: torch.nn.Module) -> None:
-    """Undoes ``parallelize`` for the module and its submodules, and ends their workers."""
+    """Undoes ``parallelize`` for the module and its submodules, and ends their workers.
+
+    Under an exchange rule it waits for the other processes, and all get the rule's consensus weights.
+    """
     check_module(model)
     for attachment in filter(None, map(attachment_of, model.modules())):
         attachment.remove()

@@ -14,7 +14,7 @@ from .._config import Table, normalizes_parts
 from .._convert.calls.conversion import ONE_SAMPLE
 from .._convert.calls.graphs import CallGraphs
 from .._convert.ir.model_format import whole_sequences
-from .._errors import invalid
+from .._errors import Error, invalid
 from .._formats import PlanFile
 from .._openmp import end_own_team
 from .._plan import stage_replicas
@@ -75,7 +75,7 @@ class Layout:
     """Takes tables that ``Config`` has checked. Raises for a key that ``path`` does not support.
 
     If the weights ``will_be_placed``, it takes the keys of that path. ``delays`` is whether each step's
-    gradients are applied one step late.
+    gradients are applied one step late. ``rule_keys`` are those of an exchange rule, if there is one.
     """
 
     def __init__(
@@ -86,6 +86,7 @@ class Layout:
         processes: int,
         forbids_fallback: bool,
         will_be_placed: bool = False,
+        rule_options: Table | None = None,
     ) -> None:
         if processes > 1 and world.size() > 1:
             raise invalid("the launcher has started the processes; leave out processes")
@@ -93,6 +94,7 @@ class Layout:
         keys = json.loads(
             _native.keys_for_calls(_native.ExecutionPath.PLACED if will_be_placed else path, tables)
         )
+        self.rule_keys, self.rule_options = _rule_keys(keys["launcher"], parallel), rule_options or {}
         self.delays = keys["parallel"].get("schedule") == DELAYED_SCHEDULE
         if self.delays:  # each call still has a flush
             del keys["parallel"]["schedule"]
@@ -240,6 +242,19 @@ class Layout:
             was_short = any(note.startswith("to fit in memory") for note in plan.fields.get("notes", []))
             if not self._predict_memory(plan, planned) or was_short:
                 plan.most_elements = 0
+
+
+def _rule_keys(for_launcher: Table, parallel: Table) -> dict[str, Any]:
+    """Returns the keys of an exchange rule between a launcher's processes. Raises if there are none."""
+    if for_launcher and not ("rule" in for_launcher and world.size()):
+        key, needs = ("rule", "torchrun") if "rule" in for_launcher else ("codec", "hosts, or a rule")
+        reason = "parallelize leaves the loop and the weights to your script"
+        raise Error(
+            f"{reason}; this key needs millrace.Trainer, or {needs}",
+            code="unsupported",
+            key=f"parallel.{key}",
+        )
+    return {key: parallel[key] for key in ("rule", "codec", "timeout_s") if for_launcher and key in parallel}
 
 
 def _optimizer_memory(needs: OptimizerNeeds) -> tuple[int, int, int]:

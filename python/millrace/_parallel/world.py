@@ -20,7 +20,7 @@ from .._errors import Error, invalid, warn
 
 dist: Any = torch.distributed
 
-_TIMEOUT = datetime.timedelta(minutes=30)  # PyTorch's: one process may evaluate or save in between
+TIMEOUT = datetime.timedelta(minutes=30)  # PyTorch's: one process may evaluate or save in between
 _REFUSAL_TIMEOUT = datetime.timedelta(seconds=10)
 _POLL_S = 0.01
 _BROADCAST_BYTES = 25 << 20
@@ -69,7 +69,7 @@ class Group:
         if dist.is_initialized():
             store = _torch.get_default_store()
         else:
-            store, _, _ = next(dist.rendezvous("env://", timeout=_TIMEOUT))
+            store, _, _ = next(dist.rendezvous("env://", timeout=TIMEOUT))
         self._store = dist.PrefixStore(agree_on_prefix(store, self.rank, self.size), store)
         self._check_secret(os.environ.get("MILLRACE_SECRET", ""))
         self.core_ids = self._gather("cores", _native.usable_cores_id())
@@ -108,6 +108,10 @@ class Group:
         if most != -negated_least:
             raise invalid(f"every process needs equally many devices, found {-negated_least} and {most}")
         return self.maximum([0] * len(values) if self.rank else values)
+
+    def text_of_first(self, topic: str, text: str) -> str:
+        """Returns process 0's text. Each topic serves once."""
+        return self._gather(topic, text)[0]
 
     def check_equal(self, tensors: Iterable[tuple[int, Tensor]], what: str) -> None:
         """Raises in every process unless all have tensors of the same sizes at the same positions."""
@@ -148,7 +152,7 @@ class Group:
     def _gather(self, name: str, value: str) -> list[str]:
         keys = [f"{name}/{other}" for other in range(self.size)]
         self._store.set(keys[self.rank], value)
-        self._store.wait(keys, _TIMEOUT)
+        self._store.wait(keys, TIMEOUT)
         return [self._store.get(key).decode() for key in keys]
 
     def _connect(self, name: str, gpu: torch.device | None = None) -> ProcessGroup:
@@ -156,12 +160,12 @@ class Group:
         store, kinds = dist.PrefixStore(name, self._store), dist.ProcessGroup.BackendType
         group: ProcessGroup = dist.ProcessGroup(store, self.rank, self.size)
         kind = kinds.GLOO
-        backend = dist.ProcessGroupGloo(dist.PrefixStore("cpu", store), self.rank, self.size, _TIMEOUT)
+        backend = dist.ProcessGroupGloo(dist.PrefixStore("cpu", store), self.rank, self.size, TIMEOUT)
         _torch.set_default_backend(group, kind)
         _torch.register_backend(group, torch.device("cpu"), kind, backend)
         if gpu is not None:
             options = dist.ProcessGroupNCCL.Options()
-            setattr(options, _torch.NCCL_TIMEOUT, _TIMEOUT)
+            setattr(options, _torch.NCCL_TIMEOUT, TIMEOUT)
             kind, backend = kinds.NCCL, dist.ProcessGroupNCCL(store, self.rank, self.size, options, gpu)
         _torch.register_backend(group, torch.device("cuda"), kind, backend)
         return group
@@ -177,7 +181,7 @@ def agree_on_prefix(store: Any, rank: int, size: int) -> str:
     name = f"millrace/{secrets.token_hex(8)}"
     if rank:
         store.set(f"millrace/asking/{rank}", name)
-        store.wait([name], _TIMEOUT)
+        store.wait([name], TIMEOUT)
         prefix: str = store.get(name).decode()
         store.set(f"{prefix}/confirmed/{rank}", "")
         return prefix
@@ -192,9 +196,9 @@ def agree_on_prefix(store: Any, rank: int, size: int) -> str:
             store.set(asker, name)
         return False
 
-    missing, deadline = list(range(1, size)), time.monotonic() + _TIMEOUT.total_seconds()
+    missing, deadline = list(range(1, size)), time.monotonic() + TIMEOUT.total_seconds()
     while missing := [other for other in missing if not has_confirmed(other)]:
         if time.monotonic() > deadline:
-            raise Error(f"process {missing[0]} has not called parallelize within {_TIMEOUT}", code="timeout")
+            raise Error(f"process {missing[0]} has not called parallelize within {TIMEOUT}", code="timeout")
         time.sleep(_POLL_S)
     return name

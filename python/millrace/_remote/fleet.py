@@ -114,9 +114,9 @@ class Fleet:
         first, second = (site.link.first_process if site.link else 0 for site in (one, other))
         if first == second:
             return None
-        for start, end in ((first, second), (second, first)):
-            if (start + 1) % len(self._ring) == end:
-                return self._ring[start]
+        for sender, receiver in ((first, second), (second, first)):
+            if (sender + 1) % len(self._ring) == receiver:
+                return self._ring[sender]
         # A link is as slow as its slower end, so a host is as fast as the better of its two links.
         ends = (max(self._ring[process - 1], self._ring[process], key=_rate) for process in (first, second))
         return min(ends, key=_rate)

@@ -131,7 +131,9 @@ def _leave(fleet: Fleet, tensor: Tensor, site: Site, aliases: dict[int, list[Ten
     held = RemoteStorage(fleet, site, own.end - own.begin)
     # A storage of exactly its size, as savers of state dicts expect.
     is_whole = held.size == len(values)
-    held.copy = values if is_whole else values.new_empty(0).set_(values.untyped_storage()[own.begin : own.end])
+    held.copy = (
+        values if is_whole else values.new_empty(0).set_(values.untyped_storage()[own.begin : own.end])
+    )
     for each, view in views:
         offset = (view.begin - own.begin) // view.dtype.itemsize
         become(each, RemoteTensor.create(held, view._replace(offset=offset)))

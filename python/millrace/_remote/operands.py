@@ -44,10 +44,11 @@ def operands_at(
     if all(is_there):
         operands = [StoredView(each.held, View.of(each)) for each in tensors]  # type: ignore[attr-defined]
     else:
-        values = current_values([t for t, there in zip(tensors, is_there, strict=True) if not there])
-        copies = iter(_copies_at(fleet, site, values, keeps, on_host))
+        away = {id(each): each for each, there in zip(tensors, is_there, strict=True) if not there}
+        values = current_values(list(away.values()))
+        copies = dict(zip(away, _copies_at(fleet, site, values, keeps, on_host), strict=True))
         operands = [
-            StoredView(each.held, View.of(each)) if there else next(copies)  # type: ignore[attr-defined]
+            StoredView(each.held, View.of(each)) if there else copies[id(each)]  # type: ignore[attr-defined]
             for each, there in zip(tensors, is_there, strict=True)
         ]
     for operand in operands:

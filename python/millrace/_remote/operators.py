@@ -55,6 +55,8 @@ def _run_listwise(info: OperatorInfo, values: list[Any]) -> object:
     count = len(values[0]) if isinstance(values[0], list | tuple) else len(values[1])
     lists = [i for i, value in enumerate(values) if isinstance(value, list | tuple) and len(value) == count]
     fleet = next(each for each in tensors_in(values) if isinstance(each, Handle)).held.fleet
+    if "state_steps" in info.names and (steps := info.names.index("state_steps")) not in info.written:
+        values[steps] = _without_equals(values[steps])
     groups = defaultdict(list)
     for item in range(count):
         written = [values[i][item] for i in info.written if i in lists]
@@ -66,6 +68,17 @@ def _run_listwise(info: OperatorInfo, values: list[Any]) -> object:
         found: Any = _Operation(info, own).run(site) if has_handles else invoke(info.op, own)
         results |= zip(items, found or (), strict=False)
     return [results[item] for item in range(count)] if info.returned else None
+
+
+def _without_equals(counts: Sequence[Tensor]) -> list[Tensor]:
+    """Replaces each of an optimizer's step counts by the first equal one, so that a value is sent once."""
+    first: dict[object, Tensor] = {}
+    return [
+        first.setdefault((each.dtype, each.item()), each)
+        if type(each) is Tensor and each.is_cpu and not each.dim()
+        else each
+        for each in counts
+    ]
 
 
 class _Operation:

@@ -22,6 +22,7 @@ from .._errors import warn
 from .._mapped import in_files
 from .._wording import byte_count
 from .fleet import Fleet
+from .fused_adam import fusing_adam
 from .handle import Handle
 from .moves import move_beside, move_to_devices
 from .sites import size_of
@@ -90,6 +91,7 @@ def following_weights(has_gpus: Callable[[], bool]) -> Iterator[None]:
 
     with (
         patched(Optimizer, "load_state_dict", load_state_dict),
+        fusing_adam(),
         register_optimizer_step_pre_hook(before_step),
         register_optimizer_step_post_hook(after_step),
     ):

@@ -153,7 +153,11 @@ class Placement:
         if self._live != fleet.live_sites:
             self._place_after_loss(model)
         moves.move_accumulators(fleet)
-        if self._state_of(model) != self._settled or weights.has_new_training() or (trains and not self._can_train):
+        if (
+            self._state_of(model) != self._settled
+            or weights.has_new_training()
+            or (trains and not self._can_train)
+        ):
             self._follow(model, trains)
             self._settled, self._can_train = self._state_of(model), trains
         weights.note_versions()
@@ -162,7 +166,9 @@ class Placement:
         """Returns a value that stays equal while no weight needs another place."""
         tensors = list(map(codes_of, registered_tensors(model)))
         memory = [
-            (each.held.serial, each.held.site) if isinstance(each, Handle) else _torch.has_storage(each) and _torch.storage_id(each)
+            (each.held.serial, each.held.site)
+            if isinstance(each, Handle)
+            else _torch.has_storage(each) and _torch.storage_id(each)
             for each in tensors
         ]
         return self.fleet.epoch, list(map(id, tensors)), [each.requires_grad for each in tensors], memory

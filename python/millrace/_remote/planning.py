@@ -77,8 +77,8 @@ class SitePlan:
 class SitePlanner:
     """``config`` has the runners' tables, and ``codec`` is the user's ``boundary_codec``.
 
-    ``trained_weights`` is the user's key. With ``delays``, gradients are applied one step late. Measured steps
-    add ``extra_call_s`` to the script's time.
+    ``trained_weights`` is the user's key. With ``delays``, gradients are applied one step late. Measured
+    steps add ``extra_call_s`` to the script's time.
     """
 
     def __init__(
@@ -127,8 +127,8 @@ class SitePlanner:
     ) -> SitePlan:
         """Plans with the ``keys`` of ``parallel``, beside the memory that others have ``taken``.
 
-        The ``stages`` stay, as far as ``changes`` says. Either they name the streamed layers, or the sites that
-        ``can_stream`` do so if they must. Unless it ``keeps_layers``, they then stream all their layers.
+        The ``stages`` stay, as far as ``changes`` says. Either they name the streamed layers, or the sites
+        that ``can_stream`` do so if they must. Unless it ``keeps_layers``, they then stream all their layers.
         """
         request = self._request(costs, taken, keys, stages, can_stream) | {
             "keeps_layers_resident": keeps_layers
@@ -193,7 +193,11 @@ class SitePlanner:
     def _script_costs(self, costs: LayerCosts) -> dict[str, object]:
         slowness, optimizer = self.cluster.slowness(self._fleet.home), self.optimizer
         trained = [count for layer in costs.weights if (count := sum(each.requires_grad for each in layer))]
-        per_handle = _FUSED_STEP_S_PER_HANDLE if optimizer.fused else _STEP_S_PER_HANDLE
+        per_handle = (
+            _FUSED_STEP_S_PER_HANDLE
+            if optimizer.fused or optimizer.is_fused_on_workers
+            else _STEP_S_PER_HANDLE
+        )
         call_s = slowness * (_CALL_S + _CALL_S_PER_TENSOR * sum(map(len, costs.weights)))
         has_cpus_only = all(site.device.type == "cpu" for site in self._fleet.sites)
         return {

@@ -164,5 +164,6 @@ def tensors_in(values: Sequence[object]) -> list[Tensor]:
         if isinstance(value, Tensor):
             tensors.append(value)
         elif isinstance(value, list | tuple) and value and not isinstance(value[0], int):
-            tensors += [leaf for leaf in leaves(value) if isinstance(leaf, Tensor)]
+            is_flat = isinstance(value[0], Tensor)
+            tensors += [leaf for leaf in (value if is_flat else leaves(value)) if isinstance(leaf, Tensor)]
     return tensors

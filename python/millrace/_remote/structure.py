@@ -25,7 +25,7 @@ class LayerCosts:
     """A profile of a chain of layers, the weights that each reads, and the batch to plan for.
 
     The script's host keeps the ``first_layers`` and the ``last_layers``. The products are in ``dtype``.
-    The remaining fields describe a profiled call: what it exchanges with the script, and what its graphs allow.
+    The remaining fields describe a profiled call: its traffic with the script, and what its graphs allow.
     """
 
     profile: dict[str, object]
@@ -62,7 +62,7 @@ def weights_of(module: Module) -> list[Tensor]:
 
 
 def registered_tensors(model: Module) -> list[Tensor]:
-    """Returns all parameters and buffers, with repeats. It is many times as fast as the module's iterators."""
+    """Returns all parameters and buffers, with repeats. It is much faster than the module's iterators."""
     found: list[Tensor | None] = []
     level, values = [model], operator.methodcaller("values")
     while level:

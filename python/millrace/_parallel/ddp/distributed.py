@@ -23,11 +23,12 @@ from torch.utils.weak import WeakIdKeyDictionary
 from ... import _torch
 from ..._convert.module import state
 from ..._devices import device_of
-from ..._errors import warn
+from ..._errors import Error, warn
 from .. import world
 from ..layout import Layout
 from .broadcasts import Broadcasts
 from .reduction import Reduction
+from .rule import RuleExchange, rule_config
 from .unwrapped import Unwrapped, Unwrapping
 
 
@@ -49,18 +50,25 @@ def connect(model: Module, layout: Layout) -> "Replica | None":
     group = world.Group(len(layout.gpus))
     layout.agree = group.of_first if len(layout.gpus) > 1 else None
     layout.share_cores(group.core_ids)
-    return Replica(model, group)
+    has_rule = layout.rule_keys and group.size > 1
+    return Replica(
+        model, group, rule_config(layout.rule_keys, layout.rule_options, group.size) if has_rule else None
+    )
 
 
 class Replica:
-    """This process's copy of the model. It adds DDP's attributes to the model, and refers to that weakly."""
+    """This process's copy of the model. It adds DDP's attributes to the model, and refers to that weakly.
 
-    def __init__(self, model: Module, group: world.Group) -> None:
+    If a ``rule`` is configured, that takes the place of averaging gradients and broadcasting buffers.
+    """
+
+    def __init__(self, model: Module, group: world.Group, rule: str | None) -> None:
         self._model: Callable[[], Any] = weakref.ref(model)
         self._attributes, self._group = vars(model), group
         ignored = frozenset(getattr(model, _torch.DDP_IGNORED, ()))
         self._broadcasts = Broadcasts(model, group, ignored)
         self._reduction = Reduction(group, ignored)
+        self._rule = None if rule is None else RuleExchange(model, group, rule, ignored)
         self._unwrapping = Unwrapping(model)
         self._lock = threading.RLock()  # each GPU has its own autograd thread
         self._hooks: Any = WeakIdKeyDictionary()
@@ -103,6 +111,11 @@ class Replica:
             handle.remove()
         self._reduction.reset()
 
+    def finish(self) -> None:
+        """Gives all processes the same weights, collectively."""
+        if self._rule is not None:
+            self._rule.finish()
+
     @contextlib.contextmanager
     def calling(self, module: Module, is_in_function: bool) -> Iterator[None]:
         """Surrounds each call by the script, of the model or of a direct submodule.
@@ -110,6 +123,10 @@ class Replica:
         ``is_in_function``: an ``autograd.Function`` makes it, as a reentrant checkpoint does.
         """
         model, has_gradients = self._model(), torch.is_grad_enabled()
+        if self._rule is not None:
+            self._before_call_under_rule(self._rule, model)
+            yield
+            return
         self._is_wrapped |= _torch.active_ddp_module(DistributedDataParallel) is not None
         if self._is_wrapped or model is None or _torch.are_functorch_transforms_active():
             yield
@@ -131,6 +148,14 @@ class Replica:
             self._calls_parts = synchronizes and module is not model
             self._follows_call = synchronizes
         self._calls_parts |= is_in_function and not is_unwrapped
+
+    def _before_call_under_rule(self, rule: RuleExchange, model: Module | None) -> None:
+        if (wrapper := _torch.active_ddp_module(DistributedDataParallel)) is not None:
+            wrapper.require_backward_grad_sync = False  # a library's DDP would average the gradients too
+        if model is not None and torch.is_grad_enabled() and not is_in_backward():
+            rule.before_call()
+            if self._broadcasts.new_parameters(model):
+                self._broadcasts.send_new_parameters(model, 0)
 
     def _broadcasting(
         self, model: Module, module: Module, synchronizes: bool
@@ -163,7 +188,7 @@ class Replica:
 
     def _hook_parameters(self, model: Module) -> None:
         """Keeps this hook last on each trained parameter, as the script's own may change the gradient."""
-        for parameter in model.parameters():
+        for parameter in model.parameters() if self._rule is None else ():
             if parameter.requires_grad and parameter.is_leaf and not torch.nn.parameter.is_lazy(parameter):
                 handle = self._hooks.get(parameter)
                 if handle is not None:
@@ -231,6 +256,10 @@ class Replica:
 
     def _join_hook(self, divide_by_initial_world_size: bool = True, **others: object) -> JoinHook:
         model = self._model()
+        if self._rule is not None:
+            raise Error(
+                "join needs averaged gradients; leave out the rule", code="unsupported", key="parallel.rule"
+            )
         self._divides_by_all = divide_by_initial_world_size
         # Join reads these next. The script may have moved the model or made the default group by now.
         model.join_device, model.join_process_group = device_of(model), self._group.for_script()

@@ -54,7 +54,7 @@ class Explanation:
     _plan: str = field(default="", compare=False)
 
     def save_plan(self, path: str | os.PathLike[str] = "plan.json") -> Path:
-        """Writes a parallelized module's plan, which ``parallel={"plan": path}`` repeats. Returns its path."""
+        """Writes a parallelized module's plan, for use as ``parallel={"plan": path}``. Returns its path."""
         if not self._plan:
             raise invalid("there is no plan, because no call has run on Millrace's workers")
         Path(path).write_text(self._plan, encoding="utf-8")

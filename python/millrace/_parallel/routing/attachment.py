@@ -33,6 +33,10 @@ from .dispatch import Dispatcher
 from .recomputation import Choice, Choices, Role, is_in_function
 
 _AS_IT_IS = object()  # stands for the result of a call that is left to PyTorch
+_RULE_NOTE = (
+    "each process has its own weights, and rule {} exchanges them in optimizer.step; millrace.release(model) "
+    "gives all the agreed weights, and a resumed run starts the rule anew"
+)
 
 
 class _ModelThread(threading.local):
@@ -52,8 +56,12 @@ class Attachment:
         self.compiler: Callable[[compilation.Compiled], compilation.Compiled] | None = None  # the script's
         self.replica = distributed.connect(model, layout)
         is_verbose = verbose and world.rank() == 0
-        self.report = Report(type(model).__name__, layout.forbids_fallback, is_verbose, world.size())
+        self.report = Report(
+            type(model).__name__, layout.forbids_fallback, is_verbose, 1 if layout.rule_keys else world.size()
+        )
         self.report.say_copies()
+        if rule := layout.rule_keys.get("rule"):
+            self.report.note(_RULE_NOTE.format(rule))
         if fleet is not None:
             self._workers: Workers = PlacedWorkers(layout, model, fleet, self.report)
         else:
@@ -84,6 +92,8 @@ class Attachment:
                     self.interceptors.append(_Interceptor(self, module, path, is_entry=False))
 
     def remove(self) -> None:
+        if self.replica is not None:
+            self.replica.finish()
         self._workers.return_weights()
         self.report.is_called = True  # a released model needs no warning that it was never called
         self._close()

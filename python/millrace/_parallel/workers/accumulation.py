@@ -4,7 +4,6 @@ A step's calls add to sums in their processes, which cross the links once. Until
 ``PendingGradient``. With a delay, it stands for the gradient of the previous step instead.
 """
 
-import gc
 import weakref
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -17,6 +16,7 @@ from ... import _torch
 from ..._errors import Error
 from ..._indirect import IndirectTensor
 from ..._remote.fleet import Fleet, Regrouped
+from ..._scalers import has_scaler
 from ..ddp.distributed import is_in_backward
 from .base import Gradients
 from .placed_calls import GradientSum, PlacedCall, PlacedProgram
@@ -61,12 +61,6 @@ def _repeated(number: int, call: SummedCall) -> Mapping[str, Tensor]:
     except Exception as error:
         error.add_note(f"millrace: this is from the backward pass of the step's call {number}")
         raise
-
-
-def _has_scaler() -> bool:
-    """Whether a ``GradScaler`` has scaled a loss."""
-    scalers = (each for each in gc.get_objects() if issubclass(type(each), torch.amp.GradScaler))
-    return any(each.is_enabled() and _torch.has_scaled(each) for each in scalers)
 
 
 class _Step:
@@ -181,7 +175,7 @@ class Accumulation:
     def accepts(self, weights: Mapping[str, Tensor]) -> bool:
         """Whether a call's gradients can join the pending ones. If not, those are finished."""
         if self.delays:
-            if not self.steps and self._current is None and _has_scaler():
+            if not self.steps and self._current is None and has_scaler():
                 raise Error(_NO_SCALER, code="unsupported", key="parallel.schedule")
             return True
         if (step := self._current) is not None:

@@ -96,6 +96,12 @@ class PlacedProgram(FleetProgram):
     ) -> "PlacedCall":
         return PlacedCall(self, tensors, inputs, seed, max_filled)
 
+    def await_passes(self, most_pending: int) -> None:
+        """Waits until no more than so many pieces of this process's accumulator's work are unfinished."""
+        start_s = time.monotonic()
+        self.fleet.job.await_passes(most_pending)
+        self.plan.meter.add_wait(time.monotonic() - start_s)
+
     def microbatches_of(self, link: WorkerLink, count: int) -> range:
         """Returns a range of the ``count`` microbatches that includes all which a worker runs."""
         copies, each = self._copies[link], self.plan.fields["microbatches"]
@@ -162,7 +168,7 @@ class PlacedCall(FleetCall):
         self.lanes: Mapping[int, Lane] = program.lanes
         self._binding = binding = program.operands.bind(tensors)
         inputs = [_in_reach(each, fleet) for each in inputs]
-        fleet.job.await_passes(self._most_pending(None))
+        program.await_passes(self._most_pending(None))
         shares = program.plan.fields.get("microbatch_sizes", ())
         super().__init__(program, binding.own, inputs, seed, max_filled, shares)
         self._native.sends_weights = binding.sends_weights
@@ -237,7 +243,7 @@ class PlacedCall(FleetCall):
         messages = program.messages({link: {**command, **each} for link, each in arguments.items()})
         program.fleet.job.accumulate(messages, number, self._native, own, scale)
         if must_wait:
-            program.fleet.job.await_passes(0)
+            program.await_passes(0)
 
     def _result_of(self, link: WorkerLink, reply: Reply) -> JoinedResult:
         program, (answer,) = self.program, reply.answers
@@ -277,7 +283,9 @@ class GradientSum:
         program = self.program
         program.check_loaded()
         if not self._is_exchanged:
-            messages = program.messages(dict.fromkeys(program.links, {"do": "exchange", "sum": self._number}))
+            messages = program.messages(
+                {link: {"do": "exchange", "sum": self._number} for link in program.links}
+            )
             self._is_exchanged = True
             with program.fleet.regrouping():
                 program.fleet.job.exchange(messages, self._number)

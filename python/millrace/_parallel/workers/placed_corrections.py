@@ -31,6 +31,7 @@ class Corrections:
         self._placement, self._planner = placement, placement.planner
         # Measured over predicted steps, for the layouts that have run. The fit cannot explain all.
         self._errors: dict[object, float] = {}
+        self._latest_error = 1.0
 
     def fit(self, costs: LayerCosts, plan: SitePlan, steps: Sequence[MeasuredStep]) -> SitePlan:
         """Changes the planner's figures so that it predicts these steps. Returns the new prediction."""
@@ -38,8 +39,9 @@ class Corrections:
         taken = self._placement.ledger.taken_beside(each for layer in costs.weights for each in layer)
         calls = statistics.median_low(step.calls for step in steps)
         planner.optimizer = replace(planner.optimizer, calls=calls)
-        step_s = statistics.median(step.seconds for step in steps)
-        script_s = statistics.median(step.seconds - step.passes_s for step in steps)
+        # The lower median leaves out one of two steps in which the script has evaluated, saved or paused.
+        step_s = statistics.median_low(step.seconds for step in steps)
+        script_s = statistics.median_low(step.seconds - step.passes_s for step in steps)
 
         def predicted() -> SitePlan:
             return planner.predict(costs, taken, plan.fields)
@@ -53,7 +55,7 @@ class Corrections:
             factor *= (step_s - without_s) / (with_messages_s - without_s)
         cluster.transfer_factor = min(max(factor, _TRANSFER_FACTORS[0]), _TRANSFER_FACTORS[1])
         fitted = predicted()
-        self._errors[_layout_of(plan)] = step_s / fitted.step_s
+        self._errors[_layout_of(plan)] = self._latest_error = step_s / fitted.step_s
         return fitted
 
     def _fit_speeds(self, plan: SitePlan, steps: Sequence[MeasuredStep]) -> None:
@@ -72,10 +74,11 @@ class Corrections:
             factors[site] /= typical if 1 / _NOISE < error / typical < _NOISE else error
 
     def expected_s(self, plan: SitePlan) -> float:
-        return plan.step_s * self._errors.get(_layout_of(plan), 1)
+        """A layout that has not run is assumed to share half of the latest unexplained error."""
+        return plan.step_s * self._errors.get(_layout_of(plan), math.sqrt(self._latest_error))
 
     def steps_until_moving(self, costs: LayerCosts, present: SitePlan, best: SitePlan) -> float:
-        """Returns after how many further steps the weights should move. It is infinite if they never should."""
+        """Returns after how many further steps the weights should move, or infinity for never."""
         present_s, best_s = self.expected_s(present), self.expected_s(best)
         if _layout_of(best) == _layout_of(present) or best_s > _WORTH_MOVING * present_s:
             return math.inf

@@ -41,9 +41,10 @@ class Binding(NamedTuple):
 
 
 class ProgramOperands:
-    """``reads`` has each process's tensors, and the sites of those. ``version`` numbers the trained ones' copies.
+    """``reads`` has each process's tensors, and the sites of those.
 
-    A call's work in Python grows with the tensors that have changed, and not with the number of workers.
+    ``version`` numbers the copies of the trained ones. A call's work in Python grows with the tensors that
+    have changed, and not with the number of workers.
     """
 
     def __init__(

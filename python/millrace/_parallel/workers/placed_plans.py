@@ -36,7 +36,7 @@ _SHORT_OF_MEMORY = 0.75  # the share of a site's memory from which longer inputs
 _GROWTH_IN_SHORT_MEMORY = 1.2
 _WORTH_PLANNING = 0.95  # of the assumed memory, below which a plan that was short of it is made again
 _WORTH_LOADING = 0.95  # of the present step's time, below which other microbatches are taken
-_STEPS_BETWEEN_CORRECTIONS = (1, 8, 64)  # the last one repeats
+_STEPS_BETWEEN_CORRECTIONS = (2, 8, 64)  # the last one repeats
 _LOADED_KEYS = ("schedule", "microbatches", "recompute", "pending_calls")  # those that a program depends on
 _PLANNING_ERRORS = ("invalid-argument", "unsupported", "out-of-memory")
 
@@ -254,7 +254,7 @@ class PlacedPlans:
 
     def correct(self) -> None:
         """Corrects the main plan by its measured steps, if that is due. Call it between two steps."""
-        main, placement = self._main, self._placement
+        main = self._main
         if main is None or main.placed.meter.count < self._steps_to_measure:
             return
         self._steps_to_measure = next(self._waits, _STEPS_BETWEEN_CORRECTIONS[-1])
@@ -285,7 +285,7 @@ class PlacedPlans:
             placement.ledger.reserved, self._corrections.steps = Counter(), 0
             placement.move_to(main.costs, main.keys, best)
             self._waits = iter(_STEPS_BETWEEN_CORRECTIONS)
-            self._steps_to_measure = next(self._waits) + 1
+            self._steps_to_measure = next(self._waits)
         else:
             self._steps_to_measure = min(self._steps_to_measure, steps)
             if rescheduled.step_s > _WORTH_LOADING * present.step_s:

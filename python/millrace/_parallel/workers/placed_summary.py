@@ -86,10 +86,8 @@ def _gain_of_delay(
     delayed = delaying.plan(costs, taken, without_layout(keys), stages=plan.stages())
     if planner.shortage(delayed) or plan.step_s < _WORTH_DELAYING * delayed.step_s:
         return []
-    return [
-        f'parallel={{"schedule": "{DELAYED_SCHEDULE}"}} would be {plan.step_s / delayed.step_s:.1f}x as fast, '
-        "but applies each gradient one step late"
-    ]
+    keys_text, gain = f'parallel={{"schedule": "{DELAYED_SCHEDULE}"}}', plan.step_s / delayed.step_s
+    return [f"{keys_text} would be {gain:.1f}x as fast, but applies each gradient one step late"]
 
 
 def _figures_of(placement: Placement, plan: SitePlan, site: Site) -> Iterator[str]:

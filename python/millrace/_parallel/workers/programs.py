@@ -29,8 +29,8 @@ def forget_with(owner: object, links: Iterable[WorkerLink], number: int) -> None
 
 class FleetProgram:
     """``ranks`` has the job's rank for each of the plan's. ``reads`` has the tensors of each process that
-    takes part, where None is the script's. ``streamed`` and ``link_ratios`` are as in a ``SitePlan``, and ``shared`` as in the
-    command "load".
+    takes part, where None is the script's. ``streamed`` and ``link_ratios`` are as in a ``SitePlan``, and
+    ``shared`` as in the command "load".
     """
 
     def __init__(

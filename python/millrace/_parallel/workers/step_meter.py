@@ -1,7 +1,6 @@
 """Measures the optimizer steps that run under one plan."""
 
 import json
-import statistics
 import time
 from collections import Counter, deque
 from collections.abc import Mapping, Sequence
@@ -42,9 +41,13 @@ class StepMeter:
         if self._step is not None:
             self._step.calls += 1
 
-    def add(self, seconds: float, traces: Sequence[object], lanes: Mapping[int, Lane]) -> None:
+    def add_wait(self, seconds: float) -> None:
         if self._step is not None:
             self._step.passes_s += seconds
+
+    def add(self, seconds: float, traces: Sequence[object], lanes: Mapping[int, Lane]) -> None:
+        self.add_wait(seconds)
+        if self._step is not None:
             self._step.phases.append((traces, lanes))
             if len(self._step.phases) > _MOST_PHASES:
                 self._step = None
@@ -58,6 +61,3 @@ class StepMeter:
             self.steps.append(step)
             self.count += 1
         self._step, self._start_s = MeasuredStep(), now_s
-
-    def median_s(self) -> float:
-        return statistics.median(step.seconds for step in self.steps)

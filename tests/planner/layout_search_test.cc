@@ -1,0 +1,146 @@
+#include "millrace/planner/placement/layout_search.h"
+
+#include <gmock/gmock.h>
+
+#include <algorithm>
+#include <memory>
+#include <utility>
+#include <vector>
+
+#include "millrace/sim/script_costs.h"
+#include "tests/planner/planner_testing.h"
+
+namespace millrace {
+namespace {
+
+constexpr int64_t kSearchedBlockBytes = 3000000;
+constexpr int64_t kSearchedBatch = 16;
+
+// The times and sizes are about those of a small Llama on one core, with 64 tokens per sample.
+Profile searched_llama(bool has_adapters, int blocks = 16) {
+  Profile profile = testing::chain(
+      std::vector<testing::Layer>(blocks + 2, {2e-3, kSearchedBlockBytes, int64_t{64} * 1024}));
+  profile.layers.front().forward_s = 1e-5;
+  profile.layers.back().forward_s = 6e-3;
+  profile.layers.back().output_bytes = 4;
+  for (LayerProfile& layer : profile.layers) {
+    layer.input_gradient_s = layer.forward_s;
+    layer.weight_gradient_s = (has_adapters ? 0.05 : 1) * layer.forward_s;
+    layer.stash_bytes = 10000;
+    if (has_adapters) {
+      layer.frozen_bytes = std::exchange(layer.parameter_bytes, 75000);
+    }
+  }
+  return with_samples(profile, kSearchedBatch);
+}
+
+PlanRequest search_request(const Profile& profile, const Cluster& cluster,
+                           const ScriptCosts& script = {.call_s = 0.01, .input_bytes = 8192}) {
+  PlanRequest request{profile, cluster, cluster.num_devices(), {}, {}};
+  request.schedule = "1f1b";
+  request.run.optimizer_buffers = 2;
+  request.run.borrows_weights = true;
+  request.run.script = std::make_shared<const ScriptCosts>(script);
+  request.placement.chooses_layout = true;
+  request.placement.may_split_backward = true;
+  request.placement.trained_weights = TrainedWeights::kScriptIfFewOrFaster;
+  return request;
+}
+
+// Compares the search with one host, and with every layout of equal copies that fits.
+void expect_no_faster_layout(const PlanRequest& request) {
+  const LayerPlacement found = search_layouts(request);
+  if (const auto alone = best_single_device(request)) {
+    EXPECT_LE(found.step_s, alone->step_s);
+  }
+  for (int stages = 1; stages <= request.workers; ++stages) {
+    for (int replicas = 1; stages * replicas <= request.workers; ++replicas) {
+      PlanRequest by_hand = request;
+      by_hand.stages = stages;
+      by_hand.replicas = {replicas};
+      if (const LayerPlacement other = search_layouts(by_hand); other.missing_bytes == 0) {
+        EXPECT_EQ(found.missing_bytes, 0) << stages << " x " << replicas;
+        EXPECT_LE(0.9 * found.step_s, other.step_s) << stages << " x " << replicas;
+      }
+    }
+  }
+}
+
+TEST(LayoutSearch, IsNeverSlowerThanOneHostOrALayoutSetByHand) {
+  for (const int hosts : {2, 3, 4, 8}) {
+    for (const double bandwidth : {1.25e6, 1.25e7, 1.25e8, 1.25e9}) {
+      for (unsigned variant = 0; variant < 8; ++variant) {
+        const bool has_adapters = (variant & 1U) != 0;
+        const Profile profile = searched_llama(has_adapters);
+        Cluster cluster = testing::flat(hosts, bandwidth);
+        if ((variant & 2U) != 0) {
+          cluster.relative_speed = {0.2, 1, 0.6, 1, 1, 0.3, 1, 0.8};
+          cluster.relative_speed.resize(hosts);
+        }
+        if ((variant & 4U) != 0) {  // the model fits no host
+          cluster.set_memory({(has_adapters ? 15.0 : 60.0) * kSearchedBlockBytes});
+        }
+        SCOPED_TRACE(::testing::Message() << hosts << " hosts, " << bandwidth << ", " << variant);
+        expect_no_faster_layout(search_request(profile, cluster));
+      }
+    }
+  }
+}
+
+TEST(LayoutSearch, AdaptersGetReplicasWhoseSharesFollowTheSpeeds) {
+  const Profile profile = searched_llama(true);
+  Cluster cluster = testing::flat(3, 1.25e8);
+  cluster.relative_speed = {1, 2, 1};
+  const Plan plan = search_layouts(search_request(profile, cluster)).plan;
+  ASSERT_EQ(testing::shape(plan), "18x3");
+  EXPECT_THAT(plan.weight_owners, ::testing::Each(0));
+  std::vector<int64_t> samples(3);
+  for (std::size_t index = 0; index < plan.microbatch_sizes.size(); ++index) {
+    samples[plan.stages[0].ranks[index / plan.microbatches]] += plan.microbatch_sizes[index];
+  }
+  EXPECT_THAT(samples, ::testing::ElementsAre(4, 8, 4));
+}
+
+TEST(LayoutSearch, ReplicasShareTheUpdatesOfFullTraining) {
+  const Profile profile = searched_llama(false);
+  const Cluster cluster = testing::flat(3, 1.25e9);
+  PlanRequest request = search_request(profile, cluster);
+  request.replicas = {3};
+  const std::vector<int> owners = search_layouts(request).plan.weight_owners;
+  for (int rank = 0; rank < 3; ++rank) {
+    EXPECT_EQ(std::ranges::count(owners, rank), 6);
+  }
+}
+
+TEST(LayoutSearch, ASlowScriptAndAHostBehindASlowLinkGetNoLayers) {
+  const Profile profile = searched_llama(false);
+  Cluster cluster = testing::flat(3, 1.25e8);
+  cluster.relative_speed = {0.01, 1, 1};
+  const Plan plan = search_layouts(search_request(profile, cluster)).plan;
+  EXPECT_THAT(plan.stages_of_rank(0), ::testing::IsEmpty());
+  EXPECT_EQ(plan.num_used_ranks(), 2);
+
+  const Cluster distant = testing::flat(3, 1e5);
+  EXPECT_THAT(search_layouts(search_request(profile, distant)).devices, ::testing::Each(0));
+}
+
+TEST(LayoutSearch, CallsOfOneSampleOverlap) {
+  const Profile profile = with_samples(searched_llama(true), 1);
+  const Cluster cluster = testing::flat(3, 1.25e8);
+  const PlanRequest request =
+      search_request(profile, cluster, {.calls = 8, .sums_calls = true, .may_overlap_calls = true});
+  const LayerPlacement found = search_layouts(request);
+  EXPECT_GT(found.plan.pending_calls, 0);
+  EXPECT_GT(best_single_device(request).value_or(found).step_s, 1.5 * found.step_s);
+}
+
+TEST(LayoutSearch, SixtyFourHostsAreFasterThanEight) {
+  const Profile profile = with_samples(searched_llama(false, 64), 256);
+  const Cluster few = testing::flat(8, 1.25e8);
+  const Cluster many = testing::flat(64, 1.25e8);
+  EXPECT_GT(search_layouts(search_request(profile, few)).step_s,
+            4 * search_layouts(search_request(profile, many)).step_s);
+}
+
+}  // namespace
+}  // namespace millrace
