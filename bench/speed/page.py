@@ -63,7 +63,6 @@ def generate_page(page: str, results: Results, sweep: Results) -> str:
     tables = {
         "sweep": sweep_table(sweep),
         "popular": page_table(results, POPULAR, "best"),
-        "others": page_table(results, OTHERS, "best"),
         "pipelines": page_table(results, OTHERS, "pipeline"),
     }
     return re.sub(

@@ -117,8 +117,11 @@ Profile profile_call(const Model& model, const Batch& example, int64_t samples, 
   const auto measure = [&request](int64_t count) {
     request.samples = count;
     Profile measured = profile_model(request);
+    if (!request.timed) {
+      return with_fixed_costs(std::move(measured));
+    }
     pool_equal_layers(measured);
-    return request.timed ? measured : with_fixed_costs(std::move(measured));
+    return measured;
   };
   const bool is_divisible = samples < example.samples();
   Profile profile = measure(samples);

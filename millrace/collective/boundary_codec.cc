@@ -10,10 +10,12 @@
 #include <fmt/format.h>
 
 #include <cmath>
+#include <functional>
 #include <vector>
 
 #include "millrace/base/error.h"
 #include "millrace/base/find_entry.h"
+#include "millrace/collective/quantize4.h"
 #include "millrace/collective/top_k.h"
 #include "millrace/core/run_config.h"
 
@@ -22,14 +24,17 @@ namespace {
 
 struct BoundaryCodecEntry {
   std::string name;
-  const CodecEntry* codec = nullptr;  // null: a sparsifier
+  // Empty for a sparsifier.
+  std::function<std::unique_ptr<Codec>(const MethodOptions&)> make{};
 };
 
 std::vector<BoundaryCodecEntry> boundary_codec_entries() {
   std::vector<BoundaryCodecEntry> entries;
   for (const CodecEntry& codec : codecs()) {
-    entries.push_back({.name = codec.name, .codec = &codec});
+    entries.push_back(
+        {codec.name, [&codec](const MethodOptions& options) { return codec.make(options); }});
   }
+  entries.push_back({"quantize4", [](const MethodOptions&) { return make_quantize4(); }});
   for (const char* name : {"top-k", "ada-top-k", "independent-top-k", "independent-ada-top-k"}) {
     entries.push_back({.name = name});
   }
@@ -46,14 +51,14 @@ BoundaryCodec boundary_codec_of(const ParallelConfig& config) {
 
 std::shared_ptr<const Codec> make_link_codec(const BoundaryCodec& choice, double relative_time) {
   static const std::vector<BoundaryCodecEntry> entries = boundary_codec_entries();
-  if (const CodecEntry* codec = find_entry(entries, choice.name, "a boundary codec").codec) {
+  if (const auto& make = find_entry(entries, choice.name, "a boundary codec").make) {
     if (choice.ratio) {
       throw Error(ErrorCode::kInvalidArgument,
                   fmt::format("boundary codec {} takes no ratio; remove the ratio, or use top-k or "
                               "ada-top-k",
                               choice.name));
     }
-    return choice.compresses() ? codec->make(choice.options) : nullptr;
+    return choice.compresses() ? make(choice.options) : nullptr;
   }
   const int64_t ratio = choice.ratio.value_or(kDefaultTopKRatio);
   if (ratio < kMinTopKRatio || ratio > kMaxTopKRatio) {

@@ -99,9 +99,10 @@ struct PlacedQuestion {
 
   // Returns the plan with its prediction: the seconds of a step and the script's part of them, each
   // rank's computing in a call and its bytes in a step, and an adaptive codec's ratios.
-  std::string answer(const Plan& plan) const {
+  std::string answer(Plan plan) const {
     const Simulation simulation =
         simulate_plan(plan, profile, cluster, profile.samples_per_microbatch, limits.run);
+    plan.memory = memory_by_rank(simulation);
     std::vector<double> sent = exchanged_bytes_by_rank(plan, profile, limits.run);
     const std::vector<double> of_stages = sent_bytes_by_rank(plan, profile, simulation.link_codecs);
     std::vector<double> busy_s;

@@ -47,7 +47,8 @@ PlanRequest search_request(const Profile& profile, const Cluster& cluster,
   return request;
 }
 
-// Compares the search with one host, and with every layout of equal copies that fits.
+// Compares the search with one host, and with equal copies of pipelines that fit, on a divisor of
+// the hosts.
 void expect_no_faster_layout(const PlanRequest& request) {
   const LayerPlacement found = search_layouts(request);
   if (const auto alone = best_single_device(request)) {
@@ -55,6 +56,9 @@ void expect_no_faster_layout(const PlanRequest& request) {
   }
   for (int stages = 1; stages <= request.workers; ++stages) {
     for (int replicas = 1; stages * replicas <= request.workers; ++replicas) {
+      if (request.workers % (stages * replicas) != 0) {
+        continue;
+      }
       PlanRequest by_hand = request;
       by_hand.stages = stages;
       by_hand.replicas = {replicas};

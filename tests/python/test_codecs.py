@@ -69,12 +69,14 @@ def test_parallelize_warns_once_and_sends_the_gradients_that_the_codec_names(cod
     millrace.release(model)
 
 
-def test_8_bits_cause_no_warning(tmp_path):
-    with warnings.catch_warnings(), trainer_for("quantize8", tmp_path, verbose=False) as trainer:
+@pytest.mark.parametrize("codec", ["quantize8", "quantize4"])
+def test_quantizers_cause_no_warning(codec, tmp_path):
+    with warnings.catch_warnings(), trainer_for(codec, tmp_path, verbose=False) as trainer:
         warnings.simplefilter("error")
         result = trainer.verify(batch())
     assert result.loss_without_codec != result.loss_with_codec
-    assert result.loss_with_codec == pytest.approx(result.loss_without_codec, rel=0.01)
+    tolerance = {"quantize8": 0.01, "quantize4": 0.05}[codec]
+    assert result.loss_with_codec == pytest.approx(result.loss_without_codec, rel=tolerance)
 
 
 def test_ada_top_k_needs_links():

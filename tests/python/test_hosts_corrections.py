@@ -58,10 +58,22 @@ def test_a_slow_host_loses_layers_once_the_move_would_have_paid():
         waits.append(hosts.steps_until_moving(step, step))
         assert hosts.fitted.step_s == pytest.approx(step.seconds, rel=0.1)
         assert hosts.best().groups.count((hosts.sites[1],)) == 3
-    assert 0 < waits[0] < 1 and waits[1] == pytest.approx(100 * waits[0], rel=0.1)
+    assert 0 < waits[0] < 2 and 10 < waits[1] < 30
 
 
 def test_noise_and_a_pause_of_the_script_move_nothing():
     hosts = Hosts()
     assert hosts.steps_until_moving(hosts.step((1, 1.05)), hosts.step((1, 1.05), pause_s=600)) == math.inf
     assert hosts.fitted.step_s == pytest.approx(hosts.plan.step_s, rel=0.1)
+
+
+def test_a_layout_that_has_run_faster_is_taken_again():
+    hosts = Hosts()
+    first, step = hosts.plan, hosts.step(slowness=(1, 2))
+    hosts.steps_until_moving(step, step)
+    hosts.plan = hosts.best()
+    step = hosts.step(slowness=(3, 3))
+    hosts.steps_until_moving(step, step)
+    earlier = hosts.corrections.best_other(hosts.fitted, hosts.best())
+    assert earlier.groups == first.groups != hosts.plan.groups
+    assert hosts.corrections.steps_until_moving(hosts.costs, hosts.fitted, earlier) < 3

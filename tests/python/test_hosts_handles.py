@@ -203,15 +203,15 @@ def test_random_operators_follow_the_scripts_generator(fleet):  # noqa: F811
 
 def test_aliases_from_before_the_line_stay_aliases(fleet):  # noqa: F811
     model = LanguageModel()
-    weight = model.blocks[0].up.weight
+    weight = model.blocks[2].up.weight
     state, row, seen = model.state_dict(), weight.detach()[1], []
     weight.register_hook(seen.append)
     millrace.parallelize(model, hosts=HOSTS)
     model(tokens())[0].backward()
-    assert remote_sites([weight]) and weight is model.blocks[0].up.weight and len(seen) == 1
+    assert remote_sites([weight]) and weight is model.blocks[2].up.weight and len(seen) == 1
     with torch.no_grad():
         weight.fill_(3)
-    assert state["blocks.0.up.weight"].eq(3).all() and row.eq(3).all()
+    assert state["blocks.2.up.weight"].eq(3).all() and row.eq(3).all()
     millrace.release(model)
     assert {type(each) for each in model.parameters()} == {nn.Parameter}
     row.zero_()

@@ -68,10 +68,11 @@ def test_a_lost_trained_weight_raises_and_never_gives_old_values():
     model = millrace.parallelize(LanguageModel(), hosts=HOSTS[:2])
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     train_step(model, optimizer)
+    weight = next(each for each in model.parameters() if remote_sites([each]))
     kill_worker()
     for action in (
         lambda: model(tokens()),
-        model.blocks[0].up.weight.tolist,
+        weight.tolist,
         lambda: millrace.release(model),
     ):
         with pytest.raises(millrace.Error, match="the only copy of a tensor was on localhost") as raised:
@@ -81,7 +82,7 @@ def test_a_lost_trained_weight_raises_and_never_gives_old_values():
 
 def test_workers_end_with_the_last_handle_and_cache_frozen_weights(capsys):
     for is_cached in (False, True):
-        torch.manual_seed(0)
+        torch.manual_seed(64)  # no other test has cached these weights
         model = millrace.parallelize(LanguageModel(width=64).requires_grad_(False), hosts=HOSTS[:2])
         model(tokens())
         assert ("from its cache" in capsys.readouterr().out) == is_cached

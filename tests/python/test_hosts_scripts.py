@@ -69,7 +69,7 @@ def test_trl_trains_lora_on_two_workers_as_in_pytorch(options):
     for has_line in (False, True):
         model = transformers.AutoModelForCausalLM.from_pretrained(folder)
         if has_line:
-            millrace.parallelize(model, hosts=HOSTS, verbose=False)
+            millrace.parallelize(model, hosts=HOSTS, parallel={"microbatches": 2}, verbose=False)
         trainer, losses = fine_tune(model, lora(), bf16=False, **options)
         trainer.save_model(f"adapter-{has_line}")
         results.append((losses, load_file(f"adapter-{has_line}/adapter_model.safetensors")))

@@ -113,7 +113,7 @@ class Pipeline(nn.Module):
         )
         self._is_first, self._is_last, self._sums_tied = rank == 0, rank == ranks[-1], not is_v
         self._tied = [model.lm_head.weight] if rank in (0, ranks[-1]) else []
-        self._ends = dist.new_group([0, hosts - 1])
+        self._ends: Any = dist.new_group([0, hosts - 1])
         model.model.embed_tokens.sparse = True  # or every microbatch would fill and add a whole table
 
     def backward(self, batch: Tensor) -> float | None:

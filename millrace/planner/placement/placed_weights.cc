@@ -92,13 +92,25 @@ bool is_worth_moving(const LayerPlacement& present, const LayerPlacement& best,
          (changes == StageChanges::kIfShortOrSlow && best.step_s < kWorthMoving * present.step_s);
 }
 
+// Whether a GPU would finish its share of the batch before the host has launched the operators.
+// Replicas would then only add launches.
+bool is_bound_by_launches(const PlanRequest& request) {
+  double launch_s = 0;
+  double compute_s = 0;
+  for (const LayerProfile& layer : request.profile.layers) {
+    launch_s += layer.launch_s;
+    compute_s += layer.compute_s();
+  }
+  return compute_s < request.workers * launch_s;
+}
+
 // Returns `present`, or a faster plan in which every device is a replica. Its weights stay where
 // they are, so each device reads copies of the others'.
 LayerPlacement replicated_if_faster(const PlanRequest& request, LayerPlacement present) {
   constexpr double kGainOfReplicas = 0.05;
   const int64_t least_samples = int64_t{request.workers} * request.microbatches.value_or(1);
   if (!request.placement.chooses_layout || request.placement.most_replicas < request.workers ||
-      request.profile.samples_per_microbatch < least_samples) {
+      request.profile.samples_per_microbatch < least_samples || is_bound_by_launches(request)) {
     return present;
   }
   Plan plan;

@@ -273,13 +273,20 @@ class Placement:
         is_current = self.reviewed is not None and self.reviewed.trained >= self.weights.trained()
         return (self._needs_review or not is_current) and self.may_review(weights)
 
+    def own_costs(self, costs: LayerCosts) -> LayerCosts:
+        """Returns a call's costs with only the model's weights, and with what is known of their training."""
+        own = [[each for each in layer if id(each) in self.weights.by_id] for layer in costs.weights]
+        is_partial = any(
+            self.weights.is_trained(each) != each.requires_grad for layer in own for each in layer
+        )
+        return replace(costs, weights=own, hides_training=is_partial and not self.weights.are_few_trained())
+
     def review(self, costs: LayerCosts, keys: Mapping[str, object], stages: PlanFile, is_fixed: bool) -> None:
         """Plans for a profiled training call, and moves the weights.
 
         ``stages`` are where its layers are now, or where they must be if that ``is_fixed``.
         """
-        own = [[each for each in layer if id(each) in self.weights.by_id] for layer in costs.weights]
-        costs = replace(costs, weights=own)
+        costs = self.own_costs(costs)
         if not self._is_profiled:
             self.ledger.warn_of_unplaced_models()
         self._is_profiled = True

@@ -162,6 +162,7 @@ class SitePlanner:
         live, config = self._fleet.live_sites, json.loads(self._config)
         config["parallel"] |= {"plan": "placement", **keys, "workers": len(live)}
         is_searched = keys.get("plan") == "auto"
+        automatic = "workers" if costs.hides_training else "faster" if is_searched else "few"
         most_sites = min(len(live), keys.get("workers", len(live)))
         request = {
             "profile": costs.profile,
@@ -176,9 +177,7 @@ class SitePlanner:
                 "first_layers": costs.first_layers,
                 "last_layers": costs.last_layers,
                 "orders_by_links": self.cluster.has_all_links,
-                "trained_weights": {"auto": "faster" if is_searched else "few"}.get(
-                    self.trained_weights, self.trained_weights
-                ),
+                "trained_weights": automatic if self.trained_weights == "auto" else self.trained_weights,
                 "may_split_backward": is_searched,
                 "least_devices": most_sites if "workers" in keys else 1,
                 "most_devices": most_sites,

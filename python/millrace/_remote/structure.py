@@ -41,6 +41,7 @@ class LayerCosts:
     most_replicas: int = 1
     mixes_samples: bool = False
     can_sum_calls: bool = False
+    hides_training: bool = False  # most weights are trained, but this call has frozen some of them
 
 
 def own_weights(module: Module) -> list[Tensor]:

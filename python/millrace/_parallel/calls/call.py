@@ -103,7 +103,7 @@ class ConvertedCall:
         self._has_started = False
         self._assumed_scale = 1.0  # the loss's gradient that _unscaled assumes
         self._differentiated: set[Value] = set()  # outputs whose graph the script has not retained
-        self._sums: dict[str, str] = {}  # checksums of the module's tensors, if a repetition is likely
+        self._sums: dict[str, int | str] = {}  # checksums of the module's tensors, if a repetition is likely
         self._unreachable: set[Value] = set()  # outputs whose autograd node has been freed
         self._native_flops = sizes.evaluate(variant.computation.flops, symbols)
 
@@ -373,11 +373,11 @@ class ConvertedCall:
         result = self._run_phase(pending, phase, program.graphs.split(seeds, self._parts, self._symbols))
         return program.graphs.gradients(result)
 
-    def _checksums(self) -> dict[str, str]:
+    def _checksums(self) -> dict[str, int | str]:
         """Leaves out codes, which never change, and large frozen weights, which may not fit in memory."""
         trained = self.variant.computation.trained
         return {
-            name: str(tensor.held.writes if isinstance(tensor, Handle) else tensor.sum().item())
+            name: tensor.held.writes if isinstance(tensor, Handle) else str(tensor.sum().item())
             for name, tensor in self._tensors.items()
             if not self._trace.sources[name].encoding and (name in trained or tensor.nbytes < _LARGE_BYTES)
         }
@@ -392,7 +392,9 @@ class ConvertedCall:
             )
         changed = [name for name, old in self._versions.items() if _torch.version(self._own[name]) != old]
         if repeats and self._sums:  # PyTorch does not count writes through .data
-            changed += [name for name, _ in self._checksums().items() - self._sums.items()]
+            # The two kinds of checksum cannot be compared, for a weight that has moved meanwhile.
+            differing = self._checksums().items() - self._sums.items()
+            changed += [name for name, now in differing if type(now) is type(self._sums.get(name))]
         for name in changed:
             if variant.reads(self._trace.sources[name], seeds, repeats):
                 raise RuntimeError(

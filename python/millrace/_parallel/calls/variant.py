@@ -20,6 +20,7 @@ from ..._convert.module.elsewhere import with_examples
 from ..._convert.rejection import rejecting_failures
 from ..._devices import device_among
 from ..._errors import Error
+from ..._remote.handle import Handle
 from ..layout import CallPlan, Layout
 from ..reporting.report import Report
 from ..workers.base import LoadedProgram, Workers
@@ -282,6 +283,11 @@ class Variant:
                         name: each.detach().contiguous()
                         for name, each in weights.items()
                         if each.device != tensors[name].device and name not in computation.trace.updates
+                    }
+                    tensors |= {  # these weights are ordinary again, and no handle would see a write to them
+                        name: each.current()
+                        for name, each in tensors.items()
+                        if isinstance(each, Handle) and each.held.site.link is None
                     }
                     _native.return_freed_memory()  # of converting and profiling
                     loaded = runtime.workers.load(graphs, tensors, plan, weights)

@@ -151,7 +151,8 @@ class Replica:
 
     def _before_call_under_rule(self, rule: RuleExchange, model: Module | None) -> None:
         if (wrapper := _torch.active_ddp_module(DistributedDataParallel)) is not None:
-            wrapper.require_backward_grad_sync = False  # a library's DDP would average the gradients too
+            # A library's DDP would average the gradients too.
+            wrapper.require_backward_grad_sync = False  # type: ignore[assignment]
         if model is not None and torch.is_grad_enabled() and not is_in_backward():
             rule.before_call()
             if self._broadcasts.new_parameters(model):

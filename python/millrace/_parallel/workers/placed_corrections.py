@@ -21,6 +21,7 @@ _NOISE = 1.1  # the factor within which sites count as equally mispredicted
 _LEAST_TRANSFER_SHARE = 0.02  # of a step, below which it says nothing about messages
 _TRANSFER_FACTORS = 0.25, 32.0
 _WORTH_MOVING = 0.92  # of the present step's time
+_STEPS_TO_LOAD = 0.5  # about the time in which the sites load another program
 
 
 class Corrections:
@@ -29,9 +30,8 @@ class Corrections:
     def __init__(self, placement: Placement) -> None:
         self.steps = 0
         self._placement, self._planner = placement, placement.planner
-        # Measured over predicted steps, for the layouts that have run. The fit cannot explain all.
-        self._errors: dict[object, float] = {}
-        self._latest_error = 1.0
+        self._error = 1.0  # the measured over the predicted step, which the fit could not explain
+        self._tried: dict[object, tuple[float, SitePlan]] = {}  # each layout's latest step and plan
 
     def fit(self, costs: LayerCosts, plan: SitePlan, steps: Sequence[MeasuredStep]) -> SitePlan:
         """Changes the planner's figures so that it predicts these steps. Returns the new prediction."""
@@ -55,8 +55,12 @@ class Corrections:
             factor *= (step_s - without_s) / (with_messages_s - without_s)
         cluster.transfer_factor = min(max(factor, _TRANSFER_FACTORS[0]), _TRANSFER_FACTORS[1])
         fitted = predicted()
-        self._errors[_layout_of(plan)] = self._latest_error = step_s / fitted.step_s
+        self._error, self._tried[_layout_of(plan)] = step_s / fitted.step_s, (step_s, fitted)
         return fitted
+
+    def forget_layouts(self) -> None:
+        """Call it when the measured steps are no longer those of the model's main call."""
+        self._tried.clear()
 
     def _fit_speeds(self, plan: SitePlan, steps: Sequence[MeasuredStep]) -> None:
         """The profile's own error is common to all sites, so unused ones get the typical correction."""
@@ -73,16 +77,26 @@ class Corrections:
             error = errors.get(site, typical)
             factors[site] /= typical if 1 / _NOISE < error / typical < _NOISE else error
 
-    def expected_s(self, plan: SitePlan) -> float:
-        """A layout that has not run is assumed to share half of the latest unexplained error."""
-        return plan.step_s * self._errors.get(_layout_of(plan), math.sqrt(self._latest_error))
+    def _expected_s(self, other: SitePlan) -> float:
+        """Returns the step of another layout. One that has not run gets a part of the present one's error."""
+        if (tried := self._tried.get(_layout_of(other))) is not None:
+            return tried[0]
+        return other.step_s * math.sqrt(max(1.0, self._error))
+
+    def best_other(self, present: SitePlan, found: SitePlan) -> SitePlan:
+        """Returns the planner's proposal, or a layout that has run faster than that is expected to."""
+        live = set(self._placement.fleet.live_sites)
+        known = [found, *(plan for _, plan in self._tried.values() if set(plan.busy_s) == live)]
+        others = (plan for plan in known if _layout_of(plan) != _layout_of(present))
+        return min(others, key=self._expected_s, default=present)
 
     def steps_until_moving(self, costs: LayerCosts, present: SitePlan, best: SitePlan) -> float:
         """Returns after how many further steps the weights should move, or infinity for never."""
-        present_s, best_s = self.expected_s(present), self.expected_s(best)
+        present_s, best_s = present.step_s * self._error, self._expected_s(best)
         if _layout_of(best) == _layout_of(present) or best_s > _WORTH_MOVING * present_s:
             return math.inf
-        return self._moving_s(costs, present, best) / (present_s - best_s) - self.steps
+        moving_s = self._moving_s(costs, present, best) + _STEPS_TO_LOAD * present_s
+        return moving_s / (present_s - best_s) - self.steps
 
     def _moving_s(self, costs: LayerCosts, present: SitePlan, best: SitePlan) -> float:
         """Returns the time of sending what the sites lack. All of it passes through the script."""

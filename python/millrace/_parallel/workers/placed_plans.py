@@ -6,7 +6,7 @@ import json
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -167,13 +167,11 @@ class PlacedPlans:
             placed.most_elements = _GROWTH_IN_SHORT_MEMORY * elements(inputs)
         if is_new:
             self._profiles[kind] = placed, profile
+            self._corrections.forget_layouts()
         is_main = self._is_reviewed(costs)
         placed.details = self._describe(costs, plan, keys, predicts=is_main)
         if is_main or placement.reviewed is None:
-            own_weights = [
-                [each for each in layer if id(each) in placement.weights.by_id] for layer in layers
-            ]
-            self._main = _MainPlan(placed, plan, replace(costs, weights=own_weights), keys)
+            self._main = _MainPlan(placed, plan, placement.own_costs(costs), keys)
         return placed
 
     def _review(self, costs: LayerCosts, of_call: dict[str, Any]) -> None:
@@ -181,6 +179,7 @@ class PlacedPlans:
         placement, given = self._placement, self._keys.stages_for(costs.names)
         present = placement.planner.stages(costs.names, self._groups_of(costs.weights))
         self._plans.clear()
+        self._corrections.forget_layouts()
         try:
             placement.review(costs, self._keys.beside(of_call), given or present, is_fixed=given is not None)
         except Error as error:
@@ -279,7 +278,7 @@ class PlacedPlans:
         """Takes a better plan if that pays. Returns whether the next call must load its program again."""
         placement, present = self._placement, main.prediction
         rescheduled = placement.profiled_plan(main.costs, main.keys, present.stages())
-        best = placement.profiled_plan(main.costs, main.keys)
+        best = self._corrections.best_other(present, placement.profiled_plan(main.costs, main.keys))
         steps = self._corrections.steps_until_moving(main.costs, rescheduled, best)
         if steps <= 0:
             placement.ledger.reserved, self._corrections.steps = Counter(), 0
