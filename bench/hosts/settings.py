@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 from .shapes import LLAMA_14M, SMOLLM2_135M, THIN, Shape
 
 _SLOW = 0.22  # of a core, so that eight hosts run side by side on two
+_ONE_THREAD = {"workers": 1, "threads": 1}  # what Millrace chooses under such a quota, which is set later
 
 
 @dataclass(frozen=True)
@@ -33,7 +34,7 @@ class Setting:
 def _sides(hosts: int, cores: float, *others: str, **parallel: object) -> dict[str, Side]:
     every = (cores,) * hosts
     known = {
-        "one host": Side("millrace", (cores,)),
+        "one host": Side("millrace", (cores,), _ONE_THREAD),
         "PyTorch on one host": Side("eager", (cores,)),
         "DDP": Side("ddp", every),
         "pipelining": Side("pipeline", every),
@@ -65,11 +66,20 @@ SETTINGS = {
     ),
     "slow-script": Setting(
         "full, the script on a slow host",
-        {"Millrace": Side("millrace", (0.11, 0.66, 0.66)), "a fast host": Side("millrace", (0.66,))},
+        {
+            "Millrace": Side("millrace", (0.11, 0.66, 0.66)),
+            "a fast host": Side("millrace", (0.66,), _ONE_THREAD),
+        },
     ),
     "thin": Setting(
         "full, 30 layers of width 16, `workers=2`",
         _sides(2, 1, "PyTorch on one host", workers=2),
+        THIN,
+        steps=10,
+    ),
+    "thin-equal": Setting(
+        "the same with equal stages",
+        _sides(2, 1, "PyTorch on one host", stages=2, plan="equal-layers"),
         THIN,
         steps=10,
     ),

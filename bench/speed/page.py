@@ -24,35 +24,21 @@ POPULAR = {
     "mobilenet-v3-large": "MobileNetV3-Large, 160 x 160",
     "convnext-tiny": "ConvNeXt-Tiny, 160 x 160",
 }
-OTHERS = {
-    "lenet": "`lenet`",
-    "mlp": "`mlp`, 8 x 2048",
-    "resnet18": "`resnet18`, 28 x 28",
-    "gpt": "`gpt`, 6 x 256, length 128",
-    "lstm-lm": "`lstm-lm`, 3 x 512, length 64",
-    "torchvision-resnet18": "ResNet-18, 112 x 112",
-    "bert": "BERT with its vocabulary head, 4 x 256, length 128",
-    "distilgpt2": "distilgpt2, length 128",
-    "llama-lora-full": "the LoRA workload with all 30 layers",
-}
 
 
-def page_row(workload: WorkloadResults, kind: str) -> Row:
-    comparison = workload.comparisons[kind]
-    cells = speed_row(comparison)
+def page_row(workload: WorkloadResults) -> Row:
+    cells = speed_row(workload.comparisons["best"])
     row = {"Pairs": cells["pairs"], "PyTorch, samples/s": cells["PyTorch"], "Speedup": cells["ratio"]}
-    if kind == "pipeline":
-        return row
     return row | {"With `parallelize`": cells["ratio of parallelize"]}
 
 
-def page_table(results: Results, labels: dict[str, str], kind: str) -> str:
+def page_table(results: Results, labels: dict[str, str]) -> str:
     rows, ratios = {}, []
     for name, label in labels.items():
         workload = results.workloads.get(name)
-        if workload and kind in workload.comparisons:
-            rows[f"{label} ({workload.definition['batch']})"] = page_row(workload, kind)
-            ratios.append(statistics.median(workload.comparisons[kind].ratios("millrace")))
+        if workload and "best" in workload.comparisons:
+            rows[f"{label} ({workload.definition['batch']})"] = page_row(workload)
+            ratios.append(statistics.median(workload.comparisons["best"].ratios("millrace")))
     if not rows:
         return "Not measured."
     title = f"The speedups have a geometric mean of {statistics.geometric_mean(ratios):.2f}."
@@ -62,8 +48,7 @@ def page_table(results: Results, labels: dict[str, str], kind: str) -> str:
 def generate_page(page: str, results: Results, sweep: Results) -> str:
     tables = {
         "sweep": sweep_table(sweep),
-        "popular": page_table(results, POPULAR, "best"),
-        "pipelines": page_table(results, OTHERS, "pipeline"),
+        "popular": page_table(results, POPULAR),
     }
     return re.sub(
         r"(?s)(<!-- generated: (\w+) -->).*?(<!-- end -->)",

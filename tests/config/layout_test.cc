@@ -163,9 +163,10 @@ TEST(PathConstraints, EachPathRejectsWhatItsColumnSays) {
     EXPECT_EQ(unsupported_key(path, "", R"("a_method": {})"), "train.a_method");
   }
   EXPECT_EQ(unsupported_key(ExecutionPath::kParallelize, R"("deal": "fixed")"), "parallel.deal");
-  EXPECT_EQ(keys_for_calls(ExecutionPath::kParallelize,
-                           keys_of(R"("parallel": {"rule": "diloco", "codec": "none"})")),
-            keys_of(R"("parallel": {}, "train": {}, "loop": {}, "launcher": {"rule": "diloco"})"));
+  EXPECT_EQ(
+      keys_for_calls(ExecutionPath::kParallelize,
+                     keys_of(R"("parallel": {"rule": "diloco", "codec": "none"}, "train": {})")),
+      keys_of(R"("parallel": {}, "train": {}, "loop": {}, "launcher": {"rule": "diloco"})"));
   EXPECT_EQ(unsupported_key(ExecutionPath::kParallelize, "", R"("epochs": 2)"), "train.epochs");
   EXPECT_EQ(keys_for_calls(ExecutionPath::kFallback,
                            keys_of(R"("parallel": {"stages": 2, "codec": "none", "replan": "once"},

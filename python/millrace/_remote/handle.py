@@ -82,6 +82,10 @@ class Handle(HeldElsewhere):
         held.number = ref[0]
         return cls.create(held, view)
 
+    def alias(self: _H) -> _H:
+        """Like ``detach``, but with its own version counter, and without the dispatcher's cost."""
+        return self.create(self.held, View.of(self))
+
     def current(self) -> Tensor:
         """Returns a plain tensor with the values, which is not to be written."""
         return View.of(self).on(self.held.values())
@@ -95,6 +99,17 @@ class Handle(HeldElsewhere):
     @property
     def is_example_current(self) -> bool:
         return self.held.copy is not None
+
+
+def ref_of(handle: Handle) -> Ref:
+    """Returns where its worker has it."""
+    return [
+        handle.held.number,
+        DTYPE_NAMES[handle.dtype],
+        handle.storage_offset(),
+        handle.shape,
+        handle.stride(),
+    ]
 
 
 def bytes_of(tensor: Tensor) -> Tensor:

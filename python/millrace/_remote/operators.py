@@ -12,6 +12,7 @@ from torch import Tensor
 from .. import _mapped, _torch
 from .._convert.ir.graph import aten, encode_argument, invoke, map_leaves
 from .._indirect import ordinary
+from . import fused_updates
 from .fleet import Fleet, Regrouped, Site
 from .handle import DTYPE_NAMES, Handle, View, bytes_of, site_of
 from .link import WorkerLink
@@ -40,6 +41,10 @@ def dispatch(op: _torch.OpOverload, args: Sequence[Any], kwargs: Mapping[str, ob
     values = info.bind(args, kwargs)
     if op is aten.tensor_split.tensor_indices_or_sections:  # the only views that depend on values
         return values[0].tensor_split(values[1].tolist(), values[2])
+    if info.is_fused_update:
+        if (remaining := fused_updates.queue_on_workers(info, values)) is None:
+            return None
+        values = remaining
     return _run_listwise(info, values) if info.is_listwise else _Operation(info, values).run()
 
 
@@ -54,9 +59,9 @@ def _run_listwise(info: OperatorInfo, values: list[Any]) -> object:
     """Divides an operator on lists of tensors among the sites of their items."""
     count = len(values[0]) if isinstance(values[0], list | tuple) else len(values[1])
     lists = [i for i, value in enumerate(values) if isinstance(value, list | tuple) and len(value) == count]
-    fleet = next(each for each in tensors_in(values) if isinstance(each, Handle)).held.fleet
-    if "state_steps" in info.names and (steps := info.names.index("state_steps")) not in info.written:
-        values[steps] = _without_equals(values[steps])
+    if (first := next((each for each in tensors_in(values) if isinstance(each, Handle)), None)) is None:
+        return invoke(info.op, values)  # the rest of a fused update
+    fleet = first.held.fleet
     groups = defaultdict(list)
     for item in range(count):
         written = [values[i][item] for i in info.written if i in lists]
@@ -68,17 +73,6 @@ def _run_listwise(info: OperatorInfo, values: list[Any]) -> object:
         found: Any = _Operation(info, own).run(site) if has_handles else invoke(info.op, own)
         results |= zip(items, found or (), strict=False)
     return [results[item] for item in range(count)] if info.returned else None
-
-
-def _without_equals(counts: Sequence[Tensor]) -> list[Tensor]:
-    """Replaces each of an optimizer's step counts by the first equal one, so that a value is sent once."""
-    first: dict[object, Tensor] = {}
-    return [
-        first.setdefault((each.dtype, each.item()), each)
-        if type(each) is Tensor and each.is_cpu and not each.dim()
-        else each
-        for each in counts
-    ]
 
 
 class _Operation:

@@ -100,7 +100,7 @@ def following_weights(has_gpus: Callable[[], bool]) -> Iterator[None]:
 
 def _settle(optimizer: Optimizer, has_gpus: bool, is_loaded: bool) -> None:
     """Moves gradients and state to their weights. State that ``is_loaded`` may come from a checkpoint."""
-    if not (has_gpus or is_loaded or _has_handles(optimizer)):
+    if not (has_gpus or is_loaded) and (not _has_handles(optimizer) or _is_settled(optimizer)):
         return
     pairs = [
         (each, weight)
@@ -131,6 +131,21 @@ def _has_handles(optimizer: Optimizer) -> bool:
     of_states = itertools.chain.from_iterable(each.values() for each in states if isinstance(each, dict))
     kinds = set(map(type, itertools.chain(weights, (each.grad for each in weights), of_states)))
     return any(issubclass(kind, Handle) for kind in kinds)
+
+
+def _is_settled(optimizer: Optimizer) -> bool:
+    """Whether all gradients and state are at their weights' workers, or are ordinary beside ordinary ones."""
+    for weight in _weights(optimizer):
+        site = weight.held.site if isinstance(weight, Handle) else None
+        if site is not None and (site.link is None or site.is_lost):
+            return False
+        for each in (weight.grad, *_state_of(optimizer, weight)):
+            if isinstance(each, Handle):
+                if each.held.site is not site:
+                    return False
+            elif site is not None and each is not None and (each is weight.grad or each.dim()):
+                return False
+    return True
 
 
 def _send_now(fleet: Fleet, pairs: list[tuple[Tensor, Tensor]]) -> None:

@@ -42,6 +42,10 @@ _CANNOT_DELAY = (
 _Saved = tuple[PlannedProgram, PendingCall]
 
 
+def _contiguous_alias(tensor: Tensor) -> Tensor:
+    return (tensor.alias() if isinstance(tensor, Handle) else tensor.detach()).contiguous()
+
+
 class ConvertedCall:
     """Runs one call forward and backward on the workers.
 
@@ -85,8 +89,7 @@ class ConvertedCall:
         self.leaves = {value: given[value] for value in variant.leaves}
         old = contiguous_clones({name: self._own[name].detach() for name in trace.updates if name in tensors})
         self._tensors = {
-            name: old[name] if name in old else tensor.detach().contiguous()
-            for name, tensor in tensors.items()
+            name: old[name] if name in old else _contiguous_alias(tensor) for name, tensor in tensors.items()
         }
         self._versions = {
             name: _torch.version(tensor)
