@@ -230,7 +230,7 @@ Plan plan_with_ranks(const std::vector<std::string>& layers, const std::vector<i
 }
 
 std::string schedule_for_stages(const Plan& plan, const std::string& schedule) {
-  const std::string placed = placed_variant(schedule);
+  std::string placed = placed_variant(schedule);
   if (!is_placed_schedule(placed) || has_equal_copies(plan)) {
     return placed;
   }
