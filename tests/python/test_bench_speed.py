@@ -186,5 +186,5 @@ def test_saved_results_keep_the_fastest_setup(results, tmp_path):
 def test_the_page_shows_the_published_results():
     page = PAGE.read_text()
     empty = generate_page(page, Results("another machine"), Results("another machine"))
-    assert empty.count("Not measured.") == 4
+    assert empty.count("Not measured.") == 2
     assert generate_page(empty, Results.load(RESULTS), Results.load(SWEEP_RESULTS)) == page

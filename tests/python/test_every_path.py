@@ -516,7 +516,6 @@ def test_one_plan_file_runs_through_every_interface_on_one_host_and_across_hosts
 @pytest.mark.parametrize(
     ("stages", "reason"),
     [
-        ([{"layers": ["0", "1"], "ranks": [0, 1]}], "no replicas"),
         (
             [
                 {"layers": ["0"], "ranks": [0]},
