@@ -205,4 +205,5 @@ if __name__ == "__main__":
     unreleased = parallelized(new_model(), "easgd", {})  # the end of the script ends its server
     backward(unreleased, 0, RANK)
     torch.optim.SGD(unreleased.parameters(), 0.1).step()
-    print("checked", *sorted({case[0] for case in CASES} | others.keys() | {"gosgd"}), flush=True)
+    if RANK == 0:  # the lines of several processes would mix
+        print("checked", *sorted({case[0] for case in CASES} | others.keys() | {"gosgd"}), flush=True)
