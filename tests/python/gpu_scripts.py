@@ -119,8 +119,11 @@ def classifier(*middle):
     return nn.Sequential(*blocks[:2], *middle, *blocks[2:], nn.Linear(16, 200))
 
 
-def classes(device, rows=torch.randn(8, 16)):  # noqa: B008
-    return lambda model: F.cross_entropy(model(rows.to(device)), torch.arange(8, device=device))
+ROWS = torch.randn(8, 16, generator=torch.Generator().manual_seed(0))
+
+
+def classes(device):
+    return lambda model: F.cross_entropy(model(ROWS.to(device)), torch.arange(8, device=device))
 
 
 class Scales(nn.Module):
@@ -238,9 +241,12 @@ def unread_outputs_keep_their_values():
 
 @scenario(QUICK)
 def own_loss_under_autocast():
+    """Logits return to the CPU in float32. On a GPU, cross_entropy would round their log-softmax again."""
     found = []
 
     def loss_on(device):
+        if device == "cuda":
+            return lambda model: classes(device)(lambda rows: model(rows).float())
         return lambda model: found.append(classes(device)(model)) or found[-1]
 
     compare(classifier(), loss_on, inputs="cpu", autocast=True)
