@@ -11,8 +11,8 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/random.h"
 #include "millrace/model/device.h"
-#include "millrace/model/exec/batch_mask.h"
 #include "millrace/model/exec/graph_layer.h"
+#include "millrace/model/exec/shared_graph.h"
 #include "millrace/model/internal/device_loss.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/kernel_settings.h"
@@ -245,7 +245,7 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
                        PassParameters& parameters, const at::Tensor& target, Stash& stash,
                        LossSums& sums) const {
   const NativeGuard guard;
-  const internal::SharedMasks masks;
+  const internal::SharedResults shared;
   MILLRACE_CHECK(inputs.size() == inputs_.size() && context.buffers.size() == buffer_slots_.size());
   stash.saved.assign(steps_.size(), {});
   stash.kept.assign(steps_.size(), {});
@@ -409,7 +409,7 @@ Tensors Stage::step_back_interleaved(std::size_t index, Stash& stash, PassParame
 Tensors Stage::walk_back(Pass pass, Stash& stash, PassParameters& parameters,
                          c10::ArrayRef<BorderGradient> gradients, const LayerDone& done) const {
   const NativeGuard guard;
-  const internal::SharedMasks masks;
+  const internal::SharedResults shared;
   MILLRACE_CHECK(stash.saved.size() == steps_.size() && stash.kept.size() == steps_.size() &&
                      (!is_last_ || !stash.loss_gradients.empty()),
                  "backward without its training forward");

@@ -31,7 +31,7 @@ void add_source(Subcommand& command, ScheduleSource& source) {
 void add_boundary_codec(Subcommand& command, BoundaryCodec& codec) {
   command
       .text("--boundary-codec", codec.name, "NAME",
-            "compress the messages between stages: a codec, top-k or ada-top-k")
+            "compress the messages between stages: a codec, quantize4, top-k or ada-top-k")
       .option("--boundary-ratio", &codec.ratio, "N",
               "compression ratio of top-k and ada-top-k (default: 4)");
 }

@@ -87,6 +87,7 @@ struct ConvertedLayerReader {
     }
     for (const std::string& name : parts.signature.value_names()) {
       graphs.inputs.push_back(scope.add(name));
+      graphs.batch_inputs.insert(graphs.inputs.back());
     }
     graphs.symbols = graphs.inputs.back();
     graphs.key = scope.add("key");

@@ -12,8 +12,6 @@
 namespace millrace::internal {
 namespace {
 
-thread_local const SharedMasks* current_masks = nullptr;
-
 void collect_size_expressions(const GraphList& arguments, std::vector<SizeExpression>& sizes) {
   for (const GraphArgument& argument : arguments) {
     if (const auto* size = argument.as<SizeExpression>()) {
@@ -40,61 +38,25 @@ const at::Tensor* tag_of_mask(const at::Tensor& mask) {
 
 }  // namespace
 
-SharedMasks::SharedMasks() : outer_(std::exchange(current_masks, this)) {}
-
-SharedMasks::~SharedMasks() { current_masks = outer_; }
-
 BatchMask::BatchMask(const Graph& graph, const LayerGraphs& layer, const std::string& name)
-    : value_(graph.outputs.front()),
-      symbols_(layer.symbols),
+    : symbols_(layer.symbols),
       inputs_(layer.inputs),
       reads_(free_values(graph)),
-      graph_(std::make_unique<CompiledGraph>(graph, ValueSet(), name)),
-      text_(millrace::to_string(graph)) {
+      graph_(graph, layer, name) {
   for (const GraphNode& node : graph.nodes) {
     collect_size_expressions(node.arguments, sizes_);
   }
 }
 
-at::Tensor BatchMask::compute(const LayerContext& context, Tensors values) const {
-  const at::Tensor held = values[symbols_.index];
-  const SymbolValues symbols = symbols_in(held);
-  if (const at::Tensor* tag = find_tag(context.host_batch, values.size(), symbols)) {
-    return *tag;
-  }
-  if (current_masks == nullptr) {
-    return graph_->run(values, symbols, context).front();
-  }
-  Tensors read;
-  std::string key = computation_key(symbols);
-  for (const GraphValue input : inputs_) {
-    if (reads_.contains(input)) {
-      read.push_back(values[input.index]);
-      key += fmt::format(" {}", fmt::ptr(read.back().unsafeGetTensorImpl()));
-    }
-  }
-  constexpr std::size_t kMostMasks = 2;  // of full and of sliding-window attention
-  auto& entries = current_masks->entries_;
-  if (!entries.contains(key)) {
-    if (entries.size() == kMostMasks) {
-      entries.clear();
-    }
-    entries[key] = {std::move(read), graph_->run(values, symbols, context).front()};
-  }
-  return entries.at(key).mask;
+at::Tensor BatchMask::compute(const LayerContext& context, const Tensors& values) const {
+  const at::Tensor* tag = find_tag(context.host_batch, values);
+  return tag != nullptr ? *tag : graph_.results(context, values).front();
 }
 
-std::string BatchMask::computation_key(SymbolValues symbols) const {
-  std::string key = text_;
-  for (const SizeExpression& size : sizes_) {
-    key += fmt::format(" {}", size.evaluate(symbols).toDouble());
-  }
-  return key;
-}
-
-const at::Tensor* BatchMask::find_tag(const Tensors& host_batch, std::size_t num_values,
-                                      SymbolValues symbols) const {
-  Tensors values(num_values);
+const at::Tensor* BatchMask::find_tag(const Tensors& host_batch,
+                                      const Tensors& layer_values) const {
+  Tensors values(layer_values.size());
+  values[symbols_.index] = layer_values[symbols_.index];
   std::string key;
   for (std::size_t i = 0; i < inputs_.size(); ++i) {
     if (!reads_.contains(inputs_[i])) {
@@ -111,7 +73,10 @@ const at::Tensor* BatchMask::find_tag(const Tensors& host_batch, std::size_t num
     values[inputs_[i].index] = input;
     key += shape_text(input.sizes()) + c10::toString(input.scalar_type());
   }
-  key += computation_key(symbols);
+  key += graph_.text();
+  for (const SizeExpression& size : sizes_) {
+    key += fmt::format(" {}", size.evaluate(symbols_in(values[symbols_.index])).toDouble());
+  }
 
   constexpr std::size_t kMostAnswers = 4096;
   thread_local std::map<std::string, const at::Tensor*> answers;
@@ -121,7 +86,7 @@ const at::Tensor* BatchMask::find_tag(const Tensors& host_batch, std::size_t num
   if (answers.size() >= kMostAnswers) {
     answers.clear();
   }
-  const at::Tensor* answer = tag_of_mask(graph_->run(values, symbols).front());
+  const at::Tensor* answer = tag_of_mask(graph_.compute({}, std::move(values)).front());
   answers.emplace(std::move(key), answer);
   return answer;
 }

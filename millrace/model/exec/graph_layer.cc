@@ -12,11 +12,11 @@
 #include "millrace/base/text.h"
 #include "millrace/model/exec/batch_mask.h"
 #include "millrace/model/exec/compiled_graph.h"
+#include "millrace/model/exec/shared_graph.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/ir/arguments.h"
 #include "millrace/model/ir/operator_table.h"
 #include "millrace/model/kernel_settings.h"
-#include "millrace/model/mapped_tensor.h"
 #include "millrace/model/ops/cpu/images.h"
 #include "millrace/model/passes/accumulation.h"
 #include "millrace/model/passes/lowered_layer.h"
@@ -33,7 +33,7 @@ void put_values(const GraphValues& places, at::TensorList tensors, Tensors& valu
   }
 }
 
-// Copies the tensors that share memory with a weight, which an update may overwrite.
+// Copies the tensors that share memory with one of `weights`, which an update may overwrite.
 void unshare(Tensors& tensors, const Tensors& weights) {
   for (at::Tensor& tensor : tensors) {
     const auto shared = [&tensor](const at::Tensor& weight) { return tensor.is_alias_of(weight); };
@@ -90,6 +90,9 @@ class GraphLayer::Program {
     for (const Graph& mask : roles_.batch_masks) {
       masks_.emplace_back(mask, roles_, layer);
     }
+    for (const Graph& shared : roles_.shared_graphs) {
+      shared_.emplace_back(shared, roles_, layer);
+    }
     const Graph accumulating = std::move(roles_.weight_gradient);
     Graph forward = std::move(roles_.forward);
     forward.outputs.insert(forward.outputs.end(), roles_.buffer_updates.begin(),
@@ -103,6 +106,9 @@ class GraphLayer::Program {
     missing.erase(roles_.symbols);
     for (const internal::BatchMask& mask : masks_) {
       missing.erase(mask.value());
+    }
+    for (const internal::SharedGraph& shared : shared_) {
+      erase_values(missing, shared.outputs());
     }
     const auto is_kept = [&kept](GraphValue value) { return kept.contains(value); };
     MILLRACE_CHECK(missing.empty() && std::ranges::none_of(roles_.weights, is_kept),
@@ -153,6 +159,7 @@ class GraphLayer::Program {
     for (const internal::BatchMask& mask : masks_) {
       values[mask.value().index] = mask.compute(context, values);
     }
+    const Tensors shared = put_shared_values(context, values);
     Tensors results = run(*forward_, context, values);
     const std::size_t num_outputs = results.size() - roles_.buffer_updates.size();
     for (std::size_t b = 0; b < roles_.buffer_updates.size(); ++b) {
@@ -162,6 +169,7 @@ class GraphLayer::Program {
       }
     }
     results.resize(num_outputs);
+    unshare(results, shared);
     unshare(results, weights);
     if (context.training) {
       stash_values(saved_, values, weights, saved);
@@ -223,28 +231,30 @@ class GraphLayer::Program {
     }
     Tensors values(packed_->roles_.num_values);
     put_values(roles_.inputs, inputs, values);
-    for (const auto& [value, constant] : finder_constants_) {
-      values[value.index] = as_operand(constant.stored, constant.dtype);
-    }
-    const at::Tensor symbols = values[roles_.symbols.index];
-    return row_finder_->run(values, internal::symbols_in(symbols), context);
+    return row_finder_->results(context, values);
   }
 
  private:
   void compile_variants(const std::string& layer, std::size_t num_own) {
     if (const auto packed = std::exchange(roles_.packed, nullptr)) {
-      for (const GraphValue value : free_values(packed->row_finder)) {
-        if (roles_.constants.contains(value)) {
-          finder_constants_[value] = roles_.constants.at(value);
-        }
-      }
-      row_finder_.emplace(packed->row_finder, ValueSet(), layer);
+      row_finder_.emplace(packed->row_finder, packed->layer, layer);
       packed_ = std::make_unique<Program>(std::move(packed->layer), layer, num_own);
     }
     if (const auto chunked = std::exchange(roles_.chunked, nullptr)) {
       chunked_ = std::make_unique<Program>(std::move(chunked->layer), layer, num_own);
       chunking_applies_ = std::move(chunked->applies);
     }
+  }
+
+  // Adds the results of the shared graphs to the values, and returns them.
+  Tensors put_shared_values(const LayerContext& context, Tensors& values) const {
+    Tensors all;
+    for (const internal::SharedGraph& shared : shared_) {
+      const Tensors results = shared.results(context, values);
+      put_values(shared.outputs(), results, values);
+      all.insert(all.end(), results.begin(), results.end());
+    }
+    return all;
   }
 
   bool should_chunk(const LayerContext& context, const Tensors& values) const {
@@ -324,9 +334,7 @@ class GraphLayer::Program {
         roles_.symbols.defined() ? values[roles_.symbols.index] : at::Tensor();
     const SymbolValues sizes = internal::symbols_in(symbols);
     for (const auto& [value, constant] : used_constants_) {
-      values[value.index] = context.store == nullptr
-                                ? as_operand(constant.stored, constant.dtype)
-                                : context.store->constant(constant.stored, constant.dtype);
+      values[value.index] = internal::constant_operand(context, constant);
     }
     if (draws_) {
       values[roles_.key.index] = at::tensor(
@@ -350,8 +358,8 @@ class GraphLayer::Program {
   std::unique_ptr<const Program> chunked_;  // see LayerVariant; null for most layers
   std::function<bool(const Tensors& values)> chunking_applies_;
   std::unique_ptr<const Program> packed_;  // likewise
-  std::optional<CompiledGraph> row_finder_;
-  std::map<GraphValue, GraphConstant> finder_constants_;
+  std::optional<internal::SharedGraph> row_finder_;
+  std::vector<internal::SharedGraph> shared_;
   // Only for converted layers on a device.
   std::vector<internal::BatchMask> masks_;
   std::optional<CompiledGraph> joined_;  // both halves of the backward pass

@@ -129,6 +129,7 @@ struct LayerGraphs {
   // random draws (docs/model-folder.md).
   GraphValue symbols;
   GraphValue key;
+  ValueSet batch_inputs;  // of converted models: the inputs that every layer gets
   // Results of the nodes that mixed precision must leave in float32.
   ValueSet without_autocast;
   std::size_t num_values = 0;

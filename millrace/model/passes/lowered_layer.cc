@@ -70,9 +70,14 @@ void verify_graphs(const LoweredLayer& layer) {
   for (const auto& constant : layer.constants) {
     verifier.defined.insert(constant.first);
   }
+  const GraphVerifier at_start = verifier;
   for (const Graph& mask : layer.batch_masks) {
-    GraphVerifier(verifier).check("a batch mask", mask);
+    GraphVerifier(at_start).check("a batch mask", mask);
     verifier.give(mask.outputs);
+  }
+  for (const Graph& shared : layer.shared_graphs) {
+    GraphVerifier(at_start).check("a shared graph", shared);
+    verifier.give(shared.outputs);
   }
   verifier.check("forward", layer.forward);
   verifier.check_reads(layer.buffer_updates, "a buffer is updated to");
@@ -97,6 +102,9 @@ std::string dump_graphs(const LoweredLayer& layer) {
   };
   for (const Graph& mask : layer.batch_masks) {
     add("batch mask", mask);
+  }
+  for (const Graph& shared : layer.shared_graphs) {
+    add("shared", shared);
   }
   add("forward", layer.forward);
   add("input_gradient", layer.input_gradient);

@@ -27,6 +27,8 @@ struct LoweredLayer : LayerGraphs {
   ValueSet overwritten_buffers{};  // that the forward graph updates in place
   // Each returns an attention mask, which the executor supplies to the forward graph.
   std::vector<Graph> batch_masks{};
+  // Their results are supplied too, and may be those of an earlier layer.
+  std::vector<Graph> shared_graphs{};
   // Both or neither: a replacement for weight_gradient, and one for both backward graphs together.
   std::optional<Graph> joined_weight_gradient{};
   std::optional<Graph> joined_backward{};

@@ -194,6 +194,19 @@ PassCase causal_attention_case() {
   return c.finish(out[0], {d[0], d[1], d[2]});
 }
 
+PassCase position_table_case() {
+  CaseBuilder c("position table");
+  const GraphValue x = c.input({2, 5, 4});
+  const GraphValue positions = c.given(at::arange(10, at::kLong).view({2, 5}));
+  c.graphs.batch_inputs = {positions};
+  GraphValue angles = c.f("aten::_to_copy", {positions, static_cast<int>(at::kFloat)});
+  angles = c.f("aten::mul.Scalar", {c.f("aten::unsqueeze", {angles, 2}), 0.3});
+  angles = c.f("aten::cat", {GraphList(4, angles), 2});
+  const GraphValue cosine = c.f("aten::cos", {angles});
+  const GraphValue y = c.f("aten::addcmul", {c.f("aten::sin", {angles}), x, cosine});
+  return c.finish(y, {c.b("aten::mul.Tensor", {c.gradient, cosine})});
+}
+
 PassCase dropout_case() {
   CaseBuilder c("dropout");
   const GraphValue x = c.input({6, 7});
@@ -241,6 +254,7 @@ std::vector<PassCase> pass_cases() {
           image_block_case("autocast block", ImageCase::kAutocast),
           padded_rows_case(),
           causal_attention_case(),
+          position_table_case(),
           dropout_case(),
           widened_product_case(),
           recurrence_case()};
