@@ -61,8 +61,9 @@ void pool_equal_layers(Profile& profile) {
     }
   }
   for (const auto& [key, layers] : equal) {
-    for (double LayerProfile::*time : {&LayerProfile::forward_s, &LayerProfile::input_gradient_s,
-                                       &LayerProfile::weight_gradient_s, &LayerProfile::update_s}) {
+    for (double LayerProfile::*time :
+         {&LayerProfile::forward_s, &LayerProfile::input_gradient_s,
+          &LayerProfile::weight_gradient_s, &LayerProfile::update_s, &LayerProfile::fixed_share}) {
       std::vector<double> seconds;
       for (const LayerProfile* layer : layers) {
         seconds.push_back(layer->*time);
@@ -114,8 +115,10 @@ Profile profile_call(const Model& model, const Batch& example, int64_t samples, 
     request.group_bytes =
         std::clamp<int64_t>(static_cast<int64_t>(kGroupShare * *free), 1, request.group_bytes);
   }
-  const auto measure = [&request](int64_t count) {
+  const bool is_divisible = samples < example.samples();
+  const auto measure = [&request, is_divisible](int64_t count) {
     request.samples = count;
+    request.fewer_samples = count > 1 && is_divisible ? fewer_samples(count) : 0;
     Profile measured = profile_model(request);
     if (!request.timed) {
       return with_fixed_costs(std::move(measured));
@@ -123,7 +126,6 @@ Profile profile_call(const Model& model, const Batch& example, int64_t samples, 
     pool_equal_layers(measured);
     return measured;
   };
-  const bool is_divisible = samples < example.samples();
   Profile profile = measure(samples);
   for (int64_t more = samples_beyond_launches(profile, example.samples()); more > samples;
        more = samples_beyond_launches(profile, example.samples())) {
@@ -135,7 +137,7 @@ Profile profile_call(const Model& model, const Batch& example, int64_t samples, 
     samples = more;
     profile = measure(samples);
   }
-  if (samples > 1 && is_divisible) {
+  if (request.fewer_samples > 0 && !request.timed) {
     note_fixed_shares(profile, measure(fewer_samples(samples)));
   }
   if (request.timed && request.takes_processor_time) {

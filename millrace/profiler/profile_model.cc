@@ -50,7 +50,7 @@ void copy_measured(const LayerProfile& from, LayerProfile& to) {
        {&LayerProfile::forward_s, &LayerProfile::input_gradient_s, &LayerProfile::weight_gradient_s,
         &LayerProfile::update_s, &LayerProfile::forward_spread_s,
         &LayerProfile::input_gradient_spread_s, &LayerProfile::weight_gradient_spread_s,
-        &LayerProfile::launch_s}) {
+        &LayerProfile::launch_s, &LayerProfile::fixed_share}) {
     to.*seconds = from.*seconds;
   }
   to.kept_bytes = from.kept_bytes;
@@ -81,6 +81,17 @@ Batch profiled_samples(const ProfileRequest& request) {
   return signature.microbatch_of_rows(rows, signature.statistics_of(rows), request.samples);
 }
 
+// Returns the model's inputs for the request's samples, and then for its fewer samples, if any.
+std::vector<Activations> first_activations(ProfileRequest request) {
+  std::vector activations = {Activations(profiled_samples(request))};
+  if (request.timed && request.fewer_samples > 0) {
+    MILLRACE_CHECK(request.busy_ranks == 1 && request.fewer_samples < request.samples);
+    request.samples = request.fewer_samples;
+    activations.emplace_back(profiled_samples(request));
+  }
+  return activations;
+}
+
 // Goes through the model group by group. A forward gives the next group real inputs and shows what
 // each layer computes; only a group with a new computation is then trained and timed.
 class LayerProfiler {
@@ -90,7 +101,7 @@ class LayerProfiler {
         model_(*request.model),
         outputs_(layer_outputs(model_)),
         pools_(static_cast<std::size_t>(request.busy_ranks)),
-        activations_(profiled_samples(request)) {
+        activations_(first_activations(request)) {
     std::vector<int64_t> bytes;
     for (int l = 0; l < std::ssize(model_.layers); ++l) {
       needs_input_gradient_.push_back(std::ranges::any_of(
@@ -264,8 +275,10 @@ class LayerProfiler {
                              &LayerProfile::shared_stash_bytes}) {
       layers_[l].*bytes = layers_[l - 1].*bytes;
     }
-    activations_.repeat(index - 1, index);
-    activations_.drop_used(index, find_last_users(model_));
+    for (Activations& each : activations_) {
+      each.repeat(index - 1, index);
+      each.drop_used(index, find_last_users(model_));
+    }
     return true;
   }
 
@@ -273,7 +286,7 @@ class LayerProfiler {
     const auto first = static_cast<std::size_t>(group.front());
     const std::span<LayerProfile> layers = std::span(layers_).subspan(first, group.size());
     const std::span<std::string> keys = std::span(keys_).subspan(first, group.size());
-    const Activations inputs = activations_;
+    const std::vector<Activations> inputs = activations_;
     const std::vector<std::string> calls = survey(group, layers);
     for (std::size_t l = 0; l < keys.size(); ++l) {
       keys[l] += calls[l];
@@ -298,8 +311,13 @@ class LayerProfiler {
       const PooledTensors pooled(&pools_.front());
       const DeviceStream stream(compute_device(request_.train.device, request_.place));
       stream.run([&] {
-        calls = internal::Passes(request_, group, stream.device())
-                    .survey(activations_, stashed_, layers);
+        internal::Passes passes(request_, group, stream.device());
+        calls = passes.survey(activations_.front(), stashed_, layers);
+        if (activations_.size() > 1) {
+          Tensors stashed;
+          std::vector<LayerProfile> unused(layers.size());
+          passes.survey(activations_.back(), stashed, unused);
+        }
       });
     };
     internal::run_among_busy(
@@ -311,8 +329,8 @@ class LayerProfiler {
   const Model& model_;
   const std::vector<TensorSpecs> outputs_;
   std::vector<BlockPool> pools_;  // by busy rank; each group reuses the pages of the one before
-  Activations activations_;       // that the next group takes
-  Tensors stashed_;               // those of them that a layer has saved
+  std::vector<Activations> activations_;  // that the next group takes; see first_activations()
+  Tensors stashed_;                       // those of the first that a layer has saved
   std::vector<bool> needs_input_gradient_;
   std::vector<LayerProfile> layers_;
   std::vector<std::string> keys_;  // equal for identical layers; complete after a layer's survey

@@ -48,6 +48,9 @@ struct ProfileRequest {
   std::vector<int64_t> indices{};  // of the `samples` samples; empty: the dataset's first ones
   // Whether one CPU thread is timed by its processor time, which a CPU quota does not distort.
   bool takes_processor_time = false;
+  // If not 0, passes with so few samples alternate with the others, which gives each layer its
+  // fixed_share even while the machine's speed varies. It needs a single busy rank.
+  int64_t fewer_samples = 0;
 };
 
 // Holds one group of consecutive layers at a time. A layer takes the figures of an identical one in

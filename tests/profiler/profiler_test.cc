@@ -1,5 +1,8 @@
 #include <gtest/gtest.h>
 
+#include <chrono>
+#include <thread>
+
 #include "millrace/base/cores.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/profile_model.h"
@@ -81,6 +84,31 @@ TEST(Profiler, TimesTheSharedUpdateOfRanksThatHaveACoreEach) {
   EXPECT_EQ(profile_model(request).shared_update_ratio > 0, num_usable_cores() >= 2);
   request.other_ranks = num_usable_cores();
   EXPECT_EQ(profile_model(request).shared_update_ratio, 0) << "too few cores";
+}
+
+TEST(Profiler, FindsTheFixedShareFromPassesWithFewerSamples) {
+  Model model;
+  model.name = "waiting";
+  model.input = model.target = {{1}, at::kDouble};
+  model.layers.push_back(std::make_unique<testing::Scale>(
+      "waits", [] { std::this_thread::sleep_for(std::chrono::milliseconds(20)); }));
+  model.layers.push_back(std::make_unique<testing::Scale>("last"));
+  model.loss = half_squared_error();
+  const testing::TensorData data = testing::count_to(3);
+  ProfileRequest request;
+  request.model = &model;
+  request.dataset = &data;
+  request.samples = 16;
+  request.seconds = 0;
+  request.peak = false;
+  request.group_bytes = 1;  // so that the first layer needs a stand-in gradient of each size
+  const LayerProfile alone = profile_model(request).layers[0];
+  request.fewer_samples = 2;
+  const LayerProfile paired = profile_model(request).layers[0];
+  EXPECT_EQ(alone.fixed_share, 0);
+  EXPECT_GT(paired.fixed_share, 0.25) << "the wait does not depend on the samples";
+  EXPECT_EQ(paired.stash_bytes, alone.stash_bytes);
+  EXPECT_EQ(paired.output_bytes, alone.output_bytes);
 }
 
 TEST(Profiler, ALayerThatFailsEndsEveryThread) {

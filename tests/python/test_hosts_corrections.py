@@ -67,6 +67,12 @@ def test_noise_and_a_pause_of_the_script_move_nothing():
     assert hosts.fitted.step_s == pytest.approx(hosts.plan.step_s, rel=0.1)
 
 
+def test_a_host_that_is_slow_in_half_of_the_steps_keeps_its_layers():
+    hosts = Hosts()
+    assert hosts.steps_until_moving(*[hosts.step((1, 2)), hosts.step()] * 4) == math.inf
+    assert hosts.best().groups == hosts.plan.groups
+
+
 def test_a_layout_that_has_run_faster_is_taken_again():
     hosts = Hosts()
     first, step = hosts.plan, hosts.step(slowness=(1, 2))

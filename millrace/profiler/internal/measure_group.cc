@@ -24,6 +24,7 @@ constexpr double kUndisturbed = 1.05;
 constexpr std::size_t kLeastUndisturbed = 3;
 // On the CPU, warming up changes little of a pass that takes this long.
 constexpr double kLongPassS = 0.25;
+constexpr double kShortestPassS = 1e-9;  // the clock may be coarse
 
 // Half the distance between the first and the third quarter.
 double spread(std::vector<double> values) {
@@ -85,11 +86,36 @@ void note_times(const LayerTimes& times, const std::vector<std::size_t>& passes,
   layer.input_gradient_spread_s = spread(times.input_gradient);
 }
 
+// Sets the layers' fixed shares by the median ratio of two passes that followed each other.
+void note_paired_shares(const ProfileRequest& request, const std::vector<LayerTimes>& times,
+                        const std::vector<LayerTimes>& fewer_times,
+                        std::span<LayerProfile> layers) {
+  Profile profile;
+  profile.layers.assign(layers.begin(), layers.end());
+  profile.samples_per_microbatch = request.samples;
+  Profile fewer = profile;
+  fewer.samples_per_microbatch = request.fewer_samples;
+  for (std::size_t l = 0; l < layers.size(); ++l) {
+    const std::vector<double> seconds = pass_seconds({times[l]});
+    std::vector<double> ratios = pass_seconds({fewer_times[l]});
+    for (std::size_t pass = 0; pass < ratios.size(); ++pass) {
+      ratios[pass] /= std::max(seconds[pass], kShortestPassS);
+    }
+    const double ratio = median(ratios);
+    fewer.layers[l].forward_s *= ratio;
+    fewer.layers[l].input_gradient_s *= ratio;
+    fewer.layers[l].weight_gradient_s *= ratio;
+  }
+  note_fixed_shares(profile, fewer);
+  std::ranges::copy(profile.layers, layers.begin());
+}
+
 // What the threads that run one group share.
 struct GroupRun {
   const ProfileRequest& request;
   const std::vector<int>& group;
   const Activations& inputs;
+  const Activations* fewer_inputs;  // may be null
   std::span<BlockPool> pools;
   std::atomic<int> num_busy{0};  // beside the measured one
   std::atomic<bool> done{false};
@@ -106,12 +132,20 @@ struct GroupRun {
   }
 };
 
-std::vector<LayerTimes> time_passes(GroupRun& run, Passes& passes) {
+void run_with_fewer_samples(GroupRun& run, Passes& passes, std::vector<LayerTimes>* times) {
+  if (run.fewer_inputs != nullptr) {
+    passes.run(*run.fewer_inputs, run.meeting, times);
+  }
+}
+
+std::vector<LayerTimes> time_passes(GroupRun& run, Passes& passes,
+                                    std::vector<LayerTimes>& fewer_times) {
   const ProfileRequest& request = run.request;
   std::vector<LayerTimes> times(run.group.size());
   const double begin_s = monotonic_s();
   for (int passed = 1; !run.done; ++passed) {
     passes.run(run.inputs, run.meeting, &times);
+    run_with_fewer_samples(run, passes, &fewer_times);
     const double spent_s = monotonic_s() - begin_s;
     request.progress(
         std::min({1.0, spent_s / request.seconds, static_cast<double>(passed) / kLeastPasses}));
@@ -130,15 +164,22 @@ void measure_passes(GroupRun& run, Passes& passes, std::span<LayerProfile> layer
   if (run.request.timed && !run.done) {
     if (monotonic_s() - begin_s < run.request.limit_s / 2) {
       passes.run(run.inputs, run.meeting, nullptr);  // a second pass to warm up
+      run_with_fewer_samples(run, passes, nullptr);
     }
+    std::vector<LayerTimes> fewer_times(layers.size());
     if (run.request.train.device != "cpu" ||
         pass_seconds(times).front() < std::max(kLongPassS, run.request.limit_s)) {
-      times = time_passes(run, passes);
+      times = time_passes(run, passes, fewer_times);
+    } else {
+      run_with_fewer_samples(run, passes, &fewer_times);
     }
     if (!run.done) {
       const std::vector<std::size_t> typical = typical_passes(times);
       for (std::size_t l = 0; l < layers.size(); ++l) {
         note_times(times[l], typical, layers[l]);
+      }
+      if (run.fewer_inputs != nullptr) {
+        note_paired_shares(run.request, times, fewer_times, layers);
       }
     }
   }
@@ -154,9 +195,9 @@ void repeat_passes(GroupRun& run, Passes& passes) {
 }  // namespace
 
 void measure_group(const ProfileRequest& request, const std::vector<int>& group,
-                   const Activations& inputs, std::span<BlockPool> pools,
+                   std::span<const Activations> inputs, std::span<BlockPool> pools,
                    std::span<LayerProfile> layers) {
-  GroupRun run{request, group, inputs, pools};
+  GroupRun run{request, group, inputs.front(), inputs.size() > 1 ? &inputs[1] : nullptr, pools};
   run_among_busy(
       request.busy_ranks,
       [&] { run.as_rank(0, [&](Passes& passes) { measure_passes(run, passes, layers); }); },

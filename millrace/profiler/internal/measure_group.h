@@ -11,9 +11,10 @@
 namespace millrace::internal {
 
 // Fills in the times and the kept and workspace bytes of `layers`, which are those of `group`. The
-// request's seconds, limit and progress are this group's. There is a pool per busy rank.
+// request's seconds, limit and progress are this group's. There is a pool per busy rank. `inputs`
+// has those of the request's samples, and then those of its fewer samples, if any.
 void measure_group(const ProfileRequest& request, const std::vector<int>& group,
-                   const Activations& inputs, std::span<BlockPool> pools,
+                   std::span<const Activations> inputs, std::span<BlockPool> pools,
                    std::span<LayerProfile> layers);
 
 }  // namespace millrace::internal

@@ -154,7 +154,7 @@ std::vector<std::string> Passes::survey(Activations& activations, Tensors& stash
   return calls;
 }
 
-void Passes::prepare_backward(Part& part, const Tensors& outputs) const {
+void Passes::prepare_backward(Part& part) const {
   part.sums = part.stage.new_flat();
   part.sum_views = part.stage.views(part.sums);
   if (part.stage.flat_elements() > 0) {
@@ -171,18 +171,25 @@ void Passes::prepare_backward(Part& part, const Tensors& outputs) const {
     part.updated_elements = layout.elements;
     part.optimizer = make_optimizer(request_.train, std::move(layout));
   }
+}
+
+std::vector<BorderGradient> Passes::later_gradients(const Part& part,
+                                                    const Tensors& outputs) const {
+  std::vector<BorderGradient> gradients;
   const int user = last_users_[static_cast<std::size_t>(part.layer)];
   for (std::size_t k = 0; user > parts_.back().layer && k < outputs.size(); ++k) {
     if (part.stage.outputs()[k].needs_gradient) {
-      part.from_later.push_back({static_cast<int>(k), user, stand_in_gradient(outputs[k])});
+      gradients.push_back({static_cast<int>(k), user, stand_in_gradient(outputs[k])});
     }
   }
+  return gradients;
 }
 
 double Passes::step(Activations activations, UpdateBarrier& meeting, const Observer& observe) {
   if (!meeting.wait()) {
     return 0;
   }
+  const int64_t samples = activations.batch().samples();
   const bool has_replicas = request_.busy_ranks > 1 && device_.is_cpu() && now_s_ == monotonic_s;
   std::optional<SyncBatchNormGuard> replicas;  // which meet in every batch norm
   if (has_replicas && request_.timed) {
@@ -196,12 +203,15 @@ double Passes::step(Activations activations, UpdateBarrier& meeting, const Obser
     Tensors outputs;
     observe(l, &LayerTimes::forward, [&] { outputs = forward(part, activations); });
     if (!part.sums.defined()) {
-      prepare_backward(part, outputs);
+      prepare_backward(part);
+    }
+    if (!part.from_later.contains(samples)) {
+      part.from_later[samples] = later_gradients(part, outputs);
     }
     activations.add(part.stage, outputs);
     activations.drop_used(part.layer, last_users_);
   }
-  backward(observe);
+  backward(samples, observe);
   const double end_s = monotonic_s();
   meeting.wait();
   const double waited_s = has_replicas ? monotonic_s() - end_s : 0;
@@ -225,11 +235,11 @@ void Passes::update(Part& part) const {
       {.samples = static_cast<double>(request_.samples), .lr = request_.train.lr});
 }
 
-void Passes::backward(const Observer& observe) {
+void Passes::backward(int64_t samples, const Observer& observe) {
   // Per layer, the gradients that its users sent back: the last user's first.
   std::vector<std::vector<BorderGradient>> back;
   for (const Part& part : parts_) {
-    back.push_back(part.from_later);
+    back.push_back(part.from_later.at(samples));
   }
   for (std::size_t l = parts_.size(); l-- > 0;) {
     Part& part = parts_[l];

@@ -7,6 +7,7 @@
 #include <condition_variable>
 #include <cstdint>
 #include <functional>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <span>
@@ -74,8 +75,9 @@ class Passes {
     Tensors buffers{};
     at::Tensor sums{};
     WeightViews sum_views{};
-    std::unique_ptr<Optimizer> optimizer{};    // null for a layer without parameters
-    std::vector<BorderGradient> from_later{};  // stand in for those of the groups after this one
+    std::unique_ptr<Optimizer> optimizer{};  // null for a layer without parameters
+    // By the number of samples. They stand in for the gradients of the groups after this one.
+    std::map<int64_t, std::vector<BorderGradient>> from_later{};
     Stash stash{};
     int64_t updated_elements = 0;  // the first of the weights, whose time stands for all
   };
@@ -84,10 +86,11 @@ class Passes {
   using Observer = std::function<void(std::size_t l, Phase, const std::function<void()>& work)>;
 
   Tensors forward(Part& part, const Activations& activations) const;
-  void prepare_backward(Part& part, const Tensors& outputs) const;
+  void prepare_backward(Part& part) const;
+  std::vector<BorderGradient> later_gradients(const Part& part, const Tensors& outputs) const;
   // Returns how long it waited for other ranks before the update.
   double step(Activations activations, UpdateBarrier& meeting, const Observer& observe);
-  void backward(const Observer& observe);
+  void backward(int64_t samples, const Observer& observe);
   double time_phase(std::size_t l, Phase phase, const std::function<void()>& work) const;
   void update(Part& part) const;
 

@@ -65,17 +65,18 @@ class Corrections:
     def _fit_speeds(self, plan: SitePlan, steps: Sequence[MeasuredStep]) -> None:
         """The profile's own error is common to all sites, so unused ones get the typical correction."""
         measured = [step.busy_s() for step in steps]
-        errors = {
-            site: statistics.median(each[rank] for each in measured) / predicted_s
+        errors = {  # by step
+            site: [each[rank] / predicted_s for each in measured]
             for rank, (site, predicted_s) in enumerate(plan.busy_s.items())
             if predicted_s > _LEAST_TRANSFER_SHARE * max(plan.busy_s.values())
-            and all(rank in each for each in measured)
+            and all(each.get(rank, 0) > 0 for each in measured)
         }
-        typical = statistics.median(errors.values() or [1])
+        typical_by_step = list(map(statistics.median, zip(*errors.values(), strict=True)))
+        typical = statistics.median(typical_by_step or [1])
         factors = self._planner.cluster.speed_factors
         for site in factors:
-            error = errors.get(site, typical)
-            factors[site] /= typical if 1 / _NOISE < error / typical < _NOISE else error
+            own = errors.get(site, typical_by_step)
+            factors[site] /= statistics.median(own) if _differs_steadily(own, typical_by_step) else typical
 
     def _expected_s(self, other: SitePlan) -> float:
         """Returns the step of another layout. One that has not run gets a part of the present one's error."""
@@ -110,6 +111,13 @@ class Corrections:
             for site in (old_owner, new_owner) if old_owner is not new_owner else ():
                 sent[site] += with_state * trained
         return _seconds_to_send(self._placement, home, sent)
+
+
+def _differs_steadily(own: Sequence[float], typical: Sequence[float]) -> bool:
+    """Whether a site's error is beyond the noise, in one direction, in at least three steps of four."""
+    ratios = sorted(one / other for one, other in zip(own, typical, strict=True))
+    quarter = len(ratios) // 4
+    return bool(ratios) and (ratios[quarter] > _NOISE or ratios[-1 - quarter] < 1 / _NOISE)
 
 
 def _seconds_to_send(placement: Placement, home: Site, sent: Mapping[Site, int]) -> float:
