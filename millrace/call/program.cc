@@ -194,11 +194,16 @@ CallProgram::Binding::~Binding() {
 }
 
 void CallProgram::unbind() const {
+  blanks_.resize(model_.converted->tensors.size());
+  auto blank = blanks_.begin();
   for (const auto& [name, own] : model_.converted->tensors) {
-    const at::TensorOptions options = own.value.options().dtype(own.dtype);
-    // Nothing reads it, and on a device zeros would cost a kernel each.
-    const at::Tensor blank = own.value.is_cpu() ? at::zeros({}, options) : at::empty({}, options);
-    own.value.set_data(blank.expand(own.value.sizes()));
+    if (!blank->defined() || blank->device() != own.value.device()) {
+      const at::TensorOptions options = own.value.options().dtype(own.dtype);
+      // Nothing reads it, and on a device zeros would cost a kernel each.
+      *blank = (own.value.is_cpu() ? at::zeros({}, options) : at::empty({}, options))
+                   .expand(own.value.sizes());
+    }
+    own.value.set_data(*blank++);
   }
   for (const auto& [rank, stages] : stages_) {
     for (const auto& [index, own] : stages) {

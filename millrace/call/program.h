@@ -119,6 +119,7 @@ class CallProgram {
   std::shared_ptr<const Codec> gradient_codec_;
   mutable std::mutex binding_mutex_;
   mutable int num_bindings_ = 0;
+  mutable Tensors blanks_;  // that stand for the model's tensors while none are bound
   mutable std::mutex warning_mutex_;
   std::string codec_warning_;
   std::optional<std::set<std::string>> bound_;  // CallOptions::tensors

@@ -38,12 +38,22 @@ inline at::Tensor shared_tensor(py::handle tensor) {
   return result;
 }
 
-// A tensor with its own storage, which DLPack would hide. Needs the GIL.
-inline at::Tensor original_tensor(py::handle tensor) {
-  const py::object detached = tensor.attr("detach")();
-  auto* impl = static_cast<c10::TensorImpl*>(PyLong_AsVoidPtr(detached.attr("_cdata").ptr()));
+// The very tensor of the Python object. The GIL is needed until the result is freed.
+inline at::Tensor same_tensor(py::handle tensor) {
+  auto* impl = static_cast<c10::TensorImpl*>(PyLong_AsVoidPtr(tensor.attr("_cdata").ptr()));
   return at::Tensor(
       c10::intrusive_ptr<c10::TensorImpl, c10::UndefinedTensorImpl>::reclaim_copy(impl));
+}
+
+// A tensor with its own storage, which DLPack would hide. Needs the GIL.
+inline at::Tensor original_tensor(py::handle tensor) {
+  return same_tensor(tensor.attr("detach")());
+}
+
+// Like original_tensor(), but faster, for a result that is freed before the GIL is released.
+inline at::Tensor borrowed_tensor(py::handle tensor) {
+  at::Tensor same = same_tensor(tensor);
+  return same.unsafeGetTensorImpl()->is_python_dispatch() ? original_tensor(tensor) : same;
 }
 
 }  // namespace millrace

@@ -36,9 +36,10 @@ StateDict originals(const py::dict& tensors) {
 // Snapshot would count that export as a write.
 StateDict read_only_views(const py::dict& tensors) {
   const py::gil_scoped_acquire gil;
-  StateDict views = originals(tensors);
-  for (auto& [name, tensor] : views) {
-    tensor = at::from_blob(
+  StateDict views;
+  for (const auto& [name, given] : tensors) {
+    const at::Tensor tensor = borrowed_tensor(given);
+    views[name.cast<std::string>()] = at::from_blob(
         const_cast<void*>(tensor.const_data_ptr()), tensor.sizes(), tensor.strides(),
         [owner = tensor.storage()](void* /*data*/) {}, tensor.options(), tensor.device());
   }
@@ -140,7 +141,7 @@ void bind_calls(py::module_& module) {
   module.def("write_stamps", [](const py::list& tensors) {
     std::vector<int64_t> stamps;
     for (const py::handle& tensor : tensors) {
-      stamps.push_back(write_stamp(original_tensor(tensor)));
+      stamps.push_back(write_stamp(borrowed_tensor(tensor)));
     }
     return stamps;
   });
