@@ -170,6 +170,15 @@ def test_library(name, monkeypatch):
     )  # the usual step, which neither saves nor loads, moves no weights
 
 
+@pytest.mark.parametrize("name", CASES)
+def test_library_with_replicas(name):
+    """Each library meets both layouts, of which the second has a replicated and a single stage."""
+    replicas = [[2], [2, 1]][list(CASES).index(name) % 2]
+    layout, hosts = {"stages": len(replicas), "replicas": replicas}, HOSTS[: sum(replicas)]
+    trained = assert_same_script(CASES[name], layout, None, 1e-4, hosts=hosts)[-1]
+    assert trained.native_share == 1 and (trained.stages, trained.replicas) == (len(replicas), 2)
+
+
 def with_random_adapters():
     settings = lora()
     settings.init_lora_weights = False
