@@ -106,12 +106,15 @@ class StepParts {
   }
 
   // Returns what a transfer adds to the step if it runs beside one pass of this kind, layer by
-  // layer.
+  // layer. The processor's share lengthens that pass.
   double added_s(const TransferTime& transfer, ActionKind pass) const {
     constexpr double kMostHidden = 0.7;  // the first and the last layer's share cannot overlap
     const bool overlaps = !traffic_.has_relays && largest_flow_messages() > 1;
-    const double hidden_s = overlaps ? kMostHidden * std::min(transfer.link_s, pass_s(pass)) : 0;
-    return std::max(transfer.link_s - hidden_s, transfer.core_s);
+    if (!overlaps) {
+      return std::max(transfer.link_s, transfer.core_s);
+    }
+    const double hidden_s = kMostHidden * std::min(transfer.link_s, pass_s(pass) + transfer.core_s);
+    return transfer.core_s + transfer.link_s - hidden_s;
   }
 
  private:

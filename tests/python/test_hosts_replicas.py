@@ -5,6 +5,7 @@ import os
 import random
 import re
 import signal
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -24,6 +25,8 @@ from torch import nn
 
 import millrace
 from millrace._parallel.routing.attachment import attachment_of
+from millrace._parallel.workers import placed_plans
+from millrace._parallel.workers.placed_corrections import Corrections
 
 FOUR = ["localhost"] * 4
 
@@ -284,3 +287,29 @@ def test_a_lost_replica_costs_nothing_but_its_share():
 
     with pytest.warns(match="lost the worker"):
         assert_same_script(script, {"replicas": 3}, hosts=hosts)
+
+
+@pytest.mark.parametrize("adapt", [with_adapters, lambda model: model], ids=["adapters", "full"])
+def test_a_correction_moves_the_weights_and_the_explanation_follows(adapt, monkeypatch):
+    """A made-up verdict turns the pipeline into replicas, after it has run most of the steps."""
+    verdicts = iter([1, 0])
+
+    def replicated(corrections, present, found):
+        placement = corrections._placement
+        keys = {**placement.reviewed.keys, "plan": "auto", "replicas": 4}
+        return placement.profiled_plan(placement.reviewed.costs, keys)
+
+    timed = SimpleNamespace(**vars(placed_plans._native) | {"uses_fixed_costs": lambda: False})
+    monkeypatch.setattr(placed_plans, "_native", timed)
+    monkeypatch.setattr(placed_plans, "_WORTH_LOADING", 0)
+    monkeypatch.setattr(Corrections, "best_other", replicated)
+    monkeypatch.setattr(Corrections, "steps_until_moving", lambda *_: next(verdicts, float("inf")))
+
+    def script(wrap):
+        model = wrap(adapt(LanguageModel()))
+        optimizer = adamw(model)
+        for _ in range(9):
+            yield train_step(model, optimizer)
+
+    (explanation,) = assert_same_on_four(script, None)
+    assert (explanation.stages, explanation.replicas) == (1, 4)

@@ -69,7 +69,7 @@ class StageScheduler {
 
   LayerPlacement choose(Plan plan) const {
     constexpr double kGainOfOverlap = 0.03;
-    constexpr double kGainOfSplit = 0.04;  // its two halves are slower than one backward pass
+    constexpr double kGainOfSplit = 0.015;  // its two halves are slower than one backward pass
     plan.schedule = schedule_for_stages(plan, request_.schedule.value_or("1f1b"));
     plan.pending_calls = 0;
     const bool is_free = is_placed_schedule(plan.schedule) && plan.streamed_layers.empty();

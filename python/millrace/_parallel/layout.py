@@ -35,7 +35,7 @@ class CallPlan:
     ``details`` are further rows of its description, and ``streamed`` names the tensors that it streams.
     Where memory is short, it holds only for inputs of at most ``most_elements``. ``memory`` describes the
     predicted peak of a plan for this host's cores. With ``sums_calls``, the workers keep each call's
-    gradients until the script reads their sum.
+    gradients until the script reads their sum. One that ``is_replaced`` has given way to a faster plan.
     """
 
     fields: PlanFile
@@ -46,6 +46,7 @@ class CallPlan:
     most_elements: float = math.inf
     memory: str = ""
     sums_calls: bool = False
+    is_replaced: bool = False
 
     @property
     def document(self) -> str:

@@ -19,7 +19,7 @@ Link = dict[str, float]
 _GPU_SHARE = 0.9
 # The speed of the core on which the times of Python and of messages were measured.
 _REFERENCE_FLOPS_PER_S = 6e10
-_MESSAGE_S, _BYTE_S = 1e-4, 6e-10  # of a process's core, to send or to receive
+_MESSAGE_S, _BYTE_S = 1e-4, 1.5e-9  # of a process's core, to send or to receive
 _WITHIN_PROCESS = {"bandwidth_bytes_per_s": 1e10, "latency_s": 1e-5}  # assumed between a process's GPUs
 
 

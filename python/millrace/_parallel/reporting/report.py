@@ -32,7 +32,7 @@ class Explanation:
     row for those without gradients.
 
     Attributes:
-        stages: The pipeline stages of the plan that did the most work; 0 before the first such call.
+        stages: The pipeline stages of the current plan that did the most work; 0 before the first such call.
         replicas: The replicas of its most replicated stage.
         microbatches: Its microbatches per call and replica.
         calls: The number of calls.
@@ -107,11 +107,12 @@ class _Work:
         return max(0, self.flops.total() + self.blocks.total() - self.repeated_flops) / (self.total() or 1)
 
     def main_plan(self) -> CallPlan | None:
-        """Returns the most used plan of the layout that did the most work."""
+        """Returns the most used plan of the layout that did the most work, of those that still hold."""
+        plans = [plan for plan in self.plans if not plan.is_replaced] or list(self.plans)
         layouts = Counter[tuple[int, int, int]]()
-        for plan, flops in self.plans.items():
-            layouts[_layout(plan)] += flops
-        return max(self.plans, key=lambda plan: (layouts[_layout(plan)], self.plans[plan]), default=None)
+        for plan in plans:
+            layouts[_layout(plan)] += self.plans[plan]
+        return max(plans, key=lambda plan: (layouts[_layout(plan)], self.plans[plan]), default=None)
 
 
 class Report:

@@ -295,6 +295,8 @@ class PlacedPlans:
                 main.prediction = rescheduled
                 main.placed.meter.steps.clear()
                 return False
+        for plan in (main.placed, *self._plans.values()):
+            plan.is_replaced = True
         self._plans.clear()
         self._main = None
         self._fleet.epoch += 1
