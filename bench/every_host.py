@@ -23,7 +23,7 @@ from typing import Any
 
 from hosts.limits import cpu_quota
 from hosts.network import Network
-from hosts.settings import SETTINGS, Setting, Side
+from hosts.settings import SETTINGS, USUAL_RATE, Setting, Side
 from hosts.shapes import TINY
 from speed.link import linked_namespaces
 from speed.machine import describe_machine
@@ -33,7 +33,7 @@ from speed.timing import alternate
 
 RESULTS = Path(__file__).with_suffix(".json")
 PAGE = Path(__file__).absolute().parents[1] / "docs/performance.md"
-HEADER = "| Training | Hosts (cores each) | Link | Step, s | Predicted, s | Speedup |"
+HEADER = "| Training | Hosts (cores each) | Step, s | Predicted, s | Speedup |"
 WARM_STEPS = 6  # after which Millrace has corrected its plan
 LOSS_TOLERANCE = 2e-3  # relative; DDP rounds its gradients to float16
 
@@ -104,14 +104,15 @@ def row(setting: Setting, found: dict[str, Any]) -> str:
         speedups.append(f"{statistics.median(ratios):.2f} over {name}")
     predicted = next((line.split()[1] for line in own["layout"].splitlines() if line.startswith("step")), "")
     hosts = f"{len(cores)} ({', '.join(map(str, cores if len(set(cores)) > 1 else cores[:1]))})"
-    link = setting.rate.replace("gbit", " Gbit/s").replace("mbit", " Mbit/s")
+    if setting.rate != USUAL_RATE:
+        hosts += ", " + setting.rate.replace("gbit", " Gbit/s").replace("mbit", " Mbit/s")
     step = f"{statistics.median(own['step_s']):.3g}"
-    return f"| {' | '.join([setting.title, hosts, link, step, predicted, ', '.join(speedups)])} |"
+    return f"| {' | '.join([setting.title, hosts, step, predicted, ', '.join(speedups)])} |"
 
 
 def table(results: dict[str, Any]) -> str:
     rows = [row(setting, results[name]) for name, setting in SETTINGS.items() if name in results]
-    return "\n".join([HEADER, "| --- " * 6 + "|", *rows]) + "\n"
+    return "\n".join([HEADER, "| --- " * 5 + "|", *rows]) + "\n"
 
 
 def main() -> None:

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 
 from .shapes import LLAMA_14M, SMOLLM2_135M, THIN, Shape
 
+USUAL_RATE = "1gbit"
 _SLOW = 0.22  # of a core, so that eight hosts run side by side on two
 _ONE_THREAD = {"workers": 1, "threads": 1}  # what Millrace chooses under such a quota, which is set later
 
@@ -27,7 +28,7 @@ class Setting:
     shape: Shape | None = LLAMA_14M
     lora: bool = False
     calls: int = 1
-    rate: str = "1gbit"
+    rate: str = USUAL_RATE
     steps: int = 2
 
 
@@ -54,6 +55,9 @@ SETTINGS = {
     "lora-2": Setting("LoRA", _sides(2, 1, "one host", "DDP"), lora=True),
     "lora-8": Setting("LoRA", _sides(8, _SLOW, "DDP"), lora=True),
     "full-2": Setting("full", _sides(2, 1, "one host")),
+    "small-microbatches": Setting(
+        "full, `microbatches=16`", _sides(2, 1, "one host", workers=2, microbatches=16)
+    ),
     "full-4": Setting("full", _sides(4, _SLOW, "DDP", "pipelining"), steps=1),
     "full-8": Setting("full", _sides(8, _SLOW, "DDP", "pipelining"), steps=1),
     "accumulated": Setting(
