@@ -67,6 +67,12 @@ def test_noise_and_a_pause_of_the_script_move_nothing():
     assert hosts.fitted.step_s == pytest.approx(hosts.plan.step_s, rel=0.1)
 
 
+def test_pauses_in_most_steps_change_no_prediction():
+    hosts = Hosts()
+    hosts.steps_until_moving(*[hosts.step(pause_s=20), hosts.step()] * 4, hosts.step(pause_s=20))
+    assert hosts.fitted.step_s == pytest.approx(hosts.plan.step_s, rel=0.02)
+
+
 def test_a_host_that_is_slow_in_half_of_the_steps_keeps_its_layers():
     hosts = Hosts()
     assert hosts.steps_until_moving(*[hosts.step((1, 2)), hosts.step()] * 4) == math.inf

@@ -39,9 +39,9 @@ class Corrections:
         taken = self._placement.ledger.taken_beside(each for layer in costs.weights for each in layer)
         calls = statistics.median_low(step.calls for step in steps)
         planner.optimizer = replace(planner.optimizer, calls=calls)
-        # The lower median leaves out one of two steps in which the script has evaluated, saved or paused.
-        step_s = statistics.median_low(step.seconds for step in steps)
-        script_s = statistics.median_low(step.seconds - step.passes_s for step in steps)
+        # The lower quartile leaves out the steps in which the script has evaluated, saved or paused.
+        script_s = sorted(step.seconds - step.passes_s for step in steps)[(len(steps) - 1) // 4]
+        step_s = script_s + statistics.median_low(step.passes_s for step in steps)
 
         def predicted() -> SitePlan:
             return planner.predict(costs, taken, plan.fields)
