@@ -33,7 +33,7 @@ from speed.timing import alternate
 
 RESULTS = Path(__file__).with_suffix(".json")
 PAGE = Path(__file__).absolute().parents[1] / "docs/performance.md"
-HEADER = "| Training | Hosts (cores each) | Step, s | Predicted, s | Speedup |"
+HEADER = "| Training | Hosts (cores each) | Step, s | Predicted, s | Speedup over |"
 WARM_STEPS = 6  # after which Millrace has corrected its plan
 LOSS_TOLERANCE = 2e-3  # relative; DDP rounds its gradients to float16
 
@@ -66,7 +66,8 @@ def mean_losses(replies: list[Any]) -> list[float]:
     return list(map(statistics.mean, zip(*known, strict=True)))
 
 
-def measure(setting: Setting, rounds: int) -> dict[str, Any]:
+def measure(setting: Setting, rounds: int, folder: Path) -> dict[str, Any]:
+    """The hosts keep their caches in ``folder``, so that later settings start sooner."""
     hosts = max(len(side.cores) for side in setting.sides.values())
     found: dict[str, dict[str, Any]] = {}
 
@@ -78,7 +79,7 @@ def measure(setting: Setting, rounds: int) -> dict[str, Any]:
 
     with contextlib.ExitStack() as stack:
         spaces = stack.enter_context(linked_namespaces(setting.rate, hosts))
-        network, turns = Network(spaces, Path(stack.enter_context(tempfile.TemporaryDirectory()))), {}
+        network, turns = Network(spaces, folder), {}
         for name, side in setting.sides.items():
             job, replies = stack.enter_context(started(network, setting, name, side))
             found[name], turns[name] = {"losses": mean_losses(replies)}, partial(turn, name, job)
@@ -101,7 +102,7 @@ def row(setting: Setting, found: dict[str, Any]) -> str:
     speedups = []
     for name, other in others:
         ratios = [theirs / ours for theirs, ours in zip(other["step_s"], own["step_s"], strict=True)]
-        speedups.append(f"{statistics.median(ratios):.2f} over {name}")
+        speedups.append(f"{name} {statistics.median(ratios):.2f}")
     predicted = next((line.split()[1] for line in own["layout"].splitlines() if line.startswith("step")), "")
     hosts = f"{len(cores)} ({', '.join(map(str, cores if len(set(cores)) > 1 else cores[:1]))})"
     if setting.rate != USUAL_RATE:
@@ -131,17 +132,23 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the namespaces are removed
     path = args.json or RESULTS
     results = json.loads(path.read_text()) if path.exists() else {}
-    for name in args.settings:
-        setting = replace(SETTINGS[name], shape=TINY) if args.tiny else SETTINGS[name]
-        try:
-            results[name] = measure(setting, args.rounds)
-        except RunError as error:
-            sys.exit(str(error))
-        path.write_text(json.dumps(results, indent=1) + "\n")
-        print(row(setting, results[name]), flush=True)
+    failed = []
+    with tempfile.TemporaryDirectory() as folder:
+        for name in args.settings:
+            setting = replace(SETTINGS[name], shape=TINY) if args.tiny else SETTINGS[name]
+            try:
+                results[name] = measure(setting, args.rounds, Path(folder))
+            except RunError as error:
+                print(f"{name}: {error}", file=sys.stderr, flush=True)
+                failed.append(name)
+                continue
+            path.write_text(json.dumps(results, indent=1) + "\n")
+            print(row(setting, results[name]), flush=True)
     if not args.json:
         before, rest = PAGE.read_text().split(HEADER)
         PAGE.write_text(before + table(results) + "\n" + rest.split("\n\n", 1)[1])
+    if failed:
+        sys.exit(f"failed: {', '.join(failed)}")
 
 
 if __name__ == "__main__":
