@@ -1,5 +1,9 @@
 #include "millrace/call/accumulator.h"
 
+#include <c10/core/StreamGuard.h>
+
+#include <algorithm>
+#include <optional>
 #include <utility>
 
 #include "millrace/call/call_trace.h"
@@ -43,15 +47,24 @@ std::shared_ptr<Accumulator::Sum> Accumulator::find(int64_t sum) const {
   return found->second;
 }
 
-void Accumulator::start(const std::shared_ptr<Sum>& sum, std::function<void()> work) {
+void Accumulator::start(const std::shared_ptr<Sum>& sum, const StateDict& read,
+                        std::function<void()> work) {
   std::vector<std::function<void()>> earlier;
   {
     const std::lock_guard lock(mutex_);
     sum->last_work = ++num_started_;
     earlier.swap(finished_);
+    std::erase_if(last_reader_, [this](const auto& entry) { return entry.second <= num_done_; });
+    for (const auto& [name, tensor] : read) {
+      last_reader_[reinterpret_cast<uintptr_t>(tensor.const_data_ptr())] = num_started_;
+    }
   }
-  const auto task = std::make_shared<std::function<void()>>([sum, work = std::move(work)] {
+  const std::vector<at::Device>& gpus = sum->program->gpus();
+  const std::optional<c10::Stream> stream =
+      gpus.size() == 1 ? std::optional(current_stream_on(gpus.front())) : std::nullopt;
+  const auto task = std::make_shared<std::function<void()>>([sum, stream, work = std::move(work)] {
     try {
+      const c10::OptionalStreamGuard of_caller(stream);
       work();
     } catch (...) {
       sum->failure = sum->failure ? sum->failure : std::current_exception();
@@ -64,7 +77,7 @@ void Accumulator::start(const std::shared_ptr<Sum>& sum, std::function<void()> w
     ++num_done_;
     progressed_.notify_all();
   };
-  if (sum->program->gpus().empty()) {
+  if (gpus.size() <= 1) {
     thread_.start(run);
   } else {
     run();
@@ -84,20 +97,22 @@ void Accumulator::add(int64_t sum, std::shared_ptr<Call> call, std::vector<Tenso
   if (own->program != call->program) {
     throw Error(ErrorCode::kInvalidArgument, "a sum of gradients has calls of two programs");
   }
-  start(place->second, [this, own, call = std::move(call), seeds = std::move(gradients), scale] {
-    if (call->last_phase == CallPhase::kForward) {
-      call->keeps_gradients = true;
-      runner_.run(*call, CallPhase::kBackward, seeds);
-      own->result.traces.push_back(last_phase_trace(*call));
-    }
-    call->ranks.clear();
-    own->add(std::exchange(call->kept_gradients, {}), scale);
-  });
+  const StateDict& read = call->tensors;
+  start(place->second, read,
+        [this, own, call = std::move(call), seeds = std::move(gradients), scale] {
+          if (call->last_phase == CallPhase::kForward) {
+            call->keeps_gradients = true;
+            runner_.run(*call, CallPhase::kBackward, seeds);
+            own->result.traces.push_back(last_phase_trace(*call));
+          }
+          call->ranks.clear();
+          own->add(std::exchange(call->kept_gradients, {}), scale);
+        });
 }
 
 void Accumulator::exchange(int64_t sum) {
   const std::shared_ptr<Sum> found = find(sum);
-  start(found, [this, own = found.get()] {
+  start(found, {}, [this, own = found.get()] {
     StateDict& gradients = own->result.gradients;
     gradients = runner_.exchange_gradients(*own->program, std::move(gradients));
     for (auto& [name, gradient] : gradients) {
@@ -129,9 +144,19 @@ void Accumulator::wait(int64_t most_pending) {
   progressed_.wait(lock, [&] { return num_started_ - num_done_ <= most_pending; });
 }
 
-bool Accumulator::is_idle() {
-  const std::lock_guard lock(mutex_);
-  return num_started_ == num_done_;
+void Accumulator::await_readers(const c10::StorageImpl* storage) {
+  if (storage == nullptr) {
+    return;
+  }
+  const auto begin = reinterpret_cast<uintptr_t>(storage->data());
+  const WaitScope waiting(ActivityMonitor::of_this_thread());
+  std::unique_lock lock(mutex_);
+  int64_t last_work = 0;
+  for (auto reader = last_reader_.lower_bound(begin);
+       reader != last_reader_.end() && reader->first < begin + storage->nbytes(); ++reader) {
+    last_work = std::max(last_work, reader->second);
+  }
+  progressed_.wait(lock, [&] { return num_done_ >= last_work; });
 }
 
 }  // namespace millrace

@@ -1,12 +1,13 @@
 // Accumulator: sums the weight gradients of several calls in this process, so that they cross the
 // links once. Its work runs in order on a thread of its own, behind the script and the forward
-// passes of later calls. With GPUs it runs on the caller's thread, because the GPUs queue it.
+// passes of later calls. It shares the caller's stream on a GPU. If the process has several GPUs,
+// it runs on the caller's thread, because their ranks could not take turns with another call's.
 //
 // All processes of a program give it the same work in the same order. A sum is named by a number,
 // and belongs to one program. A failure is kept until the sum is taken.
 //
-// A write to a stamped tensor (call/snapshot.h) waits until all work is done, since that work may
-// read the tensor. wait() is for any thread, and the rest for one.
+// A write to a stamped tensor (call/snapshot.h) waits for the work that reads it. wait() and
+// await_readers() are for any thread, and the rest for one.
 #pragma once
 
 #include <condition_variable>
@@ -48,25 +49,27 @@ class Accumulator {
 
   // Waits until at most so many pieces of work are unfinished.
   void wait(int64_t most_pending);
-  bool is_idle();
+  // Waits for the work whose calls have a tensor in the memory of this storage, which may be null.
+  void await_readers(const c10::StorageImpl* storage);
 
  private:
   struct Sum;
 
   std::shared_ptr<Sum> find(int64_t sum) const;
-  void start(const std::shared_ptr<Sum>& sum, std::function<void()> work);
+  void start(const std::shared_ptr<Sum>& sum, const StateDict& read, std::function<void()> work);
 
   CallRunner runner_;
   std::map<int64_t, std::shared_ptr<Sum>> sums_;
   std::mutex mutex_;
   std::condition_variable progressed_;
-  int64_t num_started_ = 0;  // these three are guarded by mutex_
+  int64_t num_started_ = 0;  // these four are guarded by mutex_
   int64_t num_done_ = 0;
+  std::map<uintptr_t, int64_t> last_reader_;  // by a tensor's address: work, counted from 1
   // Finished work. The caller's thread frees it, because a script's tensors may need Python's lock
   // for that, which a waiting writer holds.
   std::vector<std::function<void()>> finished_;
   Background thread_;
-  WriteBarrier barrier_{[this] { wait(0); }};
+  WriteBarrier barrier_{[this](const c10::StorageImpl* storage) { await_readers(storage); }};
 };
 
 }  // namespace millrace

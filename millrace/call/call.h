@@ -50,6 +50,8 @@ struct Call {
   std::optional<CallPhase> last_phase;
   // Whether the first phase renews the copies of shared weights.
   bool sends_weights = false;
+  // Whether a rank waits for its GPU after each pass, so that its trace shows how long that took.
+  bool is_timed = false;
   // Whether this process's weight gradients go into `kept_gradients`, without any exchange.
   bool keeps_gradients = false;
   StateDict kept_gradients;

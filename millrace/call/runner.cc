@@ -4,7 +4,6 @@
 #include <ATen/ThreadLocalState.h>
 #include <c10/core/DeviceGuard.h>
 #include <c10/core/StreamGuard.h>
-#include <c10/core/impl/VirtualGuardImpl.h>
 
 #include <algorithm>
 #include <exception>
@@ -24,10 +23,6 @@ void order_after(const c10::Stream& stream, const c10::Stream& earlier) {
   c10::Event event(earlier.device_type());
   event.record(earlier);
   event.block(stream);
-}
-
-c10::Stream current_stream_on(at::Device device) {
-  return c10::impl::VirtualGuardImpl(device.type()).getStream(device);
 }
 
 // The replicas that add their weight gradients during the backward pass. With several stages, a

@@ -60,7 +60,7 @@ struct StorageWatches {
   std::size_t stamps_after_sweep = 0;
 
   std::mutex barrier_mutex;
-  std::map<const WriteBarrier*, std::function<void()>> barriers;
+  std::map<const WriteBarrier*, WriteBarrier::Wait> barriers;
 
   bool has_hook(c10::StorageImpl* storage) const {
     return of.contains(storage) || stamps.contains(storage);
@@ -86,7 +86,7 @@ void before_write(c10::StorageImpl* storage) {
     lock.unlock();
     const std::lock_guard of_barriers(watches.barrier_mutex);
     for (const auto& [barrier, wait] : watches.barriers) {
-      wait();
+      wait(storage);
     }
   }
 }
@@ -226,7 +226,7 @@ int64_t write_stamp(const at::Tensor& tensor) {
   return static_cast<int64_t>(offset ^ static_cast<uint64_t>(watches.stamps.at(storage).number));
 }
 
-WriteBarrier::WriteBarrier(std::function<void()> wait) {
+WriteBarrier::WriteBarrier(Wait wait) {
   const std::lock_guard lock(storage_watches().barrier_mutex);
   storage_watches().barriers[this] = std::move(wait);
 }

@@ -42,10 +42,12 @@ class Snapshot {
 // no mutable pointer to it. It is 0 if that cannot be watched.
 int64_t write_stamp(const at::Tensor& tensor);
 
-// While it lives, `wait` runs before the first write to a tensor whose stamp has been taken.
+// While it lives, `wait` runs before the first write to a storage whose stamp has been taken.
 class WriteBarrier {
  public:
-  explicit WriteBarrier(std::function<void()> wait);
+  using Wait = std::function<void(const c10::StorageImpl*)>;
+
+  explicit WriteBarrier(Wait wait);
   ~WriteBarrier();
   WriteBarrier(const WriteBarrier&) = delete;
   WriteBarrier& operator=(const WriteBarrier&) = delete;

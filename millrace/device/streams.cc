@@ -30,7 +30,7 @@ DeviceEvent DeviceEvent::record(at::Device device) {
   DeviceEvent result;
   if (!device.is_cpu()) {
     result.event_ = std::make_shared<c10::Event>(device.type());
-    result.event_->record(c10::impl::VirtualGuardImpl(device.type()).getStream(device));
+    result.event_->record(current_stream_on(device));
   }
   return result;
 }
@@ -70,6 +70,10 @@ void DeviceEvent::synchronize() const {
       std::this_thread::sleep_for(std::chrono::duration<double>(waited_s * kDeviceSleepShare));
     }
   }
+}
+
+c10::Stream current_stream_on(at::Device device) {
+  return c10::impl::VirtualGuardImpl(device.type()).getStream(device);
 }
 
 c10::Stream background_stream(at::Device device) {

@@ -48,6 +48,9 @@ class DeviceEvent {
   std::shared_ptr<c10::Event> event_;  // shared by all who wait for it
 };
 
+// This thread's current stream on a device other than the CPU.
+c10::Stream current_stream_on(at::Device device);
+
 // A stream for a background thread.
 c10::Stream background_stream(at::Device device);
 

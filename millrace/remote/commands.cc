@@ -185,6 +185,7 @@ StartCall read_call(Reader& reader) {
                     .sizes = reader.integers("sizes"),
                     .seed = reader.count("seed", 0),
                     .sends_weights = reader.boolean("sends_weights", false),
+                    .is_timed = reader.boolean("is_timed", false),
                     .pending = reader.count("pending", 0, 0)};
   const Value* tensors = reader.raw("tensors");
   if (tensors == nullptr || tensors->kind != Value::Kind::kObject) {

@@ -128,6 +128,7 @@ struct StartCall {
   std::vector<int64_t> sizes{};
   int64_t seed = 0;
   bool sends_weights = false;
+  bool is_timed = false;
   int64_t pending = 0;
 };
 

@@ -111,10 +111,7 @@ void Executor::forget_programs() {
 
 // Call it before a command that may write to the storage.
 void Executor::await_passes_reading(int64_t storage) {
-  if (read_by_accumulator_.contains(storage)) {
-    job_.accumulator().wait(0);
-    read_by_accumulator_.clear();
-  }
+  job_.accumulator().await_readers(store_.memory_of(storage));
 }
 
 void Executor::run(const WriteBytes& command) {
@@ -196,20 +193,19 @@ void Executor::run(const StartCall& command) {
     held.tensors[name] = ref;
   }
   job_.accumulator().wait(command.pending);
-  HeldCall started;
   StateDict tensors;
   for (const auto& [name, ref] : held.tensors) {
     tensors[name] = store_.view(ref);
-    started.storages.push_back(ref.storage);
   }
   Tensors inputs;
   for (const TensorRef& ref : command.inputs) {
     inputs.push_back(store_.view(ref));
   }
-  started.call =
+  auto call =
       std::make_shared<Call>(held.program, std::move(tensors), inputs, command.sizes, command.seed);
-  started.call->sends_weights = command.sends_weights;
-  calls_[command.call] = std::move(started);
+  call->sends_weights = command.sends_weights;
+  call->is_timed = command.is_timed;
+  calls_[command.call] = std::move(call);
 }
 
 std::vector<Tensors> Executor::views_of(const std::vector<OptionalRefs>& gradients) const {
@@ -273,7 +269,7 @@ void Executor::run(const RunPhase& command) {
   std::vector<Tensors> gradients;
   Call* call = nullptr;
   prepare_or_abort([&] {
-    call = calls_.at(command.call).call.get();
+    call = calls_.at(command.call).get();
     gradients = views_of(command.gradients);
   });
   if (command.phase == CallPhase::kBackward) {  // later calls may have other tensors
@@ -287,13 +283,10 @@ void Executor::run(const RunPhase& command) {
 
 void Executor::run(const AccumulateGradients& command) {
   prepare_or_abort([&] {
-    const HeldCall held = calls_.at(command.call);
+    std::shared_ptr<Call> call = calls_.at(command.call);
     calls_.erase(command.call);
-    if (job_.accumulator().is_idle()) {
-      read_by_accumulator_.clear();
-    }
-    read_by_accumulator_.insert(held.storages.begin(), held.storages.end());
-    job_.accumulator().add(command.sum, held.call, views_of(command.gradients), command.scale);
+    job_.accumulator().add(command.sum, std::move(call), views_of(command.gradients),
+                           command.scale);
   });
 }
 

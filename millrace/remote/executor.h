@@ -10,7 +10,6 @@
 #include <map>
 #include <memory>
 #include <optional>
-#include <set>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -64,13 +63,8 @@ class Executor {
     std::shared_ptr<CallProgram> program;
     std::map<std::string, TensorRef> tensors{};  // of its last call
   };
-  struct HeldCall {
-    std::shared_ptr<Call> call;
-    std::vector<int64_t> storages{};  // of its tensors
-  };
   std::map<int64_t, HeldProgram> programs_;
-  std::map<int64_t, HeldCall> calls_;
-  std::set<int64_t> read_by_accumulator_;  // storages, since it was last idle
+  std::map<int64_t, std::shared_ptr<Call>> calls_;
   int64_t last_batch_ = 0;
   bool has_loaded_ = false;
   bool is_dismissed_ = false;

@@ -99,6 +99,11 @@ at::Tensor TensorStore::bytes(int64_t storage) const {
   return byte_range(find(storage), 0, static_cast<int64_t>(find(storage).nbytes()));
 }
 
+const c10::StorageImpl* TensorStore::memory_of(int64_t storage) const {
+  const auto found = storages_.find(storage);
+  return found == storages_.end() ? nullptr : found->second.unsafeGetStorageImpl();
+}
+
 void TensorStore::write(const WriteBytes& command, at::Device device) {
   if (!storages_.contains(command.storage)) {
     put_bytes(command.storage,

@@ -15,7 +15,8 @@ namespace millrace::remote {
 class TensorStore {
  public:
   at::Tensor view(const TensorRef& ref) const;
-  at::Tensor bytes(int64_t storage) const;  // all of it, as uint8
+  at::Tensor bytes(int64_t storage) const;                   // all of it, as uint8
+  const c10::StorageImpl* memory_of(int64_t storage) const;  // null for an unknown storage
 
   void write(const WriteBytes& command, at::Device device);
   // Appends all parts to the payload, with one wait for each GPU.

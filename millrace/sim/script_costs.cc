@@ -4,6 +4,7 @@
 #include <cmath>
 #include <map>
 #include <numeric>
+#include <optional>
 #include <set>
 
 #include "millrace/sim/weight_traffic.h"
@@ -20,6 +21,28 @@ struct TransferTime {
   double link_s = 0;  // of the busiest link
   double core_s = 0;  // of the busiest processor
 };
+
+// One rank's part in a call whose forward passes all come first.
+struct RankPhases {
+  double forward_end_s = 0;
+  double forward_busy_s = 0;
+  double backward_span_s = 0;  // from the start of its first backward pass to the end of its last
+};
+
+RankPhases phases_of(const RankTrace& rank) {
+  RankPhases phases;
+  std::optional<double> backward_start_s;
+  for (const TraceEvent& event : rank.events) {
+    if (event.action.kind == ActionKind::kForward) {
+      phases.forward_end_s = event.end_s;
+      phases.forward_busy_s += event.end_s - event.start_s;
+    } else if (event.action.kind == ActionKind::kBackward) {
+      backward_start_s = backward_start_s.value_or(event.start_s);
+      phases.backward_span_s = event.end_s - *backward_start_s;
+    }
+  }
+  return phases;
+}
 
 // The parts of one step.
 class StepParts {
@@ -88,16 +111,24 @@ class StepParts {
     double forward_s = 0;
     double busiest_s = 0;
     for (const RankTrace& rank : passes_.trace.ranks) {
-      for (const TraceEvent& event : rank.events) {
-        if (event.action.kind == ActionKind::kForward) {
-          forward_s = std::max(forward_s, event.end_s);
-        }
-      }
+      const RankPhases phases = phases_of(rank);
       const double own_s = rank.rank == 0 ? script_call_s() : 0;
-      busiest_s = std::max(busiest_s, passes_.ranks[rank.rank].busy_s + own_s);
+      forward_s = std::max(forward_s, phases.forward_end_s);
+      // A rank starts a call's backward phase only when it has finished the previous call's.
+      busiest_s = std::max({busiest_s, passes_.ranks[rank.rank].busy_s + own_s,
+                            phases.backward_span_s + phases.forward_busy_s});
     }
     return std::max({serial_s + kSlowerBesideBackward * forward_s, busiest_s + boundary_core_s(),
                      (serial_s + passes_.step_s) / (plan_.pending_calls + 1)});
+  }
+
+  // What the forward passes of a later call add to a backward phase that runs beside them.
+  double interruptions_s() const {
+    double most_s = 0;
+    for (const RankTrace& rank : passes_.trace.ranks) {
+      most_s = std::max(most_s, phases_of(rank).forward_busy_s);
+    }
+    return plan_.pending_calls > 0 ? most_s : 0;
   }
 
   TransferTime of_weights() const { return time_of(traffic_.between_processes, 1); }
@@ -224,18 +255,21 @@ double whole_step_s(const StepParts& parts, const Simulation& passes, const Plan
   const TransferTime weights = parts.of_weights();
   const double before_passes_s =
       parts.whole_update_s() + parts.added_s(weights, ActionKind::kForward);
-  if (script.delays) {
-    // Backward passes that run behind the script also wait behind the exchange.
-    const double gradients_s =
-        std::max(gradients.core_s, plan.pending_calls > 0 ? gradients.link_s : 0);
-    return std::max(script.calls * parts.call_period_s() + gradients_s + before_passes_s,
-                    gradients.link_s + weights.link_s);
-  }
+  const double last_call_s = parts.script_call_s() + parts.transfers_of_call_s() + passes.step_s;
   const double gradients_s = script.sums_calls
                                  ? std::max(gradients.link_s, gradients.core_s)
                                  : script.calls * parts.added_s(gradients, ActionKind::kBackward);
-  const double last_call_s = parts.script_call_s() + parts.transfers_of_call_s() + passes.step_s;
-  return (script.calls - 1) * parts.call_period_s() + last_call_s + gradients_s + before_passes_s;
+  const double exact_s =
+      (script.calls - 1) * parts.call_period_s() + last_call_s + gradients_s + before_passes_s;
+  if (!script.delays) {
+    return exact_s;
+  }
+  // Backward passes that run behind the script also wait behind the exchange.
+  const double exchange_s = plan.pending_calls > 0 ? gradients_s : gradients.core_s;
+  // A step's work must be complete at the end of the next step.
+  const double two_steps_s = exact_s + parts.interruptions_s();
+  return std::max({script.calls * parts.call_period_s() + exchange_s + before_passes_s,
+                   gradients.link_s + weights.link_s, two_steps_s / 2});
 }
 
 // The passes' simulation has given every reader a whole optimizer state. Only the owner has one,

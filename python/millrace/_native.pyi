@@ -122,6 +122,7 @@ class Program:
 
 class Call:
     sends_weights: bool
+    is_timed: bool
     keeps_gradients: bool
     def __init__(
         self,

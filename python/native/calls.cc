@@ -119,6 +119,7 @@ void bind_calls(py::module_& module) {
                                       shares);
       }))
       .def_readwrite("sends_weights", &Call::sends_weights)
+      .def_readwrite("is_timed", &Call::is_timed)
       .def_readwrite("keeps_gradients", &Call::keeps_gradients)
       .def_property_readonly("sizes", [](const Call& call) {
         std::vector<int64_t> sizes(call.microbatches.size());

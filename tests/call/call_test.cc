@@ -2,13 +2,18 @@
 
 #include <ATen/ops/arange.h>
 #include <ATen/ops/cat.h>
+#include <ATen/ops/from_blob.h>
 #include <ATen/ops/full.h>
 #include <fmt/format.h>
 #include <gmock/gmock.h>
 
+#include <chrono>
+#include <future>
+#include <optional>
 #include <string>
 
 #include "millrace/base/text.h"
+#include "millrace/call/accumulator.h"
 #include "millrace/call/runner.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/model/convert/called_model.h"
@@ -263,6 +268,38 @@ TEST_F(Calls, RecomputationChangesNoBit) {
       }
     }
   }
+}
+
+TEST_F(Calls, AWriteWaitsOnlyForThePendingPassesThatReadItsTensor) {
+  const StateDict tensors = model_tensors();
+  const at::Tensor unread = tensors.at("w1").clone();
+  if (write_stamp(unread) == 0 || write_stamp(tensors.at("w1")) == 0) {
+    GTEST_SKIP() << "this libtorch has no hook for writes";
+  }
+  StateDict views;  // as a script gives them, with storages of their own
+  for (const auto& [name, tensor] : tensors) {
+    views[name] =
+        at::from_blob(const_cast<void*>(tensor.const_data_ptr()), tensor.sizes(), tensor.options());
+  }
+  InprocWorld world(kRanks, kTimeoutS);
+  CoreTurns turns;
+  CallRunner runner(world, &turns);
+  Accumulator accumulator(world, turns);
+  const auto call = std::make_shared<Call>(load(plan_of("gpipe", {{0}}, 2)), views, inputs_of(5),
+                                           std::vector<int64_t>(), 0);
+  runner.run(*call, CallPhase::kForward, {});
+
+  std::optional<CoreTurns::Turn> busy(std::in_place, &turns, true);  // holds the passes back
+  accumulator.add(1, call, seeds_of(*call), 1);
+  unread.zero_();
+  auto write = std::async(std::launch::async, [&] { tensors.at("w1").zero_(); });
+  EXPECT_EQ(write.wait_for(std::chrono::milliseconds(50)), std::future_status::timeout);
+  busy.reset();
+  write.get();
+  StateDict expected = autograd_values(model_tensors(), inputs_of(5));
+  expected.erase("x");
+  expected.erase("y");
+  expect_same_values(accumulator.take(1).gradients, expected, kTolerance);
 }
 
 TEST_F(Calls, PendingCallsKeepTheirOwnActivationsWeightsAndConstants) {

@@ -148,7 +148,7 @@ std::vector<std::string> worker_command_seeds() {
               R"("schedule":"gpipe-placed","stages":[{"layers":["a"],"ranks":[0,1]}],)" +
               R"("microbatch_sizes":[3,1],"weight_owners":[0],"pending_calls":1}},)" +
               R"({"do":"call","call":3,"program":2,"sizes":[3,1],"seed":0,"inputs":[],)" +
-              R"("tensors":{},"sends_weights":true,"pending":1},)" +
+              R"("tensors":{},"sends_weights":true,"is_timed":true,"pending":1},)" +
               R"({"do":"run","call":3,"phase":0,"gradients":[],"keeps_gradients":true},)" +
               R"({"do":"accumulate","sum":5,"call":3,"scale":0.5,"gradients":[[)" + ref + "]]}," +
               R"({"do":"exchange","sum":5},{"do":"take","sum":5}]})"};

@@ -138,6 +138,23 @@ TEST(LayoutSearch, CallsOfOneSampleOverlap) {
   EXPECT_GT(best_single_device(request).value_or(found).step_s, 1.5 * found.step_s);
 }
 
+TEST(LayoutSearch, ADelayGainsLessThanTheTwoStepsThatItOverlaps) {
+  const Profile profile = searched_llama(false);
+  const Cluster cluster = testing::flat(8, 1.25e8);
+  const PlanRequest delayed = search_request(
+      profile, cluster, {.sums_calls = true, .may_overlap_calls = true, .delays = true});
+  const PlanRequest exact = search_request(profile, cluster, {.sums_calls = true});
+  const LayerPlacement found = search_layouts(delayed);
+  EXPECT_LT(found.step_s, search_layouts(exact).step_s);
+  for (const int microbatches : {1, 2, 8}) {
+    PlanRequest deep = delayed;
+    deep.stages = 8;
+    deep.microbatches = microbatches;
+    const LayerPlacement overlapped = search_layouts(deep);
+    EXPECT_GE(2 * overlapped.step_s, with_other_stages(exact, overlapped, overlapped.plan).step_s);
+  }
+}
+
 TEST(LayoutSearch, SixtyFourHostsAreFasterThanEight) {
   const Profile profile = with_samples(searched_llama(false, 64), 256);
   const Cluster few = testing::flat(8, 1.25e8);

@@ -4,7 +4,10 @@ those of STREAMS on the mock device too, which checks every access for a stream 
 import contextlib
 import copy
 import io
+import math
 import pickle
+from types import SimpleNamespace
+from unittest import mock
 
 import mock_device
 import pytest
@@ -17,6 +20,8 @@ from torch.utils.checkpoint import checkpoint
 
 import millrace
 from millrace import _self_test
+from millrace._parallel.workers import placed_plans
+from millrace._parallel.workers.placed_corrections import Corrections
 
 gpus = mock_device if mock_device.is_loaded() else simulated_gpus
 GPUS = [f"{gpus.NAME}:{index}" for index in range(2)]
@@ -505,6 +510,44 @@ def script_on_the_cpu():
 @scenario(ON_HOSTS)
 def worker_on_the_cpu():
     on_hosts(GPUS[:1], ["cpu"])
+
+
+def one_device_on_each_host(**parallel):
+    return {"hosts": hosts(GPUS[1]), "devices": GPUS[:1], "parallel": parallel} | STRICT
+
+
+@scenario(ON_HOSTS, SLOW_STREAMS)
+def backward_passes_run_behind_the_next_calls():
+    for plain in (LanguageModel(width=64), with_adapters(LanguageModel(width=64))):
+        with pair(plain, **one_device_on_each_host(stages=2, recompute="layer")) as model:
+            for side, device in ((model, GPUS[0]), (plain, "cpu")):
+                torch.manual_seed(1)
+                optimizer = adamw(side)
+                for _ in range(3):
+                    for _ in range(4):
+                        (side(tokens(1, 256).to(device))[0] / 4).backward()
+                    nn.utils.clip_grad_norm_(side.parameters(), 0.5)
+                    optimizer.step()
+                    optimizer.zero_grad()
+            assert "backward pass runs beside the next calls" in str(millrace.explain(model))
+
+
+@scenario(ON_HOSTS)
+def only_the_steps_that_correct_the_plan_wait_for_each_pass():
+    measuring = SimpleNamespace(**vars(placed_plans._native) | {"uses_fixed_costs": lambda: False})
+    plain, waits = LanguageModel(), []
+    with (
+        mock.patch.multiple(placed_plans, _native=measuring, _WORTH_LOADING=0),
+        mock.patch.object(Corrections, "steps_until_moving", return_value=math.inf) as judged,
+        pair(plain, **one_device_on_each_host(stages=2, microbatches=3)) as model,
+    ):
+        optimizers = adamw(model), adamw(plain)
+        for batch in (tokens() for _ in range(14)):
+            train_step(model, optimizers[0], batch.to(GPUS[0]))
+            train_step(plain, optimizers[1], batch)
+            waits.append(simulated_gpus.take_counts()["host_waits"])
+    assert judged.call_count == 2
+    assert waits[-1] + 6 <= waits[6], waits
 
 
 @scenario(ON_HOSTS)

@@ -86,7 +86,7 @@ def _layout(module: Any, setup: Setup) -> dict[str, str]:
 
 
 def train(setup: Setup, report: Report) -> None:
-    """Each message is a number of steps. The first of them is not timed, because it follows a pause."""
+    """Each message is a number of steps."""
     torch.set_num_threads(1)  # no host has more than one core
     model = _model(setup)
     if setup["kind"] == "millrace":
@@ -97,10 +97,11 @@ def train(setup: Setup, report: Report) -> None:
     optimizer = torch.optim.AdamW(trained, LEARNING_RATE, fused=True)
     numbers = itertools.count()
     while True:
-        ends_s, losses = [], []
+        ends_s, losses = [time.perf_counter()], []
         for number in itertools.islice(numbers, count):
             losses.append(step(number))
             optimizer.step()
             optimizer.zero_grad()
             ends_s.append(time.perf_counter())
-        count = report(step_s=(ends_s[-1] - ends_s[0]) / (count - 1), losses=losses, **_layout(module, setup))
+        seconds = [end_s - start_s for start_s, end_s in itertools.pairwise(ends_s)]
+        count = report(seconds=seconds, losses=losses, **_layout(module, setup))

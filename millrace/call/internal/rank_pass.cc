@@ -215,6 +215,13 @@ void RankPass::compute(const Action& action,
   for (int64_t microbatch = action.first; microbatch <= action.last; ++microbatch) {
     pass(stages_.at(action.stage), microbatch);
   }
+  try {
+    if (call_.is_timed && !stopped_) {
+      synchronize(call_.program->device_of(rank_));
+    }
+  } catch (...) {
+    log_failure(kNone);
+  }
   turn_.reset();
   recorder_->add(action, start_s, monotonic_s(), waited_s_, 0);
 }

@@ -1,7 +1,6 @@
 #include "millrace/call/internal/weight_stream.h"
 
 #include <c10/core/StreamGuard.h>
-#include <c10/core/impl/VirtualGuardImpl.h>
 
 #include <algorithm>
 #include <initializer_list>
@@ -95,7 +94,7 @@ void WeightStream::start_loading() {
   if (const at::Device device = loading_.device(); device.is_cpu()) {
     loaded_ = std::async(std::launch::async, [stage] { read_weights(*stage); });
   } else {
-    const c10::Stream computing = c10::impl::VirtualGuardImpl(device.type()).getStream(device);
+    const c10::Stream computing = current_stream_on(device);
     loaded_ = std::async(std::launch::async,
                          [this, stage, computing] { copy_weights(*stage, loading_, computing); });
   }

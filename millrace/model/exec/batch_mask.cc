@@ -12,16 +12,6 @@
 namespace millrace::internal {
 namespace {
 
-void collect_size_expressions(const GraphList& arguments, std::vector<SizeExpression>& sizes) {
-  for (const GraphArgument& argument : arguments) {
-    if (const auto* size = argument.as<SizeExpression>()) {
-      sizes.push_back(*size);
-    } else if (const auto* items = argument.as<GraphList>()) {
-      collect_size_expressions(*items, sizes);
-    }
-  }
-}
-
 // Whether the mask is causal. One of size 1 is not, as it may be broadcast over queries or keys.
 bool is_lower_triangle(const at::Tensor& mask) {
   return mask.scalar_type() == at::kBool && mask.dim() >= 2 && mask.size(-1) > 1 &&

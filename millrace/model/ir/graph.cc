@@ -104,6 +104,16 @@ GraphValues reads_of(const GraphArgument& argument) {
   return reads;
 }
 
+void collect_size_expressions(const GraphList& arguments, std::vector<SizeExpression>& sizes) {
+  for (const GraphArgument& argument : arguments) {
+    if (const auto* size = argument.as<SizeExpression>()) {
+      sizes.push_back(*size);
+    } else if (const auto* items = argument.as<GraphList>()) {
+      collect_size_expressions(*items, sizes);
+    }
+  }
+}
+
 void replace_values(GraphArgument& argument, const ValueMap& replacement, bool with_sizes) {
   if (auto* value = std::get_if<GraphValue>(&argument.content)) {
     *value = replacement(*value);

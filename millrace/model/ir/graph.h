@@ -168,6 +168,8 @@ GraphNode make_node(const std::string& op, GraphList arguments, GraphValues outp
 // The values among the arguments, with repetitions. Those of Dimensions count.
 GraphValues reads_of(const GraphNode& node);
 GraphValues reads_of(const GraphArgument& argument);
+// Appends the size expressions among the arguments, also those in lists.
+void collect_size_expressions(const GraphList& arguments, std::vector<SizeExpression>& sizes);
 // The values that the graph reads or returns, and does not define.
 ValueSet free_values(const Graph& graph);
 // Replaces each value among the arguments, also in lists. Those of Dimensions only `with_sizes`.

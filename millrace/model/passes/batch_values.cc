@@ -19,14 +19,6 @@ struct BatchSources {
   bool has_batch = false;  // its values or its sizes
 };
 
-bool has_size_expression(const GraphList& arguments) {
-  return std::ranges::any_of(arguments, [](const GraphArgument& argument) {
-    const auto* items = argument.as<GraphList>();
-    return items == nullptr ? argument.as<SizeExpression>() != nullptr
-                            : has_size_expression(*items);
-  });
-}
-
 bool is_short_vector(const at::Tensor& tensor) {
   return tensor.numel() <= kMostSharedConstantElements &&
          std::ranges::count(tensor.sizes(), 1) + 1 >= tensor.dim();
@@ -61,7 +53,9 @@ std::map<GraphValue, BatchSources> find_batch_values(const LoweredLayer& layer) 
     const auto is_found = [&found](GraphValue value) { return found.contains(value); };
     if (std::ranges::all_of(reads, is_found) && is_pure_function(node) &&
         node.outputs.front().defined()) {
-      BatchSources sources{.has_batch = has_size_expression(node.arguments)};
+      std::vector<SizeExpression> sizes;
+      collect_size_expressions(node.arguments, sizes);
+      BatchSources sources{.has_batch = !sizes.empty()};
       for (const GraphValue read : reads) {
         const BatchSources& of_read = found.at(read);
         sources.constants.insert(of_read.constants.begin(), of_read.constants.end());

@@ -77,7 +77,7 @@ class StageScheduler {
     if (script_ != nullptr && script_->may_overlap_calls && plan.streamed_layers.empty()) {
       Plan overlapped = plan;
       overlapped.schedule = schedule_for_stages(plan, "gpipe");
-      for (int pending = plan.num_stages(); pending > 0; pending /= 2) {
+      for (int pending = std::min(plan.num_stages(), script_->calls); pending > 0; pending /= 2) {
         overlapped.pending_calls = pending;
         LayerPlacement found = with_best_microbatches(overlapped);
         const bool fits = found.missing_bytes == 0;
@@ -144,7 +144,7 @@ class StageScheduler {
   static std::vector<int> screened_counts(const std::vector<int>& counts, const Plan& plan) {
     constexpr int kMicrobatchesPerStage = 3;
     const int wanted =
-        plan.pending_calls > 0 ? 1 : std::max(1, kMicrobatchesPerStage * (plan.num_stages() - 1));
+        std::max(1, kMicrobatchesPerStage * (plan.num_stages() - 1) / (plan.pending_calls + 1));
     const auto enough = std::ranges::lower_bound(counts, std::min(wanted, counts.back()));
     return *enough == counts.back() ? std::vector{*enough} : std::vector{*enough, counts.back()};
   }

@@ -42,7 +42,7 @@ def _stamp_of_handle(handle: Handle) -> Stamp:
         held.take_back()
     if held.site.link is None or not held.number:
         return None
-    return held.serial, held.writes, held.number, int(handle.storage_offset())
+    return held.serial, held.writes, held.number, handle.held_view.offset
 
 
 @dataclass

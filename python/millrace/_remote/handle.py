@@ -1,5 +1,6 @@
 """Handles: tensors with a shape and a dtype, whose memory is a ``RemoteStorage``."""
 
+import functools
 from collections.abc import Sequence
 from typing import Any, NamedTuple, TypeVar
 
@@ -27,6 +28,8 @@ class View(NamedTuple):
 
     @classmethod
     def of(cls, tensor: Tensor) -> "View":
+        if isinstance(tensor, Handle):
+            return tensor.held_view
         return cls(tensor.dtype, tuple(tensor.shape), tensor.stride(), int(tensor.storage_offset()))
 
     @classmethod
@@ -40,10 +43,7 @@ class View(NamedTuple):
 
     @property
     def end(self) -> int:
-        if 0 in self.shape:
-            return self.begin
-        last = sum((size - 1) * stride for size, stride in zip(self.shape, self.strides, strict=True))
-        return self.begin + (last + 1) * self.dtype.itemsize
+        return _end_of(self)
 
     def ref(self, number: int) -> Ref:
         return [number, DTYPE_NAMES[self.dtype], self.offset, self.shape, self.strides]
@@ -55,11 +55,21 @@ class View(NamedTuple):
         return values[self.begin : self.end].view(self.dtype).as_strided(self.shape, self.strides)
 
 
+@functools.lru_cache(maxsize=1024)
+def _end_of(view: View) -> int:
+    if 0 in view.shape:
+        return view.begin
+    last = sum((size - 1) * stride for size, stride in zip(view.shape, view.strides, strict=True))
+    return view.begin + (last + 1) * view.dtype.itemsize
+
+
 class Handle(HeldElsewhere):
     """It reports the device of the script's own stage, wherever its memory is."""
 
     held: RemoteStorage
-    own_attributes = ("held",)
+    held_view: View  # reading it from the tensor would take longer than most uses of it
+    _alias: "Handle | None" = None
+    own_attributes = ("held", "held_view", "_alias")
 
     @classmethod
     def create(cls: type[_H], held: RemoteStorage, view: View) -> _H:
@@ -71,8 +81,13 @@ class Handle(HeldElsewhere):
             device=held.fleet.home.device,
             storage_size=held.size,
         )
-        handle.held = held
+        handle.held, handle.held_view = held, view
         return handle
+
+    def note_change(self, held: RemoteStorage) -> None:
+        """Call it after the tensor has got another layout, or this other storage."""
+        view = View(self.dtype, tuple(self.shape), self.stride(), int(self.storage_offset()))
+        self.held, self.held_view, self._alias = held, view, None
 
     @classmethod
     def from_worker(cls: type[_H], fleet: Fleet, site: Site, ref: Sequence[Any]) -> _H:
@@ -82,9 +97,12 @@ class Handle(HeldElsewhere):
         held.number = ref[0]
         return cls.create(held, view)
 
-    def alias(self: _H) -> _H:
-        """Like ``detach``, but with its own version counter, and without the dispatcher's cost."""
-        return self.create(self.held, View.of(self))
+    def alias(self) -> "Handle":
+        """Returns a handle for reading this memory, also after this one has got another."""
+        if self._alias is None:
+            with torch.inference_mode(False):
+                self._alias = self.create(self.held, self.held_view)
+        return self._alias
 
     def current(self) -> Tensor:
         """Returns a plain tensor with the values, which is not to be written."""
@@ -103,13 +121,7 @@ class Handle(HeldElsewhere):
 
 def ref_of(handle: Handle) -> Ref:
     """Returns where its worker has it."""
-    return [
-        handle.held.number,
-        DTYPE_NAMES[handle.dtype],
-        handle.storage_offset(),
-        handle.shape,
-        handle.stride(),
-    ]
+    return handle.held_view.ref(handle.held.number)
 
 
 def bytes_of(tensor: Tensor) -> Tensor:

@@ -344,6 +344,7 @@ class _Operation:
         else:
             with _torch.no_dispatch():
                 target.as_strided_(changed.shape, changed.stride(), changed.storage_offset())
+            target.note_change(target.held)
         return target
 
 
@@ -358,7 +359,7 @@ def adopt_values(handle: Handle, values: Tensor) -> None:
         held.copy = bytes_of(values)
     with torch.inference_mode(handle.is_inference()):
         _torch.set_data(handle, handle.create(held, View.of(values)))
-    handle.held = held
+    handle.note_change(held)
     if old.is_weight and held is not old:
         held.is_weight, held.is_frozen, held.leader = True, old.is_frozen, None
         for follower in old.followers():

@@ -137,13 +137,14 @@ def _is_settled(optimizer: Optimizer) -> bool:
     """Whether all gradients and state are at their weights' workers, or are ordinary beside ordinary ones."""
     for weight in _weights(optimizer):
         site = weight.held.site if isinstance(weight, Handle) else None
-        if site is not None and (site.link is None or site.is_lost):
+        if site is not None and (site.link is None or site.link.is_lost):
             return False
-        for each in (weight.grad, *_state_of(optimizer, weight)):
+        gradient = weight.grad
+        for each in (gradient, *_state_of(optimizer, weight)):
             if isinstance(each, Handle):
                 if each.held.site is not site:
                     return False
-            elif site is not None and each is not None and (each is weight.grad or each.dim()):
+            elif site is not None and each is not None and (each is gradient or each.dim()):
                 return False
     return True
 

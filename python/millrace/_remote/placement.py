@@ -264,6 +264,10 @@ class Placement:
             return self.reviewed.plan.keeps_trained
         return self.weights.are_few_trained()
 
+    @property
+    def may_move_for_speed(self) -> bool:
+        return len(self.fleet.gpus) <= 1
+
     def may_review(self, weights: Iterable[Tensor]) -> bool:
         """Whether a training call that reads these weights may decide the placement: they are most."""
         read = sum(size_of(each) for each in weights if id(each) in self.weights.by_id)
@@ -297,7 +301,7 @@ class Placement:
             plan = self.profiled_plan(costs, keys, stages)
         elif names_layout(keys):
             plan = self.profiled_plan(costs, keys)
-        elif len(self.fleet.gpus) > 1:
+        elif not self.may_move_for_speed:
             plan = self.profiled_plan(costs, keys, stages, StageChanges.IF_SHORT)
         else:
             plan = self.profiled_plan(

@@ -148,7 +148,7 @@ class SitePlanner:
 
     def sums_calls(self, costs: LayerCosts) -> bool:
         """Whether the workers sum the gradients of a step's calls."""
-        accumulates = self.optimizer.calls > 1 and bool(self._fleet.links) and not self._fleet.gpus
+        accumulates = self.optimizer.calls > 1 and bool(self._fleet.links)
         return costs.can_sum_calls and (accumulates or self.delays)
 
     def _request(
@@ -198,7 +198,8 @@ class SitePlanner:
             else _STEP_S_PER_HANDLE
         )
         call_s = slowness * (_CALL_S + _CALL_S_PER_TENSOR * sum(map(len, costs.weights)))
-        has_cpus_only = all(site.device.type == "cpu" for site in self._fleet.sites)
+        # See millrace/call/accumulator.h.
+        can_overlap = bool(self._fleet.links) and all(site.index == 0 for site in self._fleet.live_sites)
         return {
             "call_s": max(0.0, call_s + self.extra_call_s),
             "call_s_per_worker": slowness * _CALL_S_PER_WORKER,
@@ -206,7 +207,7 @@ class SitePlanner:
             "update_factor": optimizer.update_factor,
             "calls": optimizer.calls,
             "sums_calls": self.sums_calls(costs),
-            "may_overlap_calls": self.sums_calls(costs) and has_cpus_only and not costs.mixes_samples,
+            "may_overlap_calls": self.sums_calls(costs) and can_overlap and not costs.mixes_samples,
             "delays": self.delays,
             "input_bytes": costs.input_bytes,
             "output_bytes": costs.output_bytes,

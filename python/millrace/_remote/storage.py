@@ -54,7 +54,7 @@ class RemoteStorage:
     known_checksum = ""  # of a copy that is never written
     lent_checksum = ""  # of the copy when the script got its address
     _followers: "weakref.WeakSet[RemoteStorage] | None" = None
-    _watchers: "weakref.WeakSet[WriteWatcher] | None" = None
+    _watchers: "tuple[weakref.ref[WriteWatcher], ...]" = ()
 
     def __init__(self, fleet: Fleet, site: Site, size: int, origin: Origin | None = None) -> None:
         self.fleet, self.site, self.size, self.origin = fleet, site, size, origin or Origin()
@@ -99,19 +99,21 @@ class RemoteStorage:
         return [each for each in self._followers or () if each.leader is self]
 
     def watch(self, watcher: WriteWatcher) -> None:
-        self._watchers = self._watchers or weakref.WeakSet()
-        self._watchers.add(watcher)
+        others = [each for each in self._watchers if each() not in (None, watcher)]
+        self._watchers = (*others, weakref.ref(watcher))
 
     def _tell_watchers(self) -> None:
-        watchers, self._watchers = self._watchers, None
-        for watcher in watchers or ():
-            watcher.before_write(self)
+        references, self._watchers = self._watchers, ()
+        for reference in references:
+            if (watcher := reference()) is not None:
+                watcher.before_write(self)
 
     def _count_write(self) -> None:
         if self.is_read_only:
             raise RuntimeError("cannot write through a conjugate view of a tensor that a worker holds")
         self.writes += 1
-        self._tell_watchers()
+        if self._watchers:
+            self._tell_watchers()
 
     def before_write(self) -> None:
         """Call it before the memory at its site is written. A worker must have the values."""

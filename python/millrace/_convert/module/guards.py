@@ -12,9 +12,9 @@ import torch
 from torch import Tensor
 
 from ... import _torch
-from ..._quantized import encoding_of
+from ..._quantized import QuantizedTensor, encoding_of
 from .elsewhere import plain_type
-from .targets import target_of
+from .targets import placed_targets, target_of
 
 MISSING = object()
 
@@ -77,6 +77,49 @@ class _QuickTests:
         )
 
 
+class _WeightTests:
+    """The tests of parameters and buffers, which run again only when something that they read is new."""
+
+    def __init__(self) -> None:
+        self._entries = list[_Entry]()
+        self._holders, self._names = list[dict[str, object]](), list[str]()
+        self._objects: object = None  # these two are from the last time that all tests passed
+        self._types: object = None
+
+    def add(self, entry: _Entry, value: object) -> bool:
+        """Returns False for a value whose test reads more than ``changes`` compares."""
+        _, holder, name, *_ = entry
+        if type(holder) not in (dict, OrderedDict) or not isinstance(value, Tensor):
+            return False
+        if isinstance(value, QuantizedTensor) or torch.nn.parameter.is_lazy(value):
+            return False
+        self._entries.append(entry)
+        self._holders.append(holder)  # type: ignore[arg-type]
+        self._names.append(name)
+        return True
+
+    def changes(self) -> list[str]:
+        weights = list(map(dict.get, self._holders, self._names))
+        objects = list(map(id, weights)), list(map(type, weights))
+        if objects == self._objects and _types_of(weights) == self._types:
+            return []
+        if not (changed := list(_failing(self._entries))):
+            self._objects, self._types = objects, _types_of(weights)
+        return changed
+
+
+def _types_of(weights: list[Any]) -> object:
+    targets = list(map(target_of, weights)) if placed_targets else None
+    return list(map(operator.attrgetter("shape", "dtype", "requires_grad", "device"), weights)), targets
+
+
+def _failing(entries: Iterable[_Entry]) -> Iterator[str]:
+    for label, holder, name, value, test in entries:
+        now = holder.get(name, MISSING)
+        if now is not value and not test(now):
+            yield label
+
+
 class Guards:
     """The attributes and variables that a ``Watcher`` saw the model read, with their values.
 
@@ -89,7 +132,7 @@ class Guards:
         self._places: dict[tuple[int, str], tuple[str, Holder, str]] = {}
         self._registries: dict[int, tuple[str, Mapping[str, object]]] = {}
         self._tests: list[_Entry] = []
-        self._quick, self._other_tests = _QuickTests(), list[_Entry]()
+        self._quick, self._weights, self._other_tests = _QuickTests(), _WeightTests(), list[_Entry]()
 
     def add(self, label: str, holder: Holder, name: str) -> None:
         self._places.setdefault((id(holder), name), (label, holder, name))
@@ -107,7 +150,7 @@ class Guards:
 
     def freeze(self) -> None:
         """Takes the present values as those that later ones are compared with."""
-        self._tests, self._quick, self._other_tests = [], _QuickTests(), []
+        self._tests, self._quick, self._weights, self._other_tests = [], _QuickTests(), _WeightTests(), []
         for label, holder, name in self._places.values():
             value: Any = holder.get(name, MISSING)
             is_mutable = isinstance(value, (*CONTAINERS, Tensor)) or is_array(value)
@@ -125,16 +168,16 @@ class Guards:
                     test = _like(value, *first.setdefault(id(value), (registry, name)))
                 else:
                     test = _same_module(value)
-                self._tests.append((f"{label}.{name}", registry, name, object(), test))
-                if not self._quick.add(registry, name, value, is_module=True):
-                    self._other_tests.append(self._tests[-1])
+                entry = f"{label}.{name}", registry, name, object(), test
+                self._tests.append(entry)
+                if not (self._weights.add(entry, value) or self._quick.add(registry, name, value, True)):
+                    self._other_tests.append(entry)
 
     def changes(self) -> Iterator[str]:
         """Yields the label of each value that differs from the frozen one."""
-        for label, holder, name, value, test in self._other_tests if self._quick.hold() else self._tests:
-            now = holder.get(name, MISSING)
-            if now is not value and not test(now):
-                yield label
+        if self._quick.hold():
+            return itertools.chain(_failing(self._other_tests), self._weights.changes())
+        return _failing(self._tests)
 
     def _test_hooks(self, hooks: Mapping[int, object]) -> _Test:
         test = self._test(effective_hooks(hooks))

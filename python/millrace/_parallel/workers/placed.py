@@ -26,8 +26,9 @@ from ..._remote.fleet import Fleet, Regrouped, Site
 from ..._remote.handle import Handle, site_of
 from ..._remote.placement import ChooseSites, Placement
 from ..._remote.planning import SitePlanner
+from ..._remote.sites import size_of
 from ..._remote.structure import weights_of
-from ..._remote.tensor import fetched
+from ..._remote.tensor import RemoteTensor, fetched
 from ..._script_memory import OptimizerNeeds
 from ..._wording import byte_count
 from .. import world
@@ -67,6 +68,13 @@ def _overruling(layout: Layout, fleet: Fleet) -> ChooseSites | None:
     if (agree := layout.agree) is not None:
         return lambda _, sites: [fleet.sites[index] for index in agree([site.index for site in sites])]
     return None
+
+
+def _copy_of(weight: Tensor) -> Tensor:
+    """Copies a handle without the dispatcher, which would take longer than the worker does."""
+    if isinstance(weight, RemoteTensor) and weight.held.number and weight.held.size == size_of(weight):
+        return weight.copy_values({})
+    return weight.clone()
 
 
 class PlacedWorkers(Workers):
@@ -170,7 +178,7 @@ class PlacedWorkers(Workers):
             known = self._versions.get(id(weights[name]))
             if known is None or stamp is None or known[0] != stamp:
                 with torch.inference_mode(False):
-                    known = self._versions[id(weights[name])] = stamp, tensors[name].clone()
+                    known = self._versions[id(weights[name])] = stamp, _copy_of(tensors[name])
             copies[name] = known[1]
         return tensors | copies
 

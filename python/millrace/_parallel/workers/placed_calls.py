@@ -172,6 +172,8 @@ class PlacedCall(FleetCall):
         shares = program.plan.fields.get("microbatch_sizes", ())
         super().__init__(program, binding.own, inputs, seed, max_filled, shares)
         self._native.sends_weights = binding.sends_weights
+        self._native.is_timed = program.plan.meter.is_timed
+        flags = {"sends_weights": binding.sends_weights, "is_timed": self._native.is_timed}
         for link in program.links:
             sent = program.send_inputs(link, inputs, self.sizes)
             refs = [
@@ -179,10 +181,7 @@ class PlacedCall(FleetCall):
                 for index, each in enumerate(inputs)
             ]
             program.check_usable()
-            pending = self._most_pending(link)
-            self._queue_start(
-                link, binding.refs[link], refs, sends_weights=binding.sends_weights, pending=pending
-            )
+            self._queue_start(link, binding.refs[link], refs, pending=self._most_pending(link), **flags)
         program.operands.confirm(binding)
         program.plan.meter.count_call()
 
@@ -319,12 +318,10 @@ def _joined(fleet: Fleet, parts: Sequence[JoinedResult], weights: Mapping[str, T
 
     leaving = [each for part in parts for own in part.outputs.values() for each in own]
     leaving += [each for part in parts for each in part.input_gradients.values()]
-    leaving += [
-        each
-        for part in parts
-        for name, each in part.weight_gradients.items()
-        if isinstance(each, Handle) and not stays(name, each)
+    terms = [
+        (name, term, stays(name, term)) for part in parts for name, term in part.weight_gradients.items()
     ]
+    leaving += [term for _, term, is_staying in terms if not is_staying]
     fetch(each.held for each in leaving if isinstance(each, Handle))
 
     def here(tensor: Tensor, device: torch.device = home) -> Tensor:
@@ -340,15 +337,15 @@ def _joined(fleet: Fleet, parts: Sequence[JoinedResult], weights: Mapping[str, T
         for key, term in part.input_gradients.items():
             earlier = joined.input_gradients.get(key)
             joined.input_gradients[key] = here(term) if earlier is None else earlier + here(term)
-        for name, term in part.weight_gradients.items():
-            weight = weights[name]
-            if not isinstance(weight, Handle):
-                is_there = not isinstance(term, Handle) and not fleet.gpus
-                term = term if is_there else here(term, weight.device)
-            elif not stays(name, term):
-                term = weight.new_empty(weight.shape).copy_(here(term))
-            elif isinstance(term, Handle):
-                term.held.follow(weight.held)
-            earlier = joined.weight_gradients.get(name)
-            joined.weight_gradients[name] = term if earlier is None else earlier.add_(term)
+    for name, found, is_staying in terms:
+        weight, term = weights[name], found
+        if not isinstance(weight, Handle):
+            is_there = not isinstance(term, Handle) and not fleet.gpus
+            term = term if is_there else here(term, weight.device)
+        elif not is_staying:
+            term = weight.new_empty(weight.shape).copy_(here(term))
+        elif isinstance(term, Handle):
+            term.held.follow(weight.held)
+        earlier = joined.weight_gradients.get(name)
+        joined.weight_gradients[name] = term if earlier is None else earlier.add_(term)
     return joined

@@ -252,19 +252,19 @@ class PlacedPlans:
             self._keys.drop("no converted call reads most of the weights")
 
     def correct(self) -> None:
-        """Corrects the main plan by its measured steps, if that is due. Call it between two steps."""
+        """Corrects a plan across hosts by its measured steps, if that is due. Call it between two steps."""
         main = self._main
-        if main is None or main.placed.meter.count < self._steps_to_measure:
+        if main is None or not self._fleet.links or _native.uses_fixed_costs():
             return
-        self._steps_to_measure = next(self._waits, _STEPS_BETWEEN_CORRECTIONS[-1])
-        main.placed.meter.count = 0
-        # A GPU's trace shows when its work was queued, and not how long it took.
-        is_timed = (
-            all(site.device.type == "cpu" for site in self._fleet.sites) and not _native.uses_fixed_costs()
-        )
-        if not is_timed or len(self._fleet.sites) == 1 or not self._is_reviewed(main.costs):
-            return
-        if main.placed.ranks != self._fleet.live_sites or main.placed.streamed:
+        if main.placed.meter.count >= self._steps_to_measure:
+            self._steps_to_measure = next(self._waits, _STEPS_BETWEEN_CORRECTIONS[-1])
+            main.placed.meter.count = 0
+            self._correct(main)
+        main.placed.meter.expect_reading(self._steps_to_measure)
+
+    def _correct(self, main: _MainPlan) -> None:
+        is_current = main.placed.ranks == self._fleet.live_sites and self._is_reviewed(main.costs)
+        if not is_current or main.placed.streamed:
             return
         self._report.timeline.note_extra_work()
         main.prediction = self._corrections.fit(main.costs, main.prediction, main.placed.meter.steps)
@@ -278,7 +278,9 @@ class PlacedPlans:
         """Takes a better plan if that pays. Returns whether the next call must load its program again."""
         placement, present = self._placement, main.prediction
         rescheduled = placement.profiled_plan(main.costs, main.keys, present.stages())
-        best = self._corrections.best_other(present, placement.profiled_plan(main.costs, main.keys))
+        best = present
+        if placement.may_move_for_speed:
+            best = self._corrections.best_other(present, placement.profiled_plan(main.costs, main.keys))
         steps = self._corrections.steps_until_moving(main.costs, rescheduled, best)
         if steps <= 0:
             placement.ledger.reserved, self._corrections.steps = Counter(), 0

@@ -30,12 +30,19 @@ class MeasuredStep:
 
 
 class StepMeter:
-    """``steps`` are the latest typical ones, and ``count`` says how many there have been."""
+    """``steps`` are the latest typical ones, and ``count`` says how many there have been.
+
+    While it ``is_timed``, ranks wait for their GPUs, whose traces otherwise show only when work was queued.
+    """
 
     def __init__(self) -> None:
         self.steps, self.count = deque[MeasuredStep](maxlen=_KEPT_STEPS), 0
         self._step: MeasuredStep | None = None  # nothing is recorded before a step has ended
-        self._start_s = 0.0
+        self._start_s, self.is_timed = 0.0, False
+
+    def expect_reading(self, count: float) -> None:
+        """Times the next step if it will be among ``steps`` when there have been ``count``."""
+        self.is_timed = count - self.count <= _KEPT_STEPS
 
     def count_call(self) -> None:
         if self._step is not None:
