@@ -15,6 +15,13 @@ namespace millrace {
 namespace {
 
 constexpr uint16_t kAccumulatorLane = 1;
+constexpr uint16_t kExchangeLane = 2;
+
+void check_not_exchanged(int64_t exchange) {
+  if (exchange != 0) {
+    throw Error(ErrorCode::kInvalidArgument, "a sum of gradients has been exchanged already");
+  }
+}
 
 }  // namespace
 
@@ -23,7 +30,8 @@ struct Accumulator::Sum {
   std::map<std::string, at::Device> devices{};  // of the weights
   SummedGradients result{};
   std::exception_ptr failure{};
-  int64_t last_work = 0;  // counted from 1
+  int64_t last_addition = 0;
+  int64_t exchange = 0;
 
   void add(StateDict terms, double scale) {
     for (auto& [name, term] : terms) {
@@ -39,6 +47,11 @@ struct Accumulator::Sum {
 Accumulator::Accumulator(World& world, CoreTurns& turns)
     : runner_(world, &turns, kAccumulatorLane) {}
 
+Accumulator::~Accumulator() {
+  await(additions_, additions_.num_started);
+  await(exchanges_, exchanges_.num_started);
+}
+
 std::shared_ptr<Accumulator::Sum> Accumulator::find(int64_t sum) const {
   const auto found = sums_.find(sum);
   if (found == sums_.end()) {
@@ -47,17 +60,13 @@ std::shared_ptr<Accumulator::Sum> Accumulator::find(int64_t sum) const {
   return found->second;
 }
 
-void Accumulator::start(const std::shared_ptr<Sum>& sum, const StateDict& read,
+void Accumulator::start(WorkQueue& queue, const std::shared_ptr<Sum>& sum,
                         std::function<void()> work) {
   std::vector<std::function<void()>> earlier;
   {
     const std::lock_guard lock(mutex_);
-    sum->last_work = ++num_started_;
+    ++queue.num_started;
     earlier.swap(finished_);
-    std::erase_if(last_reader_, [this](const auto& entry) { return entry.second <= num_done_; });
-    for (const auto& [name, tensor] : read) {
-      last_reader_[reinterpret_cast<uintptr_t>(tensor.const_data_ptr())] = num_started_;
-    }
   }
   const std::vector<at::Device>& gpus = sum->program->gpus();
   const std::optional<c10::Stream> stream =
@@ -70,15 +79,15 @@ void Accumulator::start(const std::shared_ptr<Sum>& sum, const StateDict& read,
       sum->failure = sum->failure ? sum->failure : std::current_exception();
     }
   });
-  const auto run = [this, task] {
+  const auto run = [this, &queue, task] {
     (*task)();
     const std::lock_guard lock(mutex_);
     finished_.push_back(std::exchange(*task, nullptr));
-    ++num_done_;
+    ++queue.num_done;
     progressed_.notify_all();
   };
   if (gpus.size() <= 1) {
-    thread_.start(run);
+    queue.thread.start(run);
   } else {
     run();
   }
@@ -97,24 +106,36 @@ void Accumulator::add(int64_t sum, std::shared_ptr<Call> call, std::vector<Tenso
   if (own->program != call->program) {
     throw Error(ErrorCode::kInvalidArgument, "a sum of gradients has calls of two programs");
   }
-  const StateDict& read = call->tensors;
-  start(place->second, read,
-        [this, own, call = std::move(call), seeds = std::move(gradients), scale] {
-          if (call->last_phase == CallPhase::kForward) {
-            call->keeps_gradients = true;
-            runner_.run(*call, CallPhase::kBackward, seeds);
-            own->result.traces.push_back(last_phase_trace(*call));
-          }
-          call->ranks.clear();
-          own->add(std::exchange(call->kept_gradients, {}), scale);
-        });
+  check_not_exchanged(own->exchange);
+  own->last_addition = additions_.num_started + 1;
+  {
+    const std::lock_guard lock(mutex_);
+    std::erase_if(last_reader_,
+                  [this](const auto& entry) { return entry.second <= additions_.num_done; });
+    for (const auto& [name, tensor] : call->tensors) {
+      last_reader_[reinterpret_cast<uintptr_t>(tensor.const_data_ptr())] = own->last_addition;
+    }
+  }
+  auto work = [this, own, call = std::move(call), seeds = std::move(gradients), scale] {
+    if (call->last_phase == CallPhase::kForward) {
+      call->keeps_gradients = true;
+      runner_.run(*call, CallPhase::kBackward, seeds);
+      own->result.traces.push_back(last_phase_trace(*call));
+    }
+    call->ranks.clear();
+    own->add(std::exchange(call->kept_gradients, {}), scale);
+  };
+  start(additions_, place->second, std::move(work));
 }
 
 void Accumulator::exchange(int64_t sum) {
   const std::shared_ptr<Sum> found = find(sum);
-  start(found, {}, [this, own = found.get()] {
+  check_not_exchanged(found->exchange);
+  found->exchange = exchanges_.num_started + 1;
+  start(exchanges_, found, [this, own = found.get(), last_addition = found->last_addition] {
+    await(additions_, last_addition);
     StateDict& gradients = own->result.gradients;
-    gradients = runner_.exchange_gradients(*own->program, std::move(gradients));
+    gradients = runner_.exchange_gradients(*own->program, std::move(gradients), kExchangeLane);
     for (auto& [name, gradient] : gradients) {
       move_to(gradient, own->devices.at(name));
     }
@@ -124,11 +145,11 @@ void Accumulator::exchange(int64_t sum) {
 SummedGradients Accumulator::take(int64_t sum) {
   const std::shared_ptr<Sum> own = find(sum);
   sums_.erase(sum);
+  await(additions_, own->last_addition);
+  await(exchanges_, own->exchange);
   std::vector<std::function<void()>> earlier;
   {
-    const WaitScope waiting(ActivityMonitor::of_this_thread());
-    std::unique_lock lock(mutex_);
-    progressed_.wait(lock, [&] { return num_done_ >= own->last_work; });
+    const std::lock_guard lock(mutex_);
     earlier.swap(finished_);
   }
   if (own->failure) {
@@ -138,10 +159,17 @@ SummedGradients Accumulator::take(int64_t sum) {
 }
 
 // The work's own waits have the world's timeout.
-void Accumulator::wait(int64_t most_pending) {
+void Accumulator::await(const WorkQueue& queue, int64_t work) {
   const WaitScope waiting(ActivityMonitor::of_this_thread());
   std::unique_lock lock(mutex_);
-  progressed_.wait(lock, [&] { return num_started_ - num_done_ <= most_pending; });
+  progressed_.wait(lock, [&] { return queue.num_done >= work; });
+}
+
+void Accumulator::wait(int64_t most_pending) {
+  std::unique_lock lock(mutex_);
+  const int64_t last_work = additions_.num_started - most_pending;
+  lock.unlock();
+  await(additions_, last_work);
 }
 
 void Accumulator::await_readers(const c10::StorageImpl* storage) {
@@ -149,14 +177,14 @@ void Accumulator::await_readers(const c10::StorageImpl* storage) {
     return;
   }
   const auto begin = reinterpret_cast<uintptr_t>(storage->data());
-  const WaitScope waiting(ActivityMonitor::of_this_thread());
-  std::unique_lock lock(mutex_);
   int64_t last_work = 0;
+  std::unique_lock lock(mutex_);
   for (auto reader = last_reader_.lower_bound(begin);
        reader != last_reader_.end() && reader->first < begin + storage->nbytes(); ++reader) {
     last_work = std::max(last_work, reader->second);
   }
-  progressed_.wait(lock, [&] { return num_done_ >= last_work; });
+  lock.unlock();
+  await(additions_, last_work);
 }
 
 }  // namespace millrace

@@ -227,8 +227,9 @@ CallResult CallRunner::join_ranks(const CallProgram& program, std::vector<CallRe
   });
 }
 
-StateDict CallRunner::exchange_gradients(const CallProgram& program, StateDict terms) {
-  internal::LaneCommunicator of_process(*communicators_.begin()->second, lane_);
+StateDict CallRunner::exchange_gradients(const CallProgram& program, StateDict terms,
+                                         uint16_t lane) const {
+  internal::LaneCommunicator of_process(*communicators_.begin()->second, lane);
   return internal::WeightExchange(program, of_process).sum_gradients(std::move(terms));
 }
 

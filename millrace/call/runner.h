@@ -47,7 +47,8 @@ class CallRunner {
   CallResult run(Call& call, CallPhase phase, const std::vector<Tensors>& gradients);
 
   // Sums gradients that calls have kept, as a phase does. All of the program's processes call it.
-  StateDict exchange_gradients(const CallProgram& program, StateDict terms);
+  // With a lane of its own, another thread may run a phase meanwhile.
+  StateDict exchange_gradients(const CallProgram& program, StateDict terms, uint16_t lane) const;
 
  private:
   CallResult join_ranks(const CallProgram& program, std::vector<CallResult> parts);

@@ -117,7 +117,7 @@ struct LoadProgram {
   std::vector<SharedWeight> shared{};
 };
 
-// "call": starts a call of a program, once at most `pending` pieces of the accumulator's work are
+// "call": starts a call of a program, once at most `pending` of the accumulator's additions are
 // unfinished. `tensors` are those that differ from the program's previous call. The other fields
 // are those of Call.
 struct StartCall {

@@ -36,7 +36,7 @@ RankPhases phases_of(const RankTrace& rank) {
     if (event.action.kind == ActionKind::kForward) {
       phases.forward_end_s = event.end_s;
       phases.forward_busy_s += event.end_s - event.start_s;
-    } else if (event.action.kind == ActionKind::kBackward) {
+    } else if (is_compute(event.action.kind)) {
       backward_start_s = backward_start_s.value_or(event.start_s);
       phases.backward_span_s = event.end_s - *backward_start_s;
     }
@@ -249,8 +249,7 @@ class StepParts {
   const WeightTraffic traffic_;
 };
 
-double whole_step_s(const StepParts& parts, const Simulation& passes, const Plan& plan,
-                    const ScriptCosts& script) {
+double whole_step_s(const StepParts& parts, const Simulation& passes, const ScriptCosts& script) {
   const TransferTime gradients = parts.of_gradients();
   const TransferTime weights = parts.of_weights();
   const double before_passes_s =
@@ -264,11 +263,9 @@ double whole_step_s(const StepParts& parts, const Simulation& passes, const Plan
   if (!script.delays) {
     return exact_s;
   }
-  // Backward passes that run behind the script also wait behind the exchange.
-  const double exchange_s = plan.pending_calls > 0 ? gradients_s : gradients.core_s;
   // A step's work must be complete at the end of the next step.
   const double two_steps_s = exact_s + parts.interruptions_s();
-  return std::max({script.calls * parts.call_period_s() + exchange_s + before_passes_s,
+  return std::max({script.calls * parts.call_period_s() + gradients.core_s + before_passes_s,
                    gradients.link_s + weights.link_s, two_steps_s / 2});
 }
 
@@ -350,7 +347,7 @@ void add_script_costs(Simulation& simulation, const Plan& plan, const Profile& p
                       const Cluster& cluster, const PlanSimulation& run) {
   const StepParts parts(simulation, plan, profile, cluster, run);
   simulation.script_s = run.script->calls * parts.script_call_s() + parts.script_update_s();
-  simulation.step_s = whole_step_s(parts, simulation, plan, *run.script);
+  simulation.step_s = whole_step_s(parts, simulation, *run.script);
   count_owners_memory(simulation, parts.weights(), run);
   for (RankSimulation& rank : simulation.ranks) {
     rank.memory.stash_bytes *= 1 + plan.pending_calls;

@@ -8,6 +8,7 @@
 #include "millrace/device/copies.h"
 #include "millrace/model/convert/converted.h"
 #include "millrace/model/exec/graph_layer.h"
+#include "millrace/model/exec/shared_graph.h"
 
 namespace millrace {
 namespace {
@@ -20,6 +21,7 @@ std::vector<double> cumulative_row_loads(const Model& model, const Batch& whole)
   Tensors inputs = microbatch_of(model, whole, 0, samples).inputs();
   std::ranges::transform(inputs, inputs.begin(), on_host);
   std::vector<double> loads(samples + 1);
+  const internal::SharedResults shared;
   for (const LayerPtr& layer : model.layers) {
     const auto* graph = dynamic_cast<const GraphLayer*>(layer.get());
     if (graph == nullptr) {

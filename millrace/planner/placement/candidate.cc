@@ -88,8 +88,10 @@ class StageScheduler {
       }
     }
     if (request_.placement.may_split_backward && is_free && plan.num_stages() > 1 &&
-        best.plan.pending_calls == 0 && trained_bytes() > frozen_bytes()) {
-      plan.schedule = runs_forward_first(plan.schedule) ? kPlacedSplitGpipe : kPlacedSplitOneFOneB;
+        trained_bytes() > frozen_bytes()) {
+      plan.pending_calls = best.plan.pending_calls;
+      plan.schedule =
+          runs_forward_first(best.plan.schedule) ? kPlacedSplitGpipe : kPlacedSplitOneFOneB;
       keep_if_better(best, with_best_microbatches(plan), kGainOfSplit);
     }
     return plan.weight_owners.empty() ? with_best_owners(std::move(best)) : best;

@@ -1,4 +1,4 @@
-"""Queues an optimizer's fused update of the weights that are complete on a worker.
+"""Queues an update of lists of tensors, such as a fused optimizer's, for those that are complete on a worker.
 
 Such an operator has no results, and needs no site chosen and nothing moved. The general path of
 ``operators`` would spend most of a small model's step on finding that out, for four tensors per weight.
@@ -54,7 +54,7 @@ def _queue(info: OperatorInfo, values: list[Any], lists: list[int], site: Site) 
         value if index in lists else encode_argument(value, {}) for index, value in enumerate(values)
     ]
     with fleet.lock:
-        # The lists that it only reads are step counts, which the script has.
+        # The lists that an optimizer only reads are step counts, which the script has.
         read = {index: _without_equals(values[index]) for index in lists if index not in info.written}
         sent = {index: operands_at(fleet, site, counts, keeps=False) for index, counts in read.items()}
         for index in lists:

@@ -21,14 +21,12 @@ from ..._devices import device_among, returned
 from ..._errors import Error
 from ..._remote import alignment, hooks, optimizers, start
 from ..._remote.cluster import FleetCluster
-from ..._remote.copies import Stamp, stamps_of
 from ..._remote.fleet import Fleet, Regrouped, Site
 from ..._remote.handle import Handle, site_of
 from ..._remote.placement import ChooseSites, Placement
 from ..._remote.planning import SitePlanner
-from ..._remote.sites import size_of
 from ..._remote.structure import weights_of
-from ..._remote.tensor import RemoteTensor, fetched
+from ..._remote.tensor import fetched
 from ..._script_memory import OptimizerNeeds
 from ..._wording import byte_count
 from .. import world
@@ -42,6 +40,7 @@ from .placed_calls import AlternatingProgram, PlacedProgram
 from .placed_keys import LayoutKeys
 from .placed_operands import ProgramOperands
 from .placed_plans import PlacedPlan, PlacedPlans
+from .weight_versions import WeightVersions
 
 _R = TypeVar("_R")
 _LONG_TRANSFER_BYTES = 32 << 20
@@ -70,13 +69,6 @@ def _overruling(layout: Layout, fleet: Fleet) -> ChooseSites | None:
     return None
 
 
-def _copy_of(weight: Tensor) -> Tensor:
-    """Copies a handle without the dispatcher, which would take longer than the worker does."""
-    if isinstance(weight, RemoteTensor) and weight.held.number and weight.held.size == size_of(weight):
-        return weight.copy_values({})
-    return weight.clone()
-
-
 class PlacedWorkers(Workers):
     """Each layer of a call runs where its weights are, so the placement decides the stages."""
 
@@ -102,7 +94,7 @@ class PlacedWorkers(Workers):
             self.placement = Placement(model, fleet, planner, overrule)
         self._plans = PlacedPlans(layout, self.placement, report, keys)
         self.accumulation = Accumulation(fleet, layout.delays)
-        self._versions: dict[int, tuple[Stamp, Tensor]] = {}  # with a delay, this step's copy of each weight
+        self._versions = WeightVersions()
         optimizers.step_listeners.add(self)
         if layout.delays:
             report.note(_DELAY_NOTE)
@@ -165,22 +157,17 @@ class PlacedWorkers(Workers):
     def after_step(self, optimizer: Optimizer) -> None:
         if self._updates_model(optimizer):
             self.accumulation.end_step()
-            self._versions = {}
+            self._versions.keep(self.placement.weights.by_id.keys())
             self._plans.end_step()
 
     def for_passes(self, tensors: dict[str, Tensor], weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """With a delay, a step's passes read copies of the trained weights, which outlast the update."""
         if not self.accumulation.delays:
             return tensors
         names = [name for name, each in weights.items() if self.placement.weights.is_trained(each)]
-        copies = {}
-        for name, stamp in zip(names, stamps_of([tensors[name] for name in names]), strict=True):
-            known = self._versions.get(id(weights[name]))
-            if known is None or stamp is None or known[0] != stamp:
-                with torch.inference_mode(False):
-                    known = self._versions[id(weights[name])] = stamp, _copy_of(tensors[name])
-            copies[name] = known[1]
-        return tensors | copies
+        keys, own = [id(weights[name]) for name in names], [tensors[name] for name in names]
+        return tensors | dict(
+            zip(names, self._versions.copies(self.accumulation.steps, keys, own), strict=True)
+        )
 
     def _refresh(self, trains: bool = False) -> None:
         """Places new and replaced weights. Only a call that ``trains`` checks that training fits."""
@@ -282,7 +269,7 @@ class PlacedWorkers(Workers):
     def return_weights(self) -> None:
         with self.lock:
             self.accumulation.close()
-            self._versions = {}
+            self._versions.keep(())
             self.placement.release()
             if (model := self._model()) is not None:
                 hooks.models_on_gpus.pop(model, None)

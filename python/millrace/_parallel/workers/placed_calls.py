@@ -97,7 +97,7 @@ class PlacedProgram(FleetProgram):
         return PlacedCall(self, tensors, inputs, seed, max_filled)
 
     def await_passes(self, most_pending: int) -> None:
-        """Waits until no more than so many pieces of this process's accumulator's work are unfinished."""
+        """Waits until no more than so many of this process's additions to sums are unfinished."""
         start_s = time.monotonic()
         self.fleet.job.await_passes(most_pending)
         self.plan.meter.add_wait(time.monotonic() - start_s)
@@ -128,12 +128,9 @@ class PlacedProgram(FleetProgram):
         return {name: self.handle(link, ref, sites[name]) for name, ref in refs.items()}
 
     def messages(self, commands: Mapping[WorkerLink, Command]) -> dict[int, bytes]:
-        """Returns the batches of one piece of the accumulators' work, and counts it."""
+        """Returns each worker's command as a batch without a reply."""
         for link in self.links:
             link.flush()
-        for process in (None, *self.links):
-            self.fleet.queued_work[process] += 1
-            self.operands.version.last_work[process] = self.fleet.queued_work[process]
         return {link.process: link.single_request(commands[link], wants_reply=False) for link in self.links}
 
 
@@ -188,7 +185,7 @@ class PlacedCall(FleetCall):
     def _most_pending(self, process: Process) -> int:
         """Returns how much of a process's earlier work may be unfinished when this call starts."""
         program = self.program
-        most = program.plan.most_pending_work
+        most = program.plan.fields.get("pending_calls", 0)
         if self._binding.has_changed:  # no earlier pass may still read this version
             most = min(most, program.fleet.queued_work[process] - program.operands.version.last_work[process])
         return most
@@ -240,6 +237,9 @@ class PlacedCall(FleetCall):
         command = {"do": "accumulate", "sum": number, "call": self._number, "scale": scale}
         must_wait = bool(gradients) and not program.operands.allow_passes_behind(self._binding, self.tensors)
         messages = program.messages({link: {**command, **each} for link, each in arguments.items()})
+        for process in (None, *program.links):
+            program.fleet.queued_work[process] += 1
+            program.operands.version.last_work[process] = program.fleet.queued_work[process]
         program.fleet.job.accumulate(messages, number, self._native, own, scale)
         if must_wait:
             program.await_passes(0)

@@ -45,12 +45,9 @@ _Profile = tuple[dict[str, Any], list[tuple[str, str, str, int]]]  # with the ti
 
 @dataclass(eq=False, kw_only=True)
 class PlacedPlan(CallPlan):
-    """``most_pending_work`` is how much of the accumulators' work may be unfinished when a call starts."""
-
     groups: list[Group]  # by layer
     ranks: list[Site]  # those that the plan numbers
     link_ratios: list[int] = field(default_factory=list)  # see SitePlan
-    most_pending_work: int = 0
     meter: StepMeter = field(default_factory=StepMeter)
 
     @property
@@ -113,7 +110,6 @@ class PlacedPlans:
             groups=planner.groups_of(fields),
             ranks=self._fleet.live_sites,
             streamed=self._streamed(weights),
-            most_pending_work=int(planner.delays),
         )
         if self._main and plan.has_equal_copies and set(plan.groups) == set(self._main.placed.groups):
             fields["microbatch_sizes"] = _sizes_like(self._main.placed, keys["microbatches"])
@@ -151,7 +147,6 @@ class PlacedPlans:
                 self._review(costs, of_call)  # these inputs are larger, and more may have to be streamed
             plan, keys = self._scheduled(costs, of_call)
         placement.ledger.reserve(plan)
-        pending = plan.fields.get("pending_calls", 0)
         placed = self._plans[cache_key()] = PlacedPlan(
             plan.fields | {"threads": self._threads},
             samples,
@@ -161,7 +156,6 @@ class PlacedPlans:
             streamed=self._streamed(weights),
             link_ratios=plan.link_ratios,
             sums_calls=placement.planner.sums_calls(costs),
-            most_pending_work=pending + placement.planner.delays,  # the exchange is work too
         )
         if placement.planner.largest_share(plan) > _SHORT_OF_MEMORY or any(plan.streamed):
             placed.most_elements = _GROWTH_IN_SHORT_MEMORY * elements(inputs)
