@@ -33,15 +33,20 @@ class Setting:
 
 
 def _sides(hosts: int, cores: float, *others: str, **parallel: object) -> dict[str, Side]:
-    every = (cores,) * hosts
+    return _unequal_sides((cores,) * hosts, *others, **parallel)
+
+
+def _unequal_sides(every: tuple[float, ...], *others: str, **parallel: object) -> dict[str, Side]:
+    """A single host is the fastest one. The layouts by hand have Millrace's keys too."""
+    hosts, cores = len(every), max(every)
     known = {
         "one host": Side("millrace", (cores,), _ONE_THREAD),
         "PyTorch on one host": Side("eager", (cores,)),
         "DDP": Side("ddp", every),
         "pipelining": Side("pipeline", every),
         "the exact plan": Side("millrace", every),
-        "replicas by hand": Side("millrace", every, {"replicas": hosts}),
-        "stages by hand": Side("millrace", every, {"stages": hosts}),
+        "replicas by hand": Side("millrace", every, parallel | {"replicas": hosts}),
+        "stages by hand": Side("millrace", every, parallel | {"stages": hosts}),
     }
     return {"Millrace": Side("millrace", every, parallel)} | {name: known[name] for name in others}
 
@@ -106,4 +111,9 @@ SETTINGS = {
     "slow-link": Setting("full", _sides(2, 1, "one host", "stages by hand"), rate="10mbit", steps=1),
     "medium-link": Setting("LoRA", _sides(4, 0.44, *_BY_HAND), lora=True, rate="100mbit", steps=1),
     "fast-link": Setting("full", _sides(4, 0.44, *_BY_HAND), rate="10gbit", steps=1),
+    "slow-link-lora": Setting("LoRA", _sides(2, 1, *_BY_HAND), lora=True, rate="10mbit", steps=1),
+    "unequal": Setting("full", _unequal_sides((0.88, 0.44, 0.22), *_BY_HAND), steps=1),
+    "too-large": Setting(
+        "full, fits no host", _sides(3, 0.6, "stages by hand", memory_bytes=2e8), rate="100mbit", steps=1
+    ),
 }
