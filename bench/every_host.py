@@ -105,7 +105,8 @@ def row(setting: Setting, found: dict[str, Any]) -> str:
     speedups = []
     for name, other in others:
         ratios = [theirs / ours for theirs, ours in zip(other["step_s"], own["step_s"], strict=True)]
-        speedups.append(f"{name} {statistics.median(ratios):.2f}")
+        label = f"`{name.split()[0]}={len(cores)}`" if name.endswith("by hand") else name
+        speedups.append(f"{label} {statistics.median(ratios):.2f}")
     predicted = next((line.split()[1] for line in own["layout"].splitlines() if line.startswith("step")), "")
     hosts = f"{len(cores)} ({', '.join(map(str, cores if len(set(cores)) > 1 else cores[:1]))})"
     if setting.rate != USUAL_RATE:
