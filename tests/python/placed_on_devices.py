@@ -533,6 +533,16 @@ def backward_passes_run_behind_the_next_calls():
 
 
 @scenario(ON_HOSTS)
+def workers_see_the_updates_of_list_operators():
+    plain, options = LanguageModel(blocks=2), one_device_on_each_host(stages=2)
+    with pair(plain, **options | {"train": {"trained_weights": "script"}}) as model:
+        train_both(model, plain, steps=3, device=GPUS[0])
+        for side in (model, plain):
+            torch._foreach_mul_([each.data for each in side.parameters()], 0.5)
+        train_both(model, plain, device=GPUS[0])
+
+
+@scenario(ON_HOSTS)
 def only_the_steps_that_correct_the_plan_wait_for_each_pass():
     measuring = SimpleNamespace(**vars(placed_plans._native) | {"uses_fixed_costs": lambda: False})
     plain, waits = LanguageModel(), []

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from .. import _native
+from .. import _native, _torch
 from .._mapped import in_foreign_memory
 from .fleet import Fleet, Site
 from .handle import Handle, View
@@ -25,12 +25,20 @@ from .storage import Progress, RemoteStorage, upload, upload_part
 Stamp = int | tuple[int, int, int, int] | None
 
 
-def stamps_of(tensors: Sequence[Tensor]) -> list[Stamp]:
+def stamps_of(tensors: Sequence[Tensor], update_counts: Sequence[int]) -> list[Stamp]:
+    """``update_counts`` has a number for each tensor that changes whenever the script may have updated it.
+
+    A GPU needs it, because its list operators and fused optimizers bypass libtorch's hook for writes.
+    """
     plain = {str(index): each for index, each in enumerate(tensors) if not isinstance(each, Handle)}
     of_plain = iter(_native.write_stamps(list(plain.values())))
     stamps = [
         _stamp_of_handle(each) if isinstance(each, Handle) else next(of_plain) or None for each in tensors
     ]
+    for key, each in plain.items():
+        if not each.is_cpu and (stamp := stamps[int(key)]) is not None:
+            version = 0 if each.is_inference() else _torch.version(each)
+            stamps[int(key)] = hash((stamp, version, update_counts[int(key)]))
     for index in in_foreign_memory({key: each for key, each in plain.items() if each.is_cpu}):
         stamps[int(index)] = None
     return stamps
@@ -83,10 +91,13 @@ class TrainedCopies:
 
 
 class WeightCopies:
-    """All of a model's programs share them. ``trained`` has a version for each step that is in flight."""
+    """All of a model's programs share them. ``trained`` has a version for each step that is in flight.
+
+    ``update_count`` counts the calls before which the script may have updated the trained weights.
+    """
 
     def __init__(self, fleet: Fleet) -> None:
-        self._fleet = fleet
+        self._fleet, self.update_count = fleet, 0
         self._frozen: dict[tuple[int, Site], _FrozenCopy] = {}
         self.trained = defaultdict[int, TrainedCopies](lambda: TrainedCopies(fleet))
 

@@ -94,7 +94,7 @@ class PlacedWorkers(Workers):
             self.placement = Placement(model, fleet, planner, overrule)
         self._plans = PlacedPlans(layout, self.placement, report, keys)
         self.accumulation = Accumulation(fleet, layout.delays)
-        self._versions = WeightVersions()
+        self._versions = WeightVersions(self.placement.copies)
         optimizers.step_listeners.add(self)
         if layout.delays:
             report.note(_DELAY_NOTE)
@@ -142,7 +142,10 @@ class PlacedWorkers(Workers):
     def before_call(self) -> None:
         self._refresh(trains=torch.is_grad_enabled())
         super().before_call()
-        if torch.is_grad_enabled() and not self.accumulation.is_within_step and not self.why_unavailable():
+        if self.accumulation.is_within_step:
+            return
+        self.placement.copies.update_count += 1
+        if torch.is_grad_enabled() and not self.why_unavailable():
             with self.lock:
                 self._plans.correct()
 

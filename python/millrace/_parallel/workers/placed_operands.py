@@ -122,7 +122,8 @@ class ProgramOperands:
         ]
 
     def _stamps_of(self, tensors: Mapping[str, Tensor]) -> list[Stamp]:
-        return stamps_of([tensors[name] for name in self._names])
+        counts = [self._copies.update_count if name in self.trained else 0 for name in self._names]
+        return stamps_of([tensors[name] for name in self._names], counts)
 
     def allow_passes_behind(self, binding: Binding, tensors: Mapping[str, Tensor]) -> bool:
         """Returns whether a call's passes may run while the script goes on: a write would wait for them.

@@ -9,7 +9,7 @@ from torch import Tensor
 from ..._convert.ir.graph import aten
 from ..._convert.module.copies import copy_all
 from ..._remote import fused_updates
-from ..._remote.copies import Stamp, stamps_of
+from ..._remote.copies import Stamp, WeightCopies, stamps_of
 from ..._remote.handle import Handle
 from ..._remote.results import info_of
 
@@ -32,14 +32,16 @@ def _place_of(weight: Tensor) -> object:
 class WeightVersions:
     """Even and odd steps each have one version, whose memory they use again."""
 
-    def __init__(self) -> None:
+    def __init__(self, copies: WeightCopies) -> None:
+        self._copies = copies
         self._versions: tuple[dict[int, _WeightCopy], ...] = {}, {}
 
     def copies(self, step: int, keys: Sequence[int], weights: Sequence[Tensor]) -> list[Tensor]:
         """Returns copies with the weights' present values. ``keys`` are the ids of the model's weights."""
         version, renewed, sources = self._versions[step % 2], [], []
+        stamps = stamps_of(weights, [self._copies.update_count] * len(weights))
         with torch.inference_mode(False), torch.no_grad():
-            for key, weight, stamp in zip(keys, weights, stamps_of(weights), strict=True):
+            for key, weight, stamp in zip(keys, weights, stamps, strict=True):
                 copy, place = version.get(key), _place_of(weight)
                 if copy is not None and stamp is not None and copy.stamp == stamp and copy.place == place:
                     copy.step = step
