@@ -1,8 +1,11 @@
 #include "millrace/cli/commands.h"
 
 #include <cstdlib>
+#include <filesystem>
 
 #include "millrace/base/error.h"
+#include "millrace/base/file.h"
+#include "millrace/base/paths.h"
 #include "millrace/cli/command_files.h"
 #include "millrace/cli/method_command.h"
 #include "millrace/config/load.h"
@@ -15,8 +18,42 @@
 #include "millrace/launch/run_script.h"
 #include "millrace/launch/threads.h"
 #include "millrace/launch/worker_processes.h"
+#include "millrace/report/call_report.h"
 
 namespace millrace::cli {
+namespace {
+
+void check_restarts(const ScriptArgs& args) {
+  if (args.max_restarts > 0 && args.script == "-") {
+    throw Error(ErrorCode::kInvalidArgument,
+                "--max-restarts cannot read standard input again; put the script into a file");
+  }
+  if (args.max_restarts > 0 && find_launcher(std::getenv).num_processes > 1) {
+    throw Error(ErrorCode::kInvalidArgument,
+                "--max-restarts needs workers that Millrace starts; use --hosts, or the restarts "
+                "of this launcher");
+  }
+}
+
+// Writes the page that stands until the model is called, and returns its absolute path.
+std::string begin_report(const ScriptArgs& args) {
+  if (args.report.empty()) {
+    return "";
+  }
+  check_not_an_input(args.report, {args.script, args.launch.hosts});
+  if (!has_suffix(args.report, ".html") && !has_suffix(args.report, ".htm")) {
+    throw Error(ErrorCode::kInvalidArgument,
+                "--report writes a web page; give it a name that ends in .html")
+        .in_file(args.report);
+  }
+  write_file_atomically(
+      args.report,
+      call_report_html({.title = args.script,
+                        .explanation = "the script has not called a parallelized model yet"}));
+  return std::filesystem::absolute(args.report);
+}
+
+}  // namespace
 
 std::optional<LaunchPlan> processes_to_start(const Options& options) {
   if (std::getenv(kJobVariable) != nullptr) {
@@ -50,6 +87,7 @@ std::optional<LaunchPlan> processes_to_start(const Options& options) {
 
 int run_script_command(const Options& options, const std::string& torch_program) {
   const ScriptArgs& args = options.script;
+  check_restarts(args);
   if (is_launched_as_worker(args.launch)) {
     set_thread_variables();
     replace_process(torch_program, {"millrace", kWorkerCommand});
@@ -61,7 +99,8 @@ int run_script_command(const Options& options, const std::string& torch_program)
     check_exists(args.script, "a Python script");
   }
   arguments.insert(arguments.end(), args.arguments.begin(), args.arguments.end());
-  return run_script(args.launch, arguments, torch_program, options.json);
+  return run_script(
+      {args.launch, arguments, torch_program, options.json, args.max_restarts, begin_report(args)});
 }
 
 int run_without_torch(const Options& options, Output& output) {
@@ -83,6 +122,8 @@ int run_without_torch(const Options& options, Output& output) {
       return run_report(options.report, output);
     case Command::kReplay:
       return run_replay(options.replay, output);
+    case Command::kStatus:
+      return run_status(output);
     default:
       throw Error(ErrorCode::kInternal, "the subcommand has no handler");
   }

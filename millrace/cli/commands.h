@@ -15,6 +15,7 @@ int run_simulate(const SimulateArgs& args, Output& output);
 int run_import(const ProfileArgs& args, Output& output);  // profile --from
 int run_report(const ReportArgs& args, Output& output);
 int run_replay(const ReplayArgs& args, Output& output);
+int run_status(Output& output);
 
 inline constexpr const char* kSearchName = "auto";
 // Where the search writes a schedule's plan: "my.sched" -> "my.plan.json".

@@ -12,6 +12,7 @@
 #include "millrace/cli/method_command.h"
 #include "millrace/config/load.h"
 #include "millrace/launch/child.h"
+#include "millrace/launch/host_scripts.h"
 #include "millrace/launch/launch.h"
 #include "millrace/launch/run_script.h"
 #include "millrace/launch/threads.h"
@@ -104,7 +105,8 @@ int run(const Options& options, int argc, char** argv) {
 
 int main(int argc, char** argv) {
   const std::string first = argc > 1 ? argv[1] : "";
-  if (first == millrace::kWorkerCommand || first == millrace::kSupervisorCommand) {
+  if (first == millrace::kWorkerCommand || first == millrace::kSupervisorCommand ||
+      first == millrace::kIdentityCommand) {
     return millrace::guarded(false, [&] { return become_torch_program(argc, argv); });
   }
   std::optional<int> exit_status;

@@ -115,6 +115,10 @@ std::unique_ptr<JoinedWorld> join_world(const WorldPlace& place,
   options.join_timeout_s =
       std::max(place.join_timeout_s, options.follows_progress ? kDeviceTimeoutS : 0);
   options.device_backend = device_backend_of(place, control, options);
+  options.awaits_silent_process = [weak = std::weak_ptr(control)] {
+    const std::shared_ptr<ControlPlane> alive = weak.lock();
+    return alive != nullptr && alive->awaits_silent_member();
+  };
   if (place.local_process > 0 || !place.started_by.empty()) {  // by hand, 0 may mean "not set"
     options.local_process = place.local_process;
   }

@@ -33,9 +33,11 @@ class HeartbeatClock {
   double timeout_s() const { return timeout_s_; }
 
   void heard(int process) { heard_s_.at(static_cast<std::size_t>(process)) = running_s_; }
-  bool is_silent(int process) const {
-    return running_s_ - heard_s_.at(static_cast<std::size_t>(process)) > timeout_s_;
+  double silence_s(int process) const {
+    return running_s_ - heard_s_.at(static_cast<std::size_t>(process));
   }
+  bool is_silent(int process) const { return silence_s(process) > timeout_s_; }
+  void add_process() { heard_s_.push_back(running_s_); }
 
  private:
   double timeout_s_;

@@ -5,12 +5,14 @@
 #include <algorithm>
 #include <cctype>
 #include <charconv>
+#include <filesystem>
 #include <set>
 #include <sstream>
 #include <string_view>
 #include <system_error>
 
 #include "millrace/base/error.h"
+#include "millrace/base/file.h"
 #include "millrace/base/shell.h"
 #include "millrace/base/text.h"
 #include "millrace/base/text_file.h"
@@ -167,9 +169,16 @@ Host parse_host(const std::vector<std::string>& words) {
       host.devices = parse_devices(value, words[i]);
     } else if (is_new && key == "program" && value.starts_with('/')) {
       host.program = value;
+    } else if (is_new && key == "program" && value.starts_with('~')) {
+      throw refuse(fmt::format(
+          "expected program=/PATH, found {}; `~` is not expanded, so write the whole path",
+          in_quotes(words[i])));
+    } else if (is_new && key == "copy" && (value == "yes" || value == "no")) {
+      host.may_copy = value == "yes";
     } else {
-      throw refuse(fmt::format("expected slots=N, devices=A,B or program=/PATH, found {}{}",
-                               in_quotes(words[i]), i > 1 ? " too" : ""));
+      throw refuse(
+          fmt::format("expected slots=N, devices=A,B, program=/PATH or copy=no, found {}{}",
+                      in_quotes(words[i]), i > 1 ? " too" : ""));
     }
   }
   return host;
@@ -219,6 +228,16 @@ std::vector<Host> parse_hosts(const std::string& bytes, const std::string& file)
     throw Error(ErrorCode::kBadFile, "expected one host per line, found none").in_file(file);
   }
   return hosts;
+}
+
+std::vector<Host> read_hosts(const std::string& file) {
+  if (std::error_code error; !std::filesystem::exists(file, error) && !error) {
+    throw Error(
+        ErrorCode::kBadFile,
+        "cannot open: No such file or directory; --hosts takes a file with one host per line")
+        .in_file(file);
+  }
+  return parse_hosts(read_file(file), file);
 }
 
 std::vector<Host> parse_host_lines(const std::vector<std::string>& lines) {

@@ -15,13 +15,16 @@ struct Host {
   // For the workers of a script only:
   std::vector<std::string> devices{};  // such as "cuda:0"
   std::string program{};               // the path of `millrace` there; empty: it is looked for
+  bool may_copy = true;                // this machine's worker, if the host has no matching one
 };
 
 // The bytes of a hosts file, in any encoding that decode_text accepts: one host per line,
-// optionally followed by `slots=N` or `:N`, `devices=A,B` and `program=PATH`; `#` begins a comment.
-// Throws Error(kBadFile) with file and line for anything else, a host named twice, a file without
-// hosts, and more than 2^20 slots in all.
+// optionally followed by `slots=N` or `:N`, `devices=A,B`, `program=PATH` and `copy=no`; `#` begins
+// a comment. Throws Error(kBadFile) with file and line for anything else, a host named twice, a
+// file without hosts, and more than 2^20 slots in all.
 std::vector<Host> parse_hosts(const std::string& bytes, const std::string& file);
+// Reads and parses the file that --hosts names.
+std::vector<Host> read_hosts(const std::string& file);
 // The same for a list of such lines, in which a host may repeat. Throws Error(kInvalidArgument).
 std::vector<Host> parse_host_lines(const std::vector<std::string>& lines);
 

@@ -10,7 +10,6 @@
 #include <utility>
 
 #include "millrace/base/error.h"
-#include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/launch/environment.h"
 
@@ -144,7 +143,7 @@ std::optional<LaunchPlan> plan_launch(const LaunchOptions& args, std::optional<i
   plan.num_workers = num_workers.value_or(1);
   plan.restart = restart;
   if (!args.hosts.empty()) {
-    plan.hosts = parse_hosts(read_file(args.hosts), args.hosts);
+    plan.hosts = read_hosts(args.hosts);
     plan.num_processes = args.processes.value_or(total_slots(plan.hosts));
     place_on_hosts(plan.hosts, plan.num_processes);  // refuses what does not fit
     check_hosts_of_run(plan.hosts, args.hosts);

@@ -11,7 +11,6 @@
 #include <numeric>
 #include <set>
 
-#include "millrace/base/file.h"
 #include "millrace/base/host_name.h"
 #include "millrace/base/loopback.h"
 #include "millrace/base/port_range.h"
@@ -47,6 +46,16 @@ std::set<std::string> own_addresses() {
   return addresses;
 }
 
+// Empty if the name does not resolve.
+std::string first_address_of(const std::string& host) {
+  addrinfo* first = nullptr;
+  if (::getaddrinfo(host.c_str(), nullptr, nullptr, &first) != 0) {
+    return "";
+  }
+  const std::unique_ptr<addrinfo, decltype(&::freeaddrinfo)> owner(first, &::freeaddrinfo);
+  return numeric_address(first->ai_addr);
+}
+
 // Consecutive devices for each slot. Slots share devices if there are too few.
 std::vector<std::string> devices_of_slot(const Host& host, int slot) {
   const auto count = static_cast<int64_t>(host.devices.size());
@@ -65,7 +74,7 @@ std::vector<PlannedProcess> processes_on(const std::vector<Host>& hosts) {
     const bool is_remote = !is_this_host(host.name);
     for (int slot = 0; slot < host.slots; ++slot) {
       processes.push_back({host.name, is_remote, num_placed[is_remote ? host.name : ""]++,
-                           devices_of_slot(host, slot), host.program});
+                           devices_of_slot(host, slot), host.program, host.may_copy});
     }
   }
   const auto own = std::ranges::find(processes, false, &PlannedProcess::is_remote);
@@ -120,6 +129,12 @@ bool WorkerPlan::has_remote_hosts() const {
   return std::ranges::any_of(processes, &PlannedProcess::is_remote);
 }
 
+void WorkerPlan::remove_workers_on(const std::string& host) {
+  const auto is_there = [host](const PlannedProcess& each) { return each.host == host; };
+  processes.erase(std::remove_if(processes.begin() + 1, processes.end(), is_there),
+                  processes.end());
+}
+
 bool is_this_host(const std::string& name) {
   if (name.starts_with("ssh://")) {
     return false;  // its port may lead to a container or a tunnel
@@ -129,13 +144,30 @@ bool is_this_host(const std::string& name) {
   if (is_loopback(host) || host == own || host == own.substr(0, own.find('.'))) {
     return true;
   }
-  addrinfo* first = nullptr;
-  if (::getaddrinfo(host.c_str(), nullptr, nullptr, &first) != 0) {
-    return false;  // it may be an alias in the ssh configuration
+  const std::string address = first_address_of(host);  // an alias of ssh has none
+  return !address.empty() && (is_loopback(address) || own_addresses().contains(address));
+}
+
+std::string interface_in_use(const WorkerPlan& plan) {
+  if (!plan.has_remote_hosts()) {
+    return "127.0.0.1";
   }
-  const std::unique_ptr<addrinfo, decltype(&::freeaddrinfo)> owner(first, &::freeaddrinfo);
-  const std::string address = numeric_address(first->ai_addr);
-  return is_loopback(address) || own_addresses().contains(address);
+  std::set<std::string> addresses;
+  for (const PlannedProcess& process : plan.processes) {
+    if (process.is_remote) {
+      addresses.insert(process.ssh_client);
+    }
+  }
+  if (plan.is_address_given) {
+    // A host's own name often resolves to loopback, and then says nothing.
+    if (const std::string given = first_address_of(plan.address); !is_loopback(given)) {
+      addresses = {given};
+    }
+  }
+  const std::string& address = *addresses.begin();
+  return addresses.size() == 1 && !is_loopback(address) && own_addresses().contains(address)
+             ? address
+             : "";
 }
 
 WorkerPlan plan_workers(const LaunchOptions& options, const std::vector<std::string>& host_lines,
@@ -144,7 +176,7 @@ WorkerPlan plan_workers(const LaunchOptions& options, const std::vector<std::str
   if (!host_lines.empty()) {
     hosts = parse_host_lines(host_lines);
   } else if (!options.hosts.empty()) {
-    hosts = parse_hosts(read_file(options.hosts), options.hosts);
+    hosts = read_hosts(options.hosts);
   }
   check_process_count(total_slots(hosts));
   WorkerPlan plan;
@@ -161,6 +193,7 @@ WorkerPlan plan_workers(const LaunchOptions& options, const std::vector<std::str
   }
   if (has_value(get("MASTER_ADDR")) && !is_loopback(get("MASTER_ADDR"))) {
     plan.address = get("MASTER_ADDR");
+    plan.is_address_given = true;
   } else if (is_loopback(plan.address)) {
     plan.address = own_host_name();
   }

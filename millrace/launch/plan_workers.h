@@ -18,12 +18,17 @@ struct PlannedProcess {
   bool is_remote = false;
   int local_process = 0;
   std::vector<std::string> devices{};  // empty: the process chooses
-  std::string program{};               // see Host
+  std::string program{};               // see Host, as for the next
+  bool may_copy = true;
+  // From launch/host_setup.
+  std::vector<std::string> copied_worker{};  // the command that starts it; empty: none is needed
+  std::string ssh_client{};                  // the address from which the host sees ssh connect
 };
 
 struct WorkerPlan {
   std::vector<PlannedProcess> processes;  // the script first
   std::string address;                    // at which other hosts reach this one
+  bool is_address_given = false;          // by MASTER_ADDR
   int port = 0;                           // of the rendezvous; 0: any
   std::string remote_shell = "ssh";
   std::vector<std::string> variables;  // "NAME=value", for other hosts
@@ -31,6 +36,7 @@ struct WorkerPlan {
   double start_s = 120;                // for all workers to connect
 
   bool has_remote_hosts() const;
+  void remove_workers_on(const std::string& host);
 };
 
 // Whether `name`, an ssh destination, is this machine. May ask the name service.
@@ -41,6 +47,10 @@ bool is_this_host(const std::string& name);
 // and is added if no host names it. Throws what parse_hosts() throws, and Error(kInvalidArgument).
 WorkerPlan plan_workers(const LaunchOptions& options, const std::vector<std::string>& host_lines,
                         const GetVariable& get);
+
+// Returns the one address of this machine at which the plan's workers can reach it: MASTER_ADDR's,
+// or else the one that ssh uses for all of them. Empty if there is none, as behind NAT.
+std::string interface_in_use(const WorkerPlan& plan);
 
 // find_world() for a script and its workers. They always use Gloo, and need a secret: without one
 // it throws Error(kInvalidArgument) with the remedy for the launcher.

@@ -11,6 +11,7 @@
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
+#include <functional>
 #include <optional>
 
 #include "millrace/base/document.h"
@@ -21,6 +22,7 @@
 #include "millrace/launch/find_world.h"
 #include "millrace/launch/first_cause.h"
 #include "millrace/launch/plan_launch.h"
+#include "millrace/launch/script_restarts.h"
 #include "millrace/launch/start_process.h"
 
 namespace millrace {
@@ -53,6 +55,7 @@ constexpr auto kLauncherNames = std::to_array<std::string_view>({"RANK",
                                                                  kEngineVariable,
                                                                  kSecretVariable,
                                                                  kSupervisorVariable,
+                                                                 kReportVariable,
                                                                  kInterpreterVariable});
 constexpr auto kLauncherPrefixes =
     std::to_array<std::string_view>({"TORCHELASTIC_", "SLURM_NTASKS", "SLURM_STEP", "OMPI_", "PMI_",
@@ -69,17 +72,20 @@ int await_exit_status(pid_t pid) {
 }
 
 // Returns 0 once the workers stand by, or the supervisor's exit status. It bounds its own waits.
-int start_supervisor(const LaunchOptions& options, pid_t script, const std::string& socket,
-                     const std::string& program, bool json) {
+int start_supervisor(const ScriptLaunch& launch, int restarts, pid_t script,
+                     const std::string& socket) {
+  const LaunchOptions& options = launch.options;
   Value request = Value::map();
   request.set("script", Value::of(script));
   request.set("socket", Value::of(socket));
-  request.set("json", Value::of(json));
+  request.set("json", Value::of(launch.json));
+  request.set("restarts", Value::of(restarts));
+  request.set("may_restart", Value::of(launch.max_restarts > 0));
   request.set("file", Value::of(options.hosts));
   request.set("env", value_list(options.env));
   set_if_given(request, "processes", options.processes);
   Pipe answer = make_pipe();
-  const pid_t pid = start_child({.program = program,
+  const pid_t pid = start_child({.program = launch.torch_program,
                                  .argv = {"millrace", kSupervisorCommand, to_json(request, -1)},
                                  .environment = environment_with({}),
                                  .output_fd = answer.write.get()});
@@ -97,9 +103,8 @@ int start_supervisor(const LaunchOptions& options, pid_t script, const std::stri
 
 // Starts the supervisor from a child that then exits. Returns nothing in the process that is to
 // become the script, and otherwise the status with which to exit.
-std::optional<int> start_detached_supervisor(const LaunchOptions& options,
-                                             const std::string& socket, const std::string& program,
-                                             bool json) {
+std::optional<int> start_detached_supervisor(const ScriptLaunch& launch, int restarts,
+                                             const std::string& socket) {
   const pid_t script = ::getpid();
   const auto inherited = std::signal(SIGCHLD, SIG_DFL);  // if ignored, children leave no status
   const pid_t child = ::fork();
@@ -108,7 +113,7 @@ std::optional<int> start_detached_supervisor(const LaunchOptions& options,
                 fmt::format("cannot start the workers' supervisor: {}", std::strerror(errno)));
   }
   if (child == 0) {
-    return start_supervisor(options, script, socket, program, json);
+    return start_supervisor(launch, restarts, script, socket);
   }
   const int status = await_exit_status(child);
   std::signal(SIGCHLD, inherited);
@@ -131,6 +136,47 @@ void unset_launcher_variables() {
   }
 }
 
+// `millrace train` takes its options at the end too.
+void warn_of_late_options(const std::vector<std::string>& arguments) {
+  for (const std::string& argument : arguments) {
+    const std::string_view name = variable_name(argument);
+    if (name == "--hosts" || name == "--processes") {
+      print_launcher_line(
+          fmt::format("options after the script go to the script, so no workers are started; to "
+                      "start them, put {} before it",
+                      name));
+      return;
+    }
+  }
+}
+
+// Returns only if the workers cannot start. Otherwise it calls `on_start` and executes Python.
+int become_script(const ScriptLaunch& launch, int restarts, const std::function<void()>& on_start) {
+  const char* interpreter = std::getenv(kInterpreterVariable);
+  std::vector<std::string> command = {interpreter == nullptr ? "python3" : interpreter};
+  command.insert(command.end(), launch.arguments.begin(), launch.arguments.end());
+  const bool has_workers = !launch.options.hosts.empty() ||
+                           launch.options.processes.value_or(1) > 1 ||
+                           find_launcher(std::getenv).num_processes > 1;
+  const std::string socket = "millrace-" + random_launch_id();
+  if (has_workers) {
+    if (const std::optional<int> status = start_detached_supervisor(launch, restarts, socket)) {
+      return *status;
+    }
+  } else if (restarts == 0 && !launch.options.processes) {
+    warn_of_late_options(launch.arguments);
+  }
+  unset_launcher_variables();
+  if (has_workers) {
+    ::setenv(kSupervisorVariable, fmt::format("{}:{}", ::getpid(), socket).c_str(), 1);
+  }
+  if (!launch.report.empty()) {
+    ::setenv(kReportVariable, fmt::format("{}:{}", ::getpid(), launch.report).c_str(), 1);
+  }
+  on_start();
+  replace_process(command.front(), command);
+}
+
 }  // namespace
 
 bool is_launcher_variable(std::string_view name) {
@@ -145,25 +191,14 @@ bool is_launched_as_worker(const LaunchOptions& options) {
   return place.process > 0;
 }
 
-int run_script(const LaunchOptions& options, const std::vector<std::string>& arguments,
-               const std::string& torch_program, bool json) {
-  const char* interpreter = std::getenv(kInterpreterVariable);
-  std::vector<std::string> command = {interpreter == nullptr ? "python3" : interpreter};
-  command.insert(command.end(), arguments.begin(), arguments.end());
-  const bool has_workers = !options.hosts.empty() || options.processes.value_or(1) > 1 ||
-                           find_launcher(std::getenv).num_processes > 1;
-  const std::string socket = "millrace-" + random_launch_id();
-  if (has_workers) {
-    if (const std::optional<int> status =
-            start_detached_supervisor(options, socket, torch_program, json)) {
-      return *status;
-    }
+int run_script(const ScriptLaunch& launch) {
+  if (launch.max_restarts == 0) {
+    return become_script(launch, 0, [] {});
   }
-  unset_launcher_variables();
-  if (has_workers) {
-    ::setenv(kSupervisorVariable, fmt::format("{}:{}", ::getpid(), socket).c_str(), 1);
-  }
-  replace_process(command.front(), command);
+  return run_with_restarts(launch.max_restarts,
+                           [&launch](int restarts, const std::function<void()>& on_start) {
+                             return become_script(launch, restarts, on_start);
+                           });
 }
 
 }  // namespace millrace

@@ -16,6 +16,7 @@
 #include "millrace/launch/environment.h"
 #include "millrace/launch/find_world.h"
 #include "millrace/launch/mpirun.h"
+#include "millrace/launch/remote_shell.h"
 
 namespace millrace {
 namespace {
@@ -82,9 +83,10 @@ LaunchedChild start_process(const ProcessRequest& request, JobBoard& board) {
   Pipe commands;
   if (remote) {
     started.program = find_in_path(request.remote_shell);
-    started.argv = {request.remote_shell, "-o", "BatchMode=yes", request.host,
-                    remote_command(request.folder, variables, request.program,
-                                   {request.argv.begin() + 1, request.argv.end()})};
+    started.argv =
+        remote_shell_argv(request.remote_shell, request.host,
+                          remote_command(request.folder, variables, request.program,
+                                         {request.argv.begin() + 1, request.argv.end()}));
     started.environment = environment_with({});
     commands = make_pipe();
     set_nonblocking(commands.write);

@@ -5,15 +5,16 @@
 
 #include <algorithm>
 #include <csignal>
-#include <cstdlib>
 #include <filesystem>
 #include <utility>
 
 #include "millrace/base/clock.h"
-#include "millrace/base/shell.h"
 #include "millrace/base/text.h"
 #include "millrace/launch/board_line.h"
 #include "millrace/launch/environment.h"
+#include "millrace/launch/host_scripts.h"
+#include "millrace/launch/host_setup.h"
+#include "millrace/launch/remote_shell.h"
 
 namespace millrace {
 namespace {
@@ -21,30 +22,15 @@ namespace {
 constexpr int kCommandNotFound = 127;
 constexpr double kLongestJoinS = 24 * 3600;
 
-// Runs the host's Millrace: the installation at the same path as ours, else the one in PATH. The
-// Python package goes through its interpreter, which finds PyTorch and checks its version.
-constexpr const char* kFindMillrace = R"(program=$1 python=$2
-shift 2
-if [ ! -x "$program" ]; then exec millrace "$@"; fi
-if [ -x "$python" ]; then exec "$python" -m millrace "$@"; fi
-exec "$program" "$@")";
-
-std::string own_program() { return std::filesystem::canonical(kThisProgram).string(); }
-
 // The command that starts Millrace for this process.
 std::vector<std::string> millrace_command(const PlannedProcess& process) {
   if (!process.is_remote) {
-    return {own_program()};
+    return {std::filesystem::canonical(kThisProgram)};
   }
   if (!process.program.empty()) {
     return {process.program};
   }
-  const char* python = std::getenv(kInterpreterVariable);
-  return {"sh", "-c", kFindMillrace, "sh", own_program(), python == nullptr ? "" : python};
-}
-
-std::string in_parentheses(const std::string& line) {
-  return line.empty() ? "" : fmt::format(" ({:.400})", line);
+  return process.copied_worker.empty() ? installed_program() : process.copied_worker;
 }
 
 }  // namespace
@@ -71,7 +57,9 @@ void WorkerProcesses::start(int process, const WorldPlace& script) {
   WorldPlace place = script;
   place.process = process;
   place.local_process = planned.local_process;
-  place.store_host = planned.is_remote ? script.store_host : "127.0.0.1";
+  if (!planned.is_remote && interface_in_use(plan_).empty()) {
+    place.store_host = "127.0.0.1";
+  }
 
   ProcessRequest request;
   request.process = process;
@@ -138,14 +126,8 @@ std::optional<Error> WorkerProcesses::fault_of(const Started& worker) const {
   }
   const bool has_logged_in = !end.by_ssh || worker.child.report->started;
   if (!has_logged_in && (!worker.child.running() || monotonic_s() - began_s_ > plan_.login_s)) {
-    const std::string what = worker.child.running() ? fmt::format(" within {:g} s", plan_.login_s)
-                                                    : in_parentheses(worker.last_line);
-    return Error(
-        worker.child.running() ? ErrorCode::kTimeout : ErrorCode::kPeerLost,
-        fmt::format("cannot log in to {}{}; check that the host is up, that its ssh port (22 by "
-                    "default) is open, and that `{}` succeeds",
-                    host, what,
-                    shell_command({plan_.remote_shell, "-o", "BatchMode=yes", host, "true"})));
+    return login_error(plan_.remote_shell, host, worker.last_line,
+                       worker.child.running() ? std::optional(plan_.login_s) : std::nullopt);
   }
   if (worker.child.running() && board_.phase(end.process) == JobPhase::kStarting &&
       monotonic_s() - began_s_ > plan_.start_s) {
@@ -185,10 +167,13 @@ Error WorkerProcesses::start_failure(const Started& worker) const {
     problem =
         fmt::format("Millrace was not found on {}{}", end.host, in_parentheses(worker.last_line));
   }
-  return {ErrorCode::kUnsupported,
-          fmt::format("{}; install Millrace {} there, at the same path as here or in the PATH of "
-                      "ssh commands, or write `{} program=PATH` with the path of its `millrace`",
-                      problem, MILLRACE_VERSION, end.host)};
+  return {ErrorCode::kUnsupported, fmt::format("{}; {}", problem, install_remedy(end.host))};
+}
+
+void WorkerProcesses::kill(int process) {
+  Started& worker = workers_.at(static_cast<std::size_t>(process - 1));
+  worker.is_reported = true;
+  worker.child.kill_and_reap();  // the remote shell then kills its program
 }
 
 void WorkerProcesses::stop(double grace_s) {

@@ -42,6 +42,8 @@ class WorkerProcesses {
   std::vector<pollfd> descriptors() const;
   // Returns the workers that have failed since the last call. Does not wait.
   std::vector<HostFault> take_faults();
+  // Ends one worker, if its host answers. That is no fault.
+  void kill(int process);
   // Gives the workers `grace_s` to end, and then kills them. Returns within a few seconds more.
   void stop(double grace_s);
 

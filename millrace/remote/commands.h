@@ -172,7 +172,7 @@ using Command =
 
 struct CommandBatch {
   int64_t number = 0;      // ascending; a batch may be sent again after a regrouping
-  int64_t generation = 0;  // the regroupings before it was written
+  int64_t generation = 0;  // the job's, when it was written
   bool wants_reply = false;
   std::vector<Command> commands{};
 };

@@ -1,8 +1,9 @@
 // Executor: a worker's state, and the commands that change it (remote/commands.h).
 //
-// A reply's header is {"number", "answers"}, with an answer for each command that has one. A failed
-// command does not stop the later ones. The next reply has the first failure as "error", with its
-// "code" and "message", and with "exception" if PyTorch would have raised one of that class.
+// A reply's header is {"number", "answers", "peak_bytes"}, with an answer for each command that has
+// one, and the process's peak resident memory. A failed command does not stop the later ones. The
+// next reply has the first failure as "error", with its "code" and "message", and with "exception"
+// if PyTorch would have raised one of that class.
 #pragma once
 
 #include <cstdint>

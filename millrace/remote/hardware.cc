@@ -7,6 +7,7 @@
 #include <algorithm>
 #include <cmath>
 #include <map>
+#include <memory>
 #include <optional>
 #include <set>
 #include <string>
@@ -21,6 +22,8 @@
 #include "millrace/base/text.h"
 #include "millrace/base/value_list.h"
 #include "millrace/comm/world_collectives.h"
+#include "millrace/core/timeout.h"
+#include "millrace/core/world_place.h"
 #include "millrace/model/device.h"
 #include "millrace/model/float32_mode.h"
 #include "millrace/model/layer.h"
@@ -33,6 +36,8 @@
 
 namespace millrace::remote {
 namespace {
+
+constexpr uint8_t kGreetingMessage = 107;  // below the kinds of comm/joined
 
 // Name, host, threads and compute capability.
 using DeviceRows = std::vector<std::tuple<std::string, std::string, int, std::vector<int>>>;
@@ -236,6 +241,23 @@ UsableDevices choose_devices(World& world, const DeviceChoice& choice, int threa
   return {share};
 }
 
+void connect_to_newcomers(World& world, int first) {
+  const int own = world.process();
+  const std::unique_ptr<Communicator> comm = world.communicator(world.local_ranks().front());
+  const MessageTag tag{kGreetingMessage};
+  std::vector<int> ranks;
+  for (int other = 0; other < world.num_processes(); ++other) {
+    if (other != own && std::max(other, own) >= first) {
+      ranks.push_back(ranks_of_process(world.num_ranks(), world.num_processes(), other).front());
+      comm->send(ranks.back(), tag, at::Tensor());
+    }
+  }
+  for (const int rank : ranks) {
+    comm->receive(rank, tag, nullptr, nullptr);
+  }
+  barrier(world, world.leads() ? kDefaultTimeoutS : kPatienceS);
+}
+
 int threads_of_process(World& world) {
   return internal::share_of_cores(all_gather(world, usable_cores_id(), kPatienceS));
 }
@@ -264,7 +286,7 @@ Value measure_hardware(World& world, const UsableDevices& own, int threads, bool
   }
   const std::vector<DeviceRows> rows = all_gather(world, own_rows, kPatienceS);
   const auto is_gpu_process = [](const DeviceRows& each) {
-    return std::get<0>(each.front()) != "cpu";
+    return !each.empty() && std::get<0>(each.front()) != "cpu";
   };
   const bool ranks_gpus =
       (rows.size() > 1 || own_rows.size() > 1) && std::ranges::any_of(rows, is_gpu_process);

@@ -43,6 +43,10 @@ UsableDevices usable_devices(const std::vector<at::Device>& devices, int threads
 // user has named. Throws Error(kUnsupported) if a named GPU cannot run PyTorch's kernels.
 UsableDevices choose_devices(World& world, const DeviceChoice& choice, int threads);
 
+// Connects the processes from `first` on with all others, which would otherwise show a firewall
+// only during a call. Throws Error(kTimeout) in process 0.
+void connect_to_newcomers(World& world, int first);
+
 // This process's cores, divided among the processes that may run on them.
 int threads_of_process(World& world);
 
@@ -58,6 +62,7 @@ std::vector<double> settled_speeds(const std::function<std::vector<double>()>& m
 //              "anonymous_bytes" and "library_bytes"
 //   "notes":   for each process, those of its UsableDevices
 //   "links":   for each process, "bandwidth_bytes_per_s" and "latency_s" to the next one in a ring
+// A process that passes no devices takes part only in measuring the links.
 // Workers first take over the script's TF32 settings. Unless the script `measures`, speeds and
 // links get fixed values.
 Value measure_hardware(World& world, const UsableDevices& own, int threads, bool measures = true);

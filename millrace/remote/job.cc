@@ -10,10 +10,13 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/heap.h"
+#include "millrace/base/text.h"
+#include "millrace/base/value_list.h"
+#include "millrace/comm/world_collectives.h"
 #include "millrace/config/load.h"
 #include "millrace/model/convert/called_model.h"
 #include "millrace/model/convert/signature.h"
-#include "millrace/remote/hardware.h"
+#include "millrace/train/coordination.h"
 
 namespace millrace::remote {
 namespace {
@@ -57,20 +60,29 @@ Plan plan_on_world(const LoadProgram& command, int num_ranks) {
   return plan;
 }
 
+bool is_loss(const Error& error) {
+  return error.code() == ErrorCode::kPeerLost || error.code() == ErrorCode::kTimeout;
+}
+
 }  // namespace
 
 Job::Job(const WorldPlace& place, const std::vector<std::string>& devices, Timeout timeout,
-         bool measures)
-    : timeout_(timeout), membership_(place) {
-  const DeviceChoice choice = read_devices(devices, kRanksPerProcess);
+         bool measures, bool is_newcomer)
+    : choice_(read_devices(devices, kRanksPerProcess)),
+      timeout_(timeout),
+      measures_(measures),
+      membership_(place) {
   keep_freed_memory();
-  membership_.join(place.num_processes * kRanksPerProcess, timeout_, "");
-  enter_world();
+  membership_.allow_newcomers(kRanksPerProcess, timeout_);
   try {
-    threads_ = threads_of_process(world());
-    const UsableDevices own = choose_devices(world(), choice, threads_);
-    devices_ = own.devices;
-    hardware_ = measure_hardware(world(), own, threads_, measures);
+    if (is_newcomer) {
+      membership_.meet_as_newcomer();
+      regroup();
+    } else {
+      membership_.join(place.num_processes * kRanksPerProcess, timeout_, "");
+      enter_world();
+      measure_newcomers();
+    }
   } catch (...) {
     exit_world();
     throw;
@@ -84,6 +96,8 @@ void Job::enter_world() {
   if (world_ == nullptr) {
     world_ = &alone_.emplace(kRanksPerProcess, timeout_);
   }
+  const ControlPlane* control = membership_.control();
+  generation_ = control != nullptr ? control->generation() : WorldGeneration{0, 0, {0}, {}, ""};
   world_->listen([this](int process, const std::string& message) {
     const std::lock_guard lock(mutex_);
     inbox_[process].push_back(message);
@@ -99,6 +113,44 @@ void Job::exit_world() {
     runner_.reset();
     std::exchange(world_, nullptr)->listen({});
     inbox_.clear();
+  }
+}
+
+// Chooses and measures the devices of the members that the script does not know yet. Collective.
+void Job::measure_newcomers() {
+  const int first_member = broadcast(world(), first_newcomer_, kPatienceS);
+  const auto first_process =
+      static_cast<int>(std::ranges::lower_bound(members(), first_member) - members().begin());
+  if (first_process == world().num_processes()) {
+    return;
+  }
+  if (first_process > 0) {
+    connect_to_newcomers(world(), first_process);
+  }
+  const bool is_new = world().process() >= first_process;
+  const int threads = threads_of_process(world());
+  const UsableDevices own =
+      choose_devices(world(), is_new ? choice_ : DeviceChoice{.devices = devices_}, threads);
+  if (is_new) {
+    threads_ = threads;
+    devices_ = own.devices;
+  }
+  hardware_ = measure_hardware(world(), is_new ? own : UsableDevices(), threads_, measures_);
+  hardware_.set("members", value_list(members()));
+  first_newcomer_ = members().back() + 1;
+}
+
+void Job::dismiss_newcomers() {
+  for (const int member : members()) {
+    if (membership_.leads() && member >= first_newcomer_) {
+      membership_.control()->dismiss(member, "could not be measured");
+    }
+  }
+}
+
+void Job::set_patience(int member, double seconds) {
+  if (ControlPlane* control = membership_.control()) {
+    control->set_patience(member, seconds);
   }
 }
 
@@ -160,20 +212,33 @@ std::shared_ptr<CallProgram> Job::load(const LoadProgram& command) {
   return std::make_shared<CallProgram>(std::move(model), std::move(plan), ranks, options);
 }
 
-Regrouping Job::regroup() {
-  const Error failure =
-      world().first_cause().value_or(Error(ErrorCode::kPeerLost, "a process was lost"));
-  exit_world();
-  Regrouping regrouping;
-  if (membership_.world() != nullptr) {
-    regrouping = membership_.regroup(failure);
+std::string Job::regroup() {
+  std::vector<std::string> causes;
+  while (true) {
+    const std::optional<Error> failure = world_ != nullptr ? world().first_cause() : std::nullopt;
+    exit_world();
+    if (membership_.control() != nullptr) {
+      const Error otherwise(ErrorCode::kPeerLost, "the workers have regrouped");
+      causes.push_back(membership_.regroup(failure.value_or(otherwise)).cause);
+    }
+    enter_world();
+    try {
+      measure_newcomers();
+      return join(causes, "; ");
+    } catch (const Error& error) {
+      if (!is_loss(error) && !membership_.leads()) {
+        throw;
+      }
+      abort(Error(ErrorCode::kPeerLost, error.message()));
+      dismiss_newcomers();
+    }
   }
-  enter_world();
-  ++generation_;
-  return regrouping;
 }
 
 void Job::leave() {
+  for (std::size_t process = 1; membership_.leads() && process < members().size(); ++process) {
+    set_patience(members()[process], 0);  // nothing is needed from a silent worker any more
+  }
   const bool has_failed = world_ == nullptr || world().first_cause().has_value();
   exit_world();
   if (!has_failed) {

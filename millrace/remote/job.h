@@ -5,6 +5,8 @@
 // - Every process has kRanksPerProcess ranks, because the world is joined before anybody knows the
 //   others' devices. Its first ranks have a GPU each, or all share the CPU. A plan may leave any
 //   idle.
+// - Workers may be lost, and others may join later. A *member* is the number with which a process
+//   has joined, and a *generation* the world between two regroupings.
 //
 // For one thread at a time.
 #pragma once
@@ -20,9 +22,11 @@
 
 #include "millrace/call/accumulator.h"
 #include "millrace/call/runner.h"
+#include "millrace/comm/control/control_plane.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/core/timeout.h"
 #include "millrace/remote/commands.h"
+#include "millrace/remote/hardware.h"
 #include "millrace/train/membership.h"
 
 namespace millrace::remote {
@@ -34,16 +38,22 @@ class Job {
   // Joins the others, and measures the devices and links with them. Throws what Membership::join()
   // throws, and Error(kUnsupported) for a device that this host lacks. remote/hardware.h explains
   // the names of `devices`. Unless the script `measures`, speeds and links get fixed values.
+  // A worker that `is_newcomer` joins a running job, whose script calls admit().
   Job(const WorldPlace& place, const std::vector<std::string>& devices, Timeout timeout,
-      bool measures = true);
+      bool measures = true, bool is_newcomer = false);
   ~Job();
   Job(const Job&) = delete;
   Job& operator=(const Job&) = delete;
 
-  const Value& hardware() const { return hardware_; }  // see remote/hardware.h
+  // Has the devices of the processes that have joined last (remote/hardware.h), and the "members"
+  // of that time.
+  const Value& hardware() const { return hardware_; }
   at::Device device(int index) const;
   int threads() const { return threads_; }  // this process's share of its host's cores
-  int64_t generation() const { return generation_; }
+  int64_t generation() const { return generation_.number; }
+  const std::vector<int>& members() const { return generation_.members; }  // by process
+  // In the script: see ControlPlane::set_patience().
+  void set_patience(int member, double seconds);
 
   // Processes have their numbers in the present generation.
   void send(int process, const std::string& message) { world().tell(process, message); }
@@ -57,8 +67,11 @@ class Job {
   CallRunner& runner() { return *runner_; }
   Accumulator& accumulator() { return *accumulator_; }
 
-  // As Membership::regroup(). Programs and calls of the failed world must not run again.
-  Regrouping regroup();
+  // As Membership::regroup(), and measures the newcomers. Returns the cause. Programs and calls of
+  // the earlier world must not run again.
+  std::string regroup();
+  // In the script: meets the newcomers of `meeting`. Unless that throws, regroup() must follow.
+  void admit(const WorldPlace& meeting) { membership_.meet_newcomers(meeting); }
   // Waits until all others have called it too, unless the world has failed.
   void leave();
 
@@ -66,9 +79,13 @@ class Job {
   World& world() const { return *world_; }
   void enter_world();
   void exit_world();
+  void measure_newcomers();
+  void dismiss_newcomers();
 
+  const DeviceChoice choice_;
   std::vector<at::Device> devices_;
   const Timeout timeout_;
+  const bool measures_;
   std::mutex mutex_;
   std::condition_variable arrived_;
   std::map<int, std::deque<std::string>> inbox_;  // by process; guarded by mutex_
@@ -80,7 +97,8 @@ class Job {
   std::optional<Accumulator> accumulator_;
   Value hardware_;
   int threads_ = 1;
-  int64_t generation_ = 0;
+  WorldGeneration generation_;
+  int first_newcomer_ = 0;  // in the script: the first member that has not been measured
 };
 
 }  // namespace millrace::remote

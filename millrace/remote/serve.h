@@ -16,7 +16,8 @@ namespace millrace {
 // Joins the script's job, and obeys the script until that has ended. It outlives the loss of other
 // workers. Without `devices` it uses its share of the host's GPUs, or else its CPU. Throws an Error
 // if it cannot join. It outwaits a silent script, so the caller must end this process if the
-// script's host is gone.
-void serve_script(const WorldPlace& place, const std::vector<std::string>& devices);
+// script's host is gone. `is_newcomer` is as for remote::Job.
+void serve_script(const WorldPlace& place, const std::vector<std::string>& devices,
+                  bool is_newcomer);
 
 }  // namespace millrace

@@ -19,14 +19,13 @@
 #include "millrace/base/file.h"
 #include "millrace/base/host_name.h"
 #include "millrace/base/secure_random.h"
+#include "millrace/base/text.h"
 #include "millrace/model/mapped_tensor.h"
 
 namespace millrace::remote {
 namespace {
 
 namespace fs = std::filesystem;
-
-constexpr int64_t kSpareDiskBytes = int64_t{2} << 30U;
 
 // Maps the file privately, with a shared lock that lasts as long as the mapping. Undefined if the
 // file cannot be read, or has another size.
@@ -93,7 +92,11 @@ at::Tensor WeightCache::add(const std::string& checksum, const at::Tensor& bytes
   }
   const int64_t size = bytes.numel();
   const bool stays = make_room_within_limit(size);
-  if ((!stays && !is_required) || !make_room_on_disk(size)) {
+  if (!stays && !is_required) {
+    return {};
+  }
+  if (!make_room_on_disk(size)) {
+    warn_if_disk_is_full();
     return {};
   }
   warn_if_memory_backed();
@@ -142,6 +145,17 @@ bool WeightCache::make_room_within_limit(int64_t bytes) {
     added_bytes_ = 0;
   }
   return fits();
+}
+
+void WeightCache::warn_if_disk_is_full() {
+  if (!std::exchange(has_lacked_room_, true)) {
+    fmt::print(stderr,
+               "millrace: {} cannot cache all its weights, so every run sends them again: the disk "
+               "of {} has {} free, and {} stay spare; set MILLRACE_CACHE there to another folder\n",
+               own_host_name(), folder_.string(),
+               format_bytes(static_cast<double>(writable_bytes(folder_))),
+               format_bytes(static_cast<double>(kSpareDiskBytes)));
+  }
 }
 
 void WeightCache::warn_if_memory_backed() {

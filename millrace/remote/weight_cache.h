@@ -10,6 +10,9 @@
 
 namespace millrace::remote {
 
+// No weight is cached that would leave the disk with less.
+inline constexpr int64_t kSpareDiskBytes = int64_t{2} << 30U;
+
 // The SHA-256 of a contiguous host tensor's bytes, in hexadecimal digits.
 std::string checksum_of(const at::Tensor& tensor);
 
@@ -31,6 +34,7 @@ class WeightCache {
   bool make_room_on_disk(int64_t bytes);
   bool make_room_within_limit(int64_t bytes);
   void warn_if_memory_backed();
+  void warn_if_disk_is_full();
 
   std::filesystem::path folder_;
   std::filesystem::file_time_type start_;
@@ -38,6 +42,7 @@ class WeightCache {
   int64_t counted_bytes_ = 0;  // in the cache, at the last count
   int64_t added_bytes_ = 0;    // by this process since then
   bool has_added_ = false;
+  bool has_lacked_room_ = false;
 };
 
 }  // namespace millrace::remote

@@ -60,7 +60,12 @@ std::string call_report_html(const CallReport& report) {
   } else {
     sections += html_section("Timeline", "<p class=\"absent\">No pass was recorded.</p>\n");
   }
-  sections += html_section("Plan", internal::html_element("pre", report.explanation) + "\n");
+  sections +=
+      html_section("Plan", "<div class=\"wrapped\">" +
+                               internal::html_element("pre", report.explanation) + "</div>\n");
+  if (!report.conclusion.empty()) {
+    sections += html_section("Conclusion", internal::html_element("p", report.conclusion) + "\n");
+  }
   RunReport drawn;
   drawn.title = report.title;
   drawn.measured = trace;

@@ -16,10 +16,11 @@ struct CallReport {
   double passes_s = 0;  // the part of step_s in which the script waits for the passes
   std::vector<std::string> notes{};
   std::string explanation{};  // the plan, and what ran in Python
+  std::string conclusion{};   // what limits the step; may be empty
 };
 
-// One HTML file that loads nothing, as report_html(): the timeline by host, each rank's times, and
-// the explanation.
+// One HTML file that loads nothing, as report_html(): the timeline by host, each rank's times, the
+// explanation and the conclusion.
 std::string call_report_html(const CallReport& report);
 
 }  // namespace millrace

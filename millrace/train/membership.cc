@@ -132,27 +132,60 @@ void Membership::enter_world(int num_ranks) {
   world_ = join_world(place_, control_, std::move(options), link_delay_s_);
 }
 
+void Membership::allow_newcomers(int ranks_each, Timeout timeout) {
+  ranks_each_ = ranks_each;
+  timeout_ = timeout;
+}
+
+void Membership::meet_newcomers(const WorldPlace& meeting) {
+  RendezvousOptions options;
+  prepare_rendezvous(options);
+  Rendezvous met = rendezvous(meeting, options, meeting.join_timeout_s);
+  if (control_ == nullptr) {
+    Rendezvous alone{.hosts = {met.hosts.front()}, .address = met.address, .connections = {}};
+    control_ = std::make_shared<ControlPlane>(std::move(alone), timeout_.seconds);
+  }
+  control_->admit(std::move(met));
+}
+
+void Membership::meet_as_newcomer() {
+  RendezvousOptions options;
+  const WorldPlace place = prepare_rendezvous(options);
+  control_ = std::make_shared<ControlPlane>(rendezvous(place, options, place.join_timeout_s),
+                                            timeout_.seconds);
+  is_newcomer_ = true;
+}
+
 Regrouping Membership::regroup(const Error& failure) {
-  if (place_.engine != "gloo" || world_ == nullptr || control_ == nullptr) {
+  if (place_.engine != "gloo" || (world_ == nullptr && ranks_each_ == 0) || control_ == nullptr) {
     throw Error(failure);
   }
-  const std::vector<int> members = control_->generation().members;
-  const int num_ranks = world_->num_ranks();
-  world_->abort(failure);
-  world_->close(0);
-  world_.reset();
+  std::vector<int> members;
+  int num_ranks = 0;
+  if (world_ != nullptr) {
+    members = control_->generation().members;
+    num_ranks = world_->num_ranks();
+    world_->abort(failure);
+    world_->close(0);
+    world_.reset();
+  }
+  const auto await_generation = [this] {
+    return std::exchange(is_newcomer_, false) ? control_->await_admission() : control_->regroup();
+  };
   std::vector<int> last_survivors;
-  for (int attempts = 0; control_->regroup();) {
+  for (int attempts = 0; await_generation();) {
     const WorldGeneration next = control_->generation();
     Regrouping result;
     result.cause = next.cause;
     for (const int member : next.members) {
+      const auto count = static_cast<int>(members.size());
       const auto before = static_cast<int>(std::ranges::find(members, member) - members.begin());
-      result.survivors.push_back(before);
-      result.workers += static_cast<int>(
-          ranks_of_process(num_ranks, static_cast<int>(members.size()), before).size());
+      result.survivors.push_back(before < count ? before : -1);
+      result.workers += before < count
+                            ? static_cast<int>(ranks_of_process(num_ranks, count, before).size())
+                            : ranks_each_;
     }
-    for (int member = 0; member < place_.num_processes; ++member) {
+    for (int member = 0; member < control_->num_members(); ++member) {
       if (!std::ranges::binary_search(next.members, member)) {
         result.lost.push_back(member);
       }
@@ -174,9 +207,21 @@ Regrouping Membership::regroup(const Error& failure) {
       }
     }
     world_.reset();
+    // A newcomer that cannot connect must not end the others' run.
+    for (std::size_t process = 1; leads() && process < next.members.size(); ++process) {
+      if (result.survivors[process] < 0) {
+        control_->dismiss(next.members[process], "could not connect");
+      }
+    }
     if (attempts == kRegroupAttempts) {
       break;
     }
+  }
+  if (leads() && ranks_each_ > 0) {  // others may still join it
+    for (const int member : control_->generation().members) {
+      control_->dismiss(member, "could not connect");
+    }
+    return regroup(failure);
   }
   control_.reset();
   throw Error(failure);

@@ -23,8 +23,8 @@ struct RendezvousOptions;
 
 // Who goes on after a failure. The same in all survivors.
 struct Regrouping {
-  std::vector<int> survivors;  // by new process number: the number in the world that failed
-  int workers = 0;             // ranks that the survivors hosted
+  std::vector<int> survivors;  // by new process number: the number in the world that failed, or -1
+  int workers = 0;             // ranks of the new world
   // One line: who was lost, by the number that it started with, and whether it ended, froze or was
   // unreachable.
   std::string cause;
@@ -55,6 +55,15 @@ class Membership {
   // meanwhile becomes part of the result. Throws `failure` if process 0 is lost or the backend is
   // not Gloo, and kPeerLost if the others have gone on without this process.
   Regrouping regroup(const Error& failure);
+
+  // Lets the world grow, in all processes alike. Every process has `ranks_each` ranks. If the
+  // survivors of a failure cannot connect, process 0 then goes on alone.
+  void allow_newcomers(int ranks_each, Timeout timeout);
+  // Meets the processes of `meeting`, in which this is process 0, or calls it from the other side.
+  // regroup() must follow, and joins them with the present ones. A failure changes nothing.
+  void meet_newcomers(const WorldPlace& meeting);
+  void meet_as_newcomer();
+  ControlPlane* control() const { return control_.get(); }  // null until processes have met
 
   // At which address this process sends and receives tensors, as a note for the user. Empty if it
   // is alone, or if MPI chooses the network.
@@ -96,6 +105,8 @@ class Membership {
   std::optional<JobBoard> board_;
   Timeout timeout_ = kDefaultTimeoutS;
   double link_delay_s_ = 0;
+  int ranks_each_ = 0;  // if the world may grow
+  bool is_newcomer_ = false;
   std::shared_ptr<ControlPlane> control_;  // outlives a world; null under MPI
   std::unique_ptr<JoinedWorld> world_;
 };

@@ -27,6 +27,7 @@ class PlanFile(TypedDict, total=False):
     streamed_layers: list[str]
     microbatch_sizes: list[int]
     weight_owners: list[int]  # by layer
+    idle_ranks: list[int]
     pending_calls: int
     memory: list[dict[str, int]]  # by rank
     notes: list[str]

@@ -2,6 +2,7 @@
 #include <string>
 
 #include "millrace/core/world_place.h"
+#include "millrace/launch/job_status.h"
 #include "millrace/launch/plan_workers.h"
 #include "python/native/bindings.h"
 
@@ -16,6 +17,7 @@ void bind_hosts(py::module_& module) {
         return place;
       }))
       .def_readonly("num_processes", &WorldPlace::num_processes);
+  module.def("format_link", &format_link);
 }
 
 }  // namespace millrace

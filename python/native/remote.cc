@@ -130,13 +130,11 @@ void bind_remote(py::module_& module) {
           "await_passes",
           [](remote::Job& job, int64_t most_pending) { job.accumulator().wait(most_pending); },
           without_gil)
-      .def(
-          "regroup",
-          [](remote::Job& job) {
-            const Regrouping regrouping = job.regroup();
-            return std::pair(regrouping.lost, regrouping.cause);
-          },
-          without_gil)
+      .def("regroup", &remote::Job::regroup, without_gil)
+      .def("admit", &remote::Job::admit, without_gil)
+      .def("members", &remote::Job::members)
+      .def("generation", &remote::Job::generation)
+      .def("set_patience", &remote::Job::set_patience)
       .def("leave", &remote::Job::leave, without_gil);
 }
 

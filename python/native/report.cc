@@ -18,12 +18,12 @@ void bind_report(py::module_& module) {
         return py::make_tuple(py::type::of(text), py::make_tuple(text));
       });
   module.def("last_phase_trace", &last_phase_trace);
-  module.def("call_report_html",
-             [](const std::string& title, const std::string& trace, double passes_s,
-                const std::vector<std::string>& notes, const std::string& explanation) {
-               return call_report_html({title, trace_from(parse_json(trace, "the calls' trace")),
-                                        passes_s, notes, explanation});
-             });
+  module.def("call_report_html", [](const std::string& title, const std::string& trace,
+                                    double passes_s, const std::vector<std::string>& notes,
+                                    const std::string& explanation, const std::string& conclusion) {
+    return call_report_html({title, trace_from(parse_json(trace, "the calls' trace")), passes_s,
+                             notes, explanation, conclusion});
+  });
   module.def("run_report_html",
              [](const std::string& run_dir) { return report_html(read_run(run_dir)); });
 }

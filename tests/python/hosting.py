@@ -126,7 +126,9 @@ def worker_processes():
         return process == os.getpid() or (process in parents and descends(parents[process][0]))
 
     return sorted(
-        each for each, (_, line) in parents.items() if descends(each) and "internal-worker\0" in line
+        each
+        for each, (_, line) in parents.items()
+        if descends(each) and line.split("\0")[1:2] == ["internal-worker"]
     )
 
 

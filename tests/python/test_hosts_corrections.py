@@ -18,7 +18,7 @@ class Hosts:
     """Two equal hosts, and a pipeline through both."""
 
     def __init__(self, bytes_per_s=125e6):
-        links = None, type("Worker", (), {"first_process": 1, "is_lost": False})()
+        links = None, type("Worker", (), {"member": 1, "is_lost": False})()
         self.sites = [Site(f"host{n}", torch.device("cpu"), 0, 1, 1e11, 1e11, links[n]) for n in range(2)]
         link = {"bandwidth_bytes_per_s": bytes_per_s, "latency_s": 1e-4}
         fleet = SimpleNamespace(home=self.sites[0], sites=self.sites, live_sites=self.sites, gpus=[])

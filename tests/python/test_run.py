@@ -7,35 +7,19 @@ import re
 import select
 import signal
 import socket
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 import torch
+from launching import fake_ssh, finish, start  # noqa: F401
 
 import millrace
 from millrace import _hosts
 
+pytestmark = pytest.mark.usefixtures("fake_ssh")
+
 SECRET = "0123456789abcdef"
 WAITING = "import sys; print('running', flush=True); sys.stdin.read()"
-
-
-def start(*words, **variables):
-    return subprocess.Popen(
-        [sys.executable, "-m", "millrace", *words],
-        env=os.environ | variables,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        start_new_session=True,
-    )
-
-
-def finish(process, text=""):
-    out, err = process.communicate(text, timeout=120)
-    return process.returncode, out, err
 
 
 def children(pid):
@@ -62,23 +46,6 @@ def by_hand(world_size):
     return {"WORLD_SIZE": str(world_size), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
 
 
-@pytest.fixture
-def fake_ssh(monkeypatch):
-    """`ssh://good` is this machine. Other hosts fail as their names say."""
-    Path("ssh").write_text(
-        "#!/bin/sh\n"
-        'echo "$@" >> "$0.log"\n'
-        '[ "$3" = ssh://down ] && { echo "ssh: connect to host down port 22: No route" >&2; exit 255; }\n'
-        'exec setsid -w sh -c "$4"\n'
-    )
-    Path("old").write_text("#!/bin/sh\necho 'millrace: unknown subcommand' >&2\nexit 2\n")
-    Path("hangs").write_text("#!/bin/sh\nexec sleep 600\n")
-    for name in ("ssh", "old", "hangs"):
-        Path(name).chmod(0o755)
-    monkeypatch.setenv("MILLRACE_SSH", str(Path("ssh").absolute()))
-    monkeypatch.setenv("SSH_CONNECTION", "127.0.0.1 1 127.0.0.1 22")
-
-
 def test_the_script_runs_as_under_python():
     Path("tune.py").write_text(
         "import os, sys\n"
@@ -87,7 +54,9 @@ def test_the_script_runs_as_under_python():
     )
     words = ["--hosts", "", "--json", "[a,b]", "-h"]
     expected = f"__main__ {['tune.py', *words]} typed False False\n"
-    assert finish(start("run", "tune.py", *words, SLURM_NTASKS="4"), "typed\n") == (7, expected, "")
+    status, out, err = finish(start("run", "tune.py", *words, SLURM_NTASKS="4"), "typed\n")
+    assert (status, out) == (7, expected)
+    assert re.fullmatch("millrace: options after the script go to the script.* put --hosts before it\n", err)
     assert finish(start("run", "-m", "json.tool", "--compact"), "[1, 2]") == (0, "[1,2]\n", "")
     status, _, err = finish(start("run", "--processes", "2", "missing.py"))
     assert status == 2
@@ -136,11 +105,11 @@ def test_a_worker_started_by_hand_needs_the_secret_which_the_script_does_not_see
     assert finish(worker) == (0, "", "millrace: the script ended without using this worker (process 1)\n")
 
 
-def test_start_names_the_hosts_and_stop_ends_their_workers(fake_ssh):
+def test_start_names_the_hosts_and_stop_ends_their_workers():
     before = {*children(os.getpid())}
     hosts = _hosts.start(["ssh://good", "localhost devices=cuda:1"])
-    assert (hosts.names, hosts.devices) == (["localhost", "ssh://good"], ["cuda:1"])
-    assert hosts.place.num_processes == 2
+    assert (hosts.first.names, hosts.devices) == (["localhost", "ssh://good"], ["cuda:1"])
+    assert hosts.first.place.num_processes == 2
     assert "MILLRACE_SECRET=" not in Path("ssh.log").read_text()
     (supervisor,) = {*children(os.getpid())} - before
     (ssh,) = children(supervisor)
@@ -150,7 +119,7 @@ def test_start_names_the_hosts_and_stop_ends_their_workers(fake_ssh):
     assert not Path(f"/proc/{ssh}").exists()
 
 
-def test_start_raises_one_line(fake_ssh):
+def test_start_raises_one_line():
     with pytest.raises(
         millrace.Error, match=r"^cannot log in to ssh://down \(.* port 22: No route\); check .*$"
     ):
@@ -167,7 +136,7 @@ def test_only_the_script_itself_gets_the_workers(monkeypatch):
 
 def test_rejected_arguments_leave_the_workers_in_standby(monkeypatch):
     monkeypatch.setenv("MILLRACE_SUPERVISOR", f"{os.getpid()}:name")
-    monkeypatch.setattr(_hosts, "_launched_hosts", lambda name: pytest.fail("the workers were taken"))
+    monkeypatch.setattr(_hosts, "StartedHosts", lambda *_: pytest.fail("the workers were taken"))
     with pytest.raises(millrace.Error, match="unknown key"):
         millrace.parallelize(torch.nn.Linear(1, 1), parallel={"typo": 1})
 
@@ -178,7 +147,7 @@ def test_launched_workers_are_not_offered_after_a_failed_join(monkeypatch):
 
     hosts = _hosts.start(["localhost"] * 2)
     monkeypatch.setenv("MILLRACE_SUPERVISOR", f"{os.getpid()}:name")
-    monkeypatch.setattr(_hosts, "_launched_hosts", lambda name: hosts)
+    monkeypatch.setattr(_hosts, "_launched_hosts", {"name": hosts})
     monkeypatch.setattr(millrace._native, "Job", interrupt)
     with pytest.raises(KeyboardInterrupt):
         millrace.parallelize(torch.nn.Linear(1, 1))
@@ -196,7 +165,7 @@ def test_a_supervisor_of_another_user_is_refused(monkeypatch):
             _hosts.StartedHosts(name)
 
 
-def test_doctor_reports_a_program_that_hangs(fake_ssh):
+def test_doctor_reports_a_program_that_hangs():
     Path("hosts.txt").write_text(f"localhost\nssh://stuck program={Path('hangs').absolute()}\n")
     status, out, _ = finish(start("doctor", "--hosts", "hosts.txt", "--json", MILLRACE_JOIN_TIMEOUT_S="1"))
     answer = json.loads(out)
@@ -208,7 +177,7 @@ def test_doctor_reports_a_program_that_hangs(fake_ssh):
     assert re.search(r"\(process 1\) has not connected to port \d+|cannot log in", fault["message"])
 
 
-def test_doctor_reports_every_host(fake_ssh):
+def test_doctor_reports_every_host():
     Path("hosts.txt").write_text(
         f"localhost\nssh://down\nssh://old program={Path('old').absolute()}\n"
         "ssh://bare program=/absent/millrace\nssh://good devices=cuda:99\n"
@@ -224,3 +193,65 @@ def test_doctor_reports_every_host(fake_ssh):
     assert "an older version of Millrace" in faults["ssh://old"]
     assert "Millrace was not found" in faults["ssh://bare"]
     assert "has no cuda:99" in faults["ssh://good"]
+
+
+def test_doctor_shows_the_links_and_a_machine_that_is_listed_twice():
+    Path("hosts.txt").write_text("localhost\nssh://good\n")
+    status, out, _ = finish(start("doctor", "--hosts", "hosts.txt"))
+    assert status == 0
+    assert re.search(r"(?m)^link: localhost to ssh://good: [\d.]+ [MG]bit/s, [\d.]+ ms round trip$", out)
+    assert "note: localhost and ssh://good are the same machine" in out
+
+
+@pytest.mark.parametrize(
+    ("host", "remedy"),
+    [
+        ("ssh://stranger", "run `.*ssh ssh://stranger` once"),
+        ("ssh://locked", "run `ssh-copy-id ssh://locked`"),
+    ],
+)
+def test_a_refused_login_has_its_own_remedy(host, remedy):
+    with pytest.raises(millrace.Error, match=remedy):
+        _hosts.start([host])
+
+
+@pytest.mark.parametrize(
+    ("words", "complaint"),
+    [
+        (["--hosts", "node1,node2", "tune.py"], "--hosts takes a file with one host per line"),
+        (["--max-restarts", "1", "-"], "cannot read standard input again"),
+        (["--max-restarts", "-1", "tune.py"], "--max-restarts"),
+        (["--report", "tune.py", "tune.py"], "tune.py"),
+        (["--report", "notes.txt", "tune.py"], "ends in .html"),
+    ],
+)
+def test_bad_options_start_nothing(words, complaint):
+    Path("tune.py").write_text(WAITING)
+    status, out, err = finish(start("run", *words))
+    assert (status, out) == (2, "") and complaint in err
+    assert Path("tune.py").read_text() == WAITING
+
+
+def test_a_failed_script_runs_again_on_the_hosts_that_answer():
+    Path("hosts.txt").write_text("localhost\nssh://good\n")
+    Path("tune.py").write_text(
+        "import os, pathlib\n"
+        "print(restarts := os.environ['MILLRACE_RESTARTS'], flush=True)\n"
+        "pathlib.Path('good.down').touch()\n"
+        "os.kill(os.getpid(), 9) if restarts == '0' else exit(5)\n"
+    )
+    status, out, err = finish(start("run", "--max-restarts", "2", "--hosts", "hosts.txt", "tune.py"))
+    assert (status, out) == (5, "0\n1\n2\n")
+    assert re.search(r"killed by signal 9.*; restart 1 of 2", err) and "status 5; restart 2 of 2" in err
+    assert err.count("cannot log in to ssh://good") == 2
+    status, out, err = finish(start("run", "--max-restarts", "2", "--hosts", "hosts.txt", "tune.py"))
+    assert (status, out, len(err.splitlines())) == (1, "", 1)  # the first start needs all hosts
+
+
+def test_a_stop_signal_reaches_the_script_and_causes_no_restart():
+    Path("tune.py").write_text(f"import signal; signal.signal(15, lambda *_: exit(9)); {WAITING}")
+    script = start("run", "--max-restarts", "2", "tune.py")
+    assert script.stdout.readline() == "running\n"
+    script.terminate()
+    script.wait(60)
+    assert finish(script) == (9, "", "")

@@ -45,7 +45,8 @@ int count_own_arguments(int argc, char** argv) {
   }
   for (++i; i < argc; ++i) {
     const std::string_view argument = argv[i];
-    if (argument == "--hosts" || argument == "--processes" || argument == "--env") {
+    if (argument == "--hosts" || argument == "--processes" || argument == "--env" ||
+        argument == "--max-restarts" || argument == "--report") {
       ++i;
     } else if (argument == "-" || !argument.starts_with('-')) {
       return i + 1;
@@ -117,6 +118,7 @@ bool needs_torch(const Options& options) {
     case Command::kReport:
     case Command::kReplay:
     case Command::kRun:
+    case Command::kStatus:
       return false;
   }
   return false;

@@ -181,6 +181,8 @@ struct ScriptArgs {
   bool is_module = false;  // -m
   std::string script;
   std::vector<std::string> arguments;  // the script's
+  int max_restarts = 0;
+  std::string report;
 };
 
 // A command that a method has added (cli/method_command.h), and its arguments.
@@ -210,6 +212,7 @@ enum class Command {
   kPredict,
   kTune,
   kRun,
+  kStatus,
   kOfMethod
 };
 

@@ -44,6 +44,7 @@ std::vector<OverviewSection> builtin_sections() {
           {"Train and analyze",
            {{"train", "profile, plan and train a model"},
             {"run", "run a Python script with workers on several hosts"},
+            {"status", "show the running scripts, their hosts, and what limits them"},
             {"verify", "compare loss and gradients with a sequential reference"},
             {"compare", "compare step times, or the time to reach an accuracy"},
             {"eval", "evaluate a checkpoint on its test set"},

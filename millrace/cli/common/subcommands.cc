@@ -445,9 +445,17 @@ void Subcommands::add_script() {
              "world size set by torchrun, mpirun or Slurm")
       .text("--hosts", script.launch.hosts, "FILE",
             "start the workers over ssh; one host per line, optionally with slots=N, "
-            "devices=cuda:0,cuda:1 or program=PATH")
+            "devices=cuda:0,cuda:1, program=PATH or copy=no")
       .texts("--env", script.launch.env, "NAME[=VALUE]",
-             "with --hosts: pass an environment variable to every worker; may be repeated");
+             "with --hosts: pass an environment variable to every worker; may be repeated")
+      .option("--max-restarts", &script.max_restarts, "N",
+              "if the script fails, run it again on the hosts that answer, at most N times")
+      .at_least(0)
+      .text("--report", script.report, "FILE", "keep the model's HTML report current in this file");
+  add(Command::kStatus, "status",
+      "Show this user's running scripts on this machine: their hosts, layers, memory, links and "
+      "steps",
+      "millrace status");
 }
 
 void Subcommands::add_profile_and_tune() {

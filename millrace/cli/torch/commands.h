@@ -19,8 +19,4 @@ int run_doctor_hosts(const DoctorArgs& args, Output& output);
 int run_self_test(const DoctorArgs& args, Output& output);
 int run_method_command(const MethodCall& call, Output& output);  // a TORCH_COMMAND
 
-// The processes that `millrace run` and parallelize(hosts=...) start.
-int run_worker(const std::vector<std::string>& devices);
-int run_supervisor(const std::string& request_json);  // prints its own errors
-
 }  // namespace millrace::cli

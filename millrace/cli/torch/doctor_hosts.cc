@@ -2,14 +2,21 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <chrono>
 #include <cstdlib>
+#include <future>
 #include <set>
 
 #include "millrace/base/counted.h"
+#include "millrace/base/secure_random.h"
 #include "millrace/base/text.h"
 #include "millrace/base/value_list.h"
 #include "millrace/cli/torch/commands.h"
-#include "millrace/cli/torch/worker_pool.h"
+#include "millrace/launch/job_status.h"
+#include "millrace/remote/job.h"
+#include "millrace/remote/weight_cache.h"
+#include "millrace/supervisor/roster.h"
+#include "millrace/supervisor/worker.h"
 
 namespace millrace::cli {
 namespace {
@@ -20,27 +27,37 @@ class HostsDoctor {
 
   // Tries again without the hosts that failed to start, so that one run finds all faults.
   void examine() {
+    HostSetups(own_worker())
+        .complete(
+            plan_, [] {},
+            [this](const SetUpHost& failed) {
+              faults_.emplace_back(failed.host, failed.fault->message());
+              plan_.remove_workers_on(failed.host);
+            });
     while (reports_.empty()) {
-      WorkerPool pool(plan_, [] {});
+      const auto pool = std::make_shared<WorkerPool>(plan_, random_token(), [] {});
+      const std::size_t earlier_faults = faults_.size();
       std::set<std::string> failed;
-      for (const HostFault& fault : pool.faults()) {
+      for (const HostFault& fault : pool->faults()) {
         const std::string& host = plan_.processes.at(fault.process).host;
         if (failed.insert(host).second) {
           faults_.emplace_back(host, fault.error.message());
         }
       }
-      if (pool.standby() != nullptr) {
-        reports_ = pool.standby()->reports();
+      if (pool->standby() == nullptr) {
+        std::ranges::for_each(failed,
+                              [this](const std::string& host) { plan_.remove_workers_on(host); });
       } else {
-        const auto has_failed = [&](const PlannedProcess& p) { return failed.contains(p.host); };
-        plan_.processes.erase(
-            std::remove_if(plan_.processes.begin() + 1, plan_.processes.end(), has_failed),
-            plan_.processes.end());
+        reports_ = pool->standby()->reports();
+        notes_ = pool->standby()->notes();
+        for (std::size_t process = 0; process < reports_.size(); ++process) {
+          check_resources(plan_.processes[process], reports_[process]);
+        }
+        if (faults_.size() == earlier_faults && reports_.size() > 1) {
+          measure_links(pool);
+        }
       }
-      pool.stop();
-    }
-    for (std::size_t process = 0; process < reports_.size(); ++process) {
-      check_resources(plan_.processes[process], reports_[process]);
+      pool->stop();
     }
   }
 
@@ -59,6 +76,14 @@ class HostsDoctor {
       hosts.array.back().set("host", Value::of(host));
     }
     output.text(table.str() + "\n");
+    for (const Value& link : links_.array) {
+      output.text(fmt::format(
+          "link: {} to {}: {}\n", link.find("from")->string, link.find("to")->string,
+          format_link(link.find("bandwidth_bytes_per_s")->number, link.find("latency_s")->number)));
+    }
+    for (const std::string& note : notes_) {
+      output.text(fmt::format("note: {}\n", note));
+    }
     Value faults = Value::list();
     for (const auto& [host, message] : faults_) {
       output.text(fmt::format("fault: {}\n", message));
@@ -72,6 +97,8 @@ class HostsDoctor {
     Value value = Value::map();
     value.set("hosts", std::move(hosts));
     value.set("faults", std::move(faults));
+    value.set("links", links_);
+    value.set("notes", value_list(notes_));
     output.document(value);
     return faults_.empty() ? 0 : 1;
   }
@@ -82,6 +109,39 @@ class HostsDoctor {
       return fmt::format("{} x {}", gpus.size(), gpus.front());
     }
     return gpus.empty() ? "none" : join(gpus, ", ");
+  }
+
+  // Joins the workers as a script does, which measures the links of a ring.
+  void measure_links(const std::shared_ptr<WorkerPool>& pool) {
+    Roster roster([](const RosterWorker&) {}, [](const Error&) { return false; });
+    roster.add(pool);
+    const ReleasedWorkers released = roster.release(false, {kDefaultTimeoutS, kDefaultTimeoutS});
+    std::vector<std::string> names = released.names;
+    names.insert(names.begin(), roster.script_host());
+    WorldPlace place = script_world_place(static_cast<int>(names.size()), released.address,
+                                          released.listener.local_port(), roster.secret());
+    place.listener_fd = released.listener.fd();
+    auto measuring = std::async(std::launch::async, [&place] {
+      return remote::Job(place, {"cpu"}, Timeout(kDefaultTimeoutS, /*follows=*/true)).hardware();
+    });
+    while (measuring.wait_for(std::chrono::duration<double>(kNoticeS)) !=
+           std::future_status::ready) {
+      print_launcher_line("measuring the hosts and their links");
+      roster.watch();
+    }
+    try {
+      links_ = *measuring.get().find("links");
+    } catch (const Error& error) {
+      roster.watch();  // says why a worker has failed
+      faults_.emplace_back(names.front(), "the hosts cannot exchange tensors: " + error.message());
+    }
+    if (links_.array.size() == 2) {  // the same link in both directions
+      links_.array.pop_back();
+    }
+    for (std::size_t from = 0; from < links_.array.size(); ++from) {
+      links_.array[from].set("from", Value::of(names[from]));
+      links_.array[from].set("to", Value::of(names[(from + 1) % names.size()]));
+    }
   }
 
   void check_resources(const PlannedProcess& process, const HostReport& report) {
@@ -102,12 +162,20 @@ class HostsDoctor {
           process.host, fmt::format("the cache folder of {}, {}, is full or cannot be written; set "
                                     "MILLRACE_CACHE there to another folder",
                                     process.host, in_quotes(report.cache)));
+    } else if (report.free_cache_bytes < remote::kSpareDiskBytes && process.is_remote &&
+               process.local_process == 0) {
+      notes_.push_back(
+          fmt::format("{} will cache no weights, because its disk has less than {} free; set "
+                      "MILLRACE_CACHE there to another folder",
+                      process.host, format_bytes(remote::kSpareDiskBytes)));
     }
   }
 
   WorkerPlan plan_;                  // without the hosts that failed to start
   std::vector<HostReport> reports_;  // by process of plan_
   std::vector<std::pair<std::string, std::string>> faults_;  // host and message
+  std::vector<std::string> notes_;
+  Value links_ = Value::list();
 };
 
 }  // namespace

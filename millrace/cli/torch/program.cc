@@ -12,9 +12,12 @@
 #include "millrace/cli/commands.h"
 #include "millrace/cli/common/options.h"
 #include "millrace/cli/torch/commands.h"
+#include "millrace/launch/host_scripts.h"
 #include "millrace/launch/run_script.h"
 #include "millrace/launch/worker_processes.h"
 #include "millrace/report/output.h"
+#include "millrace/supervisor/supervisor.h"
+#include "millrace/supervisor/worker.h"
 
 namespace millrace {
 namespace {
@@ -57,10 +60,13 @@ int run_with_torch(const cli::Options& options, Output& output) {
 int run_program(int argc, char** argv) {
   const std::string first = argc > 1 ? argv[1] : "";
   if (first == kWorkerCommand) {
-    return guarded(false, [&] { return cli::run_worker({argv + 2, argv + argc}); });
+    return guarded(false, [&] { return run_worker({argv + 2, argv + argc}); });
+  }
+  if (first == kIdentityCommand) {
+    return guarded(false, [&] { return print_worker_identity(/*with_cuda=*/argc > 2); });
   }
   if (first == kSupervisorCommand && argc == 3) {
-    return guarded(false, [&] { return cli::run_supervisor(argv[2]); });
+    return guarded(false, [&] { return run_supervisor(argv[2]); });
   }
   std::optional<int> exit_status;
   const cli::Options options = cli::parse(argc, argv, exit_status);

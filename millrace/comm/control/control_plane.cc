@@ -12,6 +12,7 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/comm/control/interrupts.h"
 
 namespace millrace {
 namespace {
@@ -19,6 +20,10 @@ namespace {
 // How long process 0 waits for a live process to regroup, unless the timeout is longer. Its ranks
 // may have to finish a computation first.
 constexpr double kLeastRegroupS = 60;
+// After so long without a heartbeat, a member counts as silent. Ctrl-C gives it up only after a
+// longer time, because a script may need it to save.
+constexpr double kLeastSilenceS = 2;
+constexpr double kInterruptedSilenceS = 8;
 // The limit of waits that heartbeats end much earlier if the other side is lost.
 constexpr std::chrono::hours kWhileAlive(24);
 
@@ -40,6 +45,7 @@ ControlPlane::ControlPlane(Rendezvous meeting, double timeout_s)
       clock_(static_cast<int>(hosts_.size()), timeout_s, monotonic_s()),
       wake_fd_(::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK)) {
   for (auto& [member, connection] : meeting.connections) {
+    connection.socket().survive_outage(timeout_s);
     peers_[member].connection = std::move(connection);
   }
   std::vector<int> members(hosts_.size());
@@ -61,6 +67,45 @@ ControlPlane::~ControlPlane() {
 WorldGeneration ControlPlane::generation() const {
   const std::lock_guard lock(mutex_);
   return generation_;
+}
+
+std::string ControlPlane::address() const {
+  const std::lock_guard lock(mutex_);
+  return address_;
+}
+
+int ControlPlane::num_members() const {
+  const std::lock_guard lock(mutex_);
+  return static_cast<int>(hosts_.size());
+}
+
+void ControlPlane::set_patience(int member, double seconds) {
+  const std::lock_guard lock(mutex_);
+  if (const auto found = peers_.find(member); found != peers_.end()) {
+    found->second.patience_s = seconds;
+    found->second.connection.socket().survive_outage(silence_limit_s(member));
+  }
+}
+
+double ControlPlane::silence_s(int member) const {
+  const std::lock_guard lock(mutex_);
+  return peers_.contains(member) && peers_.at(member).fate.empty() ? clock_.silence_s(member) : 0;
+}
+
+void ControlPlane::dismiss(int member, const std::string& reason) {
+  const std::lock_guard lock(mutex_);
+  if (peers_.contains(member) && peers_.at(member).fate.empty()) {
+    exclude(member, reason, reason);
+    ::eventfd_write(wake_fd_, 1);
+  }
+}
+
+bool ControlPlane::awaits_silent_member() const {
+  const std::lock_guard lock(mutex_);
+  return std::ranges::any_of(peers_, [this](const auto& each) {
+    const auto& [member, peer] = each;
+    return peer.fate.empty() && peer.patience_s > 0 && clock_.silence_s(member) > kLeastSilenceS;
+  });
 }
 
 void ControlPlane::listen(std::function<void(const ControlEvent&)> listener) {
@@ -183,20 +228,24 @@ bool ControlPlane::regroup() {
 
 void ControlPlane::choose_survivors(std::unique_lock<std::mutex>& lock) {
   send_to_all(ControlMessage::Kind::kProbe);
-  const double patience_s = std::max(clock_.timeout_s(), kLeastRegroupS);
-  const auto is_settled = [](const auto& each) {
-    return each.second.left || !each.second.fate.empty();
+  const auto patience_s = [this](int member) {
+    return std::max(silence_limit_s(member), kLeastRegroupS);
   };
   // Counts its waits and not the clock, so that a pause of this process excludes nobody.
   constexpr std::chrono::seconds kSlice(1);
+  std::chrono::duration<double> waited(0);
+  const auto is_settled = [&](const auto& each) {
+    const auto& [member, peer] = each;
+    return peer.left || !peer.fate.empty() || waited >= capped_wait(patience_s(member));
+  };
   const auto all_settled = [&] { return std::ranges::all_of(peers_, is_settled); };
-  for (auto left = capped_wait(patience_s); left.count() > 0 && !all_settled(); left -= kSlice) {
-    changed_.wait_for(lock, kSlice, all_settled);
+  while (!changed_.wait_for(lock, kSlice, all_settled)) {
+    waited += kSlice;
   }
   std::vector<int> members = {0};
   for (const auto& [member, peer] : peers_) {
     if (peer.fate.empty() && !peer.left) {
-      exclude(member, "hung", fmt::format("did not regroup within {:g} s", patience_s));
+      exclude(member, "hung", fmt::format("did not regroup within {:g} s", patience_s(member)));
     }
     if (peer.fate.empty()) {
       members.push_back(member);
@@ -239,6 +288,36 @@ bool ControlPlane::commit() {
     losses_.clear();
   }
   return committed_;
+}
+
+void ControlPlane::admit(Rendezvous meeting) {
+  const std::lock_guard lock(mutex_);
+  if (is_loopback(address_)) {  // all members so far were on this host
+    address_ = meeting.address;
+  }
+  for (auto& [process, connection] : meeting.connections) {
+    Peer& peer = peers_[static_cast<int>(hosts_.size())];
+    connection.socket().survive_outage(clock_.timeout_s());
+    peer.connection = std::move(connection);
+    peer.left = true;
+    hosts_.push_back(meeting.hosts.at(static_cast<std::size_t>(process)));
+    clock_.add_process();
+  }
+  ControlMessage message{ControlMessage::Kind::kAdmitted, generation_.number, 0, {address_}};
+  message.texts.insert(message.texts.end(), hosts_.begin(), hosts_.end());
+  for (auto& [member, peer] : peers_) {
+    message.number = static_cast<uint32_t>(member);
+    peer.connection.send(message);
+  }
+  ::eventfd_write(wake_fd_, 1);
+}
+
+bool ControlPlane::await_admission() {
+  std::unique_lock lock(mutex_);
+  const Peer& leader = peers_.at(0);
+  changed_.wait_for(lock, kWhileAlive,
+                    [&] { return generation_.number != 0 || !leader.fate.empty(); });
+  return generation_.number != 0 && leader.fate.empty();
 }
 
 void ControlPlane::begin_generation(uint32_t number, std::vector<int> members, std::string cause) {
@@ -303,7 +382,7 @@ void ControlPlane::serve() {
           (beat || descriptors[i + 1].revents != 0 || peers_.at(members[i]).has_more)) {
         receive_from(members[i]);
       }
-      if (beat && is_member() && clock_.is_silent(members[i])) {
+      if (beat && is_member() && is_overdue(members[i])) {
         give_up_silent(members[i]);
       }
     }
@@ -354,6 +433,12 @@ void ControlPlane::handle(int member, const ControlMessage& message) {
   using Kind = ControlMessage::Kind;
   if (message.kind == Kind::kExcluded && !leads()) {
     exclusion_ = message.texts.at(0);
+  }
+  if (message.kind == Kind::kAdmitted && !leads()) {
+    MILLRACE_CHECK(message.number > 0 && message.number + std::size_t{1} < message.texts.size());
+    member_ = static_cast<int>(message.number);
+    address_ = is_loopback(address_) ? message.texts.front() : address_;
+    hosts_.assign(message.texts.begin() + 1, message.texts.end());
   }
   if (message.kind == Kind::kRegrouped && !leads()) {
     std::vector<int> members;
@@ -415,10 +500,23 @@ void ControlPlane::answer(int member, const ControlMessage& request) {
   changed_.notify_all();
 }
 
+double ControlPlane::silence_limit_s(int member) const {
+  const double patience_s = peers_.at(member).patience_s;
+  return patience_s > 0 ? patience_s : clock_.timeout_s();
+}
+
+bool ControlPlane::is_overdue(int member) const {
+  const double silence_s = clock_.silence_s(member);
+  const bool is_interrupted = peers_.at(member).patience_s > 0 && silence_s > kLeastSilenceS / 2 &&
+                              last_interrupt_s() > monotonic_s() - silence_s;
+  return silence_s > silence_limit_s(member) ||
+         (is_interrupted && silence_s > kInterruptedSilenceS);
+}
+
 void ControlPlane::give_up_silent(int member) {
   // The host of a frozen process still acknowledges the heartbeats that it gets.
   constexpr double kDelayedAckS = 0.3;
-  const double timeout_s = clock_.timeout_s();
+  const double timeout_s = std::min(silence_limit_s(member), clock_.silence_s(member));
   const bool reachable = peers_.at(member).connection.socket().unacknowledged_s() <
                          std::max(timeout_s / 2, kDelayedAckS);
   exclude(member, reachable ? "froze" : "was unreachable",
@@ -440,7 +538,9 @@ void ControlPlane::lose(int member, const std::string& fate, ControlEvent::Kind 
   peer.connection.close();
   peer.has_more = false;
   peer.fate = fate;
-  events_.push_back({kind, leads() ? process_of(member) : 0, text});
+  if (std::ranges::count(generation_.members, member) > 0) {  // a newcomer is not there yet
+    events_.push_back({kind, leads() ? process_of(member) : 0, text});
+  }
 }
 
 }  // namespace millrace

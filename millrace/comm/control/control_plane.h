@@ -2,7 +2,7 @@
 // rendezvous, served by one thread. They carry heartbeats, the key-value store, requests to
 // connect, and data in chunks, which the other messages overtake. They outlive a failed world, so
 // that its survivors can agree on the next one. Each world is a generation with its own process
-// numbers and store.
+// numbers and store. A *member* keeps the number with which it has joined.
 //
 // Thread-safe. Destroying it closes the connections, which the others see as this process's end.
 #pragma once
@@ -29,7 +29,7 @@ namespace millrace {
 struct WorldGeneration {
   uint32_t number = 0;
   int process = 0;                 // this one
-  std::vector<int> members;        // by process: its number at the rendezvous
+  std::vector<int> members;        // by process: its number as a member
   std::vector<std::string> hosts;  // by process
   std::string cause;               // why the generation before was given up
 };
@@ -53,7 +53,17 @@ class ControlPlane {
   ~ControlPlane();
 
   WorldGeneration generation() const;
-  const std::string& address() const { return address_; }  // see Rendezvous
+  std::string address() const;  // see Rendezvous
+  int num_members() const;      // so far, with the lost ones
+
+  // Gives a member `seconds` instead of the timeout, for its heartbeats and to regroup. 0 undoes
+  // that. Ctrl-C ends such a wait for a silent member. These three ignore a member that is lost.
+  void set_patience(int member, double seconds);
+  double silence_s(int member) const;
+  // In process 0: closes the member's connection, as after a timeout.
+  void dismiss(int member, const std::string& reason);
+  // Whether a member that has its own patience is silent now.
+  bool awaits_silent_member() const;
 
   // The listener gets this generation's events, earlier ones included, and must not block. Process
   // 0 hears of the loss of any process, the others of process 0's only. An empty listener stops the
@@ -85,6 +95,12 @@ class ControlPlane {
   // otherwise they call regroup() again.
   bool commit();
 
+  // In process 0: makes members of the other processes of a later rendezvous. They are part of the
+  // next generation, so regroup() must follow.
+  void admit(Rendezvous meeting);
+  // In such a process, in place of its first regroup().
+  bool await_admission();
+
  private:
   struct QueuedData {
     std::string header;  // empty once it is sent
@@ -95,14 +111,15 @@ class ControlPlane {
     std::deque<QueuedData> queued;
     bool has_more = false;  // receive_from() has left messages for the next turn
     ControlConnection connection;
-    std::string fate;     // why it is no longer a member: "ended", "froze", ...; empty: it is one
-    bool left = false;    // it has given up this generation
-    bool joined = false;  // it has called commit() for this generation
+    std::string fate;       // why it is no longer a member: "ended", "froze", ...; empty: it is one
+    bool left = false;      // it has given up this generation
+    bool joined = false;    // it has called commit() for this generation
+    double patience_s = 0;  // see set_patience()
   };
 
   void serve();
   void deliver_events();
-  // All of the following need mutex_. A `member` is a number at the rendezvous.
+  // All of the following need mutex_.
   bool leads() const { return member_ == 0; }
   int process_of(int member) const;
   void send_to_all(ControlMessage::Kind kind);
@@ -110,21 +127,22 @@ class ControlPlane {
   void receive_from(int member);
   void handle(int member, const ControlMessage& message);
   void answer(int member, const ControlMessage& request);
+  double silence_limit_s(int member) const;
+  bool is_overdue(int member) const;
   void give_up_silent(int member);
   void lose(int member, const std::string& fate, ControlEvent::Kind kind, const std::string& text);
   void exclude(int member, const std::string& fate, const std::string& text);
   void begin_generation(uint32_t number, std::vector<int> members, std::string cause);
   void choose_survivors(std::unique_lock<std::mutex>& lock);
 
-  const int member_;
-  const std::vector<std::string> hosts_;  // by member
-  const std::string address_;
-
   std::mutex listener_mutex_;  // taken before mutex_, and held while the listener runs
   std::function<void(const ControlEvent&)> listener_;
 
   mutable std::mutex mutex_;
   std::condition_variable changed_;
+  int member_;
+  std::vector<std::string> hosts_;  // by member
+  std::string address_;
   std::map<int, Peer> peers_;  // by member
   HeartbeatClock clock_;
   WorldGeneration generation_;

@@ -47,7 +47,7 @@ std::optional<ControlMessage> parse_control_message(std::string_view& bytes) {
   }
   const uint32_t kind = word_at(bytes, 1);
   const std::size_t size = word_at(bytes, 4);
-  if (kind > static_cast<uint32_t>(ControlMessage::Kind::kProof) ||
+  if (kind > static_cast<uint32_t>(ControlMessage::Kind::kAdmitted) ||
       size > ControlMessage::kMaxBytes) {
     throw not_a_control_message();
   }

@@ -39,6 +39,8 @@ struct ControlMessage {
     // Rendezvous, between kHello and kAccepted.
     kChallenge,  // texts: process 0's nonce
     kProof,      // texts: the sender's nonce, and its proof of the secret
+    // Before a regrouping that adds members.
+    kAdmitted,  // number: the receiver's as a member; texts: process 0's address, then all hosts
   };
 
   Kind kind = Kind::kHeartbeat;

@@ -217,6 +217,15 @@ double TcpSocket::unacknowledged_s() const {
   return info.tcpi_last_ack_recv / 1e3;
 }
 
+void TcpSocket::survive_outage(double seconds) const {
+  constexpr double kKernelLimitS = 15 * 60;
+  constexpr double kDayS = 24 * 3600;
+  constexpr double kLongestRetryS = 120;
+  const double limit_s = std::min(seconds + kLongestRetryS, kDayS);
+  const int limit_ms = limit_s > kKernelLimitS ? static_cast<int>(limit_s * 1e3) : 0;
+  set_socket_option(*this, IPPROTO_TCP, TCP_USER_TIMEOUT, limit_ms);
+}
+
 void await_descriptors(std::vector<pollfd>& descriptors, double timeout_s) {
   const auto timeout_ms = static_cast<int>(std::ceil(std::clamp(timeout_s, 0.0, 60.0) * 1e3));
   ::poll(descriptors.data(), descriptors.size(), timeout_ms);

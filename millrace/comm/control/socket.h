@@ -40,6 +40,9 @@ class TcpSocket {
   std::string remote_address() const;
   // Since the other host's kernel acknowledged anything. It does so for a stopped process too.
   double unacknowledged_s() const;
+  // Keeps the connection while the other host is unreachable for so long, up to a day. By itself
+  // the kernel gives up after about 15 minutes.
+  void survive_outage(double seconds) const;
 
  private:
   int fd_ = -1;

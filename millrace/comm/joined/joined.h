@@ -50,6 +50,8 @@ struct JoinedOptions {
   std::shared_ptr<const Codec> codec;
   std::optional<int> local_process;  // this process's index on its host, if a launcher has set it
   MakeDeviceBackend device_backend;  // in all processes, of one rank each, or in none
+  // Whether a silent process is still awaited. That counts as progress. Any thread; optional.
+  std::function<bool()> awaits_silent_process{};
 };
 
 class JoinedWorld final : public World {

@@ -95,7 +95,10 @@ JoinedWorld::State::State(std::unique_ptr<Wire> engine, JoinedOptions own_option
     peer_progress.emplace(
         PeerProgress::Options{wire->process(), wire->num_processes(), options.timeout_s, send_note},
         *activity);
-    activity->watch_peers([this] { return peer_progress->poll(); });
+    activity->watch_peers([this] {
+      const bool is_paused = options.awaits_silent_process && options.awaits_silent_process();
+      return is_paused ? monotonic_s() : peer_progress->poll();
+    });
   }
 }
 

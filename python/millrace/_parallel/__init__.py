@@ -147,7 +147,8 @@ def parallelize(
     held = list(map(str, gpus_of(model))) if processes == 1 else []
     # Unless it asks for a pipeline, a script that has divided its model decides where the results are.
     held = held if keeps_map or hosts is not None or is_launched() else held[:1]
-    fleet = fleet_for(hosts, names, held, layout.runner_config, layout.timeout_s, may_stream or layout.delays)
+    needs_fleet = may_stream or layout.delays
+    fleet = fleet_for(hosts, names, held, layout.runner_config, layout.timeout_s, needs_fleet, verbose)
     if fleet is not None:
         remove_device_map(uncompiled(model))
         layout.place(trained_weights, fleet.gpus, keeps_devices=keeps_map)

@@ -10,9 +10,7 @@ import torch
 
 from .. import _native
 from .._errors import invalid
-from .fleet import Fleet, Site
-
-Link = dict[str, float]
+from .fleet import Fleet, Link, Site
 
 # The share of a GPU's free memory that tensors can fill. The rest is the GPU's own overhead, which cannot be
 # measured beforehand: gaps in PyTorch's allocator, and the workspaces of its libraries.
@@ -40,8 +38,28 @@ class FleetCluster:
         self.transfer_factor = 1.0
         if parallel.get("cluster", "auto") != "auto":
             self._read(parallel["cluster"])
-        if "memory_bytes" in parallel:
-            self._memory = dict.fromkeys(fleet.sites, float(parallel["memory_bytes"]))
+        self._memory_bytes = float(parallel.get("memory_bytes", 0))  # for every site
+        if self._memory_bytes:
+            self._memory = dict.fromkeys(fleet.sites, self._memory_bytes)
+
+    def add_new_sites(self) -> None:
+        """Describes the sites that have joined. One whose host has returned gets what was known of it."""
+        fleet = self._fleet
+        for site in (site for site in fleet.sites if site not in self.speed_factors):
+            earlier = (
+                each for each in reversed(self.speed_factors) if each.is_lost and each.index == site.index
+            )
+            former = next(
+                (each for each in earlier if fleet.names[each.member] == fleet.names[site.member]), site
+            )
+            self.speed_factors[site] = statistics.median(self.speed_factors.values())
+            for values in (self._speeds, self._memory):
+                values.update({site: values[former]} if former in values else {})
+            self._links |= {
+                ends - {former} | {site}: link for ends, link in self._links.items() if former in ends
+            }
+            if self._memory_bytes:
+                self._memory[site] = self._memory_bytes
 
     def _read(self, path: str) -> None:
         """Reads a cluster file. If it describes another number of devices, every link is its slowest."""

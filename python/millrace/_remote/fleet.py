@@ -20,7 +20,7 @@ from torch import Tensor
 
 from .. import _native
 from .._errors import Error, is_process_loss, warn
-from .._hosts import StartedHosts, start
+from .._hosts import Meeting, StartedHosts, in_phase, start
 from .._script_memory import ProcessMemory
 from .._signals import on_stop_signal
 from .link import Command, WorkerLink
@@ -53,11 +53,16 @@ class Site:
         return (self.link.process if self.link else 0) * _native.RANKS_PER_PROCESS + self.index
 
     @property
+    def member(self) -> int:
+        return self.link.member if self.link else 0
+
+    @property
     def is_lost(self) -> bool:
         return self.link is not None and self.link.is_lost
 
 
 Group = tuple[Site, ...]  # the replicas of a stage
+Link = dict[str, float]
 
 
 class Reply(NamedTuple):
@@ -73,7 +78,8 @@ class Fleet:
     """Hold ``lock`` while using it. It ends its workers when it is closed or dropped.
 
     ``epoch`` counts the events after which calls need new plans. ``current`` is the site of the weights that
-    were used last. ``gpus`` are those of the script's process, which has either these or its CPU as sites.
+    were used last. ``sites`` has the lost ones too, until another worker joins.
+    ``gpus`` are those of the script's process, which has either these or its CPU as sites.
     """
 
     _MEASURES = True  # the speeds of the devices and links
@@ -82,18 +88,23 @@ class Fleet:
         self, hosts: StartedHosts | None, devices: Sequence[str], config: str, timeout_s: float | None
     ) -> None:
         try:
-            self.job = _native.Job(hosts.place if hosts else None, list(devices), config, self._MEASURES)
+            with in_phase(hosts, "measuring the hosts and their links"):
+                place = hosts.first.place if hosts else None
+                self.job = _native.Job(place, list(devices), config, self._MEASURES)
         except BaseException as error:
             explained = hosts.explain(error) if hosts and isinstance(error, Error) else error
             if hosts:
                 hosts.stop()
             raise explained from None
-        names, hardware = hosts.names if hosts else [""], json.loads(self.job.hardware())
-        self.links = [WorkerLink(self.job, process, names[process]) for process in range(1, len(names))]
-        self.sites = [_site(each, names, self.links) for each in hardware["devices"]]
+        self.hosts = hosts
+        # By member: the host's name, and the supervisor's number.
+        self.names, self.ids = (list(hosts.first.names), list(hosts.first.ids)) if hosts else ([""], [0])
+        self.links: list[WorkerLink] = []
+        self.sites: list[Site] = []
+        self._measured_links: dict[frozenset[int], Link] = {}  # by the members at their ends
+        notes = self._add_measured()
         self.home = self.current = self.sites[0]
         self.gpus = [site.device for site in self.sites if not site.link and site.device.type != "cpu"]
-        self._ring: list[dict[str, float]] = _without_noise(hardware["links"])
         self.lock, self.numbers, self.epoch = threading.RLock(), itertools.count(1), 0
         self.regroupings = 0
         self.queued_work = Counter[WorkerLink | None]()  # the additions of each process's accumulator, so far
@@ -101,25 +112,53 @@ class Fleet:
         self._timeout_s, self._pid = timeout_s or _WHILE_ALIVE_S, os.getpid()
         self.close = weakref.finalize(self, _dismiss, self.job, self.links, hosts, self._pid)
         atexit.register(self.close)  # before the hosts' own handler, which would kill the workers
-        for host, notes in zip(names, hardware["notes"], strict=True):
-            for note in notes:
-                warn(f"millrace: {host} {note}")
+        for note in notes:
+            warn(note)
+
+    def _add_measured(self) -> list[str]:
+        """Adds the processes that the job has measured last, if they are new. Returns their notes."""
+        hardware = json.loads(self.job.hardware())
+        members, known = hardware["members"], {site.member for site in self.sites[:1]}
+        known |= {link.member for link in self.links}
+        hosts = [self.names[member] for member in members]
+        notes, sites = [], []
+        for process, (member, host) in enumerate(zip(members, hosts, strict=True)):
+            if member not in known:
+                name = host + (f" (process {member})" if hosts.count(host) > 1 else "")
+                link = WorkerLink(self.job, process, member, name) if member else None
+                self.links += [link] if link else []
+                sites += [
+                    _site(each, name, link) for each in hardware["devices"] if each["process"] == process
+                ]
+                notes += [f"millrace: {host} {note}" for note in hardware["notes"][process]]
+        self.sites = self.live_sites + sites if sites else self.sites
+        for process, measured in enumerate(_without_noise(hardware["links"])):
+            ends = frozenset((members[process], members[(process + 1) % len(members)]))
+            self._measured_links.setdefault(ends, measured)
+        return notes
 
     @property
     def live_sites(self) -> list[Site]:
         return [site for site in self.sites if not site.is_lost]
 
-    def link_between(self, one: Site, other: Site) -> dict[str, float] | None:
+    def link_between(self, one: Site, other: Site) -> Link | None:
         """Returns the measured link, or else that of the slower end. None within a process."""
-        first, second = (site.link.first_process if site.link else 0 for site in (one, other))
-        if first == second:
+        if one.member == other.member:
             return None
-        for sender, receiver in ((first, second), (second, first)):
-            if (sender + 1) % len(self._ring) == receiver:
-                return self._ring[sender]
-        # A link is as slow as its slower end, so a host is as fast as the better of its two links.
-        ends = (max(self._ring[process - 1], self._ring[process], key=_rate) for process in (first, second))
-        return min(ends, key=_rate)
+        measured = self._measured_links.get(frozenset((one.member, other.member)))
+        return measured or min(self.best_link_of(one), self.best_link_of(other), key=_rate)
+
+    def best_link_of(self, site: Site) -> Link:
+        """A link is as slow as its slower end, so a host is as fast as the best of its measured links."""
+        return max((link for ends, link in self._measured_links.items() if site.member in ends), key=_rate)
+
+    def note_only_copies(self, link: WorkerLink, has_only_copies: bool) -> None:
+        """Giving up a silent worker gains nothing while it has the only copy of a trained tensor."""
+        if self.hosts is not None and link.has_only_copies != has_only_copies:
+            link.has_only_copies = has_only_copies
+            self.job.set_patience(link.member, self.hosts.patience_s * has_only_copies)
+            workers = [self.ids[each.member] for each in self.links if each.has_only_copies]
+            self.hosts.tell({"do": "only_copies", "workers": workers})
 
     def send(self, link: WorkerLink, command: Command, payload: bytes | None = None) -> None:
         """Queues a command that has no answer."""
@@ -157,7 +196,7 @@ class Fleet:
             if message is None:
                 continue
             header = json.loads(message[0])
-            is_awaited = header["number"] == link.awaited
+            is_awaited, link.peak_bytes = header["number"] == link.awaited, header["peak_bytes"]
             if is_awaited:
                 link.confirm()
             if not is_awaited or "error" in header:  # as after Ctrl-C, nobody takes its results
@@ -196,27 +235,65 @@ class Fleet:
         """Goes on with the workers that are left. Returns what to raise in place of ``error``."""
         if not is_process_loss(error):
             return error
-        signals: list[BaseException] = []
-        with on_stop_signal(signals.append):  # the links must get their new numbers
-            failure = self._regroup(error)
-        if signals:
-            raise signals[0]
-        return failure
+        with _deferring_signals():
+            lost = self._regroup()
+        if not lost:
+            return Regrouped(error.message, code=error.code)
+        return Regrouped(f"lost the worker on {lost}", code="peer-lost")
 
-    def _regroup(self, error: Error) -> Error:
-        lost, cause = self.job.regroup()
-        newly_lost = [link for link in self.links if link.first_process in lost and not link.is_lost]
-        for link in newly_lost:
+    def _regroup(self) -> str:
+        """Returns the names of the workers that are newly lost."""
+        cause, members = self.job.regroup(), self.job.members()
+        lost = [link for link in self.links if link.member not in members and not link.is_lost]
+        for link in lost:
             link.is_lost = True
+        notes = self._add_measured()
         for process, link in enumerate((link for link in self.links if not link.is_lost), 1):
             link.rejoin(process)
         self.epoch, self.regroupings = self.epoch + 1, self.regroupings + 1
         self.current = self.home
-        if not newly_lost:
-            return Regrouped(error.message, code=error.code)
-        names = " and ".join(link.name for link in newly_lost)
-        warn(f"millrace: lost the worker on {names} ({cause}); its layers go to the other hosts")
-        return Regrouped(f"lost the worker on {names}", code="peer-lost")
+        self._give_up([number for member, number in enumerate(self.ids) if member not in members])
+        if names := " and ".join(link.name for link in lost):
+            is_fatal = any(link.has_only_copies for link in lost)
+            outcome = (
+                "it had the only copy of trained weights" if is_fatal else "its layers go to the other hosts"
+            )
+            notes.append(f"millrace: lost the worker on {names} ({cause}); {outcome}")
+        for note in notes:
+            warn(note)
+        return names
+
+    def _give_up(self, ids: list[int]) -> None:
+        """Lets the supervisor end these workers, and start others on their hosts."""
+        if self.hosts is not None and ids:
+            self.hosts.tell({"do": "lost", "workers": ids})
+
+    @property
+    def has_newcomers(self) -> bool:
+        return self.hosts is not None and self.hosts.has_newcomers()
+
+    def admit_newcomers(self) -> list[str]:
+        """Takes in the workers that stand by, and returns their names. Calls in flight must be repeated."""
+        known, hosts = len(self.links), self.hosts
+        with _deferring_signals(), in_phase(hosts, "measuring a new host"):
+            if hosts is not None and (meeting := hosts.take_newcomers()) is not None:
+                self._admit(hosts, meeting)
+        return [link.name for link in self.links[known:]]
+
+    def _admit(self, hosts: StartedHosts, meeting: Meeting) -> None:
+        try:
+            self.job.admit(meeting.place)
+        except Error as error:
+            self._give_up(meeting.ids[1:])
+            warn(f"millrace: {' and '.join(meeting.names[1:])} cannot join: {hosts.explain(error).message}")
+            return
+        newcomers = dict(enumerate(meeting.names[1:], len(self.names)))
+        self.names, self.ids = self.names + meeting.names[1:], self.ids + meeting.ids[1:]
+        self._regroup()
+        if failed := [name for member, name in newcomers.items() if member not in self.job.members()]:
+            warn(
+                f"millrace: {' and '.join(failed)} cannot join: it was lost, or another host cannot reach it"
+            )
 
     def _check_usable(self) -> None:
         if os.getpid() != self._pid:
@@ -231,17 +308,27 @@ class LocalFleet(Fleet):
     _MEASURES = False
 
     def __init__(self, processes: int, config: str, timeout_s: float | None) -> None:
-        super().__init__(start(["localhost devices=cpu"] * processes), ["cpu"], config, timeout_s)
+        super().__init__(start(["localhost devices=cpu"] * processes, timeout_s), ["cpu"], config, timeout_s)
 
     def regroup(self, error: Error) -> Error:
         return error
 
 
-def _rate(link: dict[str, float]) -> float:
+@contextlib.contextmanager
+def _deferring_signals() -> Iterator[None]:
+    """Raises Ctrl-C only after the block, in which the links get their new numbers."""
+    signals: list[BaseException] = []
+    with on_stop_signal(signals.append):
+        yield
+    if signals:
+        raise signals[0]
+
+
+def _rate(link: Link) -> float:
     return link["bandwidth_bytes_per_s"]
 
 
-def _without_noise(links: list[dict[str, float]]) -> list[dict[str, float]]:
+def _without_noise(links: list[Link]) -> list[Link]:
     """Replaces the links whose rate is near the median by one typical link."""
     if not links:
         return links
@@ -249,13 +336,9 @@ def _without_noise(links: list[dict[str, float]]) -> list[dict[str, float]]:
     return [typical if 1 / _NOISE < _rate(link) / _rate(typical) < _NOISE else link for link in links]
 
 
-def _site(fields: dict[str, Any], names: list[str], links: list[WorkerLink]) -> Site:
-    process, device = fields["process"], torch.device(fields["name"])
-    host = names[process] + (f" (process {process})" if names.count(names[process]) > 1 else "")
+def _site(fields: dict[str, Any], host: str, link: WorkerLink | None) -> Site:
+    device = torch.device(fields["name"])
     name = host if device.type == "cpu" and host else f"{host} {device}".strip()
-    link = links[process - 1] if process else None
-    if link is not None:
-        link.name = host
     speeds = {getattr(torch, dtype): speed for dtype, speed in fields["flops_per_s"].items()}
     sizes = fields["index"], fields["threads"], fields["memory_bytes"], speeds.pop(torch.float32)
     site = Site(name, device, *sizes, link, speeds, tuple(fields["capability"]))

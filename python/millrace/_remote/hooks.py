@@ -1,8 +1,11 @@
 """The changes to PyTorch that placed weights need. They last while the script has a fleet."""
 
 import contextlib
+import functools
+import os
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import torch
 import torch.utils.checkpoint
@@ -15,6 +18,7 @@ from .._indirect import adapt_pytorch
 from . import optimizers
 from .fleet import Fleet
 from .handle import Handle
+from .storage import fetch
 
 _fleets = weakref.WeakSet[Fleet]()
 _installed = contextlib.ExitStack()
@@ -30,6 +34,7 @@ def install_for(fleet: Fleet) -> None:
     if not _fleets:
         _installed.enter_context(patched(Module, _torch.APPLY, _apply_in_place))
         _installed.enter_context(patched(torch.utils.checkpoint, "get_device_states", _states_of_all_gpus))
+        _installed.enter_context(patched(torch, "save", _fetching_first(torch.save)))
         _installed.enter_context(optimizers.following_weights(lambda: bool(models_on_gpus)))
     _fleets.add(fleet)
     weakref.finalize(fleet, _remove_if_unused)
@@ -38,6 +43,31 @@ def install_for(fleet: Fleet) -> None:
 def _remove_if_unused() -> None:
     if not list(_fleets):
         _installed.close()
+
+
+def _fetching_first(save: Callable[..., None]) -> Callable[..., None]:
+    """``torch.save`` empties its file before it reads a tensor. A lost worker must not cost that file."""
+
+    @functools.wraps(save)
+    def fetch_and_save(obj: object, f: object, *args: Any, **kwargs: Any) -> None:
+        if isinstance(f, str | os.PathLike):
+            for handle in _handles_in(obj, set()):
+                if handle.held.is_training_state:
+                    with handle.held.fleet.lock:
+                        fetch([handle.held])
+        save(obj, f, *args, **kwargs)
+
+    return fetch_and_save
+
+
+def _handles_in(value: object, seen: set[int]) -> Iterator[Handle]:
+    if isinstance(value, Handle):
+        yield value
+    elif isinstance(value, dict | list | tuple | Module | torch.optim.Optimizer) and id(value) not in seen:
+        seen.add(id(value))
+        items = vars(value) if isinstance(value, Module | torch.optim.Optimizer) else value
+        for item in items.values() if isinstance(items, dict) else items:
+            yield from _handles_in(item, seen)
 
 
 def _states_of_all_gpus(*args: object) -> tuple[list[int], list[Tensor]]:

@@ -28,15 +28,17 @@ class WorkerLink:
     """Sends commands in numbered batches, and keeps each until a reply shows that it has arrived.
 
     A regrouping drops the messages in transit, so the kept ones are then sent again. The worker runs none
-    twice. ``process`` is the worker's number since the last regrouping.
+    twice. ``process`` is the worker's number since the last regrouping, and ``member`` the one with which it
+    has joined. ``peak_bytes`` is its peak resident memory, as of its last reply.
     """
 
-    def __init__(self, job: _native.Job, process: int, name: str) -> None:
-        self.process = self.first_process = process
-        self.name, self.is_lost = name, False
+    def __init__(self, job: _native.Job, process: int, member: int, name: str) -> None:
+        self.process, self.member = process, member
+        self.name, self.is_lost, self.peak_bytes = name, False, 0
+        self.has_only_copies = False  # of trained tensors
         self.forgotten: deque[int] = deque()  # numbers to free; finalizers append to it at any time
-        self._job, self._generation = job, 0
-        self._float32_mode = _native.float32_mode()  # the TF32 settings, which the worker took at its start
+        self._job, self._generation = job, job.generation()
+        self._float32_mode: object = _native.float32_mode()  # the TF32 settings that the worker has
         self._commands: list[Command] = []
         self._payload: list[bytes] = []
         self._batches: list[tuple[int, bytes]] = []
@@ -107,5 +109,6 @@ class WorkerLink:
 
     def rejoin(self, process: int) -> None:
         self._close_batch(False)  # its programs and calls belong to the old generation
-        self.process, self._generation, self._sent = process, self._generation + 1, 0
+        self.process, self._generation, self._sent = process, self._job.generation(), 0
+        self._float32_mode = None  # measuring a newcomer sets them in all workers
         self.flush()

@@ -31,7 +31,7 @@ from .operands import forget_copies
 from .placed_weights import PlacedWeights
 from .planning import SitePlan, SitePlanner, names_layout, without_layout
 from .sites import size_of
-from .storage import Progress, upload
+from .storage import Progress, review_only_copies, upload
 from .structure import LayerCosts, estimated_costs, registered_tensors, weights_of
 
 ChooseSites = Callable[[LayerCosts, list[Site]], list[Site]]
@@ -151,7 +151,7 @@ class Placement:
             return
         fleet.notice_losses()
         if self._live != fleet.live_sites:
-            self._place_after_loss(model)
+            self._follow_hosts(model)
         moves.move_accumulators(fleet)
         if (
             self._state_of(model) != self._settled
@@ -198,12 +198,21 @@ class Placement:
     def _cannot_train(self) -> bool:
         """Whether a streamed weight is trained, or the sites lack even the room for the gradients."""
         trained = [tensor for tensor, _ in self.weights if tensor.requires_grad]
-        memory = sum(map(self.planner.cluster.memory_bytes, self.fleet.sites))
+        memory = sum(map(self.planner.cluster.memory_bytes, self.fleet.live_sites))
         return 2 * sum(map(size_of, trained)) > memory or any(
             each in self.weights.streamed for each in trained
         )
 
-    def _place_after_loss(self, model: Module) -> None:
+    def _follow_hosts(self, model: Module) -> None:
+        """Places the weights again after a loss. For a new host, the next training call decides."""
+        self.planner.cluster.add_new_sites()
+        if self.reviewed is None or any(site.is_lost for site in self._live):
+            self._place_again(model)
+        if not set(self._live) >= set(self.fleet.live_sites):
+            self.forget_review()
+        self._live = self.fleet.live_sites
+
+    def _place_again(self, model: Module) -> None:
         for tensor, _ in self.weights:
             if isinstance(tensor, Handle):
                 tensor.held.check()
@@ -217,7 +226,6 @@ class Placement:
             # The user's layout may need more sites than are left.
             keys = without_layout(reviewed.keys)
             self._adopt(reviewed.costs, keys, self.profiled_plan(reviewed.costs, keys))
-        self._live = self.fleet.live_sites
 
     def profiled_plan(
         self,
@@ -256,6 +264,7 @@ class Placement:
         self.weights.follow(model)
         self.weights.keeps_trained = self._should_keep_trained()
         self._mover.apply(model)
+        review_only_copies(self.fleet)
 
     def _should_keep_trained(self) -> bool:
         if self.planner.trained_weights != "auto":

@@ -238,7 +238,7 @@ class SitePlanner:
         is_gpu = site.device.type != "cpu"
         of_largest, of_all = self.optimizer.temporaries(on_gpu=is_gpu and site.link is None)
         return self.cluster.message_costs(site) | {
-            "process": site.link.first_process if site.link else 0,
+            "process": site.link.member if site.link else 0,
             "taken_bytes": taken,
             "is_gpu": is_gpu,
             "can_stream": can_stream,

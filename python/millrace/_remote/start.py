@@ -63,6 +63,7 @@ def fleet_for(
     config: str,
     timeout_s: float | None,
     may_stream: bool = False,
+    is_verbose: bool = False,
 ) -> Fleet | None:
     """Returns None if there is nothing to place. The workers of ``millrace run`` take the place of ``hosts``.
 
@@ -73,9 +74,11 @@ def fleet_for(
     wants_gpus = devices not in ([], ["cpu"])
 
     def if_useful(fleet: Fleet) -> Fleet | None:
-        return fleet if len(fleet.sites) > 1 or wants_gpus or may_stream else None
+        may_grow = fleet.hosts is not None and fleet.hosts.expects_more
+        return fleet if len(fleet.sites) > 1 or may_grow or wants_gpus or may_stream else None
 
-    if (launched := _hosts.launched()) is not None:
+    if (launched := _hosts.launched(timeout_s)) is not None:
+        launched.is_verbose |= is_verbose
         if not _launched:
             _launched.append(Fleet(launched, devices or launched.devices or held, config, timeout_s))
         own = [str(site.device) for site in _launched[0].sites if not site.link]
@@ -96,7 +99,8 @@ def fleet_for(
     key = (names, *devices)
     fleet = _fleets.get(key)
     if fleet is None or not fleet.close.alive or len(fleet.live_sites) < len(fleet.sites):
-        started = _hosts.start(hosts)
+        started = _hosts.start(hosts, timeout_s)
+        started.is_verbose = is_verbose
         fleet = _fleets[key] = Fleet(started, devices or started.devices or held, config, timeout_s)
     return if_useful(fleet)
 

@@ -11,7 +11,9 @@ import torch
 from torch import Tensor
 
 from .. import _mapped, _native
+from .._hosts import in_phase
 from .fleet import Fleet, Regrouped, Site
+from .interrupted_save import set_aside_interrupted_save
 from .link import WorkerLink
 
 _CHUNK_BYTES = 4 << 20
@@ -79,14 +81,24 @@ class RemoteStorage:
             self.move(self.fleet.home)
         return self.site
 
+    @property
+    def is_training_state(self) -> bool:
+        """Whether it is a weight, or was made like a trained one, as gradients and optimizer state are."""
+        return self.is_weight or (self.leader is not None and not self.leader.is_frozen)
+
     def check(self) -> None:
         if self.is_lost:
             raise Regrouped(
-                f"the only copy of a tensor was on {self.site.name}, which was lost; start again from a "
-                "checkpoint. Training continues after such a loss if the trained weights stay with the "
-                'script, as with train={"trained_weights": "script"}',
+                f"the only copy of a tensor was on {self.site.name}, which was lost; "
+                f"{set_aside_interrupted_save() if self.is_training_state else ''}start again from a "
+                "checkpoint, as `millrace run --max-restarts` does. Training continues after such a loss if "
+                'the trained weights stay with the script, as with train={"trained_weights": "script"}',
                 code="peer-lost",
             )
+
+    def _note_only_copy(self) -> None:
+        if (link := self.site.link) is not None and not link.has_only_copies and self.is_training_state:
+            self.fleet.note_only_copies(link, True)
 
     def follow(self, other: "RemoteStorage") -> None:
         leader = other if other.is_weight else other.leader
@@ -94,6 +106,7 @@ class RemoteStorage:
             self.leader = leader
             leader._followers = leader._followers or weakref.WeakSet()
             leader._followers.add(self)
+            self._note_only_copy()
 
     def followers(self) -> list["RemoteStorage"]:
         return [each for each in self._followers or () if each.leader is self]
@@ -120,6 +133,7 @@ class RemoteStorage:
         self._count_write()
         if self.site.link is not None:
             self.copy = None
+            self._note_only_copy()
         elif self.is_copy_shared and self.copy is not None:
             self.copy = self.copy.clone()
         self.is_copy_shared = False
@@ -198,6 +212,16 @@ _storages = weakref.WeakSet[RemoteStorage]()
 
 def storages_of(fleet: Fleet) -> list[RemoteStorage]:
     return [each for each in _storages if each.fleet is fleet]
+
+
+def review_only_copies(fleet: Fleet) -> None:
+    """Notes which workers no longer have the only copy of a trained tensor, as after a move."""
+    if links := [link for link in fleet.links if link.has_only_copies and not link.is_lost]:
+        holders = {
+            each.site.link for each in storages_of(fleet) if each.copy is None and each.is_training_state
+        }
+        for link in links:
+            fleet.note_only_copies(link, link in holders)
 
 
 def _by_worker(storages: Iterable[RemoteStorage]) -> dict[WorkerLink, list[RemoteStorage]]:
@@ -291,8 +315,10 @@ def _release_copy(storage: RemoteStorage) -> None:
 def fetch(storages: Iterable[RemoteStorage]) -> None:
     """Gives each a current copy. Small ones take one round trip for all workers together."""
     wanted = [each for each in storages if each.copy is None]
+    hosts = next((each.fleet.hosts for each in wanted if each.is_training_state), None)
     try:
-        _fetch(wanted)
+        with in_phase(hosts, "fetching weights from the workers"):
+            _fetch(wanted)
     except Regrouped:
         for each in wanted:
             each.check()

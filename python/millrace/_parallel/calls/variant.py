@@ -20,6 +20,7 @@ from ..._convert.module.elsewhere import with_examples
 from ..._convert.rejection import rejecting_failures
 from ..._devices import device_among
 from ..._errors import Error
+from ..._hosts import in_phase
 from ..._remote.handle import Handle
 from ..layout import CallPlan, Layout
 from ..reporting.report import Report
@@ -88,7 +89,9 @@ class Runtime:
 
     def repeat_check(self, path: str, compare: Callable[[], None]) -> None:
         self.report.timeline.note_extra_work()
-        if reason := find_mismatch(compare):
+        with in_phase(self.report.hosts, "comparing the model with PyTorch"):
+            reason = find_mismatch(compare)
+        if reason:
             self.report.check_fallback(path, reason)
             self.report.mismatch(path, reason)
             self.mismatch = reason

@@ -17,12 +17,13 @@ class PageSource:
     title: str = ""
     calls: tuple[TimedCall, ...] = ()
     run_dir: Path | None = None
+    conclusion: str = ""
 
     def page(self, table: str) -> str:
         if self.run_dir is not None and not self.calls:
             return _native.run_report_html(str(self.run_dir))
         trace, passes_s, notes = join_calls(self.calls)
-        return _native.call_report_html(self.title, trace, passes_s, notes, table)
+        return _native.call_report_html(self.title, trace, passes_s, notes, table, self.conclusion)
 
     def notebook_cell(self, table: str) -> str:
         """The frame keeps the page's style and script apart. Viewers that drop it still show the table."""

@@ -2,17 +2,20 @@
 
 import os
 import re
+import sys
 import textwrap
 from collections import Counter, defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from torch import Tensor
 
 from ..._convert.calls.graphs import CallGraphs
 from ..._convert.rejection import module_name, without_advice
 from ..._errors import Error, invalid, warn
+from ..._hosts import StartedHosts
 from ..._wording import counted
 from ..layout import CallPlan, elements
 from .page import PageSource
@@ -76,6 +79,13 @@ class Explanation:
         return self._table
 
 
+class HostRows(NamedTuple):
+    """What a model's hosts have measured, and what limits its step."""
+
+    rows: Sequence[tuple[str, str]] = ()
+    conclusion: str = ""
+
+
 @dataclass
 class _Work:
     """Adds up where calls ran. FLOPs in Python are estimated by input size, from those of converted calls.
@@ -123,6 +133,8 @@ class Report:
         self.warns = True  # about calls that run in Python
         self.is_called = False
         self.timeline = Timeline()
+        self.hosts: StartedHosts | None = None  # whose supervisor tells the user of long phases
+        self.describe_hosts: Callable[[], HostRows] = HostRows
         self._name, self.verbose, self._copies = name, verbose, copies
         self._work = {True: _Work(), False: _Work()}  # with and without gradients
         self._fallbacks: dict[str, list[str]] = defaultdict(list)
@@ -137,18 +149,32 @@ class Report:
         line = f"millrace: {self._title(path)}: {text}"
         if self.verbose and line not in self._said:
             self._said.add(line)
-            print(line, flush=True)
+            _print_line(line)
+
+    def say(self, text: str) -> None:
+        if self.verbose:
+            _print_line(f"millrace: {text}")
+
+    def set_phase(self, phase: str) -> None:
+        """Names what the present call is doing. An empty text ends that."""
+        if self.hosts is not None:
+            self.hosts.set_phase(phase)
+
+    def forget_hosts(self) -> None:
+        """Keeps their last description, and no reference to them."""
+        last = self.describe_hosts()
+        self.hosts, self.describe_hosts = None, lambda: last
 
     def say_copies(self) -> None:
         if self._copies > 1:
             self._say_once("", _describe_copies(self._copies))
 
     def say_table(self, rows: Sequence[tuple[str, str]]) -> None:
-        if self.verbose:
-            print(f"millrace: {self._name}: placement\n{textwrap.indent(table(rows), '  ')}", flush=True)
+        self.say(f"{self._name}: placement\n{textwrap.indent(table(rows), '  ')}")
 
     def converting(self, path: str, cause: str, is_block: bool) -> None:
         self._say_once(*(("", "converting its blocks") if is_block else (path, "converting")))
+        self.set_phase("converting the model")
         self._again.update([cause] if path in self._conversions else [])
         self._conversions[path] += 1
         self.timeline.note_extra_work()
@@ -266,8 +292,16 @@ class Report:
         return self._described.main_plan()
 
     @property
+    def has_calls(self) -> bool:
+        return self._described.calls > 0
+
+    @property
+    def has_trained(self) -> bool:
+        return self._work[True].calls > 0
+
+    @property
     def _described(self) -> _Work:
-        return self._work[self._work[True].calls > 0]
+        return self._work[self.has_trained]
 
     def explanation(self) -> Explanation:
         work = self._described
@@ -299,11 +333,19 @@ class Report:
             rows.append(
                 ("converted", "again for " + ", ".join(f"{cause} ({count}x)" for cause, count in again))
             )
-        rows += [("note", note) for note in self._notes]
+        of_hosts, conclusion = self.describe_hosts()
+        rows += [*of_hosts, *(("note", note) for note in self._notes)]
+        rows += [("limit", conclusion)] if conclusion else []
         fallbacks = {path: "\n".join(reasons) for path, reasons in self._fallbacks.items()}
-        source = PageSource(self._name, self.timeline.calls(work is self._work[True]))
+        source = PageSource(self._name, self.timeline.calls(self.has_trained), conclusion=conclusion)
         conversions, document = self._conversions.total(), plan.document if plan else ""
         return Explanation(*layout, work.calls, conversions, share, fallbacks, table(rows), source, document)
+
+
+def _print_line(text: str) -> None:
+    """Replaces a progress bar that a terminal shows. The bar's next update draws it again."""
+    is_terminal = getattr(sys.stdout, "isatty", bool)()
+    print("\r\x1b[K" * is_terminal + text, flush=True)
 
 
 def table(rows: Sequence[tuple[str, str]]) -> str:

@@ -24,6 +24,7 @@ from ..calls.variant import Runtime
 from ..ddp import distributed
 from ..layout import Layout
 from ..reporting.report import Report
+from ..reporting.report_file import update_report_file
 from ..workers.base import Workers
 from ..workers.placed import PlacedWorkers
 from ..workers.processes import ProcessWorkers
@@ -101,6 +102,7 @@ class Attachment:
 
 def _end(workers: Workers, reference: "weakref.ref[Attachment]", report: Report, process: int) -> None:
     workers.close()
+    update_report_file(report, is_last=True)
     if attachment := reference():
         if attachment.replica is not None:
             attachment.replica.remove()
@@ -217,12 +219,15 @@ class _Interceptor:
             if around is None:
                 if not distributed.is_in_backward():
                     runtime.report.timeline.begin_call(torch.is_grad_enabled())
+                    update_report_file(runtime.report)
                 return self._call_entry(choice, module, callback, args, kwargs)
             with around.suspended():  # another parallelized model calls this one
                 around.flush()
                 return self._call_entry(choice, module, callback, args, kwargs)
         finally:
             thread.is_inside = was_inside
+            if not was_inside:
+                runtime.report.set_phase("")
 
     def _call_entry(
         self, choice: Choice, module: Module, callback: object, args: Args, kwargs: Kwargs

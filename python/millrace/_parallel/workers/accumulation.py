@@ -227,6 +227,11 @@ class Accumulation:
             with self._fleet.lock:
                 self._previous.exchange()
 
+    def await_delayed(self) -> None:
+        """Waits for the gradients that the next step will get."""
+        if self._previous is not None:
+            self._previous.values()
+
     def close(self) -> None:
         """Finishes all work. Delayed gradients that the script has not got are dropped."""
         self.settle()

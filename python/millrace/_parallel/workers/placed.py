@@ -19,6 +19,7 @@ from ..._convert.capture import row_kernels
 from ..._convert.ir.model_format import graphs_of
 from ..._devices import device_among, returned
 from ..._errors import Error
+from ..._hosts import in_phase
 from ..._remote import alignment, hooks, optimizers, start
 from ..._remote.cluster import FleetCluster
 from ..._remote.fleet import Fleet, Regrouped, Site
@@ -31,7 +32,7 @@ from ..._script_memory import OptimizerNeeds
 from ..._wording import byte_count
 from .. import world
 from ..layout import CallPlan, Layout
-from ..reporting.report import Report
+from ..reporting.report import HostRows, Report
 from .accumulation import Accumulation
 from .base import LoadedProgram, Workers
 from .device_map import DeviceMap, remove_device_map
@@ -40,6 +41,7 @@ from .placed_calls import AlternatingProgram, PlacedProgram
 from .placed_keys import LayoutKeys
 from .placed_operands import ProgramOperands
 from .placed_plans import PlacedPlan, PlacedPlans
+from .placed_status import PlacedStatus
 from .weight_versions import WeightVersions
 
 _R = TypeVar("_R")
@@ -93,6 +95,10 @@ class PlacedWorkers(Workers):
             )
             self.placement = Placement(model, fleet, planner, overrule)
         self._plans = PlacedPlans(layout, self.placement, report, keys)
+        self._status = PlacedStatus(self.placement, self._plans)
+        self._has_optimizer, self._is_between_steps = False, True
+        if fleet.hosts is not None:
+            report.hosts, report.describe_hosts = fleet.hosts, self._describe_hosts
         self.accumulation = Accumulation(fleet, layout.delays)
         self._versions = WeightVersions(self.placement.copies)
         optimizers.step_listeners.add(self)
@@ -102,6 +108,10 @@ class PlacedWorkers(Workers):
         self._update_device_map()
         if fleet.gpus:
             hooks.models_on_gpus[model] = self._refresh
+
+    def _describe_hosts(self) -> HostRows:
+        with self.lock:
+            return HostRows(self._status.rows(), self._status.conclusion())
 
     def _update_device_map(self) -> None:
         def name_of_site(weight: Tensor) -> str | None:
@@ -147,7 +157,18 @@ class PlacedWorkers(Workers):
         self.placement.copies.update_count += 1
         if torch.is_grad_enabled() and not self.why_unavailable():
             with self.lock:
+                self._admit_newcomers()
                 self._plans.correct()
+
+    def _admit_newcomers(self) -> None:
+        """Takes in the hosts that have returned or are new, unless a step has begun."""
+        if self._is_between_steps and self._fleet.has_newcomers:
+            self.accumulation.await_delayed()
+            self._report.timeline.note_extra_work()
+            for name in self._fleet.admit_newcomers():
+                self._report.say(f"{name} has joined")
+            self._refresh(trains=True)
+        self._is_between_steps = not self._has_optimizer
 
     def _updates_model(self, optimizer: Optimizer) -> bool:
         known = self.placement.weights.by_id
@@ -162,6 +183,9 @@ class PlacedWorkers(Workers):
             self.accumulation.end_step()
             self._versions.keep(self.placement.weights.by_id.keys())
             self._plans.end_step()
+            self._has_optimizer = self._is_between_steps = True
+            with self.lock:
+                self._status.end_step()
 
     def for_passes(self, tensors: dict[str, Tensor], weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
         if not self.accumulation.delays:
@@ -217,7 +241,7 @@ class PlacedWorkers(Workers):
         return returned(output, device_among(given)) if self._fleet.gpus and given else output
 
     def repeating(self, work: Callable[[], _R]) -> _R:
-        for _ in self._fleet.links:
+        for _ in range(2 * len(self._fleet.links)):  # an outage may also end a call without a loss
             try:
                 return work()
             except Regrouped:
@@ -235,7 +259,11 @@ class PlacedWorkers(Workers):
         if order is None:
             return self._plans.for_evaluation(graphs, len(inputs[0]), weights)
         self._optimizer.start()
-        plan = self._plans.for_training(graphs, order, computation.checkpoints, inputs, weights)
+        main = self._plans.main
+        with in_phase(self._fleet.hosts, "profiling and planning"):
+            plan = self._plans.for_training(graphs, order, computation.checkpoints, inputs, weights)
+        if main is None or self._plans.main is None or main.placed.groups != self._plans.main.placed.groups:
+            self._status.note_plan()
         self._update_device_map()
         return plan
 
@@ -250,6 +278,15 @@ class PlacedWorkers(Workers):
                 raise Error(
                     f"'{layer['name']}' calls a Triton kernel, which {site.name} cannot", code="unsupported"
                 )
+        with in_phase(self._fleet.hosts, "loading the layers on their hosts"):
+            program = self._load(graphs, tensors, plan, weights)
+        if (hosts := self._fleet.hosts) is not None and hosts.present_phase:
+            hosts.set_phase("running the first call")
+        return program
+
+    def _load(
+        self, graphs: CallGraphs, tensors: dict[str, Tensor], plan: PlacedPlan, weights: Mapping[str, Tensor]
+    ) -> LoadedProgram:
         self.placement.upload(self._show_progress)
         programs, config, accumulation = [], self._layout.runner_config, self.accumulation
         for version in range(2 if accumulation.delays else 1):
@@ -271,6 +308,7 @@ class PlacedWorkers(Workers):
 
     def return_weights(self) -> None:
         with self.lock:
+            self._report.forget_hosts()
             self.accumulation.close()
             self._versions.keep(())
             self.placement.release()
@@ -284,6 +322,7 @@ class PlacedWorkers(Workers):
     def stop(self) -> None:
         """Leaves the fleet. Its worker processes end once no handle needs them."""
         optimizers.step_listeners.discard(self)
+        self._report.forget_hosts()
         with contextlib.suppress(Error):  # nobody is left to read these gradients
             self.accumulation.close()
         self._plans.forget_weights()

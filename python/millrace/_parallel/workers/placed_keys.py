@@ -73,8 +73,12 @@ class LayoutKeys:
             and [name for stage in self.file["stages"] for name in stage["layers"]] != names
         ):
             self.drop(f"its layers are not those of the call: {', '.join(names)}")
-        if self.file is not None and len(self._fleet.live_sites) < len(self._fleet.sites):
+        if self.file is not None and any(link.is_lost for link in self._fleet.links):
             self.drop("a worker was lost")
+        if self.file is not None:  # those that have joined since stay idle
+            sites = len(self._fleet.sites)
+            self.file["idle_ranks"] += range(self.file["workers"], sites)
+            self.file["workers"] = sites
         return self.file
 
     def beside(self, of_call: dict[str, Any]) -> dict[str, Any]:

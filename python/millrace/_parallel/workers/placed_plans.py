@@ -62,7 +62,7 @@ class PlacedPlan(CallPlan):
 
 
 @dataclass
-class _MainPlan:
+class MainPlan:
     """The plan of the call that has decided the placement."""
 
     placed: PlacedPlan
@@ -89,11 +89,17 @@ class PlacedPlans:
         # Each profile has the first plan that was made of it, which tells the inputs that it suits.
         self._profiles: dict[object, tuple[CallPlan, _Profile]] = {}
         self._plans: dict[object, PlacedPlan] = {}
-        self._main: _MainPlan | None = None
+        self._main: MainPlan | None = None
         self._corrections, self._waits = Corrections(placement), iter(_STEPS_BETWEEN_CORRECTIONS)
         self._steps_to_measure: float = next(self._waits)  # of the main plan, until the next correction
         self._extra_work = report.timeline.extra_work
         self._described, self._has_warned = list[object](), False
+        self._sites = self._fleet.live_sites  # those of the kept plans
+
+    @property
+    def main(self) -> MainPlan | None:
+        """None while there is none for the present hosts."""
+        return self._main if self._main and self._main.placed.ranks == self._fleet.live_sites else None
 
     def for_evaluation(self, graphs: CallGraphs, samples: int, weights: Mapping[str, Tensor]) -> PlacedPlan:
         """Returns the plan of a call without a backward pass, which needs no profile."""
@@ -124,6 +130,10 @@ class PlacedPlans:
         weights: Mapping[str, Tensor],
     ) -> PlacedPlan:
         """Finds or makes a plan. The first call that reads most of the weights may move them."""
+        if self._sites != self._fleet.live_sites:
+            self._sites, self._described = self._fleet.live_sites, []
+            self._replace_plans()
+            self._measure_anew()
         placement, manifest, samples = self._placement, graphs.manifest, len(inputs[0])
         (names, layers), own = _layers_of(graphs, weights), list(weights.values())
         of_call, note = self._layout.placed_keys(graphs, order, checkpoints, samples, self._fleet.sites)
@@ -165,7 +175,7 @@ class PlacedPlans:
         is_main = self._is_reviewed(costs)
         placed.details = self._describe(costs, plan, keys, predicts=is_main)
         if is_main or placement.reviewed is None:
-            self._main = _MainPlan(placed, plan, placement.own_costs(costs), keys)
+            self._main = MainPlan(placed, plan, placement.own_costs(costs), keys)
         return placed
 
     def _review(self, costs: LayerCosts, of_call: dict[str, Any]) -> None:
@@ -221,9 +231,9 @@ class PlacedPlans:
 
     def use_optimizer(self, needs: OptimizerNeeds) -> None:
         """Replaces the assumed optimizer. If that matters for the memory or the calls, it plans again."""
-        placement, planner, main = self._placement, self._placement.planner, self._main
+        placement, planner, main = self._placement, self._placement.planner, self.main
         planner.optimizer = needs
-        if main is None or main.placed.ranks != self._fleet.live_sites:
+        if main is None:
             return
         taken = placement.ledger.taken_beside(each for layer in main.costs.weights for each in layer)
         plan = planner.predict(main.costs, taken, main.prediction.fields)
@@ -247,7 +257,7 @@ class PlacedPlans:
 
     def correct(self) -> None:
         """Corrects a plan across hosts by its measured steps, if that is due. Call it between two steps."""
-        main = self._main
+        main = self.main
         if main is None or not self._fleet.links or _native.uses_fixed_costs():
             return
         if main.placed.meter.count >= self._steps_to_measure:
@@ -256,9 +266,8 @@ class PlacedPlans:
             self._correct(main)
         main.placed.meter.expect_reading(self._steps_to_measure)
 
-    def _correct(self, main: _MainPlan) -> None:
-        is_current = main.placed.ranks == self._fleet.live_sites and self._is_reviewed(main.costs)
-        if not is_current or main.placed.streamed:
+    def _correct(self, main: MainPlan) -> None:
+        if not self._is_reviewed(main.costs) or main.placed.streamed:
             return
         self._report.timeline.note_extra_work()
         main.prediction = self._corrections.fit(main.costs, main.prediction, main.placed.meter.steps)
@@ -268,7 +277,7 @@ class PlacedPlans:
                     return
         main.placed.details = self._describe(main.costs, main.prediction, main.keys, predicts=True)
 
-    def _change_plan(self, main: _MainPlan) -> bool:
+    def _change_plan(self, main: MainPlan) -> bool:
         """Takes a better plan if that pays. Returns whether the next call must load its program again."""
         placement, present = self._placement, main.prediction
         rescheduled = placement.profiled_plan(main.costs, main.keys, present.stages())
@@ -277,10 +286,9 @@ class PlacedPlans:
             best = self._corrections.best_other(present, placement.profiled_plan(main.costs, main.keys))
         steps = self._corrections.steps_until_moving(main.costs, rescheduled, best)
         if steps <= 0:
-            placement.ledger.reserved, self._corrections.steps = Counter(), 0
+            placement.ledger.reserved = Counter()
             placement.move_to(main.costs, main.keys, best)
-            self._waits = iter(_STEPS_BETWEEN_CORRECTIONS)
-            self._steps_to_measure = next(self._waits)
+            self._measure_anew()
         else:
             self._steps_to_measure = min(self._steps_to_measure, steps)
             if rescheduled.step_s > _WORTH_LOADING * present.step_s:
@@ -291,12 +299,19 @@ class PlacedPlans:
                 main.prediction = rescheduled
                 main.placed.meter.steps.clear()
                 return False
-        for plan in (main.placed, *self._plans.values()):
+        self._replace_plans()
+        self._fleet.epoch += 1
+        return True
+
+    def _measure_anew(self) -> None:
+        self._corrections.steps, self._waits = 0, iter(_STEPS_BETWEEN_CORRECTIONS)
+        self._steps_to_measure = next(self._waits)
+
+    def _replace_plans(self) -> None:
+        for plan in (*([self._main.placed] if self._main else ()), *self._plans.values()):
             plan.is_replaced = True
         self._plans.clear()
         self._main = None
-        self._fleet.epoch += 1
-        return True
 
     def forget_weights(self) -> None:
         """Drops the references to the model's weights."""

@@ -2,11 +2,15 @@
 
 import copy
 import itertools
+import statistics
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
+from ... import _native
 from ..._remote.fleet import Group, Site
 from ..._remote.placement import Placement
 from ..._remote.planning import SitePlan, SitePlanner, without_layout
+from ..._remote.sites import size_of
 from ..._remote.structure import LayerCosts
 from ..._wording import byte_count, counted
 from ..layout import DELAYED_SCHEDULE
@@ -26,6 +30,10 @@ def spans_of(placement: Placement) -> list[tuple[Group, str]]:
     return spans
 
 
+def layers_at(spans: list[tuple[Group, str]], site: Site) -> str:
+    return " and ".join(text for group, text in spans if site in group) or "no layers"
+
+
 def summary_rows(
     placement: Placement, costs: LayerCosts, plan: SitePlan, keys: Mapping[str, object], predicts: bool
 ) -> list[tuple[str, str]]:
@@ -33,15 +41,40 @@ def summary_rows(
     spans, rows = spans_of(placement), []
     kind = "host" if placement.fleet.links else "device"
     for site in plan.needed_bytes:
-        layers = " and ".join(text for group, text in spans if site in group) or "no layers"
         figures = [*_share_of(plan, site, costs.batch), *_figures_of(placement, plan, site)]
-        rows.append((kind, "; ".join([f"{site.name}: {layers}", *figures])))
-    notes = [*_memory_notes(placement, plan, keys), *_speed_notes(placement, plan, costs)]
+        rows.append((kind, "; ".join([f"{site.name}: {layers_at(spans, site)}", *figures])))
+    rows += [("link", text) for text in _links_of(placement, plan)]
+    notes = [*_memory_notes(placement, plan, keys), *_small_hosts(placement, plan, costs)]
+    notes += [*_speed_notes(placement, plan, costs), *_survival_notes(placement)]
     if predicts and len(plan.needed_bytes) > 1 and not any(plan.streamed):
         taken = placement.ledger.taken_beside(each for layer in costs.weights for each in layer)
         rows.append(("step", _prediction(placement.planner, costs, plan, taken, keys, kind)))
         notes += _gain_of_delay(placement.planner, costs, plan, taken, keys)
     return rows + [("note", note) for note in notes]
+
+
+def _links_of(placement: Placement, plan: SitePlan) -> Iterator[str]:
+    """Describes the link from the script to each other host. Equal ones share a row."""
+    fleet, hosts = placement.fleet, defaultdict[str, dict[str, None]](dict)
+    for site in plan.needed_bytes:
+        if (host := fleet.names[site.member]) != fleet.names[0]:
+            link = placement.planner.cluster.link(fleet.home, site)
+            hosts[_native.format_link(link["bandwidth_bytes_per_s"], link["latency_s"])][host] = None
+    return (f"to {', '.join(names)}: {text}" for text, names in hosts.items())
+
+
+def _small_hosts(placement: Placement, plan: SitePlan, costs: LayerCosts) -> Iterator[str]:
+    """Names the sites that are left out, and have no room to train a typical layer."""
+    planner = placement.planner
+    copies = 2 + planner.optimizer.buffers  # with the weight and its gradient
+    sizes = [
+        sum(size_of(each) * (copies if each.requires_grad else 1) for each in layer)
+        for layer in costs.weights
+    ]
+    needed = statistics.median_high(list(filter(None, sizes)) or [0])
+    for site in plan.needed_bytes:
+        if site not in plan.used_sites and (free := planner.cluster.memory_bytes(site)) < needed:
+            yield f"{site.name} is left out: a layer needs {byte_count(needed)}; it has {byte_count(free)}"
 
 
 def _share_of(plan: SitePlan, site: Site, samples: int) -> Iterator[str]:
@@ -130,13 +163,25 @@ def _speed_notes(placement: Placement, plan: SitePlan, costs: LayerCosts) -> lis
             f"a batch of {counted(samples, 'sample')} is too small to fill the pipeline, so the "
             f"stages mostly wait for each other; use at least {4 * (stages - 1)} per call"
         )
-    if not any(site.link for site in plan.used_sites):
-        return notes
-    if placement.weights.keeps_trained:
-        notes.append("the trained weights stay with the script, so training goes on if a worker is lost")
-    elif placement.planner.trained_weights == "auto" and placement.weights.are_few_trained():
-        notes.append(
+    elif plan.fields["microbatches"] == 1 and len(plan.used_sites) == stages > 1:
+        notes.append("there is one microbatch, so the stages take turns")
+    return notes
+
+
+def _survival_notes(placement: Placement) -> Iterator[str]:
+    """Says where the trained weights are, and what the loss of a worker costs."""
+    weights = placement.weights
+    if not placement.fleet.links:
+        return
+    if not any(site.link for site in weights.trained_bytes()):
+        yield "the trained weights stay with the script, so training goes on if a worker is lost"
+    elif placement.planner.trained_weights == "auto" and weights.are_few_trained():
+        yield (
             "the trained weights live on the workers, because sending them would slow each step; "
             'train={"trained_weights": "script"} keeps them here, so that training survives a lost worker'
         )
-    return notes
+    else:
+        yield (
+            "trained weights live on the workers, so losing one ends the script; `millrace run "
+            '--max-restarts` restarts it, and train={"trained_weights": "script"} keeps them here'
+        )

@@ -1,22 +1,32 @@
-// A worker of a script: stands by until the script asks for it, and then serves it.
+#include "millrace/supervisor/worker.h"
+
+#include <ATen/ops/from_blob.h>
 #include <fmt/format.h>
+#include <torch/version.h>
 #include <unistd.h>
 
 #include <csignal>
 #include <cstdlib>
 #include <exception>
 
+#include "millrace/base/cuda.h"
 #include "millrace/base/port_range.h"
 #include "millrace/base/text.h"
-#include "millrace/cli/torch/commands.h"
-#include "millrace/cli/torch/standby.h"
+#include "millrace/comm/frame.h"
+#include "millrace/launch/host_scripts.h"
 #include "millrace/launch/plan_workers.h"
 #include "millrace/launch/signals.h"
 #include "millrace/remote/serve.h"
+#include "millrace/remote/weight_cache.h"
+#include "millrace/report/output.h"
+#include "millrace/supervisor/standby.h"
 #include "millrace/train/membership.h"
 
-namespace millrace::cli {
+namespace millrace {
 namespace {
+
+// Raise it whenever the messages of the standby, or remote/commands.h, change.
+constexpr int kWorkerProtocol = 2;
 
 // Returns an address at which this host reaches the supervisor: the one that the launcher named, or
 // the one from which ssh has connected. The supervisor listens already, so one attempt tells.
@@ -67,7 +77,7 @@ void stand_by_and_serve(WorldPlace place, const std::vector<std::string>& device
       std::signal(signal, SIG_IGN);
     }
   }
-  const std::optional<WorldPlace> start = standby.await_script();
+  const std::optional<WorkerStart> start = standby.await_script();
   if (!start) {
     if (!has_own_launcher) {
       print_launcher_line(
@@ -76,10 +86,30 @@ void stand_by_and_serve(WorldPlace place, const std::vector<std::string>& device
     return;
   }
   standby.watch_supervisor(end_with_supervisor);
-  serve_script(*start, devices);
+  serve_script(start->place, devices, start->is_newcomer);
 }
 
 }  // namespace
+
+OwnWorker own_worker() {
+  return {fmt::format("Millrace {}, protocol {}, {}, PyTorch {}.{}", MILLRACE_VERSION,
+                      kWorkerProtocol, frame_layout(), TORCH_VERSION_MAJOR, TORCH_VERSION_MINOR),
+          [](std::string_view bytes) {
+            return remote::checksum_of(
+                at::from_blob(const_cast<char*>(bytes.data()), {std::ssize(bytes)}, at::kByte));
+          }};
+}
+
+int print_worker_identity(bool with_cuda) {
+  std::string facts = host_fact("worker", own_worker().identity);
+  if (with_cuda && !cuda_driver().gpus.empty()) {
+    facts += host_fact("cuda", cuda_driver().version);
+  }
+  Output output(false);
+  output.answer(facts);
+  output.warning(facts);  // a remote shell may discard one output
+  return 0;
+}
 
 int run_worker(const std::vector<std::string>& devices) {
   const WorldPlace place = find_worker_world(std::nullopt, std::getenv);
@@ -98,4 +128,4 @@ int run_worker(const std::vector<std::string>& devices) {
   }
 }
 
-}  // namespace millrace::cli
+}  // namespace millrace

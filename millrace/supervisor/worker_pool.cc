@@ -1,13 +1,12 @@
-#include "millrace/cli/torch/worker_pool.h"
+#include "millrace/supervisor/worker_pool.h"
 
 #include <fmt/format.h>
 
 #include <utility>
 
-#include "millrace/base/secure_random.h"
 #include "millrace/launch/threads.h"
 
-namespace millrace::cli {
+namespace millrace {
 namespace {
 
 // Returns a fault for each process that has not connected. If all have, it cannot tell which of
@@ -31,16 +30,17 @@ std::vector<HostFault> start_timeout_faults(WorkerProcesses& processes,
 
 }  // namespace
 
-WorkerPool::WorkerPool(const WorkerPlan& plan, const std::function<void()>& on_wait) {
-  const TcpSocket listener =
-      TcpSocket::listen(plan.has_remote_hosts() ? "" : plan.address, plan.port);
+WorkerPool::WorkerPool(const WorkerPlan& plan, const std::string& secret,
+                       const std::function<void()>& on_wait)
+    : planned_(plan.processes), interface_(interface_in_use(plan)) {
+  const TcpSocket listener = TcpSocket::listen(interface_, plan.port);
   place_.num_processes = static_cast<int>(plan.processes.size());
   place_.engine = "gloo";
-  place_.store_host = plan.address;
+  place_.store_host = interface_.empty() ? plan.address : interface_;
   place_.store_port = listener.local_port();
   place_.job_id = random_launch_id();
   place_.started_by = "millrace";
-  place_.secret = random_token();
+  place_.secret = secret;
   place_.join_timeout_s = plan.start_s;
   place_.listener_fd = listener.fd();
   set_thread_variables();
@@ -55,7 +55,7 @@ WorkerPool::WorkerPool(const WorkerPlan& plan, const std::function<void()>& on_w
 }
 
 WorkerPool::WorkerPool(WorldPlace place, const std::function<void()>& on_wait)
-    : place_(std::move(place)) {
+    : place_(std::move(place)), interface_(is_on_one_host(place_) ? script_address(place_) : "") {
   meet({}, on_wait);
 }
 
@@ -70,6 +70,7 @@ void WorkerPool::meet(const std::vector<std::string>& names, const std::function
         throw Error(faults_.front().error);
       }
     });
+    has_met_ = true;
     faults_ = standby_->faults();
   } catch (const Error& error) {
     if (faults_.empty() && processes_ && error.code() == ErrorCode::kTimeout) {
@@ -83,11 +84,10 @@ void WorkerPool::meet(const std::vector<std::string>& names, const std::function
 
 void WorkerPool::stop() {
   constexpr double kGraceS = 1;
-  const bool have_met = standby_.has_value();
-  standby_.reset();
+  dismiss_all();
   if (processes_) {
-    processes_->stop(have_met ? kGraceS : 0);
+    processes_->stop(has_met_ ? kGraceS : 0);
   }
 }
 
-}  // namespace millrace::cli
+}  // namespace millrace

@@ -1,10 +1,12 @@
-#include "millrace/cli/torch/standby.h"
+#include "millrace/supervisor/standby.h"
 
 #include <fmt/format.h>
 #include <torch/version.h>
 
 #include <algorithm>
 #include <cstdlib>
+#include <limits>
+#include <set>
 #include <utility>
 
 #include "millrace/base/cache_folder.h"
@@ -13,18 +15,22 @@
 #include "millrace/base/cuda.h"
 #include "millrace/base/error_text.h"
 #include "millrace/base/free_memory.h"
+#include "millrace/base/host_name.h"
 #include "millrace/base/port_range.h"
 #include "millrace/base/value_list.h"
 #include "millrace/comm/engines.h"
+#include "millrace/core/timeout.h"
 #include "millrace/launch/plan_workers.h"
 #include "millrace/train/prepare.h"
 
-namespace millrace::cli {
+namespace millrace {
 namespace {
 
-// Without a heartbeat for this long, the other side counts as lost. This is how workers notice that
-// the script's host is gone: the supervisor keeps answering while the script is paused.
+// Without a heartbeat for this long, a worker in standby counts as lost.
 constexpr double kStandbySilenceS = 120;
+// A worker waits so much longer than the script, because TCP may retry late after an outage. The
+// supervisor keeps answering while the script is paused.
+constexpr double kWorkerMarginS = 60;
 constexpr double kConnectionCheckS = 8;
 
 // The processes talk through process 0's key-value store.
@@ -75,6 +81,7 @@ HostReport own_report(const TcpSocket& listener) {
   HostReport report;
   report.millrace = MILLRACE_VERSION;
   report.pytorch = fmt::format("{}.{}", TORCH_VERSION_MAJOR, TORCH_VERSION_MINOR);
+  report.machine = machine_id() + " " + own_host_name();
   report.address = listener.local_address();
   report.port = listener.local_port();
   report.cores = num_usable_cores();
@@ -90,6 +97,7 @@ HostReport own_report(const TcpSocket& listener) {
 HostReport read_host_report(Reader reader) {
   return {.millrace = reader.text("millrace"),
           .pytorch = reader.text("pytorch"),
+          .machine = reader.text("machine", ""),
           .address = reader.text("address"),
           .port = static_cast<int>(reader.integer("port")),
           .cores = static_cast<int>(reader.integer("cores")),
@@ -99,14 +107,27 @@ HostReport read_host_report(Reader reader) {
           .free_cache_bytes = reader.number("free_cache_bytes")};
 }
 
-// Connects to every process at another address. Returns the first that failed, and why, as JSON.
+// Returns why a process cannot reach `peer`, or nothing.
+std::string why_unreachable(const HostReport& own, const HostReport& peer) {
+  std::string problem;
+  const bool has_same_address = peer.address == own.address;
+  if (has_same_address && peer.machine == own.machine) {
+    return "";
+  }
+  // With equal ports too, it would connect to itself.
+  if ((!has_same_address || peer.port != own.port) &&
+      TcpSocket::connect(peer.address, peer.port, kConnectionCheckS, problem).is_open()) {
+    return "";
+  }
+  return has_same_address ? "both hosts have that address" : problem;
+}
+
+// Connects to the processes of other hosts. Returns the first that failed, and why, as JSON.
 std::string try_connections(const std::vector<HostReport>& reports, int process) {
   Value result = Value::map();
   for (int other = 0; other < std::ssize(reports); ++other) {
-    const HostReport& peer = reports[other];
-    std::string problem;
-    if (peer.address != reports.at(process).address &&
-        !TcpSocket::connect(peer.address, peer.port, kConnectionCheckS, problem).is_open()) {
+    if (const std::string problem = why_unreachable(reports.at(process), reports[other]);
+        !problem.empty()) {
       result.set("process", Value::of(other));
       result.set("problem", Value::of(problem));
       break;
@@ -126,6 +147,7 @@ Value to_value(const HostReport& report) {
   Value value = Value::map();
   value.set("millrace", Value::of(report.millrace));
   value.set("pytorch", Value::of(report.pytorch));
+  value.set("machine", Value::of(report.machine));
   value.set("address", Value::of(report.address));
   value.set("port", Value::of(report.port));
   value.set("cores", Value::of(report.cores));
@@ -228,28 +250,46 @@ void StandbyServer::check_connections() {
     if (Reader failed(result); failed.has("process")) {
       const auto other = static_cast<int>(failed.integer("process"));
       const HostReport& peer = reports_.at(other);
-      faults_.push_back(
-          {other, Error(ErrorCode::kTimeout,
-                        fmt::format("{} cannot reach {} at {}, port {} ({}); {}, or choose "
-                                    "another network with GLOO_SOCKET_IFNAME",
-                                    names_[process], names_[other], peer.address, peer.port,
-                                    failed.text("problem"), firewall_remedy()))});
+      const std::string remedy =
+          peer.address == reports_[process].address ? "" : firewall_remedy() + ", or ";
+      faults_.push_back({other == 0 ? process : other,
+                         Error(ErrorCode::kTimeout,
+                               fmt::format("{} cannot reach {} at {}, port {} ({}); {}choose "
+                                           "another network with GLOO_SOCKET_IFNAME",
+                                           names_[process], names_[other], peer.address, peer.port,
+                                           failed.text("problem"), remedy))});
     }
   }
 }
 
-std::vector<int> StandbyServer::release(int port) {
-  std::vector<int> members;
-  for (int process = 0; process < std::ssize(reports_); ++process) {
-    if (!is_lost(process)) {
-      members.push_back(process);
+std::vector<std::string> StandbyServer::notes() const {
+  std::vector<std::string> notes;
+  std::set<std::string> seen;
+  for (std::size_t process = 0; process < reports_.size(); ++process) {
+    const auto first = std::ranges::find(reports_, reports_[process].machine, &HostReport::machine);
+    const std::string& first_name = names_.at(first - reports_.begin());
+    if (seen.insert(names_[process]).second && first_name != names_[process]) {
+      notes.push_back(
+          fmt::format("{} and {} are the same machine, so they share its cores and memory; "
+                      "list it once",
+                      first_name, names_[process]));
     }
   }
+  return notes;
+}
+
+void StandbyServer::release(const StandbyRelease& release) {
+  for (const int member : release.members) {
+    control_->set_patience(member, std::numeric_limits<double>::infinity());
+  }
   Value start = Value::map();
-  start.set("port", Value::of(port));
-  start.set("members", value_list(members));
+  start.set("members", value_list(release.members));
+  start.set("first_process", Value::of(release.first_process));
+  start.set("num_processes", Value::of(release.num_processes));
+  start.set("port", Value::of(release.port));
+  start.set("are_newcomers", Value::of(release.are_newcomers));
+  start.set("patience_s", Value::of(release.patience_s));
   put_key(*control_, "start", to_json(start, -1));
-  return members;
 }
 
 StandbyClient::StandbyClient(const WorldPlace& place)
@@ -265,9 +305,10 @@ StandbyClient::StandbyClient(const WorldPlace& place)
   if (const std::string verdict = get_key(*control_, "verdict"); !verdict.empty()) {
     throw error_from_text(verdict);
   }
+  control_->set_patience(0, kLongPatienceS + kWorkerMarginS);
 }
 
-std::optional<WorldPlace> StandbyClient::await_script() {
+std::optional<WorkerStart> StandbyClient::await_script() {
   std::string text;
   try {
     text = get_key(*control_, "start");
@@ -281,11 +322,18 @@ std::optional<WorldPlace> StandbyClient::await_script() {
   const Document document = parse_json(text, "the supervisor's message");
   Reader start(document);
   const std::vector<int64_t> members = start.integers("members");
-  WorldPlace place = script_world_place(static_cast<int>(members.size()), script_address(place_),
-                                        static_cast<int>(start.integer("port")), place_.secret);
-  place.process = static_cast<int>(std::ranges::find(members, place_.process) - members.begin());
+  const auto own = std::ranges::find(members, place_.process);
+  if (own == members.end()) {
+    return std::nullopt;
+  }
+  control_->set_patience(0,
+                         std::max(start.number("patience_s"), kDefaultTimeoutS) + kWorkerMarginS);
+  WorldPlace place =
+      script_world_place(static_cast<int>(start.integer("num_processes")), script_address(place_),
+                         static_cast<int>(start.integer("port")), place_.secret);
+  place.process = static_cast<int>(start.integer("first_process") + (own - members.begin()));
   place.local_process = place_.local_process;
-  return place;
+  return WorkerStart{place, start.boolean("are_newcomers")};
 }
 
 void StandbyClient::watch_supervisor(
@@ -299,4 +347,4 @@ void StandbyClient::watch_supervisor(
   });
 }
 
-}  // namespace millrace::cli
+}  // namespace millrace

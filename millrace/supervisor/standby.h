@@ -17,12 +17,17 @@
 #include "millrace/core/world_place.h"
 #include "millrace/launch/worker_processes.h"
 
-namespace millrace::cli {
+namespace millrace {
+
+// How long a script waits for a host that has the only copy of a trained tensor, and a worker for
+// the script's host.
+inline constexpr double kLongPatienceS = 30 * 60;
 
 // What a process says about its host.
 struct HostReport {
   std::string millrace;  // versions
   std::string pytorch;
+  std::string machine;  // equal for the processes of one host
   std::string address;  // at which it accepts tensors
   int port = 0;         // at which it listens while the connections are checked
   int cores = 0;
@@ -33,6 +38,21 @@ struct HostReport {
 };
 
 Value to_value(const HostReport& report);
+
+// How workers in standby join the script.
+struct StandbyRelease {
+  std::vector<int> members;  // those that do, by their numbers in standby
+  int first_process = 1;     // their first number at the script's rendezvous
+  int num_processes = 1;     // there
+  int port = 0;
+  bool are_newcomers = false;  // the script has joined its first workers already
+  double patience_s = 0;       // the script's longest wait for a silent worker
+};
+
+struct WorkerStart {
+  WorldPlace place;
+  bool is_newcomer = false;
+};
 
 // The supervisor's side, as process 0 of `place`.
 class StandbyServer {
@@ -49,19 +69,24 @@ class StandbyServer {
   const std::vector<HostReport>& reports() const { return reports_; }
   // Wrong versions, and connections that failed. If there is one, the workers end.
   const std::vector<HostFault>& faults() const { return faults_; }
+  // Says which names stand for the same machine.
+  std::vector<std::string> notes() const;
 
-  // Whether that worker was dropped because its heartbeats stopped.
+  // Whether its connection has ended, and whether that was because its heartbeats stopped.
+  bool is_lost(int process) const;
   bool has_fallen_silent(int process) const;
+  double silence_s(int process) const { return control_->silence_s(process); }
+  // Closes its connection, so that it ends.
+  void dismiss(int process) { control_->dismiss(process, "was lost"); }
 
-  // Tells the workers to join the script at `port`, and renumbers them if some were lost. Returns
-  // the former number of each process of that world. Call it once.
-  std::vector<int> release(int port);
+  // Tells the workers to join the script, which from then on decides when one is lost. Call it
+  // once.
+  void release(const StandbyRelease& release);
 
  private:
   std::string await_key(const std::string& kind, int process);
   void check_versions();
   void check_connections();
-  bool is_lost(int process) const;
 
   std::vector<std::string> names_;
   std::function<void()> on_wait_;
@@ -78,9 +103,8 @@ class StandbyClient {
   // Meets the supervisor and takes part in its checks. Throws the first fault of any host.
   explicit StandbyClient(const WorldPlace& place);
 
-  // Waits until the script asks for its workers, and returns this one's place in its world. Returns
-  // nothing if the script ends first.
-  std::optional<WorldPlace> await_script();
+  // Waits until the script asks for this worker. Returns nothing if the script ends first.
+  std::optional<WorkerStart> await_script();
   // `on_end` is called on another thread when the supervisor has ended, or with an error when its
   // host has stopped answering. It must not block.
   void watch_supervisor(const std::function<void(const std::optional<Error>&)>& on_end);
@@ -95,4 +119,4 @@ bool is_on_one_host(const WorldPlace& place);
 // The address at which this process reaches process 0.
 std::string script_address(const WorldPlace& place);
 
-}  // namespace millrace::cli
+}  // namespace millrace

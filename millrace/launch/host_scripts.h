@@ -1,0 +1,51 @@
+// The shell scripts that look for a worker on another host, and copy one there. They need only a
+// POSIX shell and the usual utilities, and report in lines of "millrace-host KEY VALUE".
+//
+// A copy is in the folder `workers` of the host's cache. Each file is in a folder that is named by
+// its checksum, so an upgrade copies only what has changed. It gets its name only after its
+// checksum was compared. Another folder links to all files of one worker. Pure functions.
+#pragma once
+
+#include <map>
+#include <set>
+#include <string>
+#include <vector>
+
+#include "millrace/launch/worker_files.h"
+
+namespace millrace {
+
+// The first argument that makes `millrace` report "worker", and with a further one also "cuda".
+inline constexpr const char* kIdentityCommand = "internal-identity";
+
+using Words = std::vector<std::string>;
+
+// One such line.
+std::string host_fact(const std::string& key, const std::string& value);
+
+struct HostFacts {
+  explicit HostFacts(const std::vector<std::string>& lines = {});
+  std::string value(const std::string& key) const;  // empty if it was not reported
+
+  std::map<std::string, std::set<std::string>> values;
+  std::string last_other_line;  // usually an error
+};
+
+// Starts the host's own Millrace: the installation at the same path as ours, else the one in PATH.
+Words installed_program();
+
+// Reports "system", "libc", "client" (of ssh) and "cache". If `program` is not empty, it runs that
+// with kIdentityCommand, and reports its "status".
+Words probe_command(const Words& program);
+
+// Each of these takes the reported cache folder, and files that have their checksums.
+// Reports the "missing" files. If there is none, it runs the worker with kIdentityCommand.
+Words check_copy_command(const std::string& cache, const WorkerFiles& worker,
+                         const std::string& checksum);
+// Stores its input as that file. Fails unless the checksum is right.
+Words receive_file_command(const std::string& cache, const WorkerFile& file);
+// Starts the copied worker.
+Words copied_program(const std::string& cache, const WorkerFiles& worker,
+                     const std::string& checksum);
+
+}  // namespace millrace

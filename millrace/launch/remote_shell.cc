@@ -1,0 +1,77 @@
+#include "millrace/launch/remote_shell.h"
+
+#include <fmt/format.h>
+#include <unistd.h>
+
+#include <utility>
+
+#include "millrace/base/shell.h"
+#include "millrace/base/text.h"
+#include "millrace/launch/environment.h"
+
+namespace millrace {
+
+std::vector<std::string> remote_shell_argv(const std::string& shell, const std::string& host,
+                                           const std::string& command) {
+  std::vector<std::string> argv = {shell, "-o", "BatchMode=yes"};
+  if (shell == "ssh") {  // heartbeats decide when a sleeping host is lost
+    argv.insert(argv.end(), {"-o", "ServerAliveInterval=0"});
+  }
+  argv.insert(argv.end(), {host, command});
+  return argv;
+}
+
+Error login_error(const std::string& shell, const std::string& host, const std::string& last_line,
+                  std::optional<double> waited_s) {
+  std::string remedy = fmt::format(
+      "check that the host is up, that its ssh port (22 by default) is open, and that `{}` "
+      "succeeds",
+      shell_command({shell, "-o", "BatchMode=yes", host, "true"}));
+  if (last_line.find("Host key verification failed") != std::string::npos) {
+    remedy = fmt::format("run `{}` once, and check the host's key", shell_command({shell, host}));
+  } else if (last_line.find("Permission denied") != std::string::npos) {
+    remedy = fmt::format("run `{}`, so that ssh needs no password",
+                         shell_command({"ssh-copy-id", host}));
+  }
+  return {
+      waited_s ? ErrorCode::kTimeout : ErrorCode::kPeerLost,
+      fmt::format("cannot log in to {}{}; {}", host,
+                  waited_s ? fmt::format(" within {:g} s", *waited_s) : in_parentheses(last_line),
+                  remedy)};
+}
+
+std::string in_parentheses(const std::string& line) {
+  return line.empty() ? "" : fmt::format(" ({:.400})", line);
+}
+
+CapturedCommand::CapturedCommand(const std::vector<std::string>& argv,
+                                 const std::vector<std::string>& variables, int input_fd) {
+  Pipe output = make_pipe();
+  child_.end.pid = start_child({.program = find_in_path(argv.front()),
+                                .argv = argv,
+                                .environment = environment_with(variables),
+                                .input_fd = input_fd,
+                                .output_fd = output.write.get(),
+                                .error_fd = output.write.get()});
+  child_.lines.emplace_back(std::move(output.read), STDERR_FILENO, "",
+                            [this](std::string_view& line) {
+                              if (std::string text = trim(line); !text.empty()) {
+                                lines_.push_back(std::move(text));
+                              }
+                              return true;
+                            });
+}
+
+bool CapturedCommand::has_ended() {
+  child_.forward_lines();
+  if (const std::optional<int> status = child_.reap()) {
+    child_.set_end(*status);
+  }
+  return !child_.running();
+}
+
+bool CapturedCommand::has_succeeded() const {
+  return child_.end.how == ProcessEnd::How::kStatus && child_.end.value == 0;
+}
+
+}  // namespace millrace

@@ -1,0 +1,47 @@
+// The ssh commands of the launcher: their arguments, the error for a failed login, and short
+// commands whose output it reads. Main thread only.
+#pragma once
+
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "millrace/base/error.h"
+#include "millrace/launch/start_process.h"
+
+namespace millrace {
+
+// `shell` is "ssh" or the value of MILLRACE_SSH. `command` is for the host's shell.
+std::vector<std::string> remote_shell_argv(const std::string& shell, const std::string& host,
+                                           const std::string& command);
+
+// Names the remedy for `last_line`, which the shell has printed. If it is still running, the login
+// has taken longer than `waited_s`.
+Error login_error(const std::string& shell, const std::string& host, const std::string& last_line,
+                  std::optional<double> waited_s);
+
+// " (LINE)", or nothing for an empty line.
+std::string in_parentheses(const std::string& line);
+
+// A child process whose output is collected. Destroying it kills the process.
+class CapturedCommand {
+ public:
+  // `argv[0]` is looked for in PATH. Throws what find_in_path() and start_child() throw.
+  CapturedCommand(const std::vector<std::string>& argv, const std::vector<std::string>& variables,
+                  int input_fd = -1);
+  ~CapturedCommand() { child_.kill_and_reap(); }
+  CapturedCommand(const CapturedCommand&) = delete;
+  CapturedCommand& operator=(const CapturedCommand&) = delete;
+
+  // Reads what it has printed, without waiting.
+  bool has_ended();
+  bool has_succeeded() const;
+  // Of both outputs, without the empty ones.
+  const std::vector<std::string>& lines() const { return lines_; }
+
+ private:
+  LaunchedChild child_;
+  std::vector<std::string> lines_;
+};
+
+}  // namespace millrace

@@ -1,0 +1,57 @@
+// The files that a host without Millrace needs to run a worker: this program, and the libraries
+// that the dynamic loader finds for it. The host has its own C library and GPU driver.
+#pragma once
+
+#include <compare>
+#include <cstdint>
+#include <functional>
+#include <optional>
+#include <string>
+#include <string_view>
+#include <vector>
+
+namespace millrace {
+
+struct DottedVersion {
+  int major = 0;
+  int minor = 0;
+  auto operator<=>(const DottedVersion&) const = default;
+};
+
+// Reads the start of a text such as "2.36" or "2.2.5".
+std::optional<DottedVersion> parse_dotted_version(std::string_view text);
+
+struct WorkerFile {
+  std::string name;  // under which the loader looks for it
+  std::string path;
+  int64_t bytes = 0;
+  std::string checksum{};  // see WorkerFiles::add_checksum()
+};
+
+// The SHA-256 of these bytes, in hexadecimal digits.
+using Sha256 = std::function<std::string(std::string_view)>;
+
+class WorkerFiles {
+ public:
+  // Asks `ldd` about `program`. With `has_gpu`, libtorch's CUDA libraries are included. Throws
+  // Error(kUnsupported).
+  WorkerFiles(const std::string& program, bool has_gpu);
+
+  const std::vector<WorkerFile>& files() const { return files_; }  // the program first
+  DottedVersion oldest_glibc() const { return oldest_glibc_; }
+  int cuda_version() const;  // the major one that libtorch needs; 0 if it has no CUDA
+
+  // Gives the next file its checksum, which the cache folder remembers. False if all have one.
+  bool add_checksum(const Sha256& sha256);
+  std::string checksum_of_all(const Sha256& sha256) const;
+
+ private:
+  void add(const std::string& name, const std::string& path);
+  void add_dependencies(const std::string& path);
+  void add_cuda_libraries();
+
+  std::vector<WorkerFile> files_;
+  DottedVersion oldest_glibc_;
+};
+
+}  // namespace millrace

@@ -1,0 +1,119 @@
+"""What a placed model's hosts are doing, for ``millrace status``, ``explain`` and the report."""
+
+import itertools
+import resource
+import statistics
+import time
+from collections import defaultdict, deque
+from typing import Any
+
+from ..._remote.fleet import Site
+from ..._remote.placement import Placement
+from ..._remote.planning import SitePlan
+from ..._wording import byte_count
+from .placed_limit import step_limit
+from .placed_plans import MainPlan, PlacedPlans
+from .placed_summary import layers_at, spans_of
+
+_KEPT_STEPS = 9
+_LEAST_PAUSE_S, _LONGEST_PAUSE_S = 1, 10  # between two messages to the supervisor
+_PAUSE_FACTOR = 200  # times the cost of the last one
+_CHANGED_STEP = 1.2  # the factor from which the limit is described again
+
+
+class PlacedStatus:
+    """Hold the fleet's lock while using it."""
+
+    def __init__(self, placement: Placement, plans: PlacedPlans) -> None:
+        self._placement, self._plans, self._fleet = placement, plans, placement.fleet
+        self._steps, self._due_s = 0, 0.0
+        self._step_ends = deque[float](maxlen=_KEPT_STEPS + 1)  # under the present plan
+        self._limit: tuple[SitePlan, float, str] | None = None  # with the prediction and step that it is for
+
+    def note_plan(self) -> None:
+        self._step_ends.clear()
+        self._publish()
+        self._due_s = 0
+
+    def end_step(self) -> None:
+        self._steps += 1
+        self._step_ends.append(now_s := time.monotonic())
+        if now_s >= self._due_s:
+            self._publish()
+            pause_s = max(_LEAST_PAUSE_S, _PAUSE_FACTOR * (time.monotonic() - now_s))
+            self._due_s = now_s + (min(pause_s, _LONGEST_PAUSE_S) if self.step_s else 0)
+
+    @property
+    def step_s(self) -> float | None:
+        """The median of the latest optimizer steps."""
+        times = [later - earlier for earlier, later in itertools.pairwise(self._step_ends)]
+        return statistics.median_low(times) if times else None
+
+    def _peak_bytes(self, site: Site) -> int:
+        """Returns the peak resident memory of a CPU's process. A worker reports it with each reply."""
+        if site.link is None:
+            return 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return site.link.peak_bytes or sum(site.process)
+
+    def conclusion(self) -> str:
+        """Returns what limits the step, or an empty text without a plan for the present hosts."""
+        if (main := self._plans.main) is None or main.placed.streamed or self._placement.reviewed is None:
+            return ""
+        step_s = self.step_s or main.prediction.step_s
+        prediction, known_s, text = self._limit or (None, 0.0, "")
+        if (
+            prediction is not main.prediction
+            or not known_s / _CHANGED_STEP < step_s < known_s * _CHANGED_STEP
+        ):
+            text = step_limit(self._placement, main, step_s)
+            self._limit = main.prediction, step_s, text
+        return text
+
+    def rows(self) -> list[tuple[str, str]]:
+        """Returns the measurements, and the hosts that were lost, for the table of ``explain``."""
+        fleet = self._fleet
+        peaks = [
+            f"{site.name} {byte_count(self._peak_bytes(site))}"
+            for site in fleet.live_sites
+            if site.device.type == "cpu"
+        ]
+        measured = [f"{self.step_s:.3g} s per step"] if self.step_s else []
+        measured += [f"peak memory: {', '.join(peaks)}"] if peaks else []
+        rows = [("measured", "; ".join(measured))] if measured else []
+        latest = {link.name: link for link in fleet.links}
+        for name in dict.fromkeys(link.name for link in fleet.links if link.is_lost):
+            rows.append(("lost", name if latest[name].is_lost else f"{name}, which has returned"))
+        return rows
+
+    def _publish(self) -> None:
+        fleet, main, spans = self._fleet, self._plans.main, spans_of(self._placement)
+        if fleet.hosts is None:
+            return
+        sites, compute_s = defaultdict(list), _computing_per_step(main)
+        for site in fleet.live_sites:
+            row: dict[str, Any] = {"host": site.name, "layers": layers_at(spans, site)}
+            if site.device.type == "cpu":
+                row["peak_memory_bytes"] = self._peak_bytes(site)
+                row["memory_bytes"] = site.memory_bytes + sum(site.process)
+            if link := fleet.link_between(fleet.home, site):
+                row |= {
+                    "link_bytes_per_s": link["bandwidth_bytes_per_s"],
+                    "link_latency_s": link["latency_s"],
+                }
+            row |= {"compute_s": compute_s[site]} if site in compute_s else {}
+            sites[fleet.ids[site.member]].append(row)
+        optional = {
+            "step_s": self.step_s,
+            "predicted_step_s": main.prediction.step_s if main else None,
+            "conclusion": self.conclusion() if self.step_s else None,
+        }
+        steps = {"steps": self._steps, "sites": sites} | {key: each for key, each in optional.items() if each}
+        fleet.hosts.tell({"do": "steps", "steps": steps})
+
+
+def _computing_per_step(main: MainPlan | None) -> dict[Site, float]:
+    """Returns what each site has computed in the last typical step."""
+    if main is None or not main.placed.meter.steps:
+        return {}
+    step = main.placed.meter.steps[-1]
+    return {main.placed.ranks[rank]: seconds * step.calls for rank, seconds in step.busy_s().items()}

@@ -1,0 +1,138 @@
+"""A script's hosts sleep, lose their links, crash and return. They have a real sshd, and no Millrace."""
+
+import itertools
+import json
+import random
+import re
+import shutil
+import signal
+import sys
+import time
+from pathlib import Path
+
+import pytest
+from ssh_hosts import LAN, TUNNEL, SshHosts, wait_until
+
+SCRIPT = str(Path(__file__).with_name("interrupted_training.py"))
+NAMES = ["node1", "node2", "node3"]
+TIMEOUT_S = 12
+
+
+@pytest.fixture(scope="module")
+def caches(tmp_path_factory):
+    """Is shared, so that the worker is copied once."""
+    yield (folder := tmp_path_factory.mktemp("hosts"))
+    shutil.rmtree(folder)
+
+
+@pytest.fixture
+def hosts(caches):
+    Path("hosts.txt").write_text("\n".join(NAMES))
+    with SshHosts(len(NAMES), caches) as made:
+        yield made
+
+
+def start_training(hosts, kind, *options, **parallel):
+    """Every host gets layers, although the model is too small to gain from that."""
+    keys = json.dumps({"workers": len(NAMES), "replicas": 1} | parallel)
+    run = hosts.millrace("run", "--hosts", "hosts.txt", *options, SCRIPT, kind, keys)
+    run.await_line("^step 3$")
+    return run
+
+
+def await_steps(run, count=3):
+    for _ in range(count):
+        run.await_line("^step", len(run.lines))
+
+
+def await_all_in_use(hosts, run):
+    def are_in_use():
+        jobs = json.loads(hosts.sh(1, f"{sys.executable} -m millrace status --json 2>/dev/null"))["jobs"]
+        rows = [
+            host for job in jobs for host in job.get("hosts", ()) if host["state"] in ("script", "worker")
+        ]
+        return sorted(row["host"] for row in rows if row.get("layers", "no layers") != "no layers") == NAMES
+
+    wait_until(are_in_use, explain=lambda: run.text[-3000:], pause_s=1)
+    await_steps(run)
+
+
+def finish_training(hosts, run):
+    Path("stop").touch()
+    assert "the weights are PyTorch's" in run.finish()
+    wait_until(lambda: not any(hosts.processes(host, "internal-worker") for host in hosts.numbers))
+    return run.text
+
+
+def disturb(hosts, fault, host, seconds):
+    if fault == "kill":
+        hosts.kill_worker(host)
+    with hosts.asleep(host) if fault == "sleep" else hosts.unplugged(host):
+        time.sleep(seconds)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_lora_loses_nothing_and_uses_every_host_that_returns(hosts, seed):
+    run, draw = start_training(hosts, "lora", timeout_s=TIMEOUT_S), random.Random(seed)
+    for fault in draw.sample(["sleep", "cut", "kill"], 2):
+        time.sleep(2 * draw.random())  # the second may fall into the recovery from the first
+        disturb(hosts, fault, draw.choice([2, 3]), draw.uniform(0, 1.5 * TIMEOUT_S))
+    await_steps(run)
+    await_all_in_use(hosts, run)
+    finish_training(hosts, run)
+
+
+@pytest.mark.parametrize("seed", range(10, 20))
+def test_full_training_loses_only_the_steps_since_its_checkpoint(hosts, seed):
+    run, draw = start_training(hosts, "full", "--max-restarts", "2"), random.Random(seed)
+    for fault in draw.sample([draw.choice(["sleep", "cut"]), "kill"], 2):
+        time.sleep(2 * draw.random())
+        disturb(hosts, fault, draw.choice([2, 3] if fault == "kill" else [1, 2, 3]), draw.uniform(0, 12))
+        await_steps(run)
+    await_all_in_use(hosts, run)
+    before, after = finish_training(hosts, run).split("; restart 1 of 2")
+    last_step = int(re.findall(r"(?m)^step (\d+)", before)[-1])
+    assert "restart 2" not in after and last_step - 5 <= int(re.search(r"starts at step (\d+)", after)[1])
+
+
+@pytest.mark.parametrize("host", [1, 2])
+def test_full_training_waits_for_a_host_that_sleeps_for_minutes_and_says_so(hosts, host):
+    run = start_training(hosts, "full")
+    start_s = time.monotonic()
+    disturb(hosts, "sleep", host, 135)
+    times = [start_s, *(at_s for at_s, line in run.lines if "waiting for node2" in line), time.monotonic()]
+    assert host == 1 or max(later - earlier for earlier, later in itertools.pairwise(times)) < 10.5
+    await_steps(run)
+    assert "lost" not in finish_training(hosts, run).partition("step 3")[2]
+
+
+def test_a_dead_worker_ends_the_wait_at_once(hosts):
+    run = start_training(hosts, "full")
+    hosts.signal(hosts.processes(2, "internal-worker"), signal.SIGSTOP)
+    run.await_line("waiting for node2")
+    hosts.kill_worker(2)
+    assert run.process.wait(20) == 1 and "the only copy of a tensor was on node2" in run.text
+
+
+def test_a_vpn_carries_all_traffic_and_nothing_listens_elsewhere(hosts):
+    hosts.millrace("doctor", "--hosts", "hosts.txt").finish()  # copies the worker over the fast network
+    hosts.add_slow_tunnel()
+    Path("hosts.txt").write_text(f"{TUNNEL}2\n{TUNNEL}3\n")
+    keys = json.dumps({"workers": 3, "replicas": 1})
+    run, sockets = hosts.millrace("run", "--hosts", "hosts.txt", SCRIPT, "lora", keys), set()
+
+    def has_trained():
+        for host in hosts.numbers:
+            rows = (row.split() for row in hosts.sh(host, "ss -atnH").splitlines())
+            sockets.update(
+                row[3] for row in rows if row[0] in ("LISTEN", "ESTAB") and not row[3].endswith(":22")
+            )
+        return "step 12\n" in run.text or run.process.poll() is not None
+
+    wait_until(has_trained, 600, lambda: run.text, pause_s=0.3)
+    text = finish_training(hosts, run)
+    assert len(sockets) > 6 and all(each.startswith(TUNNEL) for each in sockets), sockets
+    assert LAN not in text and re.search(r"link .*Mbit/s, 4\d ms round trip", text)
+    start_s = next(at_s for at_s, line in run.lines if "converting" in line)
+    times = [at_s for at_s, _ in run.lines if at_s >= start_s]
+    assert max(later - earlier for earlier, later in itertools.pairwise(times[:-1])) < 10.5, text

@@ -1,0 +1,73 @@
+"""A host without Millrace gets this machine's worker."""
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+from hosting import LanguageModel, tokens, worker_processes
+from launching import fake_ssh, hide_millrace_from, write_program  # noqa: F401
+
+import millrace
+from millrace import _hosts
+
+pytestmark = pytest.mark.usefixtures("fake_ssh")
+
+HOSTS = ["localhost", "ssh://bare"]
+OF_GLIBC = re.compile(r"ld-linux|lib(c|m|dl|rt|util|pthread|nss_\w+|resolv)\.so")
+
+
+def test_the_worker_is_copied_once_and_a_damaged_file_again(capfd):
+    cache = hide_millrace_from("bare")
+    model = millrace.parallelize(LanguageModel(), hosts=HOSTS)
+    assert model(tokens())[0].isfinite() and millrace.explain(model).stages > 1
+    (worker,) = worker_processes()
+    mapped = set(re.findall(r"(?m) r-xp .*? (/.*)$", Path(f"/proc/{worker}/maps").read_text()))
+    assert {each for each in mapped if not each.startswith(str(cache)) and not OF_GLIBC.search(each)} == set()
+    assert not list(cache.rglob("libtorch_cuda*"))
+    millrace.release(model)
+    assert re.search(
+        r"ssh://bare has no matching Millrace, so \d+.* MB .* are copied", capfd.readouterr().err
+    )
+
+    _hosts.start(HOSTS).stop()
+    assert "cop" not in capfd.readouterr().err
+
+    (library,) = (each for each in cache.rglob("libc10.so") if not each.is_symlink())
+    whole = library.read_bytes()
+    library.write_bytes(bytes(len(whole)))
+    _hosts.start(HOSTS).stop()
+    assert library.read_bytes() == whole
+    assert f"so {len(whole) / 1e6:.1f} MB" in capfd.readouterr().err
+
+
+def test_an_interrupted_copy_leaves_nothing_to_run():
+    cache = hide_millrace_from("bare", 'case $command in *mktemp*) command="head -c 999 | ($command)"; esac')
+    with pytest.raises(millrace.Error, match=r"on ssh://bare \(the checksum of millrace-torch is wrong\)"):
+        _hosts.start(HOSTS)
+    assert not [each for each in cache.rglob("*") if not each.is_dir()]
+
+
+@pytest.mark.parametrize(
+    ("program", "answer", "reason"),
+    [
+        ("uname", "riscv64", f"it runs riscv64 riscv64, and this machine Linux {os.uname().machine}"),
+        ("getconf", "glibc 2.12", r"it has glibc 2.12, and the worker needs glibc 2\.\d\d"),
+        ("getconf", "", "it has no GNU C library"),
+    ],
+)
+def test_a_host_that_cannot_run_it_gets_one_line(program, answer, reason):
+    cache = hide_millrace_from("bare")
+    write_program(f"bare.bin/{program}", f"#!/bin/sh\necho {answer}\n")
+    with pytest.raises(
+        millrace.Error, match=f"^[^\n]*cannot be copied there: {reason}.*; install Millrace.*$"
+    ):
+        _hosts.start(HOSTS)
+    assert not cache.exists()
+
+
+def test_a_key_forbids_copying():
+    cache = hide_millrace_from("bare")
+    with pytest.raises(millrace.Error, match="Millrace was not found on ssh://bare"):
+        _hosts.start(["localhost", "ssh://bare copy=no"])
+    assert not cache.exists()
