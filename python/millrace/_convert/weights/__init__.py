@@ -3,4 +3,18 @@
 ``formats`` opens files as ``stored`` tensors. ``weight_names`` matches those to a model, with Transformers'
 ``converters``. ``weights`` gives the result to a conversion, and ``unread`` to the model itself.
 ``scaled`` and ``gguf_file`` read quantized files, and ``gguf_config`` the configuration in a GGUF file.
+
+``weight_names.py`` matches a file's keys to a model's tensors for ``load_pretrained``, ``weights=`` and
+``init_weights``, and back for exports. It runs Transformers' own converters on the meta device, and then
+produces one tensor at a time. ``formats.py`` chooses the reader of a file: ``scaled.py`` reads NF4 and FP8,
+and ``gguf_file.py`` reads GGUF.
+
+``load_pretrained`` is ``from_pretrained`` with its reading step replaced. A tensor that is stored as the
+model uses it is a mapping of its file. One that needs a cast or stacking stays unread until its first use,
+and then maps a temporary file.
+
+A quantized weight is a read-only tensor subclass around its *codes*. It is traced like any other weight, but
+the manifest lists the codes, so plans and workers see only those bytes. The pass ``use_quantized_weights``
+moves the decoding into embeddings and products, and ``_quantized/operators.py`` does the same for code that
+runs in Python. ``bnb_layers.py`` gives bitsandbytes' layers such weights.
 """
