@@ -9,6 +9,7 @@
 #include <cerrno>
 #include <charconv>
 #include <filesystem>
+#include <memory>
 #include <set>
 #include <system_error>
 
@@ -94,8 +95,8 @@ std::string remembered_checksum(const WorkerFile& file, const Sha256& sha256) {
 
 std::optional<DottedVersion> parse_dotted_version(std::string_view text) {
   DottedVersion version;
-  const char* end = text.data() + text.size();
-  const auto [dot, error] = std::from_chars(text.data(), end, version.major);
+  const char* end = std::to_address(text.end());
+  const auto [dot, error] = std::from_chars(std::to_address(text.begin()), end, version.major);
   if (error != std::errc() || dot == end || *dot != '.' ||
       std::from_chars(dot + 1, end, version.minor).ec != std::errc()) {
     return std::nullopt;

@@ -4,10 +4,8 @@
 ``converters``. ``weights`` gives the result to a conversion, and ``unread`` to the model itself.
 ``scaled`` and ``gguf_file`` read quantized files, and ``gguf_config`` the configuration in a GGUF file.
 
-``weight_names.py`` matches a file's keys to a model's tensors for ``load_pretrained``, ``weights=`` and
-``init_weights``, and back for exports. It runs Transformers' own converters on the meta device, and then
-produces one tensor at a time. ``formats.py`` chooses the reader of a file: ``scaled.py`` reads NF4 and FP8,
-and ``gguf_file.py`` reads GGUF.
+``weight_names`` serves ``load_pretrained``, ``weights=``, ``init_weights`` and exports. It runs the
+converters on the meta device, and then produces one tensor at a time.
 
 ``load_pretrained`` is ``from_pretrained`` with its reading step replaced. A tensor that is stored as the
 model uses it is a mapping of its file. One that needs a cast or stacking stays unread until its first use,
