@@ -90,9 +90,12 @@ def test_full_training_loses_only_the_steps_since_its_checkpoint(hosts, seed):
         disturb(hosts, fault, draw.choice([2, 3] if fault == "kill" else [1, 2, 3]), draw.uniform(0, 12))
         await_steps(run)
     await_all_in_use(hosts, run)
-    before, after = finish_training(hosts, run).split("; restart 1 of 2")
+    before, _, after = finish_training(hosts, run).partition("was killed by signal 9")
     last_step = int(re.findall(r"(?m)^step (\d+)", before)[-1])
-    assert "restart 2" not in after and last_step - 5 <= int(re.search(r"starts at step (\d+)", after)[1])
+    if resumed := re.search(r"starts at step (\d+)", after):
+        assert "restart 2" not in after and int(resumed[1]) >= last_step - 5
+    else:  # the script has a copy of all weights just after a save
+        assert last_step % 5 == 0, run.text
 
 
 @pytest.mark.parametrize("host", [1, 2])

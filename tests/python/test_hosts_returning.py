@@ -143,7 +143,7 @@ def test_a_silent_host_with_the_only_copy_is_awaited_until_ctrl_c(capfd):
         seen["status"]["phase"] == "waiting for ssh://b" and seen["status"]["hosts"][1]["state"] == "silent"
     )
     with (
-        pytest.warns(UserWarning, match="it had the only copy"),
+        pytest.warns(UserWarning, match="it held trained weights"),
         pytest.raises(millrace.Error, match="only copy"),
     ):
         train_step(model, optimizer)

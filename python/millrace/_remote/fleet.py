@@ -254,10 +254,8 @@ class Fleet:
         self.current = self.home
         self._give_up([number for member, number in enumerate(self.ids) if member not in members])
         if names := " and ".join(link.name for link in lost):
-            is_fatal = any(link.has_only_copies for link in lost)
-            outcome = (
-                "it had the only copy of trained weights" if is_fatal else "its layers go to the other hosts"
-            )
+            held_weights = any(link.has_only_copies for link in lost)
+            outcome = "it held trained weights" if held_weights else "its layers go to the other hosts"
             notes.append(f"millrace: lost the worker on {names} ({cause}); {outcome}")
         for note in notes:
             warn(note)
