@@ -53,7 +53,7 @@ def await_all_in_use(hosts, run):
         ]
         return sorted(row["host"] for row in rows if row.get("layers", "no layers") != "no layers") == NAMES
 
-    wait_until(are_in_use, explain=lambda: run.text[-3000:], pause_s=1)
+    wait_until(are_in_use, explain=lambda: re.sub(r"(?m)^step \d+\n", "", run.text), pause_s=1)
     await_steps(run)
 
 

@@ -27,6 +27,7 @@ from .link import Command, WorkerLink
 
 _SIGNAL_S = 0.2  # between the moments at which a wait lets Python handle Ctrl-C
 _NOISE = 1.5  # the factor within which measured links count as equal
+_HEARTBEAT_MARGIN_S = 2  # so that a silent worker counts as lost, and not as slow
 _WHILE_ALIVE_S = 24 * 3600  # heartbeats end the wait for a worker that is lost
 
 
@@ -184,7 +185,7 @@ class Fleet:
     def reply(self, link: WorkerLink) -> Reply:
         """Waits for the reply to the last batch. Raises a command's error, or ``Regrouped``."""
         # Counts its waits and not the clock, so that a pause of the script is no timeout.
-        for _ in range(math.ceil(self._timeout_s / _SIGNAL_S)):
+        for _ in range(math.ceil((self._timeout_s + _HEARTBEAT_MARGIN_S) / _SIGNAL_S)):
             try:
                 message = None if link.is_lost else self.job.receive(link.process, _SIGNAL_S)
             except Error as error:
