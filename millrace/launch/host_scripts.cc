@@ -111,14 +111,14 @@ std::string HostFacts::value(const std::string& key) const {
   return found == values.end() ? "" : *found->second.begin();
 }
 
+const std::string& own_program() {
+  static const std::string path = std::filesystem::canonical(kThisProgram);
+  return path;
+}
+
 Words installed_program() {
   const char* python = std::getenv(kInterpreterVariable);
-  return {"sh",
-          "-c",
-          kFindMillrace,
-          "sh",
-          std::filesystem::canonical(kThisProgram),
-          python == nullptr ? "" : python};
+  return {"sh", "-c", kFindMillrace, "sh", own_program(), python == nullptr ? "" : python};
 }
 
 Words probe_command(const Words& program) {

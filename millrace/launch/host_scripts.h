@@ -31,6 +31,9 @@ struct HostFacts {
   std::string last_other_line;  // usually an error
 };
 
+// This program's path, as it was at the first call. A new installation may replace the file.
+const std::string& own_program();
+
 // Starts the host's own Millrace: the installation at the same path as ours, else the one in PATH.
 Words installed_program();
 

@@ -8,7 +8,6 @@
 
 #include <algorithm>
 #include <deque>
-#include <filesystem>
 #include <set>
 #include <utility>
 
@@ -84,8 +83,7 @@ class HostSetup {
   enum class Step { kProbing, kSumming, kChecking, kSending, kDone };
 
   WorkerFiles& worker() {
-    return own_.files.try_emplace(has_gpu_, std::filesystem::canonical(kThisProgram), has_gpu_)
-        .first->second;
+    return own_.files.try_emplace(has_gpu_, own_program(), has_gpu_).first->second;
   }
 
   void say(const std::string& line) {

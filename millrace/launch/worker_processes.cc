@@ -5,7 +5,6 @@
 
 #include <algorithm>
 #include <csignal>
-#include <filesystem>
 #include <utility>
 
 #include "millrace/base/clock.h"
@@ -25,7 +24,7 @@ constexpr double kLongestJoinS = 24 * 3600;
 // The command that starts Millrace for this process.
 std::vector<std::string> millrace_command(const PlannedProcess& process) {
   if (!process.is_remote) {
-    return {std::filesystem::canonical(kThisProgram)};
+    return {own_program()};
   }
   if (!process.program.empty()) {
     return {process.program};

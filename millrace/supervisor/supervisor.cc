@@ -7,6 +7,7 @@
 
 #include <csignal>
 #include <cstdlib>
+#include <exception>
 #include <optional>
 
 #include "millrace/base/descriptor.h"
@@ -215,8 +216,13 @@ class Supervisor {
   }
 
   void recruit() {
-    const std::shared_ptr<WorkerPool> pool =
-        recruiter_->recruit(roster_, [this] { return serve(0) && !wants_workers_; });
+    std::shared_ptr<WorkerPool> pool;
+    try {
+      pool = recruiter_->recruit(roster_, [this] { return serve(0) && !wants_workers_; });
+    } catch (const std::exception& failure) {  // the running workers would end with this process
+      print_launcher_line(fmt::format("no further workers will be started: {}", failure.what()));
+      recruiter_.reset();
+    }
     if (pool == nullptr) {
       return;
     }

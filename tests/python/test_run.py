@@ -5,8 +5,10 @@ import json
 import os
 import re
 import select
+import shutil
 import signal
 import socket
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -14,7 +16,7 @@ import torch
 from launching import fake_ssh, finish, start  # noqa: F401
 
 import millrace
-from millrace import _hosts
+from millrace import _hosts, _installation
 
 pytestmark = pytest.mark.usefixtures("fake_ssh")
 
@@ -255,3 +257,25 @@ def test_a_stop_signal_reaches_the_script_and_causes_no_restart():
     script.terminate()
     script.wait(60)
     assert finish(script) == (9, "", "")
+
+
+def test_a_worker_is_started_again_after_the_program_was_reinstalled():
+    package, program = Path(millrace.__file__).resolve().parent, Path("bin/millrace-torch").absolute()
+    program.parent.mkdir()
+    Path("lib").symlink_to(package / "lib")
+    shutil.copy(package / "bin/millrace", "bin")
+    shutil.copy(package / "bin/millrace-torch", program)
+    Path("hosts.txt").write_text("localhost\nssh://good\n")
+    Path("tune.py").write_text(WAITING)
+    command = ["bin/millrace", "run", "--hosts", "hosts.txt", "tune.py"]
+    environment = _installation.program_environment() | {"LD_LIBRARY_PATH": str(_installation.TORCH / "lib")}
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen(command, env=environment, text=True, **pipes) as script:
+        assert script.stdout.readline() == "running\n"
+        assert "the same machine" in script.stderr.readline()
+        Path(shutil.copy(program, "new")).replace(program)
+        (ssh,) = children(supervisor_of(script.pid))
+        os.kill(ssh, signal.SIGKILL)
+        assert "the script continues without it" in script.stderr.readline()
+        assert "the same machine" in script.stderr.readline()  # which is said of each new worker
+        assert finish(script)[0] == 0
