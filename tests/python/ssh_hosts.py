@@ -171,7 +171,7 @@ class SshHosts(contextlib.ExitStack):
         """Starts the command on node1, with measured costs."""
         environment = {name: each for name, each in os.environ.items() if name != "MILLRACE_TEST_FIXED_COSTS"}
         environment |= {"MILLRACE_SSH": str(self.folder / "ssh"), "MILLRACE_CACHE": str(self.cache(1))}
-        argv = [*self._inside(1), f"--wd={Path.cwd()}", sys.executable, "-m", "millrace", *words]
+        argv = [*self._inside(1), "env", "-C", Path.cwd(), sys.executable, "-m", "millrace", *words]
         command = Command(argv, env=environment | {"OMP_NUM_THREADS": "1"})
         self.callback(command.process.kill)
         return command
