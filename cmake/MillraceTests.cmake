@@ -22,7 +22,7 @@ set(MILLRACE_UNBATCHED_TESTS
   # They define a name that their neighbours take from a header.
   comm/inproc/inproc_test.cc
   data/dataset_test.cc data/idx_files.cc data/idx_test.cc data/text_test.cc
-  planner/cost_model/layer_features_test.cc planner/family_test.cc planner/pipedream/partition_test.cc
+  methods/accept/layer_features_test.cc planner/family_test.cc planner/pipedream/partition_test.cc
   report/html_test.cc
   rule/averaging_test.cc
   train/clip_test.cc train/processes_test.cc train/session_test.cc

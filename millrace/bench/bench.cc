@@ -31,7 +31,6 @@ std::vector<BenchPart> bench_parts() {
                                   {"rules", bench_rules},
                                   {"rule-overhead", bench_rule_overhead},
                                   {"loading", bench_loading},
-                                  {"latency", bench_latency},
                                   {"lstm", bench_lstm},
                                   // Its second process keeps silent.
                                   {"collectives", bench_collectives, false}};

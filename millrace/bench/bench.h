@@ -30,7 +30,6 @@ void bench_collectives(const BenchArgs& args, Output& output, Value& answer);
 void bench_rules(const BenchArgs& args, Output& output, Value& answer);
 void bench_rule_overhead(const BenchArgs& args, Output& output, Value& answer);
 void bench_emulation(const BenchArgs& args, Output& output, Value& answer);
-void bench_latency(const BenchArgs& args, Output& output, Value& answer);
 void bench_loading(const BenchArgs& args, Output& output, Value& answer);
 void bench_lstm(const BenchArgs& args, Output& output, Value& answer);
 

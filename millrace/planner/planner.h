@@ -96,6 +96,7 @@ struct PlannerTraits {
   const char* in_runs = nullptr;  // the planner that a run uses in place of this one
   bool splits_layers = false;     // chooses layer_splits, even where the degree is fixed
   bool places_ends = false;       // rank 0 has two stages, under a schedule's placed variant
+  bool offers_chains = false;     // gives `auto` candidates with one device per stage
 };
 
 struct PlannerEntry {

@@ -10,7 +10,7 @@
 #include <vector>
 
 #include "millrace/comm/world_collectives.h"
-#include "millrace/planner/cost_model/measured_speeds.h"
+#include "millrace/planner/measured_speeds.h"
 #include "millrace/planner/planner.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/registry.h"

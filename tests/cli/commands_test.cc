@@ -17,6 +17,7 @@
 #include "tests/base/caught.h"
 #include "tests/cli/cli_testing.h"
 #include "tests/report/markup.h"
+#include "tests/support/needs_methods.h"
 
 namespace millrace::cli {
 namespace {
@@ -690,6 +691,7 @@ TEST(ScheduleTest, AScheduleThatCannotRunIsRefusedWithItsGrid) {
 }
 
 TEST(SimulateTest, ASplitPlanTakesWhatItsPlannerWasTold) {
+  MILLRACE_NEEDS_METHODS();
   const TemporaryFolder folder;
   PlanArgs planned;
   planned.profile = "examples/profile.json";

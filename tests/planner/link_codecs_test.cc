@@ -6,6 +6,7 @@
 
 #include "millrace/planner/planner.h"
 #include "millrace/sim/simulate.h"
+#include "tests/support/needs_methods.h"
 
 namespace millrace {
 namespace {
@@ -102,6 +103,7 @@ TEST(LinkCodecs, AdaTopKCompressesEachLinkByItsTime) {
 
 // FusionLLM's smallest published gain is 1.45x.
 TEST(LinkCodecs, OpFenceBeatsShuffledStagesAndAdaTopKAddsToIt) {
+  MILLRACE_NEEDS_METHODS();
   const Profile profile = four_wide_layers();
   const Cluster sites = levels_of_two({125e6, 2.5e6});
   const Plan fenced = make_plan("fusion-llm", {.profile = profile,
@@ -138,6 +140,7 @@ TEST(LinkCodecs, OneStageHasNone) {
 
 // Uncompressed, a cut takes 32 ms each way and all layers take 12 ms. At ratio 100 it takes 0.32.
 TEST(LinkCodecs, PlannersCutWhereOnlyCompressionMakesItPay) {
+  MILLRACE_NEEDS_METHODS();
   const Profile profile = four_wide_layers();
   const Cluster cluster = levels_of_two({kHundredMegabit});
   for (const char* planner : {"pipedream", "fusion-llm", "auto"}) {

@@ -40,6 +40,7 @@ sed 's/^memory_bytes.*/&\nrelative_speed = [1.0, 4.0, 1.0]/' tests/processes/clu
 wider=(--set model.depth=12 --set model.width=512 --set train.max_steps=30)
 train --run-dir "$work/kept" "${wider[@]}" || complain "kept: $(cat "$work/out")"
 for engine in $(engines); do
+  [[ $("$MILLRACE" list planners) == *ftpipehd* ]] || break  # a build without the methods
   name=$engine-replanned
   train --run-dir "$work/$name" --processes 3 --engine "$engine" "${wider[@]}" \
     --set parallel.replan=once --set parallel.plan=ftpipehd --set "parallel.cluster=$work/cluster.toml" ||

@@ -20,5 +20,6 @@ def test_a_million_devices_are_rejected_with_the_limit():
 def test_a_large_cluster_is_rejected_only_if_its_search_is_long():
     planned = millrace(plan_on_levels(8, 64, 40), "--planner=pipedream-released", "--json")
     assert json.loads(planned.stdout)["workers"] == 20480
-    for planner in ("pipedream", "pipedream-released", "ftpipehd", "fusion-llm"):
+    built = {item["name"] for item in json.loads(millrace("list planners --json").stdout)["planners"]}
+    for planner in ("pipedream", "pipedream-released", *sorted(built & {"ftpipehd", "fusion-llm"})):
         assert "search steps" in millrace(plan_on_levels(65536, 2), "--planner", planner, status=2).stderr

@@ -14,6 +14,7 @@
 #include "millrace/train/prepare/codec_notes.h"
 #include "millrace/verify/verify.h"
 #include "tests/base/caught.h"
+#include "tests/support/needs_methods.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"
 
@@ -126,6 +127,7 @@ TEST(BoundaryCodecRun, SendsExactlyThePredictedBytes) {
 // FusionLLM's remote autodiff: each site differentiates its own part of a graph with skip
 // connections, and the gradients are those of the whole model in one process.
 TEST(BoundaryCodecRun, VerifyChecksAutodiffAcrossSitesWithoutTheCodec) {
+  MILLRACE_NEEDS_METHODS();
   RunConfig config = two_sites_config({"parallel.plan=fusion-llm", "data.height=8", "data.width=8",
                                        "parallel.boundary_codec=ada-top-k"});
   config.model = {.name = "resnet18"};

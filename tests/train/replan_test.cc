@@ -15,6 +15,7 @@
 #include "millrace/config/parse.h"
 #include "millrace/train/loop/training_loop.h"
 #include "millrace/verify/comparison.h"
+#include "tests/support/needs_methods.h"
 
 namespace millrace {
 namespace {
@@ -89,6 +90,7 @@ class ReplanTest : public ::testing::Test {
 };
 
 TEST_F(ReplanTest, ARunGoesOverToTheFasterPlanAndEndsWithTheSameWeights) {
+  MILLRACE_NEEDS_METHODS();
   ResolvedRun kept = job("pipedream", "never");
   const auto expected = train_to_end(kept, "never");
   EXPECT_EQ(num_replans_, 0);
@@ -132,6 +134,7 @@ TEST_F(ReplanTest, ShardedStagesChangeTheirPlanToo) {
 }
 
 TEST_F(ReplanTest, OnlineLooksAgainAndKeepsWhatIsGood) {
+  MILLRACE_NEEDS_METHODS();
   ResolvedRun changed = job("ftpipehd", "online");
   train_to_end(changed, "online");
   EXPECT_GE(num_replans_, 1);
@@ -142,6 +145,7 @@ TEST_F(ReplanTest, OnlineLooksAgainAndKeepsWhatIsGood) {
 // By the devices' speeds the best cut is 7 to 1; by layers that seem slower there, 5 or 6 to the
 // rest.
 TEST_F(ReplanTest, TheCutFollowsWhatWasMeasured) {
+  MILLRACE_NEEDS_METHODS();
   for (const std::string planner : {"pipedream", "ftpipehd"}) {
     ResolvedRun changed = job(planner, "once");
     Trace measured = changed.predicted.trace;
@@ -162,6 +166,7 @@ TEST_F(ReplanTest, AGoodPlanStays) {
 // A device that was idle is not taken for a faster one because all others are slower than
 // predicted.
 TEST_F(ReplanTest, AnIdleDeviceCountsAsTheOthers) {
+  MILLRACE_NEEDS_METHODS();
   ResolvedRun with_idle = job("ftpipehd", "once");
   with_idle.config.parallel.workers = 3;
   with_idle.plan.workers = 3;
@@ -176,6 +181,7 @@ TEST_F(ReplanTest, AnIdleDeviceCountsAsTheOthers) {
 
 // Twice as slow everywhere is no reason for another plan.
 TEST_F(ReplanTest, ASlowerMachineIsNoReason) {
+  MILLRACE_NEEDS_METHODS();
   ResolvedRun slower = job("ftpipehd", "once");
   Trace measured = slower.predicted.trace;
   for (RankTrace& rank : measured.ranks) {

@@ -15,6 +15,7 @@
 #include "millrace/planner/planner.h"
 #include "millrace/schedule/split.h"
 #include "millrace/verify/verify.h"
+#include "tests/support/needs_methods.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/train/train_testing.h"
 
@@ -257,9 +258,7 @@ TEST(SplitBytes, AreActivationsByFormulaAndNeverWeights) {
 // One sample a step leaves nothing to split but parameters, and links that cost nothing make that
 // pay whatever the profile measures.
 TEST_F(SplitRuns, WhatFlexflowSplitsRuns) {
-  if (!planner_traits("flexflow").splits_layers) {
-    GTEST_SKIP() << "built without the methods";
-  }
+  MILLRACE_NEEDS_METHODS();
   write_file_atomically(cluster_, "[[level]]\nsize = 2\nbandwidth_bytes_per_s = 1e15\n");
   RunConfig config = config_of("lenet", 1, 2);
   config.parallel.plan = "flexflow";

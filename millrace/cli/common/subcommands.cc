@@ -132,7 +132,7 @@ void check_profile(const Subcommand& command, const ProfileArgs& args) {
 // The help of the arguments of `bench` that name benchmarks.
 struct BenchHelp {
   std::string what =
-      "throughput, overhead, prediction, emulation, rules, rule-overhead, loading, latency, lstm";
+      "throughput, overhead, prediction, emulation, rules, rule-overhead, loading, lstm";
   std::string run = "run configuration for rules, rule-overhead";
   std::string set;
 };

@@ -8,7 +8,7 @@
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/torch/commands.h"
-#include "millrace/cli/torch/predicted_profile.h"
+#include "millrace/cli/torch/profile_predictor.h"
 #include "millrace/config/load.h"
 #include "millrace/profiler/kernel_table.h"
 #include "millrace/profiler/measure_cluster.h"
@@ -99,6 +99,18 @@ int kernels_of(const ProfileArgs& args, const RunConfig& config, const Workload&
   return 0;
 }
 
+ProfilePredictor* profile_predictor() {
+  const std::vector<ProfilePredictor*> predictors = {
+#define PROFILE_PREDICTOR(symbol) symbol,
+#include "millrace/methods/registered.def"
+#undef PROFILE_PREDICTOR
+  };
+  if (predictors.empty()) {
+    throw Error(ErrorCode::kUnsupported, "--predict needs a build with MILLRACE_METHODS=ON");
+  }
+  return predictors.front();
+}
+
 // A full batch is profiled on a bounded sample of its rows unless --samples asks for more.
 int64_t samples_to_profile(const ProfileArgs& args, const RunConfig& config,
                            const Workload& workload) {
@@ -140,7 +152,7 @@ int run_profile(const ProfileArgs& args, Output& output) {
                 fmt::format("--samples {}: expected at least 1", samples));
   }
   if (!args.predict.empty()) {
-    return predicted_of(args, config, workload, samples, output);
+    return profile_predictor()(args, config, workload, samples, output);
   }
   const auto warn = [&output](const std::string& text) {
     output.warning("warning: " + text + "\n");

@@ -6,7 +6,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
-#include "millrace/planner/cost_model/linear_solve.h"
+#include "millrace/base/linear_solve.h"
 
 namespace millrace {
 namespace {

@@ -10,6 +10,7 @@
 #include <unordered_map>
 
 #include "millrace/base/error.h"
+#include "millrace/base/text.h"
 #include "millrace/planner/internal/search_size.h"
 #include "millrace/planner/memory/fit.h"
 #include "millrace/planner/memory/trial.h"
@@ -167,26 +168,36 @@ class Collector {
     }
   }
 
-  // Planners that give every stage one device.
+  // Asks the planners that give every stage one device.
   void ask_for_lines(PlanRequest request) {
+    std::vector<std::string> names;
+    for (const PlannerEntry& entry : planners()) {
+      if (entry.traits.offers_chains) {
+        names.push_back(entry.name);
+      }
+    }
+    if (names.empty()) {
+      return;
+    }
+    const auto limit_workers = [&](int most, const char* reason) {
+      request.workers = most;
+      made_.left_out.push_back(fmt::format("planners {} were limited to {} workers: {}",
+                                           join(names, " and "), most, reason));
+    };
     if (!request.stages &&
         std::min<int64_t>(request.workers, std::ssize(request.profile.layers)) > kMostInLine) {
-      request.workers = kMostInLine;
-      made_.left_out.push_back("planners ftpipehd and fusion-llm were limited to " +
-                               std::to_string(kMostInLine) +
-                               " workers: longer pipelines are too large to simulate");
+      limit_workers(kMostInLine, "longer pipelines are too large to simulate");
     }
     if (request.workers > kMostWorkersForLines) {
-      request.workers = kMostWorkersForLines;
-      made_.left_out.push_back(
-          fmt::format("planners ftpipehd and fusion-llm were limited to {} workers: they compare "
-                      "every pair of devices",
-                      kMostWorkersForLines));
+      limit_workers(kMostWorkersForLines, "they compare every pair of devices");
     }
-    ask("ftpipehd", request);
-    ask("fusion-llm", request);
-    request.schedule = "pipedream";  // without a flush it plans for the slowest stage alone
-    ask("fusion-llm", request);
+    for (const std::string& name : names) {
+      ask(name, request);
+    }
+    request.schedule = "pipedream";  // without a flush, only the slowest stage counts
+    for (const std::string& name : names) {
+      ask(name, request);
+    }
   }
 
   // Of planner `pipedream` for a given number of stages, where the cuts of the layer graph are not

@@ -1,6 +1,6 @@
 // Stages of consecutive layers on devices that stand in a given order, each of its own speed and
 // behind links of their own; devices may stay idle. The search that planners for unequal devices
-// share (builtin/ftpipehd.cc, builtin/fusion_llm.cc). Pure functions over numbers; one solver is
+// share. Pure functions over numbers; one solver is
 // not for several threads.
 #pragma once
 

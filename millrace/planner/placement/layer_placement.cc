@@ -7,7 +7,7 @@
 #include <optional>
 #include <utility>
 
-#include "millrace/planner/device_chain/fence.h"
+#include "millrace/planner/device_chain/device_clusters.h"
 
 namespace millrace {
 namespace {
@@ -265,7 +265,7 @@ LayerPlacement place_layers(const PlanRequest& request) {
   constexpr double kMostActions = 2e6;
   std::vector<int> order;
   if (request.placement.orders_by_links) {
-    for (const auto& group : internal::fence_clusters(request.cluster, request.workers)) {
+    for (const auto& group : internal::device_clusters(request.cluster, request.workers)) {
       order.insert(order.end(), group.begin(), group.end());
     }
   } else {

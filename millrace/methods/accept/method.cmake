@@ -1,0 +1,1 @@
+set(SETUP latency_model_json.cc observe_run.cc)
