@@ -1,6 +1,7 @@
 """Stores checked manifests on disk, under a hash of the trace that they were made from."""
 
 import contextlib
+import functools
 import hashlib
 import itertools
 import json
@@ -23,12 +24,17 @@ def digest(content: object) -> str:
     return hashlib.sha256(json.dumps(content, default=str).encode()).hexdigest()
 
 
+@functools.cache
+def _converter_digest() -> str:
+    return digest([file.read_text() for file in sorted(Path(__file__).parent.rglob("*.py"))])
+
+
 def key(task: Traceable, trace: Trace, context: object) -> str:
     """Hashes a trace, which holds the model's behaviour: operators, constants, and the branches taken."""
     return digest(
         [
             torch.__version__,
-            [file.read_text() for file in sorted(Path(__file__).parent.rglob("*.py"))],
+            _converter_digest(),
             [type(task.model).__name__, task.names, sorted(task.trained)],
             to_json(trace.nodes, [*trace.outputs, *trace.updates.values()], {}),
             [node.scope for node in trace.nodes],

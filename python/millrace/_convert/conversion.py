@@ -19,7 +19,7 @@ from .capture import dimensions, effects
 from .capture.task import Task
 from .capture.tracer import TraceError
 from .check import eager
-from .check.check import Checker, Mismatch, divided_if_correct
+from .check.check import Checker, Mismatch
 from .check.device_check import DeviceChecker, only_device
 from .check.for_devices import Attempt
 from .check.half_check import HalfChecker
@@ -28,7 +28,7 @@ from .check.repeats import Repeats
 from .ir import half, sizes
 from .ir.model_format import LayerEntry, Manifest, changing_tensors, parameter_layers
 from .ir.trace import Trace
-from .module import autocast, host, lazy, stand_ins, state
+from .module import host, lazy, stand_ins, state
 from .module.batch import Loss, Signature
 from .module.device_view import DeviceView
 from .module.guards import Guards
@@ -215,8 +215,7 @@ def repeat_check(
         ) as task,
         state.substituted(model, {} if weights.in_files else {n: training.tensors[n] for n in changing}),
         effects.undone(task.roots),
-        torch.inference_mode(False),
-        autocast.disabled(),
+        driver.converting(),
     ):
         task.trained = set(parameter_layers(training.manifest))
         held = state.named_tensors(model)
@@ -240,11 +239,8 @@ def _check_on_device(task: Task, conversion: Conversion, batch: object) -> None:
         places = [device] * len(places)
     runner = LayerRunner(conversion.native, conversion.manifest, conversion.tensors, device=device)
     trace = replace(conversion._trace, tensors=conversion.tensors)
-    try:
-        with effects.undone(task.roots), torch.inference_mode(False), autocast.disabled():
-            task.weights.checking(DeviceChecker(task, trace, conversion.manifest, runner, places).check_step)
-    except Mismatch as error:
-        raise error.rejection from error.__cause__
+    with driver.rejecting(), effects.undone(task.roots), driver.converting():
+        task.weights.checking(DeviceChecker(task, trace, conversion.manifest, runner, places).check_step)
 
 
 def eager_step(
@@ -335,7 +331,7 @@ def _convert(
                 eager.run(task, task.example, [], [len(task.example[0])])
         raise error.rejection from error.__cause__
 
-    with torch.inference_mode(False), autocast.disabled():
+    with driver.converting():
         conversion = driver.first_correct(
             task, trace, functools.partial(_from_trace, task, training, split_from), reject
         )
@@ -408,7 +404,7 @@ def _build(task: Task, trace: Trace, like: Sequence[LayerEntry], splits_sequence
         return as_stored
 
     if task.training:
-        return divided_if_correct(functools.partial(shares.for_training, trace), checked)
+        return driver.divided_if_correct(functools.partial(shares.for_training, trace), checked)
     return checked((shares.for_evaluation if task.purpose == "evaluate" else shares.for_prediction)(trace))
 
 

@@ -1,10 +1,12 @@
 """Drives a conversion, for ``parallelize``, ``Trainer`` and ``convert`` alike.
 
-It tries each view of the model's devices, then open and fixed sizes, and keeps what has passed its checks in
-the cache. The callers say how to trace, and what to build from a trace.
+It tries each view of the model's devices, then open and fixed sizes, then a divided and a whole batch. It
+caches what has passed its checks. The callers say how to trace, and what to build from a trace.
 """
 
-from collections.abc import Callable
+import contextlib
+import gc
+from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 import torch
@@ -16,9 +18,36 @@ from .capture.tracer import Traceable, TraceError
 from .check.check import Mismatch
 from .check.for_devices import Attempt, first_that_converts
 from .ir.trace import Trace
-from .module import host
+from .module import autocast, host
+from .passes.shares import MicrobatchProgram
+from .rejection import module_name
+
+_NEVER = 1 << 30  # as a threshold of the garbage collector
 
 _T = TypeVar("_T")
+
+
+@contextlib.contextmanager
+def converting() -> Iterator[None]:
+    """Suspends the caller's modes, and its hooks for saved tensors, which count what is saved."""
+    with _torch.without_saved_tensors_hooks(), contextlib.ExitStack() as stack:
+        # A full collection visits every object of PyTorch and the model's libraries.
+        if (thresholds := gc.get_threshold())[2] != _NEVER:  # or another conversion will restore them
+            stack.callback(gc.set_threshold, *thresholds)
+            gc.set_threshold(*thresholds[:2], _NEVER)
+        stack.enter_context(torch.inference_mode(False))
+        stack.enter_context(autocast.suspended())
+        stack.enter_context(torch.autograd.set_detect_anomaly(False))
+        yield
+
+
+@contextlib.contextmanager
+def rejecting() -> Iterator[None]:
+    """Turns a failed trace or check into the error that the user sees."""
+    try:
+        yield
+    except (TraceError, Mismatch) as error:
+        raise error.rejection from error.__cause__
 
 
 def for_devices(
@@ -55,6 +84,26 @@ def first_correct(
                 task.unread.clear()  # a stand-in may have led the model to another branch
             on_failure(error, is_symbolic)
     return None
+
+
+def divided_if_correct(
+    divide: Callable[[str], MicrobatchProgram],
+    checked: Callable[[MicrobatchProgram], _T],
+    reason: str = "",
+    name_of: Callable[[str], str] = module_name,
+) -> _T:
+    """Builds and checks a program. If dividing the batch changes its results, builds an undivided one.
+
+    ``divide`` takes a reason not to divide, which is empty at first unless the caller knows one.
+    """
+    program = divide(reason)
+    try:
+        return checked(program)
+    except Mismatch as error:
+        if program.why_undivided:
+            raise
+        reason = f"{name_of(error.path)} depends on other samples: when the batch is divided, {error}"
+    return checked(divide(reason))
 
 
 def checked_once(key: str, check: Callable[[], Any], may_reuse: bool = True) -> Any:

@@ -33,7 +33,7 @@ from ..passes import manifest, shares
 from ..rejection import rejecting_failures, unsupported
 from . import arguments, checks
 from .arguments import BatchDim, graph_inputs
-from .computation import Computation, converting
+from .computation import Computation
 from .integer_arguments import IntegerArguments
 from .tracing import Attribute, CallTask, Structure, Surroundings
 
@@ -101,7 +101,7 @@ class CallConversion:
         self, model: torch.nn.Module, tensors: list[Tensor], objects: list[object], at: dict[str, int]
     ) -> None:
         """Compares the trace with the module on a later call's arguments. Raises ``Mismatch``."""
-        with converting(), self.attempt.on_host(model) if self.attempt else contextlib.nullcontext():
+        with driver.converting(), self.attempt.on_host(model) if self.attempt else contextlib.nullcontext():
             self._compare(model, tensors, objects, at)
 
     def check_on_devices(
@@ -254,7 +254,7 @@ def convert_call(
     def convert(attempt: Attempt | None) -> CallConversion:
         searches.append(search := _Search(model, (args, kwargs), around, earlier, must_divide, sorted(sized)))
         host_copies = attempt.on_host(model) if attempt else contextlib.nullcontext(host.HostCopies())
-        with converting():  # changes the gradient mode, which the search has read
+        with driver.converting():  # changes the gradient mode, which the search has read
             with rejecting_failures(), host_copies as copies:
                 conversion = search.run(list(_tensor_attributes(model)))
             conversion.attempt = attempt
@@ -268,7 +268,7 @@ def convert_call(
     try:
         return driver.for_devices(model, (args, kwargs), convert, device, keeps_kernels=True)
     except Error as error:
-        with converting():
+        with driver.converting():
             searches[0].watched.freeze()
         raise Rejected(error, searches[0].watched) from error
 

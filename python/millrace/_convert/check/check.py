@@ -7,7 +7,6 @@ import math
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -23,7 +22,7 @@ from ..ir.trace import Trace
 from ..module import stand_ins
 from ..passes.cuts import Layer
 from ..passes.shares import MicrobatchProgram
-from ..rejection import module_name, reporting_bad_batch, unsupported
+from ..rejection import reporting_bad_batch, unsupported
 from . import eager
 from .layer_runner import LayerRunner
 from .outcome import Outcome, magnitude, pieces
@@ -38,8 +37,6 @@ REPEAT_FACTOR = 10
 DEVICE_FACTOR = 10
 _SHORT_LENGTH = 12
 _SMALL_IMAGE = 65  # strides would reduce a smaller one to a pixel or two
-
-_T = TypeVar("_T")
 
 
 class Mismatch(Exception):
@@ -168,26 +165,6 @@ def running_graphs(path: str = "", also: type[Exception] = Error) -> Iterator[No
         if isinstance(error, Error) and (error.key or "").startswith("MILLRACE_"):  # a wrong variable
             raise
         raise Mismatch(path, f"its graphs fail ({error})") from error
-
-
-def divided_if_correct(
-    divide: Callable[[str], MicrobatchProgram],
-    checked: Callable[[MicrobatchProgram], _T],
-    reason: str = "",
-    name_of: Callable[[str], str] = module_name,
-) -> _T:
-    """Builds and checks a program. If dividing the batch changes its results, builds an undivided one.
-
-    ``divide`` takes a reason not to divide, which is empty at first unless the caller knows one.
-    """
-    program = divide(reason)
-    try:
-        return checked(program)
-    except Mismatch as error:
-        if program.why_undivided:
-            raise
-        reason = f"{name_of(error.path)} depends on other samples: when the batch is divided, {error}"
-    return checked(divide(reason))
 
 
 def resized(batch: Sequence[Tensor], trace: Trace, wanted: Mapping[str, int]) -> list[Tensor]:

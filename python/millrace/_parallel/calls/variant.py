@@ -10,10 +10,11 @@ from torch import Tensor
 
 from ... import _native
 from ..._convert.calls.checks import check_graphs
-from ..._convert.calls.computation import Computation, converting
+from ..._convert.calls.computation import Computation
 from ..._convert.calls.graphs import CallGraphs
 from ..._convert.capture import extensions
 from ..._convert.check.repeats import Repeats, find_mismatch
+from ..._convert.driver import converting
 from ..._convert.ir import half
 from ..._convert.ir.graph import Value, carries_gradient, dependents, needed
 from ..._convert.module.elsewhere import with_examples

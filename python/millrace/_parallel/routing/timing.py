@@ -9,9 +9,9 @@ from torch.nn import Module
 from ... import _native
 from ..._convert import cache
 from ..._convert.calls import arguments, checks, tracing
-from ..._convert.calls.computation import converting
 from ..._convert.calls.graphs import bytes_at
 from ..._convert.check.repeats import activation_bytes
+from ..._convert.driver import converting
 from ..._convert.ir import half
 from ..._convert.module import state
 from ..._devices import device_of, idle_time
