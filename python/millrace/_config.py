@@ -18,15 +18,24 @@ from ._optimizer import KEYS
 from ._plan import Plan, stage_replicas
 
 Table = Mapping[str, Any]
+DELAYED_SCHEDULE = "pipedream-2bw"  # see millrace/core/constraints.h
 _MAX_MANUAL_SEED = 2**42  # without manual_seed, PyTorch starts from 64 random bits
 _LONG_SEQUENCE = 1024  # a shorter one is not what exceeds a worker's memory
 
 
 class Config:
-    """Checks the tables at once. ``complete`` adds what depends on the model and the first batch."""
+    """Checks the tables at once. ``complete`` adds what depends on the model and the first batch.
+
+    If it ``may_delay``, ``DELAYED_SCHEDULE`` only delays the gradients, so it suits any layout.
+    """
 
     def __init__(
-        self, parallel: Table | None, rule: Table | None, train: Table | None, processes: int
+        self,
+        parallel: Table | None,
+        rule: Table | None,
+        train: Table | None,
+        processes: int,
+        may_delay: bool = False,
     ) -> None:
         self.parallel, self.rule, self.train = (
             _table(parallel, "parallel"),
@@ -48,6 +57,8 @@ class Config:
         ):
             self.parallel["workers"] = of_file
         tables = self.without_model()
+        if may_delay and self.parallel.get("schedule") == DELAYED_SCHEDULE:
+            tables["parallel"] = {key: each for key, each in tables["parallel"].items() if key != "schedule"}
         _native.check_config(json.dumps(tables))
         if tables["parallel"]["workers"] < processes:
             raise invalid(f"{processes} processes need at least as many workers", "parallel.workers")

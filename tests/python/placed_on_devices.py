@@ -5,7 +5,10 @@ import contextlib
 import copy
 import io
 import math
+import os
 import pickle
+import re
+from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
@@ -14,6 +17,8 @@ import pytest
 import simulated_gpus
 import torch
 from hosting import LanguageModel, fleet_of, remote_sites, tokens, train_step, with_adapters
+from launching import FAKE_SSH, write_program
+from ssh_hosts import wait_until
 from torch import nn
 from torch.testing import assert_close
 from torch.utils.checkpoint import checkpoint
@@ -530,6 +535,23 @@ def backward_passes_run_behind_the_next_calls():
                     optimizer.step()
                     optimizer.zero_grad()
             assert "backward pass runs beside the next calls" in str(millrace.explain(model))
+
+
+@scenario(ON_HOSTS)
+def a_host_with_a_gpu_joins_during_training():
+    write_program("ssh", FAKE_SSH)
+    os.environ["MILLRACE_SSH"] = str(Path("ssh").absolute())
+    lines = ["localhost", *(f"ssh://{name} devices={GPUS[1]}" for name in "bc")]
+    Path("hosts.txt").write_text("\n".join(lines[:2]))
+    plain = LanguageModel(blocks=8, width=64)
+    with pair(plain, hosts="hosts.txt", devices=GPUS[:1], parallel={"workers": 3}, **STRICT) as model:
+        optimizers = train_both(model, plain, device=GPUS[0])
+        Path("hosts.txt").write_text("\n".join(lines))
+        wait_until(lambda: fleet_of(model).has_newcomers)
+        for batch in (tokens() for _ in range(3)):
+            train_step(model, optimizers[0], batch.to(GPUS[0]))
+            train_step(plain, optimizers[1], batch)
+        assert re.search(r"ssh://c cuda:1: (?!no layers)", text := str(millrace.explain(model))), text
 
 
 @scenario(ON_HOSTS)

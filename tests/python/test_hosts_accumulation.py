@@ -148,6 +148,7 @@ def train_with_delay(model, calls, is_delayed_by_hand):
         ({}, 3, True),
         ({"replicas": 3}, 1, True),
         ({"replicas": 3}, 2, False),
+        ({"stages": 3}, 1, False),
         ({"plan": "auto"}, 1, False),
     ],
     ids=str,

@@ -1,10 +1,10 @@
 """Hosts that fall silent, return or are added during training, and what the user sees of them."""
 
+import copy
 import os
 import re
 import signal
 import threading
-import time
 from pathlib import Path
 
 import pytest
@@ -22,6 +22,7 @@ from hosting import (
 )
 from launching import fake_ssh, finish, start, status_of  # noqa: F401
 from parallelizing import assert_same_script
+from ssh_hosts import wait_until
 
 import millrace
 from millrace._parallel.routing.attachment import attachment_of
@@ -32,19 +33,13 @@ pytestmark = [
 ]
 
 
-def wait_until(condition):
-    deadline = time.monotonic() + 90
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-
-
 def names_in_use(model):
     groups = attachment_of(model).report.main_plan().groups
     return {site.name for group in groups for site in group if site.link}
 
 
-def test_a_lost_host_is_tried_until_it_returns_and_gets_layers_again():
+@pytest.mark.parametrize("parallel", [{"workers": 2}, {"plan": "auto"}], ids=["required", "planned"])
+def test_a_lost_host_is_tried_until_it_returns_and_gets_layers_again(parallel):
     def script(wrap):
         model = wrap(with_adapters(LanguageModel(width=64)))
         optimizer = torch.optim.AdamW(each for each in model.parameters() if each.requires_grad)
@@ -59,10 +54,10 @@ def test_a_lost_host_is_tried_until_it_returns_and_gets_layers_again():
                 wait_until(lambda: "No route" in status_of(os.getpid())["hosts"][1].get("problem", ""))
                 Path("b.down").unlink()
                 wait_until(lambda: fleet_of(model).has_newcomers)
-            yield train_step(model, optimizer)
+            yield train_step(model, optimizer, tokens(16, 64))  # large enough for a second host to pay
         assert not attachment_of(model) or names_in_use(model) == {"ssh://b"}
 
-    (explanation,) = assert_same_script(script, {"workers": 2}, hosts=["localhost", "ssh://b"])
+    (explanation,) = assert_same_script(script, parallel, hosts=["localhost", "ssh://b"])
     assert "ssh://b, which has returned" in str(explanation)
 
 
@@ -88,6 +83,29 @@ def test_a_host_that_is_added_to_the_file_joins_full_training_between_two_steps(
         assert not attachment_of(model) or names_in_use(model) == {"ssh://b", "ssh://c"}
 
     assert_same_script(script, {"workers": 3}, hosts="hosts.txt")
+
+
+@pytest.mark.parametrize("has_adapters", [False, True])
+def test_a_host_that_joins_under_a_delay_loses_no_pending_gradient(has_adapters):
+    Path("hosts.txt").write_text("localhost\nssh://b\n")
+    plain = with_adapters(LanguageModel(blocks=8)) if has_adapters else LanguageModel(blocks=8)
+    parallel = {"schedule": "pipedream-2bw", "workers": 3}
+    model = millrace.parallelize(copy.deepcopy(plain), hosts="hosts.txt", parallel=parallel)
+    optimizers = {side: torch.optim.AdamW(side.parameters(), 0.01) for side in (model, plain)}
+    earlier = {}
+    for step, batch in enumerate(tokens() for _ in range(7)):
+        if step == 3:
+            Path("hosts.txt").write_text("localhost\nssh://b\nssh://c\n")
+            wait_until(lambda: fleet_of(model).has_newcomers)
+        train_step(model, optimizers[model], batch)
+        plain(batch)[0].backward()
+        for each in plain.parameters():
+            each.grad, earlier[each] = earlier.get(each), each.grad
+        optimizers[plain].step()
+        optimizers[plain].zero_grad()
+    assert names_in_use(model) == {"ssh://b", "ssh://c"}
+    millrace.release(model)
+    torch.testing.assert_close(model.state_dict(), plain.state_dict(), atol=1e-9, rtol=0)
 
 
 def test_a_newcomer_that_dies_while_it_joins_costs_nothing(monkeypatch):

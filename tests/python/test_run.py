@@ -9,6 +9,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -165,6 +166,31 @@ def test_a_supervisor_of_another_user_is_refused(monkeypatch):
         monkeypatch.setattr(os, "geteuid", lambda: user + 1)
         with pytest.raises(millrace.Error, match=rf"belongs to another user \({user}\)"):
             _hosts.StartedHosts(name)
+
+
+# Prints what each socket among the arguments answers to the account of the first.
+ASK_STATUS = """
+import os, socket, sys
+os.setuid(int(sys.argv[1]))
+for name in sys.argv[2:]:
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
+        connection.settimeout(30)
+        connection.connect("\\0" + name)
+        print(connection.recv(1 << 16).decode(), end="")
+"""
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change to another account")
+def test_another_account_gets_no_status():
+    started = _hosts.start(["localhost", "localhost"])
+    own = {each.readlink().name for each in Path(f"/proc/{started._supervisor.pid}/fd").iterdir()}
+    rows = map(str.split, Path("/proc/net/unix").read_text().splitlines())
+    (name,) = {row[7][1:] for row in rows if f"socket:[{row[6]}]" in own and "-status-" in row[-1]}
+    answers = [
+        subprocess.check_output([sys.executable, "-c", ASK_STATUS, user, name]) for user in ("0", "65534")
+    ]
+    started.stop()
+    assert b"localhost" in answers[0] and answers[1] == b""
 
 
 def test_doctor_reports_a_program_that_hangs():

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from .. import _native
-from .._config import Table, normalizes_parts
+from .._config import DELAYED_SCHEDULE, Table, normalizes_parts
 from .._convert.calls.conversion import ONE_SAMPLE
 from .._convert.calls.graphs import CallGraphs
 from .._convert.ir.model_format import whole_sequences
@@ -23,7 +23,6 @@ from .._script_memory import OptimizerNeeds, process_memory
 from .._wording import byte_count, counted
 from . import world
 
-DELAYED_SCHEDULE = "pipedream-2bw"  # see millrace/core/constraints.h
 _STAGE_KEYS = ("stages", "replicas", "workers", "chunks", "schedule", "plan")
 _REPLANNED_GROWTH = 4  # a call is planned again once its batch has grown by this factor
 

@@ -7,13 +7,13 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
 from ... import _native
+from ..._config import DELAYED_SCHEDULE
 from ..._remote.fleet import Group, Site
 from ..._remote.placement import Placement
 from ..._remote.planning import SitePlan, SitePlanner, without_layout
 from ..._remote.sites import size_of
 from ..._remote.structure import LayerCosts
 from ..._wording import byte_count, counted
-from ..layout import DELAYED_SCHEDULE
 from ..reporting.report import span
 
 _FULL_PIPELINE = 0.75  # the share of the time in which equal stages compute
