@@ -66,26 +66,30 @@ function(millrace_folder name)
     millrace_simd_objects()
     list(FILTER sources EXCLUDE REGEX "/kernels/simd/")
   elseif(name STREQUAL "model")
-    millrace_model_setup_objects(sources)
+    set(rewrites autocast converted graph_reader layer_reader sharded_blocks sharded_graphs sharding_rules value_shapes)
+    list(JOIN rewrites "|" rewrites)
+    millrace_setup_objects(model sources "builtin/.*|passes/.*|[a-z]+/(${rewrites})|registry" millrace_library TORCH)
+  elseif(name STREQUAL "schedule")
+    millrace_setup_objects(schedule sources "language/.*" millrace_core SETUP)
   endif()
   millrace_objects(${name} ${arg_UNPARSED_ARGUMENTS} SOURCES ${sources})
   millrace_tests(${name} LABEL ${label})
 endfunction()
 
-# Takes the sources that build and rewrite a model out of the list `var`, and compiles them at -Og. They
-# are linked last, so that the linker keeps the -O3 copy of an inline function.
-function(millrace_model_setup_objects var)
-  set(passes autocast converted graph_reader layer_reader sharded_blocks sharded_graphs sharding_rules value_shapes)
-  list(JOIN passes "|" passes)
+# Takes a folder's sources that match `pattern` out of the list `var`, and compiles them at -Og, because they
+# run only once. They are linked last, so that the linker keeps the optimized copy of an inline function.
+# `kind` is TORCH or SETUP.
+function(millrace_setup_objects folder var pattern library kind)
   set(setup ${${var}})
-  list(FILTER setup INCLUDE REGEX "/millrace/model/(builtin/.*|passes/.*|[a-z]+/(${passes})|registry)\\.cc$")
+  list(FILTER setup INCLUDE REGEX "/millrace/${folder}/(${pattern})\\.cc$")
   list(REMOVE_ITEM ${var} ${setup})
   set(${var} ${${var}} PARENT_SCOPE)
-  add_library(millrace_model_setup OBJECT ${setup})
+  set(target millrace_${folder}_setup)
+  add_library(${target} OBJECT ${setup})
   set(MILLRACE_UNITY_BYTES 250000)
-  millrace_unity(millrace_model_setup ${setup})
-  millrace_precompiled(millrace_model_setup TORCH)
-  target_link_libraries(millrace_library PRIVATE millrace_model_setup)
+  millrace_unity(${target} ${setup})
+  millrace_precompiled(${target} ${kind})
+  target_link_libraries(${library} PRIVATE ${target})
 endfunction()
 
 # Compiles millrace/kernels/simd once per instruction set. They are linked from the narrowest to the

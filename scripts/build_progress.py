@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 
 STEP = re.compile(r"\[(\d+)/(\d+)\] (?:Building CXX object (\S+)|Linking|Generating)")
-SHIPPED = re.compile(r"CMakeFiles/(millrace_(folder_\w+|simd_\w+|model_setup|mpi)|_native)\.dir/\S+\.o")
+SHIPPED = re.compile(r"CMakeFiles/(millrace_(folder_\w+|simd_\w+|\w+_setup|mpi)|_native)\.dir/\S+\.o")
 MEASURED_S = 60  # of expected compile time, after which the machine's pace is known
 TORCH_WORK = 1.3  # the compile time of the sources that need libtorch, over that of the others
 

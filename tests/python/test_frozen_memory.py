@@ -55,20 +55,20 @@ def test_frozen_weights_that_are_in_memory_raise_a_measured_limit(processes):
     assert limits[1] - limits[0] == pytest.approx(second - first, rel=0.05)
 
 
-@pytest.mark.parametrize("planner", ["auto", "one"])
-def test_only_a_given_limit_refuses_frozen_weights(planner):
+def test_only_a_given_limit_refuses_frozen_weights():
     Path("run.toml").write_text(
-        f'[model]\nname = "mlp"\n[data]\nname = "synthetic"\n[parallel]\nworkers = 1\nplan = "{planner}"\n'
+        '[model]\nname = "mlp"\n[data]\nname = "synthetic"\n[parallel]\nworkers = 1\n'
     )
     commanding.millrace("profile run.toml")
     profile = json.loads(Path("profile.json").read_text())
     profile["layers"][0]["frozen_bytes"] = 10**14
     Path("profile.json").write_text(json.dumps(profile))
-    command = "train run.toml --profile profile.json --dry-run"
-    done = commanding.millrace(command)
-    assert "memory may run out" in done.stdout + done.stderr
-    refused = commanding.millrace(command, "--set", "parallel.memory_bytes=1000000000", status=2)
-    assert "fits in memory" in refused.stderr
+    for planner in ("auto", "one"):
+        command = f"train run.toml --profile profile.json --dry-run --set parallel.plan={planner}"
+        done = commanding.millrace(command)
+        assert "memory may run out" in done.stdout + done.stderr
+        refused = commanding.millrace(command, "--set", "parallel.memory_bytes=1000000000", status=2)
+        assert "fits in memory" in refused.stderr
 
 
 def test_layers_move_so_that_frozen_weights_fit():

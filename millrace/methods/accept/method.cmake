@@ -1,1 +1,1 @@
-set(SETUP latency_model_json.cc observe_run.cc)
+set(SETUP latency_checks.cc latency_model_json.cc layer_features.cc observe_run.cc)
