@@ -276,8 +276,10 @@ std::vector<double> settled_speeds(const std::function<std::vector<double>()>& m
   return best;
 }
 
-Value measure_hardware(World& world, const UsableDevices& own, int threads, bool measures) {
-  const std::vector<double> memory = measure_available_memory(world, own.devices);
+Value measure_hardware(World& world, const UsableDevices& own, int threads, bool measures,
+                       const std::vector<at::Device>& known) {
+  const std::vector<double> memory =
+      measure_available_memory(world, known.empty() ? own.devices : known);
   const bool is_fixed = broadcast(world, uses_fixed_costs() || !measures, kPatienceS);
   follow_float32_mode(world);
   DeviceRows own_rows;
@@ -299,6 +301,10 @@ Value measure_hardware(World& world, const UsableDevices& own, int threads, bool
   const ProcessMemory occupied = measure_process_memory();
   const auto processes =
       all_gather(world, std::pair(occupied.anonymous_bytes, occupied.library_bytes), kPatienceS);
+  std::size_t num_described = 0;
+  for (const DeviceRows& each : rows) {
+    num_described += each.size();
+  }
   Value described = Value::list();
   for (int process = 0; world.leads() && process < std::ssize(rows); ++process) {
     int index = 0;
@@ -309,7 +315,8 @@ Value measure_hardware(World& world, const UsableDevices& own, int threads, bool
       device.set("name", Value::of(name));
       device.set("host", Value::of(host));
       device.set("threads", Value::of(its_threads));
-      device.set("memory_bytes", Value::of(memory.at(described.array.size())));
+      const std::size_t place = memory.size() - num_described + described.array.size();
+      device.set("memory_bytes", Value::of(memory.at(place)));
       device.set("anonymous_bytes", Value::of(processes[process].first));
       device.set("library_bytes", Value::of(processes[process].second));
       device.set("capability",

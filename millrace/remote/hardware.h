@@ -62,9 +62,11 @@ std::vector<double> settled_speeds(const std::function<std::vector<double>()>& m
 //              "anonymous_bytes" and "library_bytes"
 //   "notes":   for each process, those of its UsableDevices
 //   "links":   for each process, "bandwidth_bytes_per_s" and "latency_s" to the next one in a ring
-// A process that passes no devices takes part only in measuring the links.
+// Processes that were measured before come first, and pass their devices as `known` instead of
+// `own`. They take part only in measuring the links, and in sharing their machines' memory.
 // Workers first take over the script's TF32 settings. Unless the script `measures`, speeds and
 // links get fixed values.
-Value measure_hardware(World& world, const UsableDevices& own, int threads, bool measures = true);
+Value measure_hardware(World& world, const UsableDevices& own, int threads, bool measures = true,
+                       const std::vector<at::Device>& known = {});
 
 }  // namespace millrace::remote

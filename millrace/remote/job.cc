@@ -135,7 +135,8 @@ void Job::measure_newcomers() {
     threads_ = threads;
     devices_ = own.devices;
   }
-  hardware_ = measure_hardware(world(), is_new ? own : UsableDevices(), threads_, measures_);
+  hardware_ = is_new ? measure_hardware(world(), own, threads_, measures_)
+                     : measure_hardware(world(), {}, threads_, measures_, devices_);
   hardware_.set("members", value_list(members()));
   first_newcomer_ = members().back() + 1;
 }

@@ -80,7 +80,10 @@ def test_a_host_that_is_added_to_the_file_joins_full_training_between_two_steps(
             assert not attachment_of(model) or len(fleet_of(model).live_sites) == 2 + (step > 2)
             optimizer.step()
             optimizer.zero_grad()
-        assert not attachment_of(model) or names_in_use(model) == {"ssh://b", "ssh://c"}
+        if attachment_of(model):
+            assert names_in_use(model) == {"ssh://b", "ssh://c"}
+            first, _, newcomer = fleet_of(model).live_sites
+            assert newcomer.memory_bytes < first.memory_bytes  # a third of the machine's, against a half
 
     assert_same_script(script, {"workers": 3}, hosts="hosts.txt")
 
