@@ -82,16 +82,20 @@ def measure(setting: Setting, rounds: int, folder: Path) -> dict[str, Any]:
 
     with contextlib.ExitStack() as stack:
         spaces = stack.enter_context(linked_namespaces(setting.rate, hosts))
-        network, turns = Network(spaces, folder), {}
+        network, turns, placed = Network(spaces, folder), {}, {}
         for name, side in setting.sides.items():
             job, replies = stack.enter_context(started(network, setting, name, side))
             found[name], turns[name] = {"losses": mean_losses(replies)}, partial(turn, name, job)
+            if side.kind == "millrace" and len(side.cores) > 1:
+                placed[name] = job
         for name, seconds in alternate(turns, rounds).items():
             found[name]["step_s"] = seconds
             print(
                 f"{name}: {' '.join(f'{each:.3f}' for each in seconds)} s\n{found[name]['layout']}",
                 flush=True,
             )
+        for name, job in placed.items():
+            (found[name]["trace"],) = job.ask(None)
     exact = [found[name]["losses"] for name, side in setting.sides.items() if "schedule" not in side.parallel]
     for losses in zip(*exact, strict=False):
         if not math.isclose(min(losses), max(losses), rel_tol=LOSS_TOLERANCE):

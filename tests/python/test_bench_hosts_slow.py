@@ -64,3 +64,4 @@ def test_every_host_compares_resident_sides_under_quotas():
     sides = json.loads(Path("found.json").read_text())["lora-2"]["sides"]
     assert list(sides) == ["Millrace", "one host", "DDP"]
     assert "predicted" in sides["Millrace"]["layout"]
+    assert sides["Millrace"]["trace"]["compute_s"].keys() == {"host0", "host1"}

@@ -1,6 +1,10 @@
 """The script of bench/every_host.py. It reports once it has a model, and then after each turn of steps."""
 
 import itertools
+import json
+import os
+import subprocess
+import sys
 import time
 from collections.abc import Callable
 from typing import Any
@@ -85,8 +89,16 @@ def _layout(module: Any, setup: Setup) -> dict[str, str]:
     return {"layout": "\n".join(row for row in rows if row.split()[0] in ("plan", "host", "step"))}
 
 
+def _traced_step() -> dict[str, Any]:
+    """Returns each host's computing in the last step, and what limits the step, from `millrace status`."""
+    printed = subprocess.check_output([sys.executable, "-m", "millrace", "status", "--json"], timeout=600)
+    (job,) = (job for job in json.loads(printed)["jobs"] if job.get("pid") == os.getpid())
+    compute_s = {host["host"]: host.get("compute_s", 0) for host in job["hosts"]}
+    return {"step_s": job.get("step_s"), "compute_s": compute_s, "conclusion": job.get("conclusion")}
+
+
 def train(setup: Setup, report: Report) -> None:
-    """Each message is a number of steps."""
+    """Each message is a number of steps, or None, which asks for the last step's trace."""
     torch.set_num_threads(1)  # no host has more than one core
     model = _model(setup)
     if setup["kind"] == "millrace":
@@ -105,3 +117,5 @@ def train(setup: Setup, report: Report) -> None:
             ends_s.append(time.perf_counter())
         seconds = [end_s - start_s for start_s, end_s in itertools.pairwise(ends_s)]
         count = report(seconds=seconds, losses=losses, **_layout(module, setup))
+        while count is None:
+            count = report(**_traced_step())
