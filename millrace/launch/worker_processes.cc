@@ -144,8 +144,11 @@ std::optional<Error> WorkerProcesses::fault_of(const Started& worker) const {
                  fmt::format("{} was killed by {}", who, describe_kill(end.value)));
   }
   if (lost_connection(end)) {
-    return Error(ErrorCode::kPeerLost, fmt::format("{} lost its ssh connection{}", who,
-                                                   in_parentheses(worker.last_line)));
+    const char* remedy = worker.last_line.starts_with("Timeout, server")
+                             ? "; to wait longer, make MILLRACE_SSH pass -o ServerAliveInterval=0"
+                             : "";
+    return Error(ErrorCode::kPeerLost, fmt::format("{} lost its ssh connection{}{}", who,
+                                                   in_parentheses(worker.last_line), remedy));
   }
   if (end.by_ssh && !shows_output_) {
     return start_failure(worker);

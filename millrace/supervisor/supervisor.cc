@@ -9,10 +9,13 @@
 #include <cstdlib>
 #include <exception>
 #include <optional>
+#include <tuple>
+#include <utility>
 
 #include "millrace/base/descriptor.h"
 #include "millrace/base/value_list.h"
 #include "millrace/core/timeout.h"
+#include "millrace/launch/child.h"
 #include "millrace/launch/job_status.h"
 #include "millrace/launch/local_socket.h"
 #include "millrace/launch/signals.h"
@@ -163,6 +166,13 @@ class Supervisor {
       limits_.only_copy_s =
           message.number("timeout_s", may_restart_ ? kDefaultTimeoutS : kLongPatienceS);
       wants_workers_ = true;
+    } else if (command == "watch") {
+      Pipe losses = make_pipe();
+      set_nonblocking(losses.write);
+      Value answer = Value::map();
+      answer.set("losses", Value::of(true));
+      send_message(connection_, answer, losses.read.get());
+      losses_ = std::move(losses);
     } else if (command == "lost") {
       roster_.drop(message.integers("workers"));
     } else if (command == "only_copies") {
@@ -210,6 +220,8 @@ class Supervisor {
   }
 
   void note_loss(const RosterWorker& worker) {
+    const std::string line = fmt::format("{}\n", worker.id);
+    std::ignore = ::write(losses_.write.get(), line.data(), line.size());
     if (recruiter_) {
       recruiter_->note_loss(worker);
     }
@@ -242,6 +254,7 @@ class Supervisor {
   const Descriptor script_end_;
   Descriptor socket_;      // until the script connects
   Descriptor connection_;  // from then on
+  Pipe losses_;            // its read end stays open too, so that no write raises SIGPIPE
   const StatusServer status_;
   ScriptProgress progress_;
   std::optional<Recruiter> recruiter_;  // none under another launcher

@@ -9,10 +9,10 @@
 // It prints "ready" once the first workers stand by. The script then connects to its Unix socket,
 // and sends messages whose "do" is one of these:
 //
-//   join         Asks for the workers that stand by, and has the user's "timeout_s" if there is
-//   one.
+//   join         Asks for the workers that stand by, and has the user's "timeout_s" if it is set.
 //                The answer has their place, and a listening socket. If one fails before all have
 //                joined, a further message gives the "error". Later workers cause an "offer".
+//   watch        The answer, "losses", has a pipe that gets a line with each lost worker's number.
 //   lost         The script has given these "workers" up.
 //   only_copies  These "workers" have the only copy of a trained tensor.
 //   phase, steps See ScriptProgress.

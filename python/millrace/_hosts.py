@@ -13,7 +13,8 @@ import select
 import socket
 import struct
 import subprocess
-from collections.abc import Iterator, Mapping, Sequence
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -59,6 +60,7 @@ class StartedHosts:
         patience_s: How long to wait for a silent worker that has the only copy of a trained tensor.
         expects_more: Whether the supervisor is still trying some hosts.
         is_verbose: Whether the supervisor prints the phases that take long.
+        on_loss: Gets the number of each worker that the supervisor has given up, on another thread.
     """
 
     def __init__(
@@ -71,12 +73,14 @@ class StartedHosts:
         self._join_request = {"do": "join"} | ({} if timeout_s is None else {"timeout_s": timeout_s})
         self._listener, self._has_offer = -1, False
         self.present_phase, self.is_verbose = "", False
+        self.on_loss: Callable[[int], None] = lambda _: None
         self._connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._connection.settimeout(_ANSWER_S)
         try:
             self._connection.connect("\0" + socket_name)
             _check_owner(self._connection)
             self._connection.setblocking(False)
+            self.tell({"do": "watch"})
             self.first, answer = self._ask_for_workers()
         except BaseException as error:
             self._connection.close()
@@ -95,13 +99,22 @@ class StartedHosts:
         if not readable.poll(1000 * wait_s):
             return None
         text, descriptors, _, _ = socket.recv_fds(self._connection, _MAX_MESSAGE_BYTES, 1)
-        for listener in descriptors:
-            os.set_inheritable(listener, False)
-            self._close_listener()
-            self._listener = listener
         message: dict[str, Any] | None = json.loads(text) if text else None
+        for descriptor in descriptors:
+            os.set_inheritable(descriptor, False)
+            if message is not None and "losses" in message:
+                threading.Thread(target=self._pass_on_losses, args=[descriptor], daemon=True).start()
+            else:
+                self._close_listener()
+                self._listener = descriptor
         self._has_offer |= message is not None and "offer" in message
         return message
+
+    def _pass_on_losses(self, descriptor: int) -> None:
+        """Runs on its own thread, because the script may be waiting for the worker that is lost."""
+        with os.fdopen(descriptor, "rb", buffering=0) as lines:
+            for line in lines:
+                self.on_loss(int(line))
 
     def _close_listener(self) -> None:
         listener, self._listener = self._listener, -1

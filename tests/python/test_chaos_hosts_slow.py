@@ -90,7 +90,7 @@ def test_full_training_loses_only_the_steps_since_its_checkpoint(hosts, seed):
         disturb(hosts, fault, draw.choice([2, 3] if fault == "kill" else [1, 2, 3]), draw.uniform(0, 12))
         await_steps(run)
     await_all_in_use(hosts, run)
-    before, _, after = finish_training(hosts, run).partition("was killed by signal 9")
+    before, _, after = finish_training(hosts, run).partition("lost the worker on")
     last_step = int(re.findall(r"(?m)^step (\d+)", before)[-1])
     if resumed := re.search(r"starts at step (\d+)", after):
         assert "restart 2" not in after and int(resumed[1]) >= last_step - 5
@@ -115,6 +115,17 @@ def test_a_dead_worker_ends_the_wait_at_once(hosts):
     run.await_line("waiting for node2")
     hosts.kill_worker(2)
     assert run.process.wait(20) == 1 and "the only copy of a tensor was on node2" in run.text
+
+
+def test_the_loss_of_a_silent_hosts_ssh_connection_ends_the_wait(hosts):
+    run = start_training(hosts, "full")
+    with hosts.asleep(2):
+        run.await_line("waiting for node2")
+        clients = (
+            each for each in hosts.processes(1, "-F") if "node2" in Path(f"/proc/{each}/cmdline").read_text()
+        )
+        hosts.signal(clients, signal.SIGTERM)
+        assert run.process.wait(30) == 1 and "the only copy of a tensor was on node2" in run.text
 
 
 def test_a_vpn_carries_all_traffic_and_nothing_listens_elsewhere(hosts):

@@ -3,6 +3,7 @@
 import atexit
 import builtins
 import contextlib
+import functools
 import itertools
 import json
 import math
@@ -27,6 +28,7 @@ from .link import Command, WorkerLink
 
 _SIGNAL_S = 0.2  # between the moments at which a wait lets Python handle Ctrl-C
 _NOISE = 1.5  # the factor within which measured links count as equal
+_DOOMED_S = 5  # the silence after which a worker is lost that the supervisor has given up
 _HEARTBEAT_MARGIN_S = 2  # so that a silent worker counts as lost, and not as slow
 _WHILE_ALIVE_S = 24 * 3600  # heartbeats end the wait for a worker that is lost
 
@@ -112,6 +114,8 @@ class Fleet:
         self.fetched_bytes = 0  # of all tensors that the script has read from its workers
         self._timeout_s, self._pid = timeout_s or _WHILE_ALIVE_S, os.getpid()
         self.close = weakref.finalize(self, _dismiss, self.job, self.links, hosts, self._pid)
+        if hosts is not None:
+            hosts.on_loss = functools.partial(_stop_waiting_for, weakref.ref(self))
         atexit.register(self.close)  # before the hosts' own handler, which would kill the workers
         for note in notes:
             warn(note)
@@ -361,6 +365,14 @@ def _worker_error(link: WorkerLink, fields: dict[str, str]) -> Exception:
         kind: type[Exception] = getattr(builtins, fields["exception"])
         return kind(f"{fields['message']} (in an earlier operator on {link.name})")
     return Error(f"{link.name}: {fields['message']}", code=fields["code"])
+
+
+def _stop_waiting_for(reference: "weakref.ref[Fleet]", worker: int) -> None:
+    """Ends the wait for a silent worker that cannot return, as after the loss of its ssh connection."""
+    if (fleet := reference()) is not None and fleet.close.alive:
+        for link in list(fleet.links):
+            if fleet.ids[link.member] == worker and not link.is_lost:
+                fleet.job.set_patience(link.member, _DOOMED_S)
 
 
 def _dismiss(job: _native.Job, links: list[WorkerLink], hosts: StartedHosts | None, pid: int) -> None:
