@@ -33,7 +33,8 @@ def test_a_host_with_a_gpu_trains_on_the_copied_libraries(capfd, request):
             assert any("libtorch_cuda.so" in each for each in libraries)
             assert all(each.startswith(str(cache)) for each in libraries), libraries
 
-    assert_same_script(script, {"stages": 2}, hosts=["localhost", "ssh://gpu"])
+    hosts = ["localhost", "ssh://gpu"]
+    assert_same_script(script, {"stages": 2}, hosts=hosts, train={"trained_weights": "workers"})
     assert re.search(
         r"ssh://gpu has a GPU, so .* GB of the worker's files are copied", capfd.readouterr().err
     )

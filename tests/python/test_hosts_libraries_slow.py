@@ -159,7 +159,11 @@ def test_library(name, monkeypatch):
 
     with register_optimizer_step_post_hook(after_step):
         explanations = assert_same_script(
-            lambda wrap: CASES[name](functools.partial(watched, wrap)), None, None, 1e-4, hosts=hosts
+            lambda wrap: CASES[name](functools.partial(watched, wrap)),
+            {"microbatches": 2},
+            None,
+            1e-4,
+            hosts=hosts,
         )
     steps = sorted(after - before for before, after in itertools.pairwise(totals))
     for explanation in explanations:
