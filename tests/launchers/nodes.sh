@@ -62,7 +62,7 @@ HostKey $work/key
 AuthorizedKeysFile $work/key.pub
 PasswordAuthentication no
 StrictModes no
-SetEnv MILLRACE_CACHE=$MILLRACE_CACHE $(env | grep '^OPENBLAS_' | tr '\n' ' ')
+SetEnv MILLRACE_CACHE=$MILLRACE_CACHE $(env | grep -E '^(OPENBLAS_|MILLRACE_TEST_FIXED_COSTS=)' | tr '\n' ' ')
 END
   echo "node* $(cat "$work/key.pub")" > "$work/known"
   cat > "$work/ssh" << END

@@ -34,7 +34,7 @@ def test_a_host_with_a_gpu_trains_on_the_copied_libraries(capfd, request):
             assert all(each.startswith(str(cache)) for each in libraries), libraries
 
     hosts = ["localhost", "ssh://gpu"]
-    assert_same_script(script, {"stages": 2}, hosts=hosts, train={"trained_weights": "workers"})
+    assert_same_script(script, None, hosts=hosts, train={"trained_weights": "workers"})
     assert re.search(
         r"ssh://gpu has a GPU, so .* GB of the worker's files are copied", capfd.readouterr().err
     )

@@ -1,5 +1,6 @@
 """Which silences end a script's workers. The jobs run side by side, because each waits for two minutes."""
 
+import contextlib
 import os
 import signal
 from pathlib import Path
@@ -10,7 +11,9 @@ TRAINING = """
 import sys, torch, millrace
 
 model = torch.nn.Sequential(*[torch.nn.Linear(8, 8) for _ in range(4)])
-millrace.parallelize(model, train={"trained_weights": "workers"}, verbose=False)
+# Without a timeout, workers wait half an hour for the script's host.
+parallel, train = {"timeout_s": 60}, {"trained_weights": "workers"}
+millrace.parallelize(model, parallel=parallel, train=train, verbose=False)
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
 for step in range(2):
     model(torch.ones(8, 8)).sum().backward()
@@ -39,7 +42,8 @@ def test_workers_outlast_a_paused_script_but_not_a_silent_host():
         os.close(orphan)
     finally:
         for pid in stopped:
-            os.kill(pid, signal.SIGCONT)
+            with contextlib.suppress(ProcessLookupError):  # a supervisor kills the worker that it gives up
+                os.kill(pid, signal.SIGCONT)
         results = [finish(each) for each in scripts]
     assert results[0] == (0, "True\n", "")
     assert "the script's host, 127.0.0.1, has stopped answering" in results[1][2]
