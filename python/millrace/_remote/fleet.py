@@ -28,7 +28,7 @@ from .link import Command, WorkerLink
 
 _SIGNAL_S = 0.2  # between the moments at which a wait lets Python handle Ctrl-C
 _NOISE = 1.5  # the factor within which measured links count as equal
-_DOOMED_S = 5  # the silence after which a worker is lost that the supervisor has given up
+_ABANDONED_WAIT_S = 5  # how long to wait for a silent worker that the supervisor has given up
 _HEARTBEAT_MARGIN_S = 2  # so that a silent worker counts as lost, and not as slow
 _WHILE_ALIVE_S = 24 * 3600  # heartbeats end the wait for a worker that is lost
 
@@ -372,7 +372,7 @@ def _stop_waiting_for(reference: "weakref.ref[Fleet]", worker: int) -> None:
     if (fleet := reference()) is not None and fleet.close.alive:
         for link in list(fleet.links):
             if fleet.ids[link.member] == worker and not link.is_lost:
-                fleet.job.set_patience(link.member, _DOOMED_S)
+                fleet.job.set_patience(link.member, _ABANDONED_WAIT_S)
 
 
 def _dismiss(job: _native.Job, links: list[WorkerLink], hosts: StartedHosts | None, pid: int) -> None:
