@@ -1,5 +1,6 @@
 """A workload in PyTorch: its model, loss, optimizer and batches."""
 
+import copy
 import importlib
 import math
 from collections.abc import Callable, Iterable
@@ -144,9 +145,25 @@ class Denoiser(nn.Module):
         return self.unet(images, images.new_full(images.shape[:1], 500)).sample
 
 
-class Diffusion(AdamWTask):
+class PromptedDenoiser(nn.Module):
+    """Every sample has the same noise level, and the same prompt of 77 tokens."""
+
     def __init__(self, workload: Workload) -> None:
-        super().__init__(workload, Denoiser(workload), 0)
+        super().__init__()
+        options = workload.options
+        self.transformer = importlib.import_module(workload.library).SD3Transformer2DModel(**options)
+        self.prompt = nn.Buffer(torch.randn(77, options["joint_attention_dim"]))
+        self.pooled = nn.Buffer(torch.randn(options["pooled_projection_dim"]))
+
+    def forward(self, images: Tensor) -> Any:
+        samples = images.shape[0]
+        prompt, pooled = self.prompt.expand(samples, -1, -1), self.pooled.expand(samples, -1)
+        return self.transformer(images, prompt, pooled, images.new_full([samples], 500)).sample
+
+
+class Diffusion(AdamWTask):
+    def __init__(self, build: Callable[[Workload], nn.Module], workload: Workload) -> None:
+        super().__init__(workload, build(workload), 0)
 
     def loss(self, scores: Tensor, target: Tensor) -> Tensor:
         return F.mse_loss(scores, target)
@@ -168,10 +185,10 @@ class TransformersTask(AdamWTask):
     def __init__(self, workload: Workload) -> None:
         kind = getattr(importlib.import_module(workload.library), self.architecture)
         model = self.make_model(kind, workload.options)
-        super().__init__(workload, model, getattr(model.config, self.classes_key))
+        super().__init__(workload, model, getattr(model.config.get_text_config(), self.classes_key))
 
     def make_model(self, kind: Any, options: dict[str, Any]) -> Any:
-        return kind(kind.config_class(**options))
+        return kind(kind.config_class(**copy.deepcopy(options)))
 
     def forward(self, *batch: Tensor) -> Tensor:
         with self.casting():
@@ -256,6 +273,40 @@ class Bloom(Llama):
 
 class Gemma3(Llama):
     architecture = "Gemma3ForCausalLM"
+
+
+class Qwen3(Llama):
+    architecture = "Qwen3ForCausalLM"
+
+
+class Qwen35(Llama):
+    architecture = "Qwen3_5ForCausalLM"
+
+
+class Mamba(Llama):
+    architecture = "MambaForCausalLM"
+
+
+class Mamba2(Llama):
+    architecture = "Mamba2ForCausalLM"
+
+
+class Lfm2(Llama):
+    architecture = "Lfm2ForCausalLM"
+
+
+class Llava(TransformersTask):
+    """Each sample starts with the patches of one image, which have no labels."""
+
+    architecture = "LlavaForConditionalGeneration"
+    columns = ("input_ids", "pixel_values", "labels")
+
+    def batch(self, samples: int) -> Batch:
+        config, shape = self.model.config, [samples, *self.workload.shape]
+        side = config.vision_config.image_size
+        is_text = torch.arange(shape[1]) >= (side // config.vision_config.patch_size) ** 2
+        ids = torch.randint(1, self.classes, shape).where(is_text, config.image_token_index)
+        return ids, torch.randn(samples, 3, side, side), ids.where(is_text, IGNORED)
 
 
 class LoraLlama(Llama):
@@ -354,7 +405,14 @@ CONVERTED: dict[str, Callable[[Workload], Task]] = {
     "gru": partial(Tagger, RecurrentTagger),
     "lstm": partial(Tagger, RecurrentTagger),
     "transformer": partial(Tagger, transformer_tagger),
-    "unet": Diffusion,
+    "unet": partial(Diffusion, Denoiser),
+    "sd3": partial(Diffusion, PromptedDenoiser),
+    "qwen3-long": Qwen3,
+    "qwen3.5": Qwen35,
+    "mamba": Mamba,
+    "mamba2": Mamba2,
+    "lfm2": Lfm2,
+    "llava": Llava,
     "gpt-neox": GptNeoX,
     "bloom": Bloom,
     "gemma3": Gemma3,

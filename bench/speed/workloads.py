@@ -45,7 +45,7 @@ class Workload:
 
     @property
     def has_convolutions(self) -> bool:
-        return self.has_images and self.name not in ("mlp", "small-mlp", "swin-t", "vit", "mlp-mixer")
+        return self.has_images and self.name not in ("mlp", "small-mlp", "swin-t", "vit", "mlp-mixer", "sd3")
 
 
 def _transformers(family: str) -> str:
@@ -94,6 +94,26 @@ _UNET = {
     "layers_per_block": 1,
     "down_block_types": ["DownBlock2D", "AttnDownBlock2D", "DownBlock2D"],
     "up_block_types": ["UpBlock2D", "AttnUpBlock2D", "UpBlock2D"],
+}
+_TODAYS_DECODER = _encoder(3, 512, 8) | {"num_key_value_heads": 4, "head_dim": 64, "vocab_size": 8000}
+_LINEAR_ATTENTION = _TODAYS_DECODER | {"num_hidden_layers": 4}  # three of them, and one of full attention
+_MAMBA = {"num_hidden_layers": 4, "hidden_size": 512, "vocab_size": 8000}
+_MAMBA2 = _MAMBA | {"num_heads": 16, "n_groups": 1}
+_SHORT_CONVOLUTIONS = _SMALL_DECODER | {"num_key_value_heads": 4, "full_attn_idxs": [2]}
+_LLAVA = {
+    "vision_config": _encoder(3, 384, 6)
+    | {"model_type": "clip_vision_model", "image_size": 112, "patch_size": 14},
+    "text_config": _encoder(3, 384, 6) | {"model_type": "llama", "vocab_size": 8000},
+    "image_token_index": 0,
+    "vision_feature_layer": -1,
+}
+_SD3 = {
+    "sample_size": 32,
+    "num_layers": 3,
+    "num_attention_heads": 6,
+    "joint_attention_dim": 384,
+    "caption_projection_dim": 384,
+    "pooled_projection_dim": 384,
 }
 
 # A process keeps the libraries that it has imported, so workloads that need fewer come first.
@@ -163,6 +183,13 @@ WORKLOADS = {
         Workload("wav2vec2", 2, [16000], _encoder(4, 384, 6) | _WAV2VEC2, _transformers("wav2vec2")),
         Workload("segformer", 4, [3, 224, 224], _LIBRARY_CLASSES, _transformers("segformer")),
         Workload("mobilevit", 4, [3, 128, 128], _LIBRARY_CLASSES, _transformers("mobilevit")),
+        Workload("qwen3-long", 1, [1024], _TODAYS_DECODER, _transformers("qwen3")),
+        Workload("qwen3.5", 2, [256], _LINEAR_ATTENTION, _transformers("qwen3_5")),
+        Workload("mamba", 2, [128], _MAMBA, _transformers("mamba")),
+        Workload("mamba2", 2, [256], _MAMBA2, _transformers("mamba2")),
+        Workload("lfm2", 4, [128], _SHORT_CONVOLUTIONS, _transformers("lfm2")),
+        Workload("llava", 4, [128], _LLAVA, _transformers("llava")),
+        Workload("sd3", 2, [16, 32, 32], _SD3, "diffusers.models.transformers.transformer_sd3"),
         Workload("unet", 4, [3, 32, 32], _UNET, "diffusers.models.unets.unet_2d"),
     ]
 }

@@ -142,7 +142,7 @@ def test_without_a_layout_a_long_loop_of_small_operators_is_not_converted(monkey
 
 @pytest.mark.parametrize(
     ("owner", "name"),
-    [(conversion.shares, "for_outputs"), (computation, "build"), (layout.Layout, "plan")],
+    [(conversion.shares, "OutputShares"), (computation, "build"), (layout.Layout, "plan")],
     ids=["trace", "graphs", "plan"],
 )
 def test_any_failure_of_the_converter_is_a_fallback_and_is_remembered(monkeypatch, owner, name):

@@ -29,14 +29,6 @@ void scale_floats(float* row, int64_t count, float factor) {
   }
 }
 
-float dot_product(const float* a, const float* b, int64_t count) {
-  Vector sums{};
-  for (int64_t j = 0; j < count; j += kLanes) {
-    sums += load(a + j, count - j) * load(b + j, count - j);
-  }
-  return sum_of_lanes(sums);
-}
-
 // Some keys or values of one head, as the right operand of products.
 class PackedHead {
  public:

@@ -99,6 +99,14 @@ inline float sum_of_lanes(Vector value) {
   return across_lanes(value, [](Vector a, Vector b) { return a + b; })[0];
 }
 
+inline float dot_product(const float* a, const float* b, int64_t count) {
+  Vector sums{};
+  for (int64_t j = 0; j < count; j += kLanes) {
+    sums += load(a + j, count - j) * load(b + j, count - j);
+  }
+  return sum_of_lanes(sums);
+}
+
 inline bool has_nan_lane(Vector value) {
 #if defined(__AVX512F__)
   return _mm512_cmp_ps_mask(value, value, _CMP_UNORD_Q) != 0;

@@ -9,14 +9,11 @@
 #include <algorithm>
 #include <vector>
 
-#if defined(__x86_64__)
-#include <xmmintrin.h>
-#endif
-
 #include "millrace/base/heap.h"
 #include "millrace/kernels/compiled.h"
 #include "millrace/kernels/matmul.h"
 #include "millrace/kernels/parallel.h"
+#include "millrace/kernels/subnormals.h"
 #include "millrace/kernels/tuned.h"
 #include "millrace/model/compact_tensor.h"
 #include "millrace/model/intra_op.h"
@@ -267,22 +264,6 @@ bool accepts_bmm(const KernelCall& call) {
          left.size(1) * left.size(2) * right.size(2) >= kLeastMultiplications;
 }
 
-// While it lives, this thread counts numbers below 1.2e-38 as zero, as the matrix unit does. A
-// softmax under an additive mask is full of them, and each costs Intel's cores a hundred cycles.
-class SubnormalsAsZero {
-#if defined(__x86_64__)
- public:
-  SubnormalsAsZero() { _mm_setcsr(before_ | kBothFlags); }
-  ~SubnormalsAsZero() { _mm_setcsr(before_); }
-  SubnormalsAsZero(const SubnormalsAsZero&) = delete;
-  SubnormalsAsZero& operator=(const SubnormalsAsZero&) = delete;
-
- private:
-  static constexpr unsigned kBothFlags = 0x8040;  // for operands and for results
-  unsigned before_ = _mm_getcsr();
-#endif
-};
-
 Tensors cpu_bmm(const KernelCall& call) {
   const at::Tensor& left = call.tensor(0);
   const at::Tensor& right = call.tensor(1);
@@ -290,7 +271,8 @@ Tensors cpu_bmm(const KernelCall& call) {
   const kernels::Matmul first = scheduled(call.context, product_of_tensors(left, right, out));
   const kernels::Work work{left.size(0), 2 * static_cast<double>(out.stride(0) * first.size.depth)};
   kernels::for_ranges(intra_op_threads(), work, [&](kernels::WorkRange range) {
-    [[maybe_unused]] const SubnormalsAsZero flushed;
+    // A softmax under an additive mask is full of subnormal numbers.
+    [[maybe_unused]] const kernels::SubnormalsAsZero flushed;
     for (int64_t n = range.first; n < range.end(); ++n) {
       kernels::Matmul product = first;
       product.left.data += n * left.stride(0);

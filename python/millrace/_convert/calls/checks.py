@@ -181,6 +181,7 @@ def _check_trace(
         stand_ins.lending(model.parameters(), sketched, bool(half.compute_dtype(trace))),
         state.isolated(model, task.training),
         without_hooks(trace.tensors.values()),
+        task.replacing_scans(is_traced=False),
         _float32_sums(trace),
         # Fused attention draws where no mode sees it.
         sdpa_kernel(SDPBackend.MATH) if on_devices and trace.draws else contextlib.nullcontext(),
@@ -251,13 +252,11 @@ def check_graphs(
 ) -> None:
     """Compares the graphs, run on two unequal microbatches, with the trace. Raises ``Mismatch``.
 
-    Both run on the CPU, wherever the tensors are. Of a large model's equal blocks, one is enough.
+    Both run on the CPU, wherever the tensors are. Of equal blocks, one is enough.
     """
-    bypassed, skipped = dict[Value, Value](), set[int]()
-    if equal_blocks.is_large(graphs.trace):
-        bypassed, skipped = equal_blocks.without_equal_blocks(
-            graphs.trace, graphs.manifest, graphs.outputs, trained
-        )
+    bypassed, skipped = equal_blocks.without_equal_blocks(
+        graphs.trace, graphs.manifest, graphs.outputs, trained
+    )
     divides, own = can_divide(graphs.manifest), _on_host(graphs.trace, tensors)
     example = list(_varied(host.to_host(example)))
     own = dict(zip(own, _varied(own.values()), strict=True))

@@ -30,6 +30,7 @@ class Computation:
     differentiable: list[bool]  # per output
     checkpoints: bool
     why_undivided: str  # empty unless the batch is known to be indivisible
+    division: shares.OutputShares | None = None  # kept for the first graphs, if the conversion has made one
 
     def __post_init__(self) -> None:
         self.is_linear = nonlinear_gradient(self.trace.nodes) is None
@@ -62,10 +63,11 @@ class Computation:
             return {"manifest": built.manifest, "joins": built.joins}
 
         def divided() -> dict[str, object]:
-            divide = functools.partial(shares.for_outputs, trace, outputs)
+            divide = functools.partial((self.division or shares.OutputShares(trace)).program, outputs)
             with driver.rejecting(), driver.converting(), state.quiet():
                 return driver.divided_if_correct(divide, checked, self.why_undivided, lambda _: "the model")
 
         result = CallGraphs(trace, outputs, **driver.checked_once(key, divided))
+        self.division = None
         result.manifest["example"] = trace.sizes_of(example)
         return result

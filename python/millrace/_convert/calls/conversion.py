@@ -58,7 +58,9 @@ class Rejected(Exception):
 class CallConversion:
     """A checked trace, and the places in the module that it reads and writes. It keeps no module alive."""
 
-    def __init__(self, task: CallTask, trace: Trace, why_undivided: str) -> None:
+    def __init__(
+        self, task: CallTask, trace: Trace, why_undivided: str, division: shares.OutputShares
+    ) -> None:
         model = task.model
         self.attempt: Attempt | None = None  # of a module that is on devices
         self.trace, self.form, self.batch_dims = trace, task.form, task.batch_dims
@@ -92,7 +94,9 @@ class CallConversion:
         driver.checked_once(key, check)
         trained = [name for name in trace.sources if name in task.trained]
         checkpoints = self.structure.checkpoints or bool(task.around and task.around.checkpoints)
-        self.computation = Computation(trace, key, header, trained, flags, checkpoints, why_undivided)
+        self.computation = Computation(
+            trace, key, header, trained, flags, checkpoints, why_undivided, division
+        )
         self.repeats = Repeats(trace, [trace.sources[name] for name in trained])
         self._task = replace(task, model=torch.nn.Module(), example=[], tensors=[], objects=[], around=None)
         self._task.watched, trace.tensors = Guards(), {}
@@ -252,7 +256,8 @@ def convert_call(
     searches: list[_Search] = []
 
     def convert(attempt: Attempt | None) -> CallConversion:
-        searches.append(search := _Search(model, (args, kwargs), around, earlier, must_divide, sorted(sized)))
+        search = _Search(model, (args, kwargs), around, earlier, must_divide, sorted(sized), attempt is None)
+        searches.append(search)
         host_copies = attempt.on_host(model) if attempt else contextlib.nullcontext(host.HostCopies())
         with driver.converting():  # changes the gradient mode, which the search has read
             with rejecting_failures(), host_copies as copies:
@@ -318,7 +323,7 @@ def _without_chunks(task: CallTask, trace: Trace, dynamic: bool) -> Trace:
         )
         single = dimensions.trace_dynamic(fewer, dynamic)
     limits = bounds(single, 1)
-    if not limits or shares.for_outputs(single, single.outputs).why_undivided:
+    if not limits or shares.OutputShares(single).program(single.outputs).why_undivided:
         return trace
     single.guards = {guard: line for guard, line in single.guards.items() if guard not in limits}
     return single if sizes.holds(single.guards, single.sizes_of(task.example)) else trace
@@ -335,8 +340,9 @@ class _Search:
         earlier: Sequence[torch.Size],
         must_divide: bool,
         sized: Sequence[int],
+        is_for_cpu: bool,
     ) -> None:
-        self._must_divide, self._sized = must_divide, sized
+        self._must_divide, self._sized, self._is_for_cpu = must_divide, sized, is_for_cpu
         self.watched = Guards()
         self._model, self._given, self._around = model, given, around
         self._earlier = [torch.empty(shape, device="meta") for shape in earlier]
@@ -382,6 +388,7 @@ class _Search:
                 batch_dims=dims,
                 orders=list(map(arguments.memory_order, tensors)) if self._around else [],
                 records_gradients=self._records_gradients,
+                fuses_scans=self._is_for_cpu,
             )
             trace, build = functools.partial(self._trace, task), functools.partial(self._build, task)
             found = driver.first_correct(task, trace, build, self._note_failure)
@@ -401,13 +408,14 @@ class _Search:
             return list(trace.structure.carried)
         has_samples = any(dim is not None for dim in task.batch_dims)
         reason = "" if has_samples else self._no_samples(task.tensors)
-        reason = shares.for_outputs(trace, trace.outputs, reason).why_undivided
+        division = shares.OutputShares(trace)
+        reason = division.program(trace.outputs, reason).why_undivided
         if not reason:
-            return CallConversion(task, trace, reason)
+            return CallConversion(task, trace, reason, division)
         if self._undivided or (self._must_divide and has_samples):
             self._dependence = self._dependence or reason
         else:
-            self._undivided = CallConversion(task, trace, reason)
+            self._undivided = CallConversion(task, trace, reason, division)
         return None
 
     def _note_failure(self, error: TraceError | Mismatch, is_symbolic: bool) -> None:

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.nn import TransformerEncoder
 
-from ..capture import capture
+from ..capture import capture, library_scans
 from ..capture.changes import Setting
 from ..capture.fake_results import SYMBOLIC
 from ..capture.integers import stand_ins_for
@@ -93,6 +93,7 @@ class CallTask(Traceable):
     batch_dims: Sequence[arguments.BatchDim | None]
     orders: list[list[int]]  # of the tensors' dimensions in memory; for a block only
     records_gradients: bool
+    fuses_scans: bool  # not for a GPU, where the library may have kernels
     casts: autocast.Settings = field(default_factory=autocast.of_script)
     watched: Guards = field(default_factory=Guards)  # by the latest trace, even if it failed
 
@@ -138,6 +139,9 @@ class CallTask(Traceable):
         for (path, name), value in zip(self.carried, given[2], strict=True):
             vars(self.model.get_submodule(path))[name] = value
         return given, tensors
+
+    def replacing_scans(self, is_traced: bool) -> contextlib.AbstractContextManager[None]:
+        return library_scans.replaced(self.model, is_traced) if self.fuses_scans else contextlib.nullcontext()
 
     def tensors_of_model(self) -> dict[str, Tensor]:
         return dict((*self.model.named_parameters(), *self.model.named_buffers()))
@@ -262,7 +266,7 @@ class _TracedCall:
         before = describe()
         of_objects = Watcher(watched, {_ARGUMENT: tuple(task.objects)}, tracer.effects.check_reachable)
         try:
-            with _rejecting_nested_tensors(recorder):
+            with _rejecting_nested_tensors(recorder), task.replacing_scans(is_traced=True):
                 done = capture.run(
                     tracer, lambda: _forward(model, given, task.casts), bool(task.around), of_objects
                 )

@@ -24,6 +24,7 @@ from ..ir.graph import (
     leaves,
     map_leaves,
     operator_name,
+    signature,
 )
 from ..ir.operators import uniform
 from ..ir.traits import Trait
@@ -198,7 +199,7 @@ class Recorder(_torch.TorchDispatchMode):
         if func is aten.sgn.default and not args[0].is_complex():  # its gradient formula fixes all sizes
             func = aten.sign.default
         if func in (aten.embedding.default, aten._embedding_bag.default):
-            args[[formal.name for formal in _torch.schema(func).arguments].index("sparse")] = False
+            args[signature(func).names.index("sparse")] = False
         if func is aten._local_scalar_dense.default:
             return self.read(args[0]).item()
         if func in (aten.native_batch_norm.default, aten._native_batch_norm_legit.default):
@@ -213,7 +214,7 @@ class Recorder(_torch.TorchDispatchMode):
             func in _INDEX_PUTS and sizes.depends_on_data(self.value(args[2]).shape)
         ):
             args[1] = self._without_masks(*args[:2])
-        if any(formal.is_out for formal in _torch.schema(func).arguments):
+        if signature(func).writes_out:
             return self._write_out(func, args)
         return self._mutate(func, args) if _torch.schema(func).is_mutable else self._record(func, args)
 
@@ -315,8 +316,8 @@ class Recorder(_torch.TorchDispatchMode):
             reason = f"the size of {_torch.opname(op)}'s result depends on the data"
             raise self.reject(reason, KEEP_ALL_ELEMENTS) from None
         except RuntimeError:  # it has no fake form, or none for symbolic sizes
-            names = [formal.name for formal in _torch.schema(op).arguments]
-            if is_extension(op) or not _torch.opname(op).endswith("_backward") or names[1:2] != ["self"]:
+            names = signature(op).names
+            if is_extension(op) or not _torch.opname(op).endswith("_backward") or names[1:2] != ("self",):
                 raise
             with self.symbols.mode:  # a gradient has the shape of its input
                 return torch.empty_like(fakes[1])
@@ -467,7 +468,7 @@ class Recorder(_torch.TorchDispatchMode):
         return target
 
     def _functional(self, op: Operator) -> Any:
-        def signature(overload: Operator) -> list[str]:
+        def input_types(overload: Operator) -> list[str]:
             return [str(formal.type) for formal in _torch.schema(overload).arguments if not formal.is_out]
 
         written = [formal for formal in _torch.schema(op).arguments if formal.is_write]
@@ -477,8 +478,8 @@ class Recorder(_torch.TorchDispatchMode):
             overload = getattr(packet, name)
             # A factory takes its dtype, layout, device and pinning from its out= argument.
             is_factory = [formal.name for formal in _torch.schema(overload).arguments[-1:]] == ["pin_memory"]
-            own = signature(overload)[:-4] if is_factory else signature(overload)
-            if not _torch.schema(overload).is_mutable and own == signature(op):
+            own = input_types(overload)[:-4] if is_factory else input_types(overload)
+            if not _torch.schema(overload).is_mutable and own == input_types(op):
                 return overload
         raise self.reject(f"{op.name()} writes into an argument", "use the form that returns a new tensor")
 

@@ -5,7 +5,7 @@ reduces each large gradient to a linear summary as soon as it exists. ``module/s
 from a file, a GPU or another dtype for one operator only. A stand-in has no values of its own, so the user's
 code runs under ``stand_ins.lending``, which fills those that it keeps.
 
-A large model's checks would still cost many steps. So its trace is compared with sketched products
-(``module/sketches.py``), and its graphs without repeated blocks (``equal_blocks.py``). Either can only pass a
-conversion; after a mismatch the full check runs.
+The checks would still cost many steps. So a large model's trace is compared with sketched products
+(``module/sketches.py``), and a call's graphs without repeated blocks (``equal_blocks.py``). Either can only
+pass a conversion; after a mismatch the full check runs.
 """

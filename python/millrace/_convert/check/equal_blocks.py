@@ -1,9 +1,10 @@
-"""Leaves a large model's repeated blocks out of the check of its graphs, which would take many steps' time.
+"""Leaves a model's repeated blocks out of the check of its graphs, so that depth does not lengthen it.
 
 A block may go if a later one has the same operators, both in the trace and in its layer's graphs, but for the
 names of its weights. Both sides of the check then pass its input on.
 """
 
+import functools
 import itertools
 import json
 import math
@@ -13,9 +14,8 @@ from dataclasses import dataclass, replace
 
 import torch
 
-from ... import _torch
-from ..ir.graph import Node, Value, needed, readers, to_json
-from ..ir.model_format import GraphEntry, Manifest, graphs_of
+from ..ir.graph import Node, Value, needed, readers, signature, to_json
+from ..ir.model_format import GraphEntry, Manifest, NodeEntry, graphs_of
 from ..ir.trace import Trace
 
 _LARGE_ELEMENTS = 1 << 28
@@ -56,18 +56,22 @@ def _blocks(trace: Trace, outputs: Sequence[Value]) -> Iterator[_Block]:
                 yield _Block(path, own, sources.pop(), results[0])
 
 
+@functools.cache
+def _place_of_site(op: str) -> int | None:
+    namespace, _, name = op.partition("::")
+    known = getattr(torch.ops.millrace, name, None) if namespace == "millrace" else None
+    names = signature(known.default).names if known else ()
+    return names.index("site") if "site" in names else None
+
+
 def _text(graphs: Sequence[GraphEntry], path: str) -> str:
     """Returns the graphs without what tells equal blocks apart: names of tensors, and random sites."""
 
-    def arguments(op: str, args: list[object]) -> list[object]:
-        namespace, _, name = op.partition("::")
-        known = getattr(torch.ops.millrace, name, None) if namespace == "millrace" else None
-        names = [each.name for each in _torch.schema(known.default).arguments] if known else []
-        return [arg for name, arg in itertools.zip_longest(names, args) if name != "site"]
+    def without_site(node: NodeEntry) -> NodeEntry:
+        place = _place_of_site(node["op"])
+        return node if place is None else {**node, "args": node["args"][:place] + node["args"][place + 1 :]}
 
-    nodes = [
-        [{**node, "args": arguments(node["op"], node["args"])} for node in each["nodes"]] for each in graphs
-    ]
+    nodes = [list(map(without_site, each["nodes"])) for each in graphs]
     return json.dumps([nodes, [each["outputs"] for each in graphs]]).replace(f"tensor.{path}.", "own.")
 
 
@@ -108,6 +112,6 @@ def shortened(trace: Trace, bypassed: dict[Value, Value]) -> Trace:
     for node in trace.nodes:
         if skips := [value for value in node.results if value in bypassed]:
             node = Node(torch.ops.aten.alias.default, [bypassed[skips[0]]], [])
-            node.outputs = [skips[0]]  # the value keeps its own node
+            node.set_outputs([skips[0]])
         nodes.append(node)
     return replace(trace, nodes=nodes)

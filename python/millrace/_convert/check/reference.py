@@ -6,7 +6,6 @@ same random draws, changes no buffer, and does not depend on what has happened t
 
 import functools
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
 import torch
@@ -14,7 +13,7 @@ from torch import Tensor
 
 from ..._quantized import QuantizedTensor
 from ..ir import sizes
-from ..ir.graph import Operator, Value, invoke, needed, readers, replay
+from ..ir.graph import Node, Operator, Value, invoke, needed, readers, replay
 from ..ir.trace import Trace
 from ..module import stand_ins
 from ..passes.shares import mixes_samples
@@ -48,8 +47,8 @@ def evaluate(
     nodes = needed(trace.nodes, wanted, given.__contains__)
     uses, kept = readers(nodes), set(wanted)
     for node in nodes:
-        step = replace(node, outputs=[])
-        step.outputs = [None if output in given else output for output in node.outputs]
+        step = Node(node.op, node.args, [])
+        step.set_outputs([None if output in given else output for output in node.outputs])
         call: Callable[..., object] = _recurrent if node.name == "rnn" else invoke
         if mixes_samples(node) and sizes.has_batch(node.args[0].shape[:1]) and max(parts) < sum(parts):
             call = functools.partial(_normalize_parts, [part for part in parts if part])

@@ -1,5 +1,6 @@
 """Graphs of operators that modify no argument, and their JSON form."""
 
+import functools
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -17,6 +18,7 @@ from .sizes import Expr, Shape
 
 aten: Any = torch.ops.aten
 _SEQUENCES = (list, tuple)
+_CACHED_OPERATORS = 4096
 
 
 class Operator(Protocol):
@@ -91,14 +93,22 @@ class Node:
     function: int = 0
     is_exact: bool = False  # see `exactness`
     allows_autocast: bool = True  # see `float32_regions`
+    # These follow from `op` and `outputs`, which therefore change only through their methods.
+    name: str = field(init=False, repr=False)
+    results: list[Value] = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
+        self.set_op(self.op)
+        self.set_outputs(self.outputs)
         for output in self.results:
             output.node = self
 
-    @property
-    def name(self) -> str:
-        return operator_name(self.op)
+    def set_op(self, op: Operator) -> None:
+        self.op, self.name = op, operator_name(op)
+
+    def set_outputs(self, outputs: list[Value | None]) -> None:
+        """Replaces the outputs. They keep their own ``node``."""
+        self.outputs, self.results = outputs, [output for output in outputs if output is not None]
 
     @property
     def is_extension(self) -> bool:
@@ -113,12 +123,8 @@ class Node:
         return _values_in(self.args)
 
     @property
-    def results(self) -> list[Value]:
-        return [output for output in self.outputs if output is not None]
-
-    @property
     def named(self) -> dict[str, Any]:
-        return {each.name: arg for each, arg in zip(_torch.schema(self.op).arguments, self.args, strict=True)}
+        return dict(zip(signature(self.op).names, self.args, strict=True))
 
     @property
     def site(self) -> int | None:
@@ -126,7 +132,7 @@ class Node:
         return self.named.get("site") if self.op.namespace == "millrace" else None
 
     def set(self, name: str, value: Argument) -> None:
-        self.args[list(self.named).index(name)] = value
+        self.args[signature(self.op).names.index(name)] = value
 
     def arguments(self, values: Mapping[Value, Value]) -> list[Argument]:
         """Returns ``args``, with the inputs that ``values`` maps replaced."""
@@ -151,18 +157,51 @@ class Node:
     def copy(self, values: dict[Value, Value]) -> "Node":
         """Returns a copy that reads its inputs through ``values``, and adds its results to that mapping."""
         args = self.arguments(values)
-        values.update((output, replace(output)) for output in self.results)
-        return replace(self, args=args, outputs=[output and values[output] for output in self.outputs])
+        for each in self.results:
+            values[each] = Value(each.dtype, each.shape, None, each.name, each.encoding)
+        outputs = [output and values[output] for output in self.outputs]
+        return Node(self.op, args, outputs, self.scope, self.function, self.is_exact, self.allows_autocast)
+
+
+class Signature(NamedTuple):
+    """What is often read of an operator's schema, which is slow to ask."""
+
+    name: str
+    names: tuple[str, ...]  # of the arguments
+    defaults: tuple[object, ...]
+    positional: int  # the arguments after so many are keywords
+    writes_out: bool
+
+
+@functools.lru_cache(maxsize=_CACHED_OPERATORS)
+def _signature_of_overload(op: Operator) -> Signature:
+    schema = _torch.schema(op)
+    return Signature(
+        schema.name if is_extension(op) else _torch.opname(op),
+        tuple(formal.name for formal in schema.arguments),
+        tuple(map(_default, schema.arguments)),
+        sum(not formal.kwarg_only for formal in schema.arguments),
+        any(formal.is_out for formal in schema.arguments),
+    )
+
+
+def signature(op: Operator) -> Signature:
+    # The cache must not keep a custom gradient's graph alive.
+    return (
+        _signature_of_overload if isinstance(op, _torch.OpOverload) else _signature_of_overload.__wrapped__
+    )(op)
 
 
 def _values_in(args: Iterable[object]) -> list[Value]:
     found = []
     for arg in args:
-        if isinstance(arg, Value):
+        if type(arg) is Value:
             found.append(arg)
+        elif arg is None or type(arg) is int:
+            continue
         elif isinstance(arg, _SEQUENCES):
             found += _values_in(arg)
-        elif isinstance(arg, SizeOf):
+        elif type(arg) is SizeOf:
             found.append(arg.value)
     return found
 
@@ -173,7 +212,7 @@ def is_extension(op: Operator) -> bool:
 
 def operator_name(op: Operator) -> str:
     """Returns the name without overload. An extension keeps its namespace, to differ from PyTorch's."""
-    return _torch.opname(op) if op.namespace in ("aten", "millrace") else _torch.schema(op).name
+    return signature(op).name
 
 
 def leaves(tree: object) -> Iterator[Any]:
@@ -186,14 +225,16 @@ def leaves(tree: object) -> Iterator[Any]:
 
 def map_leaves(tree: object, function: Callable[[Any], object]) -> Any:
     if isinstance(tree, _SEQUENCES):
-        return [map_leaves(branch, function) for branch in tree]
+        return [
+            map_leaves(each, function) if isinstance(each, _SEQUENCES) else function(each) for each in tree
+        ]
     return function(tree)
 
 
 def bind(op: Operator, args: Sequence[object], kwargs: Mapping[str, object]) -> list[Any]:
     """Returns all arguments of a call in the schema's order, with defaults filled in."""
-    rest = _torch.schema(op).arguments[len(args) :]
-    return [*args, *(kwargs.get(formal.name, _default(formal)) for formal in rest)]
+    _, names, defaults, *_ = signature(op)
+    return [*args, *map(kwargs.get, names[len(args) :], defaults[len(args) :])]
 
 
 def _default(formal: torch.Argument) -> object:
@@ -204,9 +245,8 @@ def _default(formal: torch.Argument) -> object:
 
 
 def invoke(op: Operator, args: Sequence[object]) -> Any:
-    pairs = list(zip(_torch.schema(op).arguments, args, strict=True))
-    keywords = {formal.name: arg for formal, arg in pairs if formal.kwarg_only}
-    return op(*(arg for formal, arg in pairs if not formal.kwarg_only), **keywords)
+    _, names, _, positional, _ = signature(op)
+    return op(*args[:positional], **dict(zip(names[positional:], args[positional:], strict=True)))
 
 
 def needed(
@@ -277,7 +317,7 @@ def shape_argument(shape: Iterable[Expr]) -> list[Argument]:
 
 
 def flops(node: Node) -> Expr:
-    """Returns the FLOPs of a matrix product, convolution, attention or recurrent layer; 0 for others."""
+    """Returns the FLOPs of a product, convolution, attention, scan or recurrent layer; 0 for others."""
     args, shape = node.args, node.results[0].shape
     if node.name in ("mm", "bmm", "mv", "addmm", "baddbmm", "addmv"):
         return sizes.product([2, *shape, args["add" in node.name].shape[-1]])
@@ -288,6 +328,8 @@ def flops(node: Node) -> Expr:
         return sizes.product([2, *positions, *args[1].shape[1:]])
     if node.name in ("attention", "_scaled_dot_product_flash_attention_for_cpu"):
         return sizes.product([4, *shape, args[1].shape[-2]])
+    if node.name in ("linear_scan", "selective_scan"):  # each element of a state is read and written
+        return sizes.product([4 if node.named.get("beta") is None else 6, *shape, args[1].shape[-1]])
     if node.name == "rnn":
         return sizes.product([2, *shape[:2], sum(math.prod(weight.shape) for weight in args[3])])
     return 0

@@ -38,6 +38,8 @@ _OPERATIONS: dict[str, tuple[Callable[..., object], str, str]] = {
     "count": (lambda number, estimate: estimate, "", ""),
 }
 FROM_SYMPY = {kind: name for name, (_, _, kinds) in _OPERATIONS.items() for kind in kinds.split()}
+_NO_SYMBOLS = frozenset[str]()
+_CACHED_SIZES = 4096
 
 
 def operation(expr: Expr) -> str:
@@ -70,10 +72,15 @@ def holds(conditions: Iterable[Expr], values: Mapping[str, int]) -> bool:
         return False
 
 
-def symbols(expr: Expr) -> set[str]:
-    if isinstance(expr, tuple | list):
-        return set().union(*map(symbols, expr[1:]))
-    return {expr} if isinstance(expr, str) else set()
+def symbols(expr: Expr) -> frozenset[str]:
+    if type(expr) is int:
+        return _NO_SYMBOLS
+    return _NO_SYMBOLS.union(*map(symbols, expr[1:])) if isinstance(expr, list) else _symbols_of(expr)
+
+
+@functools.lru_cache(maxsize=_CACHED_SIZES)
+def _symbols_of(expr: Expr) -> frozenset[str]:
+    return frozenset([expr]) if isinstance(expr, str) else _NO_SYMBOLS.union(*map(symbols, operands(expr)))
 
 
 def substitute(expr: Expr, replacements: Mapping[str, Expr]) -> Expr:
@@ -117,11 +124,21 @@ def estimate(expr: Expr) -> Expr:
 
 
 def has_batch(shape: Iterable[Expr]) -> bool:
+    return _has_batch(tuple(shape))
+
+
+@functools.lru_cache(maxsize=_CACHED_SIZES)
+def _has_batch(shape: Shape) -> bool:
     return any("B" in symbols(size) for size in shape)
 
 
 def batch_dim(shape: Iterable[Expr]) -> int | None:
     """Returns the only dimension that depends on ``B``, if its size is a multiple of ``B``."""
+    return _batch_dim(tuple(shape))
+
+
+@functools.lru_cache(maxsize=_CACHED_SIZES)
+def _batch_dim(shape: Shape) -> int | None:
     found = [(dim, size) for dim, size in enumerate(shape) if "B" in symbols(size)]
     if len(found) != 1 or depends_on_data([found[0][1]]):
         return None

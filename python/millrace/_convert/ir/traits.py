@@ -279,6 +279,8 @@ _ROWS: list[tuple[str, Rule, Trait]] = [
     ("_scaled_dot_product_flash_attention_for_cpu", _attention, _T.NONE),
     ("row_kernel", _after(1), _T.SHIFT),
     ("rnn", _by_argument(input=_at(0, 2), state=_at(0, 2)), _T.NONE),
+    ("linear_scan", _after(1), _T.NONE),
+    ("selective_scan", _by_argument(_after(1), rate=_all), _T.NONE),
     # Normalization.
     ("native_layer_norm native_layer_norm_backward _fused_rms_norm", _layer_norm, _T.SHIFT),
     ("native_group_norm", _by_argument(input=_after(1)), _T.SHIFT),
@@ -333,8 +335,9 @@ _UNKNOWN = _OperatorFacts(_all, _T.CASES | _T.UNCHECKED)
 
 
 def _entry(op: Operator) -> _OperatorFacts:
-    is_tagged = torch.Tag.pointwise in getattr(op, "tags", ())
-    return _TABLE.get(operator_name(op), _POINTWISE if is_tagged else _UNKNOWN)
+    if (listed := _TABLE.get(operator_name(op))) is not None:
+        return listed
+    return _POINTWISE if torch.Tag.pointwise in getattr(op, "tags", ()) else _UNKNOWN
 
 
 def is_known(op: Operator) -> bool:
@@ -343,7 +346,7 @@ def is_known(op: Operator) -> bool:
 
 def has(op: Operator, traits: Trait) -> bool:
     """Returns whether the operator has any of these traits."""
-    return bool(_entry(op).traits & traits)
+    return bool(_entry(op).traits._value_ & traits._value_)  # far faster than the flags' own operator
 
 
 def operands(node: Node) -> Iterator[tuple[Value, set[int]]]:

@@ -134,7 +134,7 @@ def _shift_sites(nodes: Sequence[Node], shift: int) -> list[Node]:
     for index, node in enumerate(nodes):
         if node.site is not None:
             result[index] = replace(node, args=list(node.args), outputs=[])
-            result[index].outputs = node.outputs
+            result[index].set_outputs(node.outputs)
             result[index].set("site", node.site + shift)
     return result
 
@@ -156,7 +156,7 @@ def _separate_products(nodes: Sequence[Node]) -> list[Node]:
             product = replace(node, args=list(node.args), outputs=[None, *node.outputs[1:]])
             product.set("weight", blank)
             product.set("output_mask", [False, *mask[1:]])
-            node.outputs = [node.outputs[0], None, None]
+            node.set_outputs([node.outputs[0], None, None])
             node.set("output_mask", [mask[0], False, False])
             result.append(product)
         result.append(node)

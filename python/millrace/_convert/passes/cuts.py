@@ -2,7 +2,7 @@
 
 import itertools
 from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -79,6 +79,7 @@ class _Cutter:
             elif not anchored.isdisjoint(node.inputs) or (flops(node) and node.results[0] in signals):
                 self.placed.append(node)
                 anchored.update(node.results)
+        self._total_cost = _cost(self.placed)
         uses, places = readers(self.placed), {node: index for index, node in enumerate(self.placed)}
         self.buffer_uses = {  # the placed nodes that read or update each changing buffer
             name: sorted(places[node] for node in (*uses[trace.sources[name]], new.node) if node in places)
@@ -91,14 +92,13 @@ class _Cutter:
     def units(self, nodes: Sequence[Node], depth: int = 0, name: str = "model") -> list[_Unit]:
         """Groups the nodes into the calls of blocks and leaves, and the operators between them."""
         result = []
-        total = _cost(self.placed)
         for scope, group in itertools.groupby(nodes, lambda node: node.scope[depth : depth + 1]):
             members = list(group)
             if not scope:
                 result.append(_Unit(name, members))
                 continue
             inner = {call for node in members for call in node.scope[depth + 1 :]}
-            share = _cost(members) / (total or 1)
+            share = _cost(members) / (self._total_cost or 1)
             if _is_numbered(scope[0]):
                 splits = share > 1 / 16 and _repeats_blocks(members, depth + 1)
             else:
@@ -112,18 +112,18 @@ class _Cutter:
     def starts(self) -> dict[int, str]:
         """Returns the names of the layers, by the index of their first placed node."""
         starts: dict[int, str] = {}
-        index, start, after_block, is_open = 0, 0, False, False
+        index, start, after_block, is_open, follows_weights = 0, 0, False, False, False
         for unit in self.units(self.placed):
             has_weights = bool(self.weights(unit.nodes))
             is_heavy = has_weights and _cost(unit.nodes) > 0
             if is_heavy and is_open and not unit.is_block:
                 starts[start], is_open = unit.name, False  # a final norm joins the head
             elif not starts or (has_weights and (is_heavy or after_block)):
-                start = index if self.weights(self.placed[:index]) else 0
+                start = index if follows_weights else 0
                 starts[start] = unit.name
                 is_open = after_block and not is_heavy
             if has_weights:
-                after_block = unit.is_block
+                after_block, follows_weights = unit.is_block, True
             index += len(unit.nodes)
         allowed = self._allowed()
         starts = {index: name for index, name in starts.items() if index in allowed} or {0: "model"}
@@ -191,6 +191,7 @@ class _Cutter:
         program = self.program
         result: list[Layer] = []
         order = {value: index for index, value in enumerate(leaves([node.results for node in self.nodes]))}
+        producers = {value: node for node in self.nodes for value in node.results}
         outputs = program.outputs
         for index in reversed(range(len(names))):
 
@@ -201,7 +202,8 @@ class _Cutter:
                 name: new for name, new in program.updates.items() if self._owner(name, places) == index
             }
             wanted = [*outputs, *updates.values()]
-            nodes = needed(self.nodes, wanted, lambda value: value in self.given or is_earlier(value))
+            found = _ancestors(wanted, producers, lambda value: value in self.given or is_earlier(value))
+            nodes = sorted(found, key=lambda node: order[node.results[0]])
             read = {*wanted, *(value for node in nodes for value in node.inputs)}
             previous = sorted(filter(is_earlier, read), key=order.__getitem__)
             reads = {name: value for name, value in self.trace.sources.items() if value in read}
@@ -215,6 +217,19 @@ class _Cutter:
 
     def _owner(self, buffer: str, places: dict[Node, int]) -> int:
         return next((places[self.placed[index]] for index in self.buffer_uses[buffer]), 0)
+
+
+def _ancestors(
+    values: Sequence[Value], producers: Mapping[Value, Node], given: Callable[[Value], bool]
+) -> set[Node]:
+    """Returns the nodes that compute ``values`` from the ``given`` ones, and visits no others."""
+    found, pending = set[Node](), list(values)
+    while pending:
+        value = pending.pop()
+        if (node := producers.get(value)) and node not in found and not given(value):
+            found.add(node)
+            pending += node.inputs
+    return found
 
 
 def _is_numbered(call: ModuleCall) -> bool:

@@ -5,6 +5,7 @@ Every value is of one of three kinds. One with ``B`` in its shape belongs to the
 among those, a *statistic* reduces the whole batch, and so must not depend on a weight.
 """
 
+import functools
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
@@ -103,7 +104,7 @@ class _Divider:
     def add(self, original: Node) -> None:
         node = self._origin = original.copy(self.values)
         if node.name == "div" and isinstance(node.args[1], SizeOf) and node.args[0] in self.partial:
-            node.op = aten.div.Tensor if node.op is aten.div.Scalar else node.op
+            node.set_op(aten.div.Tensor if node.op is aten.div.Scalar else node.op)
             node.args[1] = self._whole_count(node.args[1].shape, node.results[0].dtype)
             self._combine(node)
             return
@@ -113,7 +114,7 @@ class _Divider:
         for value in node.results:
             if sizes.has_batch(value.shape) and sizes.batch_dim(map(sizes.estimate, value.shape)) is None:
                 raise Indivisible(node, "pairs or selects samples of the batch")
-        if node.name != "arange":
+        if node.name != "arange" and any(isinstance(arg, Size) for arg in node.args):
             for index, formal in enumerate(_torch.schema(node.op).arguments):
                 if isinstance(node.args[index], Size) and "int" not in str(formal.type).lower():
                     node.args[index] = _whole(node.args[index].expr)
@@ -223,7 +224,7 @@ class _Divider:
             shape = node.args[0].shape
             dims = node.named.get("dim") or range(len(shape))
             count = self._whole_count((shape[dim] for dim in dims), result.dtype)
-            node.op = aten.sum.dim_IntList if "dim" in node.named else aten.sum.default
+            node.set_op(aten.sum.dim_IntList if "dim" in node.named else aten.sum.default)
         elif traits.has(node.op, Trait.LOSS) and not traits.works_along_batch(node):
             node.set("reduction", _SUM)
             if reduction == _MEAN and node.name in _NLL:
@@ -362,22 +363,32 @@ def for_prediction(trace: Trace) -> MicrobatchProgram:
     return MicrobatchProgram(trace.nodes, trace.outputs, trace.updates)
 
 
-def for_outputs(trace: Trace, outputs: list[Value], why_undivided: str = "") -> MicrobatchProgram:
-    """Returns the program that computes a microbatch's part of any traced values, or else their whole."""
-    try:
-        if not why_undivided:
-            return _divide_outputs(trace, outputs)
-    except Indivisible as reason:
-        why_undivided = str(reason)
-    return MicrobatchProgram(trace.nodes, outputs, why_undivided=why_undivided)
+class OutputShares:
+    """Makes programs that compute a microbatch's part of some traced values. It follows the trace once."""
+
+    def __init__(self, trace: Trace) -> None:
+        self._trace = trace
+
+    @functools.cached_property
+    def _divider(self) -> _Divider:
+        if node := nonlinear_gradient(self._trace.nodes):
+            raise Indivisible(node, "has a backward pass that is not linear in the gradient")
+        divider = _Divider(self._trace)
+        for node in self._trace.nodes:
+            divider.add(node)
+        return divider
+
+    def program(self, outputs: list[Value], why_undivided: str = "") -> MicrobatchProgram:
+        """Returns the program for these values. It computes them whole if the batch cannot be divided."""
+        try:
+            if not why_undivided:
+                return _divide_outputs(self._divider, outputs)
+        except Indivisible as reason:
+            why_undivided = str(reason)
+        return MicrobatchProgram(self._trace.nodes, outputs, why_undivided=why_undivided)
 
 
-def _divide_outputs(trace: Trace, outputs: list[Value]) -> MicrobatchProgram:
-    if node := nonlinear_gradient(trace.nodes):
-        raise Indivisible(node, "has a backward pass that is not linear in the gradient")
-    divider = _Divider(trace)
-    for node in trace.nodes:
-        divider.add(node)
+def _divide_outputs(divider: _Divider, outputs: list[Value]) -> MicrobatchProgram:
     own = [divider.values[value] for value in outputs]
     for value in [*outputs, *divider.order.concatenated]:
         divider.order.require_order(value)

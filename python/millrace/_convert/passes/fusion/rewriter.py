@@ -94,7 +94,7 @@ class Rewriter:
         node = Node(
             op, bind(op, args, kwargs), [], last.scope, last.function, allows_autocast=last.allows_autocast
         )
-        node.outputs = list(results)
+        node.set_outputs(list(results))
         for result in results:
             result.node = result.node or node
         self._append(node)

@@ -117,13 +117,14 @@ def _reshaped(shape: Sequence[Expr], source: Sequence[Expr], axis: Axis, size: E
 
 def _source_dim(node: Node, index: int, value: Value, dim: int) -> int | None:
     """Returns the dimension of argument ``index`` that becomes dimension ``dim`` of the results."""
-    name, named, rank, own_rank = node.name, node.named, len(node.results[0].shape), len(value.shape)
+    name, rank, own_rank = node.name, len(node.results[0].shape), len(value.shape)
     is_elementwise = traits.has(node.op, Trait.ELEMENTWISE) and not traits.has(node.op, Trait.LOSS)
     if is_elementwise or (name, index) == ("addmm", 0):
         own = dim + own_rank - rank
         return None if own < 0 or value.shape[own] == 1 else own
     if name in ("mm", "addmm") and dim == 0:
         return 0 if index == (name == "addmm") else None
+    named = node.named
     if name == "native_layer_norm" and dim < rank - len(named["normalized_shape"]):
         return None if index else dim
     if name == "slice" and value.shape == node.results[0].shape:

@@ -40,6 +40,7 @@ class Liveness:
         """Only the nodes in ``origins`` may leave rows unread."""
         self.known = known
         self.nodes: dict[Node, RowNode] = {}
+        self.origins: set[Node] = set()  # those that do leave rows unread
         self.queries: dict[Node, RowSet] = {}  # of attention
         self._sets = RowSets(known)
         self._origins = Origins(known, self._sets)
@@ -71,6 +72,7 @@ class Liveness:
         reading = self._origins.reading(node)
         if reading is None:
             return {}
+        self.origins.add(node)
         rows = Rows(self._sets.of_mask(reading.mask, [node]), reading.axes)
         if node.name == "nll_loss_forward" and not node.results[0].shape:
             operands = [Operand(index, node.args[index], rows.axes) for index in (0, 1)]
@@ -126,4 +128,4 @@ def analyse(trace: Trace, program: MicrobatchProgram, layers: Sequence[Layer]) -
     outputs = [*program.outputs, *program.updates.values()]
     first = Liveness(Known(trace, nodes), nodes, outputs, set(nodes))
     useful = {origin for node, own in first.nodes.items() if flops(node) for origin in own.set.origins}
-    return Liveness(Known(trace, nodes), nodes, outputs, useful)
+    return first if useful == first.origins else Liveness(Known(trace, nodes), nodes, outputs, useful)

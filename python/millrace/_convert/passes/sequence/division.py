@@ -228,7 +228,7 @@ class _TokenDivider:
         """Makes ``own`` compute the part's term of a sum or mean. Returns the results over all tokens."""
         shape, is_mean = node.args[0].shape, node.name == "mean" or node.named.get("reduction") == _MEAN
         if node.name == "mean":
-            own.op = aten.sum.dim_IntList if "dim" in node.named else aten.sum.default
+            own.set_op(aten.sum.dim_IntList if "dim" in node.named else aten.sum.default)
         elif is_mean:
             own.set("reduction", _SUM)
         totals = list(map(self._summed, own.results))
