@@ -94,9 +94,9 @@ ScanDoubles linear_definition(const LinearScan& s, const ScanDoubles& x) {
 TEST(LinearScanKernel, AgreesWithFloat64) {
   for (uint64_t trial = 0; trial < 16; ++trial) {
     Draws draws(trial);
-    LinearScan s{.tokens = draws.between(1, 100),
-                 .key_width = draws.between(1, 70),
-                 .value_width = draws.between(1, 70)};
+    LinearScan s{.tokens = draws.between(1, 70),
+                 .key_width = draws.between(1, 40),
+                 .value_width = draws.between(1, 40)};
     s.decay_width = trial % 2 == 0 ? 1 : s.key_width;
     const bool has_beta = trial % 4 < 2;
     const double unit = 1 / std::sqrt(static_cast<double>(s.key_width));

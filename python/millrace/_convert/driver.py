@@ -83,6 +83,8 @@ def first_correct(
             if isinstance(error, Mismatch):
                 task.unread.clear()  # a stand-in may have led the model to another branch
             on_failure(error, is_symbolic)
+            if isinstance(error, TraceError) and error.reads_batch_size:
+                break
     return None
 
 

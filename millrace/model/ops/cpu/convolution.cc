@@ -260,6 +260,13 @@ Tensors cpu_convolution_backward(const KernelCall& call) {
   return results;
 }
 
+// Graphs call _convolution to avoid Winograd's algorithm, which one dimension never uses.
+bool accepts_exact_convolution(const KernelCall& call) {
+  return call.tensor(0).dim() == 3 && accepts_convolution(call);
+}
+
+const CpuKernel kCpuExactConvolution("aten::_convolution", &accepts_exact_convolution,
+                                     &cpu_convolution);
 const CpuKernel kCpuConvolution("aten::convolution", &accepts_convolution, &cpu_convolution);
 const CpuKernel kCpuConvolutionBackward("aten::convolution_backward", &accepts_convolution_backward,
                                         &cpu_convolution_backward);

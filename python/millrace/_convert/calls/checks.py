@@ -44,10 +44,11 @@ class _Reference:
         in_float32: bool = False,
         at: dict[str, int] | None = None,
         sketched: bool = False,
+        violations: Sequence[Value] = (),
     ) -> None:
         """With ``in_float32``, the example and the trained tensors have been widened from 16 bits.
 
-        ``at`` are the sizes of a repeated check.
+        ``at`` are the sizes of a repeated check. Sizes are avoided at which one of ``violations`` is not 0.
         """
         self._factor = check.REPEAT_FACTOR if at else 1
         self._in_float32, self._sketched = in_float32, sketched
@@ -61,12 +62,20 @@ class _Reference:
         def run(symbols: dict[str, int]) -> Outcome:
             self.symbols, self.inputs = symbols, check.resized(example, trace, symbols)
             self.parts = [*check.unequal_parts(symbols["B"], mixes, divides), 0][:2]
+            if violations and symbols is not trials[-1] and self._violates(violations):
+                raise ValueError("the model rejects this part of its batch")
             return self._run(0)
 
         trials = [at] if at else list(check.trials(trace, trace.sizes_of(example), mixes))
         _, self.expected = check.first_usable(
             trials, run, lambda r: not any(t.isnan().any() for t in r.outputs)
         )
+
+    def _violates(self, violations: Sequence[Value]) -> bool:
+        """Whether a check of the model fails, such as that a text has a token for each image patch."""
+        given = reference.given_values(self._trace, self.inputs, self.tensors, 0)
+        with torch.no_grad(), stand_ins.loading(self.tensors.values()):
+            return any(reference.evaluate(self._trace, violations, given, self.symbols, self.parts))
 
     def seeds(self, outputs: Values) -> Values:
         generator = torch.Generator().manual_seed(0)
@@ -161,7 +170,16 @@ def _check_trace(
     outputs = [v for v in dict.fromkeys([*trace.outputs, *updates.values()]) if v not in structure.violations]
     example, tensors = host.to_host(task.example), _on_host(trace, with_examples(trace.tensors))
     expected = _Reference(
-        trace, example, tensors, task.trained, outputs, seeded, divides=False, at=at, sketched=sketched
+        trace,
+        example,
+        tensors,
+        task.trained,
+        outputs,
+        seeded,
+        divides=False,
+        at=at,
+        sketched=sketched,
+        violations=structure.violations,
     )
     inputs = [
         tensor.to(own.device, copy=True).requires_grad_(value in trace.differentiated)

@@ -288,13 +288,18 @@ def _tensor_attributes(model: torch.nn.Module) -> Iterator[Attribute]:
                     yield path, name
 
 
-def _guesses(tensors: Sequence[Tensor]) -> Iterator[list[BatchDim | None]]:
+def _may_be_time_major(model: torch.nn.Module, kwargs: Mapping[str, object]) -> bool:
+    """Transformers' models always take their tokens with the samples first."""
+    return "input_ids" not in kwargs or all(package_of(each) != "transformers" for each in model.modules())
+
+
+def _guesses(tensors: Sequence[Tensor], may_be_time_major: bool) -> Iterator[list[BatchDim | None]]:
     """Yields batch dimensions, the likely first: dimension 0 of the first input, or 1 if time-major."""
     first = next((tensor.shape for tensor in tensors if tensor.numel() > 1), None)
     if first is None or first[0] == 1:
         return
     others = list(dict.fromkeys(tensor.shape for tensor in tensors if tensor.shape != first))
-    for main in (0, 1) if len(first) in (2, 3) and first[1] > 1 else (0,):
+    for main in (0, 1) if may_be_time_major and len(first) in (2, 3) and first[1] > 1 else (0,):
         options = [_options(shape, first[main]) for shape in others]
         for dims in itertools.islice(itertools.product(*options), _MAX_GUESSES):
             chosen = {first: BatchDim(main), **dict(zip(others, dims, strict=True))}
@@ -366,7 +371,7 @@ class _Search:
         trained = {name for name, tensor in named if tensor.requires_grad and self._records_gradients}
         self._undivided, self._dependence = None, ""
         without_samples: list[BatchDim | None] = [None] * len(tensors)
-        for dims in [*_guesses(tensors), without_samples]:
+        for dims in [*_guesses(tensors, _may_be_time_major(model, self._given[1])), without_samples]:
             has_samples = any(dim is not None for dim in dims)
             if not has_samples and (
                 self._undivided

@@ -19,6 +19,7 @@ from torch.autograd.function import FunctionCtx
 from ... import _torch
 from ..ir.custom_gradient import CustomGradient
 from ..ir.graph import Node, Size, Value, aten, leaves, needed
+from ..ir.operators import is_traced_whole
 from ..module import state
 from .recorder import Recorder
 
@@ -170,7 +171,7 @@ class CustomFunctions:
 def _is_traced(kind: type) -> bool:
     """Returns whether to trace this function class. ``register_autograd`` generates one for each operator."""
     if kind.__name__.startswith("GeneratedBackwardFor_"):
-        return not kind.__name__.startswith("GeneratedBackwardFor_millrace_rnn")
+        return not is_traced_whole(kind)
     return not kind.__module__.startswith(("torch.", "millrace."))
 
 

@@ -180,7 +180,8 @@ def _trace_shapes(task: Traceable, shapes: Shapes) -> Trace:
         lines = [line for guard, line in result.guards.items() if line and "B" in sizes.symbols(guard)]
         reason = f"it works only for batches of {counted(sizes.evaluate(found['B'], {}), 'sample')}"
         advice = "take the batch size from x.shape[0], and do not convert it to a number or loop over it"
-        raise TraceError(unsupported("", reason, advice, result.fixed.get("B") or "".join(lines[:1])))
+        rejection = unsupported("", reason, advice, result.fixed.get("B") or "".join(lines[:1]))
+        raise TraceError(rejection, reads_batch_size=found.keys() == result.fixed.keys() == {"B"})
     if "B" in found.values():
         reason = "another dimension of its inputs must equal the batch size"
         raise TraceError(unsupported("", reason, "keep the samples in one dimension"))

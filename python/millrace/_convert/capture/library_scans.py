@@ -17,7 +17,7 @@ from torch.nn import Module, functional
 
 from ... import _torch
 from ..ir import half, scans  # noqa: F401
-from ..ir.operators import millrace
+from ..ir.operators import millrace, stopping_gradients
 from ..module import autocast, threads
 from .packages import package_of
 
@@ -48,7 +48,9 @@ def _delta_rule(
     else:
         query = query * scale
     log_decay = g if g.dim() == key.dim() else g.unsqueeze(-1)
-    output, state, _ = millrace.linear_scan(query, key, value, log_decay, beta, initial_state)
+    output, state, _ = stopping_gradients(
+        millrace.linear_scan(query, key, value, log_decay, beta, initial_state)
+    )
     return output, state if output_final_state else None
 
 
@@ -70,7 +72,8 @@ def _state_space_duality(
     step = dt if dt_bias is None else dt + dt_bias
     step = (functional.softplus(step) if dt_softplus else step).clamp(*dt_limit).unsqueeze(-1)
     first = None if initial_states is None else initial_states.transpose(2, 3)
-    output, state, _ = millrace.linear_scan(C, B, hidden_states * step, A.unsqueeze(-1) * step, None, first)
+    value, log_decay = hidden_states * step, A.unsqueeze(-1) * step
+    output, state, _ = stopping_gradients(millrace.linear_scan(C, B, value, log_decay, None, first))
     if D is not None:
         output = output + D.unsqueeze(-1) * hidden_states
     return (output, state.transpose(2, 3)) if return_final_states else output
@@ -94,7 +97,7 @@ def _selective_scan(
     x, step, key, query = (each.transpose(1, 2) for each in (hidden_states, dt, B, C))
     step = step if delta_bias is None else step + delta_bias
     step = functional.softplus(step) if delta_softplus else step
-    output, state = millrace.selective_scan(query, key, x * step, step, A.t())
+    output, state = stopping_gradients(millrace.selective_scan(query, key, x * step, step, A.t()))
     if D is not None:
         output = output + x * D
     if z is not None:

@@ -26,7 +26,7 @@ from ..ir.graph import (
     operator_name,
     signature,
 )
-from ..ir.operators import uniform
+from ..ir.operators import TRACED_WHOLE, uniform
 from ..ir.traits import Trait
 from ..rejection import source_line, unsupported
 from . import extensions, randomness
@@ -386,8 +386,7 @@ class Recorder(_torch.TorchDispatchMode):
             recorded = bind(op, [self._result_shape(result), number], {"dtype": result.dtype})
         node = Node(op, recorded, outputs, self.scope, self.function)
         values = self._append(node)
-        # The autograd rule of a recurrent layer calls it without gradients.
-        stops_gradient = self.keeps_detach and not torch.is_grad_enabled() and node.name != "rnn"
+        stops_gradient = self.keeps_detach and not torch.is_grad_enabled() and node.name not in TRACED_WHOLE
         for index, fake in enumerate(fake for fake in fakes if fake is not None):
             value = values[index]
             if stops_gradient and value.dtype.is_floating_point:

@@ -22,6 +22,7 @@ from ..._quantized import QuantizedTensor, encoding_of
 from ..analysis import exactness
 from ..ir import half, sizes
 from ..ir.graph import ModuleCall, Node, Size, Value, leaves, needed, replay
+from ..ir.operators import is_traced_whole
 from ..ir.sizes import Shape
 from ..ir.trace import Trace
 from ..module import stand_ins, state, threads
@@ -96,11 +97,14 @@ class Traceable(abc.ABC):
 
 
 class TraceError(Exception):
-    """The model raised an exception on fake tensors. ``rejection`` reports it, if nothing else helps."""
+    """The model raised an exception on fake tensors. ``rejection`` reports it, if nothing else helps.
 
-    def __init__(self, rejection: Error) -> None:
+    With ``reads_batch_size``, it has used the batch size as a plain number, as it would at fixed lengths too.
+    """
+
+    def __init__(self, rejection: Error, reads_batch_size: bool = False) -> None:
         super().__init__(rejection.message)
-        self.rejection = rejection
+        self.rejection, self.reads_batch_size = rejection, reads_batch_size
 
 
 class Tracer:
@@ -296,7 +300,7 @@ class Tracer:
             seen.add(node)
             pending += [following for following, _ in node.next_functions]
             function = getattr(node, _torch.FUNCTION_CLASS, None)
-            if function and "millrace_rnn" not in function.__name__ and not self._custom.has_traced(node):
+            if function and not is_traced_whole(function) and not self._custom.has_traced(node):
                 place = bisect.bisect_right(self._entries, _torch.sequence_number(node)(), key=lambda e: e[0])
                 reason = (
                     f"the backward pass of the custom autograd.Function {function.__name__} would be lost"

@@ -35,16 +35,14 @@ class _Block:
     result: Value
 
 
-def _numbered_path(node: Node) -> str:
-    return next((call.path for call in node.scope if call.path.rpartition(".")[2].isdigit()), "")
+def _blocks(trace: Trace, outputs: Sequence[Value], paths: Collection[str]) -> Iterator[_Block]:
+    """Yields the blocks among the submodules with these paths."""
 
+    def path_of(node: Node) -> str:
+        return next((call.path for call in reversed(node.scope) if call.path in paths), "")
 
-def _blocks(trace: Trace, outputs: Sequence[Value]) -> Iterator[_Block]:
     nodes = needed(trace.nodes, outputs)
-    uses, groups = (
-        readers(nodes),
-        [(path, list(own)) for path, own in itertools.groupby(nodes, _numbered_path)],
-    )
+    uses, groups = readers(nodes), [(path, list(own)) for path, own in itertools.groupby(nodes, path_of)]
     calls = Counter(path for path, _ in groups)
     for path, own in (group for group in groups if group[0] and calls[group[0]] == 1):
         inside, made = set(own), {value for node in own for value in node.results}
@@ -79,6 +77,9 @@ def _traced_form(block: _Block, trained: Collection[str]) -> str:
     made = {value for node in block.nodes for value in node.results}
     read = list(dict.fromkeys(value for node in block.nodes for value in node.inputs if value not in made))
     names = {value: value.name or str(id(value)) for value in read} | {block.source: "source"}
+    names |= {
+        value: "empty" for value in read if 0 in value.shape
+    }  # each block starts its own key-value cache
     types = [(v.dtype, v.shape, v.encoding, v.name.removeprefix("tensor.") in trained) for v in read]
     return _text([to_json(block.nodes, [block.result], names)], block.path) + repr(types)
 
@@ -89,14 +90,10 @@ def without_equal_blocks(
     """Returns the results of the blocks to leave out, each with its replacement, and their layers."""
     layers = {layer["name"]: (index, layer) for index, layer in enumerate(manifest["layers"])}
     bypassed, skipped, forms = dict[Value, Value](), set[int](), set[tuple[str, str]]()
-    for block in reversed(list(_blocks(trace, outputs))):
-        index, layer = layers.get(block.path, (0, None))
-        if (
-            layer is None
-            or layer["buffers"]
-            or not index
-            or layer["outputs"] != manifest["layers"][index - 1]["outputs"]
-        ):
+    numbered = {path for path in layers if path.rpartition(".")[2].isdigit()}
+    for block in reversed(list(_blocks(trace, outputs, numbered))):
+        index, layer = layers[block.path]
+        if layer["buffers"] or not index or layer["outputs"] != manifest["layers"][index - 1]["outputs"]:
             continue
         form = _traced_form(block, trained), _text(graphs_of(layer), block.path)
         if form in forms:

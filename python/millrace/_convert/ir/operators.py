@@ -14,6 +14,20 @@ millrace: Any = torch.ops.millrace
 uniform: Callable[[list[int], int, int, Tensor], Tensor] = millrace.uniform
 
 RECURRENT = {getattr(torch, mode): mode for mode in ("lstm", "gru", "rnn_tanh", "rnn_relu")}
+# A trace records these as they are, and their gradient rules are applied when a layer is differentiated.
+TRACED_WHOLE = ("rnn", "linear_scan", "selective_scan")
+
+
+def is_traced_whole(function: type) -> bool:
+    """Whether this is the class that ``register_autograd`` has generated for one of those operators."""
+    return function.__name__.startswith(
+        tuple(f"GeneratedBackwardFor_millrace_{name}" for name in TRACED_WHOLE)
+    )
+
+
+def stopping_gradients(results: list[Tensor]) -> list[Tensor]:
+    """Detaches such an operator's results under ``no_grad``. The recorder leaves that to the caller."""
+    return results if torch.is_grad_enabled() else [result.detach() for result in results]
 
 
 class AutogradContext(torch.autograd.function.FunctionCtx):
@@ -90,7 +104,6 @@ def recurrent(path: str, mode: str, x: Tensor, state: Any, weights: Any, *option
             x = torch.dropout(x, dropout, training)
         initial = [part[layer * directions : (layer + 1) * directions] for part in states]
         own = list(weights[layer * count : (layer + 1) * count])
-        results = millrace.rnn(mode, x, initial, own, has_biases, bidirectional)
-        x, *final = results if torch.is_grad_enabled() else (result.detach() for result in results)
+        x, *final = stopping_gradients(millrace.rnn(mode, x, initial, own, has_biases, bidirectional))
         finals.append(final)
     return x.transpose(0, 1) if batch_first else x, *(torch.cat(parts) for parts in zip(*finals, strict=True))

@@ -158,10 +158,15 @@ class Variant:
         A model that returns its loss's terms too does so for a script that weights them, as TRL's do.
         """
         first = sorted(self.differentiable, key=lambda value: value.shape != ())[:1]
+        trace, averaged = self.computation.trace, set(first)
+        for node in reversed(trace.nodes):
+            if node.name in _AVERAGING and node.results[0] in averaged:
+                averaged.update(node.inputs)
         for terms in self.upstream[first[0]] if first else ():
-            nodes = needed(self.computation.trace.nodes, first, {terms}.__contains__)
-            if terms.shape and all(n.name in _AVERAGING for n in nodes if n.results[0] in self._bits):
-                return [terms]
+            if terms.shape and terms in averaged:
+                nodes = needed(trace.nodes, first, {terms}.__contains__)
+                if all(node.name in _AVERAGING for node in nodes if node.results[0] in self._bits):
+                    return [terms]
         return first
 
     def note_repetition(self, reason: str) -> None:
