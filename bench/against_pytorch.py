@@ -98,7 +98,8 @@ def parse_arguments() -> argparse.Namespace:
     if not 2 <= args.cores <= len(os.sched_getaffinity(0)) or args.microbatches < 2:
         parser.error("--cores and --microbatches must be at least 2, and that many cores must be available")
     for workload in map(WORKLOADS.__getitem__, args.workloads):
-        if workload.batch % args.cores or (workload.has_pipeline and workload.batch % args.microbatches):
+        is_uneven = workload.batch > 1 and workload.batch % args.cores
+        if is_uneven or (workload.has_pipeline and workload.batch % args.microbatches):
             parser.error(f"--cores and --microbatches must divide {workload.name}'s batch, {workload.batch}")
     for setting in args.settings:
         if not re.match(r"(?!train\.batch=)(parallel|rule|train)\.\w+=", setting):

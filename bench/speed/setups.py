@@ -19,6 +19,8 @@ class Setup:
     def applies_to(self, workload: Workload) -> bool:
         if self.strategy == "pipeline" and not workload.has_pipeline:
             return False
+        if self.strategy == "ddp" and workload.batch == 1:
+            return False
         return workload.has_convolutions or not self.channels_last
 
 

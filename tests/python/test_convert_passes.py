@@ -25,6 +25,11 @@ def rotary(x):
     return (heads * heads.cos() + torch.cat([-heads[..., 2:], heads[..., :2]], -1) * heads.sin())[:, 0]
 
 
+def causal_convolution(x, w):
+    filters = (w[:, None] * w)[:, None]
+    return F.conv1d(x.transpose(1, 2), filters, padding=3, groups=4)[..., : x.shape[1]].transpose(1, 2)
+
+
 # For each optional pass, a function of [B, T, 4] and a vector of 4 that it rewrites.
 PATTERNS = {
     "convert.attention": lambda x, w: F.scaled_dot_product_attention(*[x[:, None]] * 3)[:, 0],
@@ -33,6 +38,7 @@ PATTERNS = {
     "convert.rms_norm": lambda x, w: x * torch.rsqrt(x.pow(2).mean(-1, keepdim=True) + 1e-3) * w,
     "convert.rotary": lambda x, w: rotary(x),
     "convert.gelu": lambda x, w: gelu(x),
+    "convert.causal_convolution": causal_convolution,
     "convert.delay_activations": lambda x, w: F.silu(x) * x.cos(),
 }
 

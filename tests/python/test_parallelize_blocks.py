@@ -3,6 +3,7 @@
 import contextvars
 import copy
 import gc
+import math
 import random
 import weakref
 
@@ -341,12 +342,16 @@ def test_without_a_layout_the_faster_side_runs(speedup, monkeypatch, tmp_path, m
     assert ("faster" in ran.fallbacks.get("blocks.2", "")) == (speedup < 1)
 
 
-@pytest.mark.parametrize(("free_bytes", "native_calls"), [(1e12, 2), (1, 5)])
-def test_a_large_model_is_timed_later_if_python_has_room(free_bytes, native_calls, monkeypatch, tmp_path):
+@pytest.fixture
+def all_calls_are_large(monkeypatch, tmp_path):
     monkeypatch.setenv("MILLRACE_CACHE", str(tmp_path))
     monkeypatch.setattr(timing, "_LARGE_FLOPS", 0)
     monkeypatch.setattr(timing, "_SMALL_FLOPS", 0)
-    monkeypatch.setattr(timing, "_LARGE_AFTER_CALLS", 3)
+
+
+@pytest.mark.usefixtures("all_calls_are_large")
+@pytest.mark.parametrize(("free_bytes", "native_calls"), [(1e12, 1), (1, 5)])
+def test_a_large_model_is_timed_in_its_second_call_if_python_has_room(free_bytes, native_calls, monkeypatch):
     monkeypatch.setattr(timing, "_speedup", lambda *args: 0.5)
     monkeypatch.setattr(timing._native, "free_memory_bytes", lambda: free_bytes)
     model = millrace.parallelize(Net(lambda net, x: net.b(net.a(x))), verbose=False)
@@ -354,6 +359,42 @@ def test_a_large_model_is_timed_later_if_python_has_room(free_bytes, native_call
         model(randn(6, 4)).sum().backward()
     assert millrace.explain(model).native_share == pytest.approx(native_calls / 5)
     millrace.release(model)
+
+
+@pytest.mark.usefixtures("all_calls_are_large")
+@pytest.mark.parametrize(("margin", "rows_in_python"), [(0, [3]), (math.inf, [3, 6])])
+def test_a_large_model_is_screened_on_half_of_its_batch(margin, rows_in_python, monkeypatch):
+    rows, run_eagerly = [], timing.tracing.run_eagerly
+
+    def note(module, given, *rest):
+        rows.append(len(given[0][0]))
+        return run_eagerly(module, given, *rest)
+
+    monkeypatch.setattr(timing, "_SCREENING_MARGIN", margin)
+    monkeypatch.setattr(timing.tracing, "run_eagerly", note)
+    monkeypatch.setattr(timing, "may_win_by_blocks", lambda _: False)
+
+    def script(wrap):
+        model = wrap(Net(lambda net, x: net.b(net.a(x))))
+        for _ in range(3):
+            yield descend(model, model(randn(6, 4)).sum())
+
+    assert_same_script(script, None, train=None)
+    assert list(dict.fromkeys(rows)) == rows_in_python
+
+
+@pytest.mark.usefixtures("all_calls_are_large")
+def test_a_large_model_that_is_slower_keeps_its_faster_blocks(monkeypatch):
+    monkeypatch.setattr(timing, "_speedup", lambda _, call: 2 if call.variant.path == "a" else 0.5)
+
+    def script(wrap):
+        model = wrap(Net(lambda net, x: net.b(net.a(x))))
+        for _ in range(3):
+            yield descend(model, model(randn(6, 4)).sum())
+
+    (ran,) = assert_same_script(script, None, train=None)
+    assert "faster" in ran.fallbacks["b"] and "a" not in ran.fallbacks
+    assert ran.native_share == pytest.approx((42 + 2 * 24) / (3 * 42))  # `a` has 24 weights, and `b` 18
 
 
 @pytest.mark.parametrize("is_bad", [lambda x: not x.isfinite().all(), lambda x: x.isinf().any()])

@@ -5,7 +5,7 @@ import functools
 import pytest
 import torch
 import transformers
-from parallelizing import STAGES, assert_ran_on, assert_same_script, descend
+from parallelizing import STAGES, Net, assert_ran_on, assert_same_script, descend, randn
 
 import millrace
 from millrace._convert.calls import conversion
@@ -160,3 +160,22 @@ def test_the_operators_reject_operands_of_other_shapes():
     query, key, value, step, rate = selective_operands()
     with pytest.raises(RuntimeError, match="rate must be float32 of shape"):
         torch.ops.millrace.selective_scan(query, key, value, step, rate.t())
+
+
+@pytest.mark.parametrize(("dilation", "first", "is_rewritten"), [(1, 0, True), (2, 0, True), (1, 1, False)])
+def test_a_causal_convolution_pads_only_its_start(dilation, first, is_rewritten, monkeypatch, capfd):
+    monkeypatch.setenv("MILLRACE_DUMP_PASSES", "convert.causal_convolution")
+
+    def forward(net, x):
+        rows = net.conv(net.a(x).transpose(1, 2))[..., first : first + x.shape[1]]
+        return net.b(rows.tanh().transpose(1, 2))
+
+    def script(wrap):
+        conv = torch.nn.Conv1d(6, 6, 4, padding=3 * dilation, dilation=dilation, groups=6)
+        model = wrap(Net(forward, conv=conv))
+        for length in (9, 14):
+            yield descend(model, model(randn(4, length, 4)).square().mean())
+
+    (explanation,) = assert_same_script(script)
+    assert explanation.conversions == 1
+    assert ("constant_pad_nd" in capfd.readouterr().err) == is_rewritten

@@ -16,7 +16,7 @@ from ..ir.model_format import LayerEntry
 from ..ir.trace import Trace
 from . import cuts, debugging
 from .cuts import Layer
-from .fusion import attention, pointwise, rms_norm, rotary
+from .fusion import attention, convolution, pointwise, rms_norm, rotary
 from .fusion.rewriter import Rewriter
 from .rows import skip_dead_rows
 from .shares import MicrobatchProgram
@@ -57,6 +57,7 @@ AFTER_ROWS = [
     LayerPass("convert.rms_norm", _patterns(rms_norm.fuse, rms_norm.fuse_weight)),
     LayerPass("convert.rotary", _patterns(rotary.fuse)),
     LayerPass("convert.gelu", _patterns(pointwise.fuse_gelu)),
+    LayerPass("convert.causal_convolution", _patterns(convolution.pad_only_the_start)),
     LayerPass("convert.delay_activations", _each_layer(pointwise.delay_activations)),
 ]
 # The graphs for a part of a sequence have their own rewrite in place of the one in the middle.

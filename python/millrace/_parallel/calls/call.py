@@ -115,6 +115,11 @@ class ConvertedCall:
         with autocast.disabled():
             return self._run(finish)
 
+    def plan_ahead(self) -> None:
+        """Profiles, plans and loads the call's program, as its first run would."""
+        deferred = self.variant.deferred(self._symbols, self._tensors)
+        self.variant.program(self._seeded, deferred, self._inputs, self._tensors, self._own)
+
     def _run(self, finish: Callable[[Values], Values]) -> Values:
         variant = self.variant
         deferred = variant.deferred(self._symbols, self._tensors)

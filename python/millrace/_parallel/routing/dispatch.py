@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -29,15 +30,20 @@ from .recomputation import Choice, cannot_repeat, is_in_function
 _IN_FUNCTION = "an autograd.Function calls it; for checkpoints, set use_reentrant=False"
 
 
+class _Slower(NamedTuple):
+    """Python is faster for inputs below this ``size``. With ``opens``, each block is timed by itself."""
+
+    size: float
+    opens: bool
+
+
 class Dispatcher:
     """Runs the calls of one module. ``reach_blocks`` makes sure that all submodules are intercepted."""
 
     def __init__(self, runtime: Runtime, path: str, reach_blocks: Callable[[], None]) -> None:
         self.runtime, self._path, self._reach_blocks = runtime, path, reach_blocks
         self.conversions = Conversions(runtime, path)
-        self._slower: dict[
-            bool, float
-        ] = {}  # the input's size below which Python is faster, by gradient mode
+        self._slower: dict[bool, _Slower] = {}  # by gradient mode
         self._lacks_blocks = False
 
     def call(
@@ -198,8 +204,8 @@ class Dispatcher:
             raise InPython(f"an argument is on {device}, and its weights are not")
         size = elements(given)
         has_choice = layout.is_open and not is_in_function() and not distributed.is_in_backward()
-        if has_choice and size < self._slower.get(trains, 0):
-            raise InPython(FASTER_IN_PYTHON)
+        if has_choice and (slower := self._slower.get(trains)) and size < slower.size:
+            raise InPython(FASTER_IN_PYTHON, slower.opens)
         flush = around.flush if around else lambda: None
         invocation = self.conversions.find(
             module, args, kwargs, around.surroundings() if around else None, flush
@@ -221,8 +227,9 @@ class Dispatcher:
             with rejecting_failures():
                 variant.is_faster = timing.workers_are_faster(module, invocation)
             if not variant.is_faster:
-                self._slower[trains] = size * timing.valid_growth(invocation)
-                raise InPython(FASTER_IN_PYTHON)
+                opens = timing.may_win_by_blocks(invocation)
+                self._slower[trains] = _Slower(size * timing.valid_growth(invocation), opens)
+                raise InPython(FASTER_IN_PYTHON, opens)
         return invocation
 
     def _repeat_check(self, module: Module, invocation: Invocation) -> None:

@@ -12,17 +12,16 @@ from ..._convert.calls import arguments, checks, tracing
 from ..._convert.calls.graphs import bytes_at
 from ..._convert.check.repeats import activation_bytes
 from ..._convert.driver import converting
-from ..._convert.ir import half
+from ..._convert.ir import half, sizes
 from ..._convert.module import state
 from ..._devices import device_of, idle_time
 from .. import world
 from ..calls.call import ConvertedCall, Values
 from ..calls.invocation import Invocation
 
-# Timing takes up to eight steps. A call with this many forward FLOPs is timed once that costs 2% of the
-# calls so far. Any other that is not small is timed in the second call, so the first ends sooner.
+# Timing takes up to eight steps. A call with this many forward FLOPs is first screened in less than two.
 _LARGE_FLOPS = 2e10
-_LARGE_AFTER_CALLS = 200
+_SCREENING_MARGIN = 1.1  # a first step on half of a batch overstates Python's time
 _SMALL_FLOPS = 2e9  # below it, neither the time nor the memory of a step in Python matters
 _GPU_BYTES = 256 << 20
 _MAX_ROUNDS = 2
@@ -32,10 +31,16 @@ _BLOCK_MARGIN = 1.05  # a block also pays for the cores changing hands
 
 
 def is_due(invocation: Invocation, calls: int) -> bool:
-    """Whether to time this call, which is the module's ``calls``-th. Every run switches at the same one."""
-    if invocation.variant.is_block or invocation.flops < _SMALL_FLOPS:
-        return True
-    return calls >= (2 if invocation.flops < _LARGE_FLOPS else _LARGE_AFTER_CALLS)
+    """Whether to time this call, which is the module's ``calls``-th. Every run switches at the same one.
+
+    A model that is not small is timed in its second call, so that the first ends sooner.
+    """
+    return invocation.variant.is_block or invocation.flops < _SMALL_FLOPS or calls >= 2
+
+
+def may_win_by_blocks(invocation: Invocation) -> bool:
+    """Whether a model that is faster in Python is large enough to convert and time each of its blocks."""
+    return not invocation.variant.is_block and invocation.flops >= _LARGE_FLOPS
 
 
 def starts_at_once(module: Module, invocation: Invocation, calls: int) -> bool:
@@ -81,12 +86,26 @@ def workers_are_faster(module: Module, invocation: Invocation) -> bool:
     return bool(stored["speedup"] >= (_BLOCK_MARGIN if variant.is_block else 1))
 
 
+def _first_half(invocation: Invocation) -> Invocation:
+    """Returns the call on half of its samples, or the whole call if those cannot run by themselves."""
+    conversion, samples = invocation.conversion, invocation.symbols["B"] // 2
+    symbols = invocation.symbols | {"B": samples}
+    if invocation.variant.why_undivided or not samples or not sizes.holds(conversion.trace.guards, symbols):
+        return invocation
+    pairs = zip(invocation.given, conversion.batch_dims, strict=True)
+    given = [tensor.narrow(at.dim, 0, samples * at.rows) if at else tensor for tensor, at in pairs]
+    return replace(invocation, given=given, symbols=symbols)
+
+
 def _speedup(module: Module, invocation: Invocation) -> float:
     conversion, variant, tensors = invocation.conversion, invocation.variant, invocation.tensors()
     device = device_of(module)
 
+    def converted(own: Invocation) -> ConvertedCall:
+        return ConvertedCall(variant, own.inputs(), tensors, own.symbols, 0)
+
     def on_workers(own: Invocation) -> Values:
-        return ConvertedCall(variant, own.inputs(), tensors, own.symbols, 0).run(dict)
+        return converted(own).run(dict)
 
     def in_python(own: Invocation) -> Values:
         integers = conversion.integers.read_from(own.given)
@@ -95,19 +114,17 @@ def _speedup(module: Module, invocation: Invocation) -> float:
             holder[name] = value
         return tracing.run_eagerly(module, given, own.objects, conversion.trace)
 
-    def seconds(forward: Callable[[Invocation], Values]) -> float:
+    def seconds(forward: Callable[[Invocation], Values], call: Invocation = invocation) -> float:
         with (
             state.isolated(module, conversion.records_gradients),  # turns multithreading on
             # A GPU's autograd thread would wait for the workers' lock, which this thread holds.
             torch.autograd.set_multithreading_enabled(False),
         ):
             state.copy_buffers(module)
-            given = [
-                tensor.detach().clone().requires_grad_(tensor.requires_grad) for tensor in invocation.given
-            ]
+            given = [tensor.detach().clone().requires_grad_(tensor.requires_grad) for tensor in call.given]
             leaves = [t for t in (*given, *tensors.values()) if t.requires_grad and t.is_leaf]
             start = idle_time(device)
-            outputs = forward(replace(invocation, given=given))
+            outputs = forward(replace(call, given=given))
             if leaves and (roots := [outputs[value] for value in variant.seeded]):
                 torch.autograd.grad(roots, leaves, list(map(torch.ones_like, roots)), allow_unused=True)
             return idle_time(device) - start
@@ -118,12 +135,23 @@ def _speedup(module: Module, invocation: Invocation) -> float:
         # The first step plans, and allocates memory.
         return [seconds(forward) for _ in range(1 if _native.uses_fixed_costs() else 2)]
 
+    def screened() -> float:
+        """Estimates the speedup from one step of each side. Python's has half of the activations."""
+        _native.return_freed_memory()
+        part = _first_half(invocation)
+        in_python_s = seconds(in_python, part) * invocation.symbols["B"] / part.symbols["B"]
+        _native.return_freed_memory()
+        converted(invocation).plan_ahead()
+        return in_python_s / seconds(on_workers)
+
     ours, theirs = [], []
     with (
         converting(),
         checks.without_hooks(tensors.values()),
         state.patched(variant, "is_guessing", False),
     ):
+        if invocation.flops >= _LARGE_FLOPS and (estimate := screened()) >= _SCREENING_MARGIN:
+            return estimate
         for _ in range(_MAX_ROUNDS):
             theirs += turn(in_python)
             ours += turn(on_workers)
