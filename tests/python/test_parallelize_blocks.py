@@ -4,6 +4,7 @@ import contextvars
 import copy
 import gc
 import math
+import os
 import random
 import weakref
 
@@ -15,7 +16,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import millrace
-from millrace._parallel.routing import chain, timing
+from millrace._parallel.routing import chain, conversions, timing
 
 pytestmark = pytest.mark.filterwarnings("ignore:millrace")
 PIPELINE = {"stages": 2, "microbatches": 2}
@@ -336,10 +337,34 @@ def test_a_dropped_model_is_freed():
 def test_without_a_layout_the_faster_side_runs(speedup, monkeypatch, tmp_path, measured_costs):
     timed, original = [], timing._speedup
     monkeypatch.setenv("MILLRACE_CACHE", str(tmp_path))
+    monkeypatch.setattr(timing, "_MANY_OPERATORS", 0)
     monkeypatch.setattr(timing, "_speedup", lambda *args: timed.append(original(*args)) or speedup)
     ran = compare(lambda: Stack(loop, middle=lambda: nn.BatchNorm1d(6)), None, shape=lambda _: (8, 4))
     assert len(timed) == 1 and ran.native_share == (speedup > 1)
     assert ("faster" in ran.fallbacks.get("blocks.2", "")) == (speedup < 1)
+
+
+def test_a_tiny_model_stays_in_python_whatever_the_clock_says(monkeypatch):
+    monkeypatch.setattr(timing, "_speedup", lambda *args: 10)
+    model = millrace.parallelize(Net(lambda net, x: net.b(net.a(x).relu())), verbose=False)
+    model(randn(6, 4)).sum().backward()
+    assert millrace.explain(model).native_share == 0
+    millrace.release(model)
+
+
+@pytest.mark.parametrize("is_whole", [True, False])
+def test_on_few_cores_a_model_that_couples_samples_converts_whole(is_whole, monkeypatch):
+    if len(os.sched_getaffinity(0)) < 2:
+        pytest.skip("one core divides no batch")
+    monkeypatch.setattr(conversions, "_FEW_CORES", math.inf if is_whole else 0)
+    monkeypatch.setattr(timing, "workers_are_faster", lambda *_: True)
+
+    def script(wrap):
+        model = wrap(Net(lambda net, x: net.b((hidden := net.a(x)) - hidden.mean(0))))
+        yield descend(model, model(randn(6, 4)).square().sum())
+
+    (ran,) = assert_same_script(script, None, train=None)
+    assert ran.native_share == 1 and bool(ran.fallbacks) != is_whole
 
 
 @pytest.fixture
@@ -347,6 +372,7 @@ def all_calls_are_large(monkeypatch, tmp_path):
     monkeypatch.setenv("MILLRACE_CACHE", str(tmp_path))
     monkeypatch.setattr(timing, "_LARGE_FLOPS", 0)
     monkeypatch.setattr(timing, "_SMALL_FLOPS", 0)
+    monkeypatch.setattr(timing, "_MANY_OPERATORS", 0)
 
 
 @pytest.mark.usefixtures("all_calls_are_large")

@@ -27,6 +27,7 @@ from ..reporting.report import TOO_SLOW_TO_CONVERT, without_numbers
 from . import changing_arguments
 
 _CALLS_PER_BUDGET = 1024  # after so many calls in Python, a conversion may take twice as long
+_FEW_CORES = 2  # one worker with a thread on each is about as fast as replicas
 
 
 @dataclass
@@ -172,6 +173,8 @@ class Conversions:
     def must_divide(self, module: Module) -> bool:
         """Whether Python around divided blocks is better than a conversion that cannot divide the batch."""
         layout = self._runtime.layout
+        if layout.is_open and layout.workers <= _FEW_CORES:
+            return False
         return layout.divides and not layout.forbids_fallback and has_blocks(module, layout)
 
     def keep_sizes_fixed(self) -> bool:

@@ -26,7 +26,10 @@ _SMALL_FLOPS = 2e9  # below it, neither the time nor the memory of a step in Pyt
 _GPU_BYTES = 256 << 20
 _MAX_ROUNDS = 2
 _CLEAR_RATIO = 1.25
-_FIXED_BREAK_EVEN_FLOPS = 1e8  # under the fixed costs of tests, larger calls are faster on the workers
+# Below this, a call gains less than it costs, unless it has many operators. Under the fixed costs of tests,
+# all larger calls are faster on the workers.
+_BREAK_EVEN_FLOPS = 1e8
+_MANY_OPERATORS = 20
 _BLOCK_MARGIN = 1.05  # a block also pays for the cores changing hands
 
 
@@ -63,6 +66,14 @@ def _fits_python(module: Module, invocation: Invocation) -> bool:
     return needed <= (free / 2 if device_of(module).type == "cpu" else _GPU_BYTES)
 
 
+def _is_tiny(invocation: Invocation) -> bool:
+    """Whether the workers cannot win. One stall of PyTorch's threads would outlast all of its timing."""
+    operators = [node.name for node in invocation.conversion.trace.nodes if not node.op.is_view]
+    return (
+        invocation.flops < _BREAK_EVEN_FLOPS and len(operators) < _MANY_OPERATORS and "rnn" not in operators
+    )
+
+
 def workers_are_faster(module: Module, invocation: Invocation) -> bool:
     """Times both sides once. They draw different random numbers, so a repeated run uses the cache."""
     variant = invocation.variant
@@ -73,6 +84,8 @@ def workers_are_faster(module: Module, invocation: Invocation) -> bool:
         is_narrow = half.compute_dtype(invocation.conversion.trace) and device_of(module).type == "cpu"
         if is_narrow or not _fits_python(module, invocation):
             return True
+    if _is_tiny(invocation) and device_of(module).type == "cpu":
+        return False
     machine: list[object] = [_native.share_of_cores([]), torch.get_num_threads(), _native.uses_fixed_costs()]
     if (device := device_of(module)).type == "cuda":
         machine.append(torch.cuda.get_device_name(device))
@@ -156,7 +169,7 @@ def _speedup(module: Module, invocation: Invocation) -> float:
             theirs += turn(in_python)
             ours += turn(on_workers)
             if _native.uses_fixed_costs():
-                return invocation.flops / _FIXED_BREAK_EVEN_FLOPS
+                return invocation.flops / _BREAK_EVEN_FLOPS
             if not 1 / _CLEAR_RATIO < min(theirs) / min(ours) < _CLEAR_RATIO:
                 break
     _native.return_freed_memory()  # of the side that will not run again
