@@ -410,6 +410,19 @@ def test_a_large_model_is_screened_on_half_of_its_batch(margin, rows_in_python, 
 
 
 @pytest.mark.usefixtures("all_calls_are_large")
+def test_a_model_that_rejects_half_of_its_batch_is_timed_on_all_of_it(monkeypatch):
+    timed, original = [], timing._speedup
+    monkeypatch.setattr(timing, "_speedup", lambda *args: timed.append(original(*args)) or 2)
+    model = millrace.parallelize(
+        Net(lambda net, x: net.norm(net.a(x)), norm=nn.BatchNorm1d(6)), verbose=False
+    )
+    for _ in range(2):
+        model(randn(3, 4)).square().sum().backward()
+    assert len(timed) == 1 and millrace.explain(model).native_share == 1
+    millrace.release(model)
+
+
+@pytest.mark.usefixtures("all_calls_are_large")
 def test_a_large_model_that_is_slower_keeps_its_faster_blocks(monkeypatch):
     monkeypatch.setattr(timing, "_speedup", lambda _, call: 2 if call.variant.path == "a" else 0.5)
 

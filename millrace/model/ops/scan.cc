@@ -1,4 +1,4 @@
-// millrace::linear_scan and millrace::selective_scan (docs/model-folder.md). They have kernels only
+// millrace::linear_scan and millrace::selective_scan (see kernels/scan.h). They have kernels only
 // for the CPU, and conversions for a GPU do not use them. Tensors on a device are copied.
 #include "millrace/kernels/scan.h"
 

@@ -152,7 +152,10 @@ def _speedup(module: Module, invocation: Invocation) -> float:
         """Estimates the speedup from one step of each side. Python's has half of the activations."""
         _native.return_freed_memory()
         part = _first_half(invocation)
-        in_python_s = seconds(in_python, part) * invocation.symbols["B"] / part.symbols["B"]
+        try:
+            in_python_s = seconds(in_python, part) * invocation.symbols["B"] / part.symbols["B"]
+        except Exception:  # the module may reject half of a batch, as batch norm does a single sample
+            return 0
         _native.return_freed_memory()
         converted(invocation).plan_ahead()
         return in_python_s / seconds(on_workers)
