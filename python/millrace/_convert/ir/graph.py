@@ -18,7 +18,6 @@ from .sizes import Expr, Shape
 
 aten: Any = torch.ops.aten
 _SEQUENCES = (list, tuple)
-_CACHED_OPERATORS = 4096
 
 
 class Operator(Protocol):
@@ -163,7 +162,7 @@ class Node:
         return Node(self.op, args, outputs, self.scope, self.function, self.is_exact, self.allows_autocast)
 
 
-class Signature(NamedTuple):
+class OperatorSignature(NamedTuple):
     """What is often read of an operator's schema, which is slow to ask."""
 
     name: str
@@ -173,10 +172,9 @@ class Signature(NamedTuple):
     writes_out: bool
 
 
-@functools.lru_cache(maxsize=_CACHED_OPERATORS)
-def _signature_of_overload(op: Operator) -> Signature:
+def _read_signature(op: Operator) -> OperatorSignature:
     schema = _torch.schema(op)
-    return Signature(
+    return OperatorSignature(
         schema.name if is_extension(op) else _torch.opname(op),
         tuple(formal.name for formal in schema.arguments),
         tuple(map(_default, schema.arguments)),
@@ -185,11 +183,13 @@ def _signature_of_overload(op: Operator) -> Signature:
     )
 
 
-def signature(op: Operator) -> Signature:
-    # The cache must not keep a custom gradient's graph alive.
-    return (
-        _signature_of_overload if isinstance(op, _torch.OpOverload) else _signature_of_overload.__wrapped__
-    )(op)
+_signature_of_overload = functools.cache(_read_signature)
+
+
+def signature(op: Operator) -> OperatorSignature:
+    if isinstance(op, _torch.OpOverload):
+        return _signature_of_overload(op)
+    return _read_signature(op)  # the cache would keep a custom gradient's graph alive
 
 
 def _values_in(args: Iterable[object]) -> list[Value]:

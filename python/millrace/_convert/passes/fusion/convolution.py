@@ -29,4 +29,5 @@ def pad_only_the_start(graph: Rewriter, output: Value) -> None:
         aten.constant_pad_nd.default, x.dtype, (samples, longer, channels), rows, [0, 0, padding, 0]
     )
     padded = graph.emit(aten.transpose.int, x.dtype, (samples, channels, longer), rows, 1, 2)
-    graph.replace([output], node.op, **named | {"input": padded, "padding": [0]})
+    named.update(input=padded, padding=[0])
+    graph.replace([output], node.op, **named)
