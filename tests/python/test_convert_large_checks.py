@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+import transformers
 from hosting import LanguageModel, tokens, with_adapters
 from parallelizing import assert_same_script
 from torch import nn
@@ -11,6 +12,7 @@ from millrace import _torch
 from millrace._convert.calls import checks, computation
 from millrace._convert.check import equal_blocks
 from millrace._convert.module import sketches
+from millrace._parallel.calls import deferred
 
 LAYOUT, STRICT = {"stages": 2}, {"fallback": "error"}
 
@@ -54,6 +56,16 @@ def test_one_of_the_equal_blocks_is_checked(runs):
 def test_blocks_with_dropout_are_equal_too(runs):
     millrace.parallelize(model_of(dropout=0.1), parallel=LAYOUT, train=STRICT)(tokens())
     assert runs == [True, [2, 3, 4]]
+
+
+def test_blocks_with_a_key_value_cache_are_equal_too(runs, monkeypatch):
+    monkeypatch.setattr(deferred, "LARGE_BYTES", 0)  # so the cache is no output of the graphs
+    sizes = {"hidden_size": 16, "num_attention_heads": 2, "intermediate_size": 16, "vocab_size": 20}
+    model = transformers.LlamaForCausalLM(transformers.LlamaConfig(num_hidden_layers=5, **sizes))
+    ids = torch.randint(20, (4, 9))
+    millrace.parallelize(model, parallel=LAYOUT, train=STRICT)(input_ids=ids, labels=ids)
+    millrace.release(model)
+    assert runs[-1] == [1, 2, 3]
 
 
 @pytest.mark.parametrize("feature", [0, 100, 127])

@@ -323,8 +323,8 @@ def _convert(
         with state.borrowed(task.model, task.training), state.quiet():
             return dimensions.trace_dynamic(task, is_symbolic)
 
-    def reject(error: TraceError | Mismatch, is_symbolic: bool) -> None:
-        if is_symbolic:
+    def reject(error: TraceError | Mismatch, retries: bool) -> None:
+        if retries:
             return
         if isinstance(error, TraceError):
             with reporting_bad_batch(), effects.undone(task.roots):

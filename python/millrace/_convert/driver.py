@@ -74,7 +74,8 @@ def first_correct(
 ) -> _T | None:
     """Builds from a trace with symbolic lengths, or else from one with fixed lengths.
 
-    Returns None if both fail. ``trace`` and ``on_failure`` are told whether the lengths are symbolic.
+    Returns None if both fail. ``trace`` is told whether the lengths are symbolic, and ``on_failure`` whether
+    another attempt follows.
     """
     for is_symbolic in (True, False):
         try:
@@ -82,8 +83,9 @@ def first_correct(
         except (TraceError, Mismatch) as error:
             if isinstance(error, Mismatch):
                 task.unread.clear()  # a stand-in may have led the model to another branch
-            on_failure(error, is_symbolic)
-            if isinstance(error, TraceError) and error.reads_batch_size:
+            retries = is_symbolic and not (isinstance(error, TraceError) and error.reads_batch_size)
+            on_failure(error, retries)
+            if not retries:
                 break
     return None
 

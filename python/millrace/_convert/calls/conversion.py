@@ -423,7 +423,7 @@ class _Search:
             self._undivided = CallConversion(task, trace, reason, division)
         return None
 
-    def _note_failure(self, error: TraceError | Mismatch, is_symbolic: bool) -> None:
+    def _note_failure(self, error: TraceError | Mismatch, retries: bool) -> None:
         self._failures.append(error.rejection)
 
     def _no_samples(self, tensors: list[Tensor]) -> str:

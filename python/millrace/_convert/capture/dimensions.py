@@ -181,7 +181,7 @@ def _trace_shapes(task: Traceable, shapes: Shapes) -> Trace:
         reason = f"it works only for batches of {counted(sizes.evaluate(found['B'], {}), 'sample')}"
         advice = "take the batch size from x.shape[0], and do not convert it to a number or loop over it"
         rejection = unsupported("", reason, advice, result.fixed.get("B") or "".join(lines[:1]))
-        raise TraceError(rejection, reads_batch_size=found.keys() == result.fixed.keys() == {"B"})
+        raise TraceError(rejection, reads_batch_size=result.fixed.keys() == {"B"})
     if "B" in found.values():
         reason = "another dimension of its inputs must equal the batch size"
         raise TraceError(unsupported("", reason, "keep the samples in one dimension"))

@@ -77,9 +77,8 @@ def _traced_form(block: _Block, trained: Collection[str]) -> str:
     made = {value for node in block.nodes for value in node.results}
     read = list(dict.fromkeys(value for node in block.nodes for value in node.inputs if value not in made))
     names = {value: value.name or str(id(value)) for value in read} | {block.source: "source"}
-    names |= {
-        value: "empty" for value in read if 0 in value.shape
-    }  # each block starts its own key-value cache
+    # Each block starts its key-value cache from an empty constant of its own.
+    names |= {value: "empty" for value in read if 0 in value.shape}
     types = [(v.dtype, v.shape, v.encoding, v.name.removeprefix("tensor.") in trained) for v in read]
     return _text([to_json(block.nodes, [block.result], names)], block.path) + repr(types)
 
