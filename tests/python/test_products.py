@@ -166,7 +166,7 @@ def test_a_plan_keeps_its_product_kernel(tmp_path):
 
 def test_only_the_second_call_of_an_open_layout_profiles(monkeypatch):
     monkeypatch.setattr(timing, "_SMALL_FLOPS", 0)
-    monkeypatch.setattr(timing, "_FIXED_BREAK_EVEN_FLOPS", 1)
+    monkeypatch.setattr(timing, "_BREAK_EVEN_FLOPS", 1)
     profiled, plan = [], Layout.plan
     monkeypatch.setattr(Layout, "plan", lambda *args: profiled.append(True) or plan(*args))
     plain = Epilogues()

@@ -346,7 +346,7 @@ def is_known(op: Operator) -> bool:
 
 def has(op: Operator, traits: Trait) -> bool:
     """Returns whether the operator has any of these traits."""
-    return bool(_entry(op).traits._value_ & traits._value_)  # far faster than the flags' own operator
+    return bool(_entry(op).traits & traits)
 
 
 def operands(node: Node) -> Iterator[tuple[Value, set[int]]]:
