@@ -386,6 +386,7 @@ class Recorder(_torch.TorchDispatchMode):
             recorded = bind(op, [self._result_shape(result), number], {"dtype": result.dtype})
         node = Node(op, recorded, outputs, self.scope, self.function)
         values = self._append(node)
+        # The autograd rules of those operators call them without gradients.
         stops_gradient = self.keeps_detach and not torch.is_grad_enabled() and node.name not in TRACED_WHOLE
         for index, fake in enumerate(fake for fake in fakes if fake is not None):
             value = values[index]
