@@ -83,6 +83,7 @@ def first_correct(
         except (TraceError, Mismatch) as error:
             if isinstance(error, Mismatch):
                 task.unread.clear()  # a stand-in may have led the model to another branch
+                task.reuses_blocks = False  # equal blocks may differ in a way that no guard sees
             retries = is_symbolic and not (isinstance(error, TraceError) and error.reads_batch_size)
             on_failure(error, retries)
             if not retries:

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import itertools
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -14,7 +15,7 @@ from ... import _torch
 from ..._errors import Error
 from ..._quantized import codes_of
 from .. import cache, driver
-from ..capture import dimensions, effects
+from ..capture import budget, dimensions, effects
 from ..capture.packages import package_of
 from ..capture.tracer import TraceError
 from ..check.check import Mismatch
@@ -35,12 +36,14 @@ from . import arguments, checks
 from .arguments import BatchDim, graph_inputs
 from .computation import Computation
 from .integer_arguments import IntegerArguments
+from .stored import StoredTrace, StoredTraces
 from .tracing import Attribute, CallTask, Structure, Surroundings
 
 ONE_SAMPLE = "it has one sample"
 UNDIVIDED = "as a whole, it cannot divide the batch"
 
 _MAX_GUESSES = 4  # of the batch dimensions, for each candidate of the batch size
+_EMPTY_KINDS = (dict, OrderedDict, set)  # most of a module's attributes are empty ones
 _HOOKING_LIBRARIES = ("peft", "torch", "transformers")  # their forward hooks only compute
 
 AsPlaced = Callable[[], contextlib.AbstractContextManager[object]]
@@ -59,7 +62,7 @@ class CallConversion:
     """A checked trace, and the places in the module that it reads and writes. It keeps no module alive."""
 
     def __init__(
-        self, task: CallTask, trace: Trace, why_undivided: str, division: shares.OutputShares
+        self, task: CallTask, trace: Trace, why_undivided: str, division: shares.OutputShares | None
     ) -> None:
         model = task.model
         self.attempt: Attempt | None = None  # of a module that is on devices
@@ -161,7 +164,7 @@ class CallConversion:
     def finish(self, original: Callable[[Tensor], Tensor]) -> None:
         """Fixes the guards once the module holds its own tensors again. ``original`` undoes a host copy."""
         self._places |= {name: ({name: original(each)}, name) for name, each in self._constants.items()}
-        self._constants = {}
+        self._constants, self.structure.reads = {}, None
         self._decided = {name: example_of(self.tensor(name)).clone() for name in self.structure.decided}
         self.trace.watched.freeze()
 
@@ -203,16 +206,22 @@ class CallConversion:
 
     def symbols(self, tensors: Sequence[Tensor]) -> dict[str, int] | None:
         """Returns the sizes of a call of this form, if the trace holds for them."""
-        found: dict[str, int] = {}
-        for value, tensor, dim in zip(self.trace.inputs[1:], tensors, self.batch_dims, strict=True):
-            shape = list(tensor.shape) if dim is None else dim.shape_in_graph(tensor.shape)
-            if shape is None:
+        return _symbols(self.trace, self.batch_dims, tensors)
+
+
+def _symbols(
+    trace: Trace, batch_dims: Sequence[BatchDim | None], tensors: Sequence[Tensor]
+) -> dict[str, int] | None:
+    found: dict[str, int] = {}
+    for value, tensor, dim in zip(trace.inputs[1:], tensors, batch_dims, strict=True):
+        shape = list(tensor.shape) if dim is None else dim.shape_in_graph(tensor.shape)
+        if shape is None:
+            return None
+        for expected, size in zip(value.shape, shape, strict=True):
+            if size != (found.setdefault(expected, size) if isinstance(expected, str) else expected):
                 return None
-            for expected, size in zip(value.shape, shape, strict=True):
-                if size != (found.setdefault(expected, size) if isinstance(expected, str) else expected):
-                    return None
-        found.setdefault("B", 1)
-        return found if sizes.holds(self.trace.guards, found) else None
+    found.setdefault("B", 1)
+    return found if sizes.holds(trace.guards, found) else None
 
 
 def reject_module(model: torch.nn.Module) -> None:
@@ -256,12 +265,13 @@ def convert_call(
     searches: list[_Search] = []
 
     def convert(attempt: Attempt | None) -> CallConversion:
-        search = _Search(model, (args, kwargs), around, earlier, must_divide, sorted(sized), attempt is None)
+        is_for_cpu = attempt is None or not (attempt.reason or attempt.view.gpus)
+        search = _Search(model, (args, kwargs), around, earlier, must_divide, sorted(sized), is_for_cpu)
         searches.append(search)
         host_copies = attempt.on_host(model) if attempt else contextlib.nullcontext(host.HostCopies())
         with driver.converting():  # changes the gradient mode, which the search has read
             with rejecting_failures(), host_copies as copies:
-                conversion = search.run(list(_tensor_attributes(model)))
+                conversion = search.run()
             conversion.attempt = attempt
             conversion.finish(copies.original)
             conversion.check_on_devices(model, *search.flattened, as_placed)
@@ -282,6 +292,8 @@ def _tensor_attributes(model: torch.nn.Module) -> Iterator[Attribute]:
     registered = {*map(id, model.parameters()), *map(id, model.buffers())}
     for path, module in model.named_modules():
         for name, value in vars(module).items():
+            if isinstance(value, arguments.CONSTANTS) or (type(value) in _EMPTY_KINDS and not value):
+                continue
             with contextlib.suppress(Error, RecursionError):
                 arguments.flatten(value, tensors := list[Tensor]())
                 if tensors and registered.isdisjoint(map(id, tensors)):
@@ -356,49 +368,81 @@ class _Search:
         self._undivided: CallConversion | None = None  # the first that is correct
         self._dependence = ""  # why the samples of the first trace depend on each other
         self.flattened: tuple[list[Tensor], list[object]] = [], []  # the call's tensors and objects
+        self._candidates: dict[CallConversion, StoredTrace] = {}
 
-    def run(self, carried: list[Attribute]) -> CallConversion:
+    def run(self) -> CallConversion:
+        """Returns the conversion that an earlier run has stored, or searches for one and stores it."""
+        carried = list(_tensor_attributes(self._model))
+        if self._around or not self._is_for_cpu:
+            return self._search(carried)
+        task = self._task(carried)
+        # A first conversion serves all sizes for which it holds. Later ones are made for their sizes.
+        shapes = [tensor.shape for tensor in (*self._earlier, *task.tensors)] if self._earlier else []
+        call = [task.form, carried, task.integers.values, self._sized, shapes, task.casts, task.training]
+        store = StoredTraces(self._model, [*call, self._must_divide, budget.scale()])
+        if (stored := store.load()) is not None:
+            task = self._task(stored.carried)
+            if _symbols(stored.trace, stored.batch_dims, task.tensors) is not None:
+                task = replace(self._with_dims(task, stored.batch_dims), unread=stored.unread)
+                self.watched = stored.trace.watched
+                with contextlib.suppress(Mismatch):
+                    return CallConversion(task, stored.trace, stored.why_undivided, None)
+        conversion = self._search(carried)
+        store.store(self._candidates[conversion])
+        return conversion
+
+    def _task(self, carried: list[Attribute]) -> CallTask:
+        """Describes the call with these carried attributes, as if it had no samples."""
         model, tensors, objects = self._model, list[Tensor](), list[object]()
         values = tuple(vars(model.get_submodule(path))[name] for path, name in carried)
         integers = IntegerArguments(sizes=self._sized)
         form = arguments.flatten_call(self._given, values, tensors, objects, integers.values)
-        unread = set(range(len(integers.values))) - set(self._sized)
-        has_earlier = [t.dim() for t in self._earlier] == [t.dim() for t in tensors]
-        of_sizes = integers.inputs_for(integers.values)
-        tensors, earlier = tensors + of_sizes, self._earlier + of_sizes
+        tensors += integers.inputs_for(integers.values)
         self.flattened = tensors, objects
         named = (*model.named_parameters(), *model.named_buffers())
-        trained = {name for name, tensor in named if tensor.requires_grad and self._records_gradients}
-        self._undivided, self._dependence = None, ""
-        without_samples: list[BatchDim | None] = [None] * len(tensors)
-        for dims in [*_guesses(tensors, _may_be_time_major(model, self._given[1])), without_samples]:
+        return CallTask(
+            model=model,
+            example=[],
+            trained={name for name, tensor in named if tensor.requires_grad and self._records_gradients},
+            form=form,
+            carried=carried,
+            tensors=tensors,
+            objects=objects,
+            integers=integers,
+            unread=set(range(len(integers.values))) - set(self._sized),
+            around=self._around,
+            batch_dims=[None] * len(tensors),
+            orders=list(map(arguments.memory_order, tensors)) if self._around else [],
+            records_gradients=self._records_gradients,
+            fuses_scans=self._is_for_cpu,
+        )
+
+    def _with_dims(self, task: CallTask, dims: Sequence[BatchDim | None]) -> CallTask:
+        """Returns a copy of the task with these batch dimensions. All copies share its ``unread``."""
+        earlier = self._earlier + task.integers.inputs_for(task.integers.values)
+        has_earlier = [t.dim() for t in earlier] == [t.dim() for t in task.tensors]
+        return replace(
+            task,
+            example=graph_inputs([tensor.detach() for tensor in task.tensors], dims),
+            earlier_shapes=[t.shape for t in graph_inputs(earlier, dims)] if has_earlier else (),
+            batch_dims=dims,
+        )
+
+    def _search(self, carried: list[Attribute]) -> CallConversion:
+        whole = self._task(carried)
+        self._undivided, self._dependence, tensors = None, "", whole.tensors
+        for dims in [*_guesses(tensors, _may_be_time_major(self._model, self._given[1])), whole.batch_dims]:
             has_samples = any(dim is not None for dim in dims)
             if not has_samples and (
                 self._undivided
                 or (self._must_divide and (self._dependence or self._no_samples(tensors) != ONE_SAMPLE))
             ):
                 break
-            task = CallTask(
-                model=model,
-                example=graph_inputs([tensor.detach() for tensor in tensors], dims),
-                trained=trained,
-                form=form,
-                carried=carried,
-                tensors=tensors,
-                objects=objects,
-                integers=integers,
-                unread=unread,
-                around=self._around,
-                earlier_shapes=[t.shape for t in graph_inputs(earlier, dims)] if has_earlier else (),
-                batch_dims=dims,
-                orders=list(map(arguments.memory_order, tensors)) if self._around else [],
-                records_gradients=self._records_gradients,
-                fuses_scans=self._is_for_cpu,
-            )
+            task = self._with_dims(whole, dims)
             trace, build = functools.partial(self._trace, task), functools.partial(self._build, task)
             found = driver.first_correct(task, trace, build, self._note_failure)
             if isinstance(found, list):
-                return self.run(found)
+                return self._search(found)
             if found is not None:
                 return found
         if self._undivided is not None:
@@ -416,12 +460,22 @@ class _Search:
         division = shares.OutputShares(trace)
         reason = division.program(trace.outputs, reason).why_undivided
         if not reason:
-            return CallConversion(task, trace, reason, division)
+            return self._checked(task, trace, reason, division)
         if self._undivided or (self._must_divide and has_samples):
             self._dependence = self._dependence or reason
         else:
-            self._undivided = CallConversion(task, trace, reason, division)
+            self._undivided = self._checked(task, trace, reason, division)
         return None
+
+    def _checked(
+        self, task: CallTask, trace: Trace, why_undivided: str, division: shares.OutputShares
+    ) -> CallConversion:
+        candidate = StoredTrace(
+            replace(trace), task.batch_dims, task.carried, set(task.unread), why_undivided
+        )
+        conversion = CallConversion(task, trace, why_undivided, division)
+        self._candidates[conversion] = candidate
+        return conversion
 
     def _note_failure(self, error: TraceError | Mismatch, retries: bool) -> None:
         self._failures.append(error.rejection)

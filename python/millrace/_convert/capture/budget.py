@@ -25,18 +25,22 @@ class OverBudget(BaseException):
 
 
 @contextlib.contextmanager
-def limited(scale: float | None) -> Iterator[None]:
-    """Allows a trace ``scale`` times the usual number of operators, or with None any number."""
-    token = _scale.set(scale)
+def limited(factor: float | None) -> Iterator[None]:
+    """Allows a trace ``factor`` times the usual number of operators, or with None any number."""
+    token = _scale.set(factor)
     try:
         yield
     finally:
         _scale.reset(token)
 
 
+def scale() -> float | None:
+    return _scale.get()
+
+
 def enforced(tracer: Tracer) -> contextlib.AbstractContextManager[object]:
-    scale = _scale.get()
-    return contextlib.nullcontext() if scale is None else _Counter(tracer, scale)
+    factor = scale()
+    return contextlib.nullcontext() if factor is None else _Counter(tracer, factor)
 
 
 class _Counter(TorchFunctionMode):

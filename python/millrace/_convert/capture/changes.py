@@ -2,6 +2,8 @@
 
 import operator
 import types
+from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any
 
 from ..module import state
@@ -18,11 +20,36 @@ class Changes:
     def __init__(self) -> None:
         self.flags: list[tuple[dict[str, object], str, object]] = []  # which are restored silently
         self.modules: list[tuple[str, state.ModuleSnapshot]] = []  # outside the roots, and assigned to
-        self.objects: list[tuple[str, dict[str, object], dict[str, object]]] = []
-        self.variables: list[tuple[str, Namespace | Cell, str, object]] = []
+        self._objects: list[tuple[str, dict[str, object], dict[str, object]]] = []
+        self._variables: dict[tuple[int, str], tuple[str, Namespace | Cell, str, object]] = {}
         self.memories: list[tuple[str, Memory, bytes]] = []
         self.contents: list[tuple[str, Any, list[Any]]] = []  # of containers and NumPy arrays
         self._names: list[tuple[str, Namespace, set[str]]] = []
+        self._shared: list[Callable[[], object]] = []  # each reads a variable, or an object's attributes
+
+    def keep_variable(self, label: str, holder: Namespace | Cell, name: str, value: object) -> None:
+        if (id(holder), name) not in self._variables:
+            self._variables[id(holder), name] = (label, holder, name, value)
+            self._shared.append(lambda: holder.get(name, MISSING))
+
+    def keep_object(self, label: str, attributes: dict[str, object]) -> None:
+        self._objects.append((label, attributes, dict(attributes)))
+        self._shared.append(lambda: list(attributes.values()))
+
+    def keep_context(self, variable: ContextVar[object]) -> None:
+        self._shared.append(lambda: variable.get(None))
+
+    def shared_values(self, count: int | None) -> list[object]:
+        """Returns the present values of the variables and objects, or of the first ``count`` to be kept."""
+        return [read() for read in self._shared[:count]]
+
+    def is_unchanged(self) -> bool:
+        """Whether the variables, objects and containers are as they were when they were kept."""
+        return (
+            all(holder.get(name, MISSING) is value for _, holder, name, value in self._variables.values())
+            and all(_has_items(holder, items_of(before)) for _, holder, before in self._objects)
+            and all(is_array(each) or _has_items(each, items) for _, each, items in self.contents)
+        )
 
     def keep_names(self, label: str, holder: Namespace) -> None:
         """Notes the names in a namespace, so that new ones can be removed."""
@@ -33,7 +60,7 @@ class Changes:
     def undo_variables(self) -> list[str]:
         """Restores global, closure and class variables. Returns the labels of those that had changed."""
         changed = []
-        for label, holder, name, value in reversed(self.variables):
+        for label, holder, name, value in reversed(self._variables.values()):
             if holder.get(name, MISSING) is not value:
                 changed.append(label)
                 holder[name] = value
@@ -53,7 +80,7 @@ class Changes:
         for label, snapshot in reversed(self.modules):
             changed.append(label)
             snapshot.restore()
-        for label, holder, before in self.objects:
+        for label, holder, before in self._objects:
             for name in holder.keys() | before.keys():
                 old, new = before.get(name, MISSING), holder.get(name, MISSING)
                 if old is None and isinstance(new, int | float | str):
@@ -74,11 +101,17 @@ class Changes:
                 if container.tobytes() != items[0].tobytes():
                     changed.append(label)
                     container[...] = items[0]
-            elif len(now := items_of(container)) != len(items) or any(map(operator.is_not, now, items)):
+            elif not _has_items(container, items):
                 changed.append(label)
                 pairs = zip(items, items[len(items) // 2 :], strict=False)
                 refill(container, pairs if isinstance(container, dict) else items)
         return changed, settings
+
+
+def _has_items(container: Any, items: list[object]) -> bool:
+    if not (container or items):  # as with most hooks of modules
+        return True
+    return len(now := items_of(container)) == len(items) and all(map(operator.is_, now, items))
 
 
 def data_names(holder: Namespace) -> set[str]:

@@ -18,11 +18,12 @@ SYMBOLIC = (torch.SymInt, torch.SymFloat, torch.SymBool)
 _CPU = torch.device("cpu")
 
 
-def _key(argument: object) -> tuple[object, ...]:
+def argument_key(argument: object) -> tuple[object, ...]:
+    """Returns what an operator's fake result may depend on."""
     if isinstance(argument, Tensor):
         return argument.dtype, expressions([*argument.shape, *argument.stride(), argument.storage_offset()])
     if isinstance(argument, list):
-        return tuple(map(_key, argument))
+        return tuple(map(argument_key, argument))
     return type(argument), argument.node.expr if isinstance(argument, SYMBOLIC) else argument
 
 
@@ -36,7 +37,7 @@ class FakeResults:
         self._metas: dict[Hashable, Tensor] = {}
 
     def empty(self, shape: Sequence[int], dtype: torch.dtype, strides: Sequence[int] | None = None) -> Tensor:
-        fake: Tensor = self._fakes(self._meta(shape, dtype, strides))
+        fake: Tensor = self.from_meta(self._meta(shape, dtype, strides))
         return fake
 
     def call(self, op: Any, args: list[Any]) -> Any:
@@ -47,12 +48,12 @@ class FakeResults:
         varies |= op.name() == "millrace::live_rows"  # each call makes new sizes
         if varies or torch.is_inference_mode_enabled() or not all(map(self._is_plain, tensors)):
             return self._compute(op, args)
-        key = (op, _key(args), torch.get_default_dtype(), _torch.suppresses_guards(env)())
+        key = (op, argument_key(args), torch.get_default_dtype(), _torch.suppresses_guards(env)())
         known = self._known.get(key)
         if known is None:
             known = self._known[key] = self._by_rule(op, args, tensors)
         if known is not None:
-            return self._fakes(known)
+            return self.from_meta(known)
         counts = len(env.pending_fresh_unbacked_symbols)
         result = self._compute(op, args)
         parts = [part for part in leaves(result) if part is not None]
@@ -73,7 +74,14 @@ class FakeResults:
             and not (fake.is_conj() or fake.is_neg() or fake.constant is not None)
         )
 
-    def _fakes(self, metas: Any) -> Any:
+    def meta_of(self, fake: Tensor) -> Tensor | None:
+        """Returns a meta tensor from which equal fakes can be made, or None if it would not say all."""
+        if not self._is_plain(fake):
+            return None
+        with _torch.disable_current_modes(), _torch.in_kernel_invocation_manager(self._mode):
+            return fake.detach()
+
+    def from_meta(self, metas: Any) -> Any:
         with _torch.BelowADInplaceOrView():  # each gets its own version counter
             return _map_results(metas, lambda meta: _torch.FakeTensor(self._mode, meta, _CPU))
 
@@ -97,7 +105,7 @@ class FakeResults:
         if dtype not in (torch.float32, torch.float64) or any(each.dtype != dtype for each in tensors):
             return None
         for each in () if shape_rules.takes_any_strides(op) else tensors:
-            if _key(self._meta(each.shape, dtype)) != _key(each):  # it is not contiguous
+            if argument_key(self._meta(each.shape, dtype)) != argument_key(each):  # it is not contiguous
                 return None
         shapes = rule(*(arg.shape if isinstance(arg, Tensor) else arg for arg in args))
         if isinstance(shapes, torch.Size):

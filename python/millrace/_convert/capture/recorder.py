@@ -1,8 +1,9 @@
 """Records the operators that reach the dispatcher below autograd, as a graph without mutation."""
 
 import contextlib
+import itertools
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
@@ -51,20 +52,29 @@ _RENAMED = {*_RESHAPES, *_ALIASES, *_FILLS} - {"squeeze"}
 
 
 @dataclass(eq=False)
-class _Slot:
+class Slot:
     """A traced tensor's current value. A view is output ``index`` of ``view`` applied to ``parent``."""
 
     tensor: Tensor  # held, so that its id stays unique
     fake: Tensor
     value: Value
-    parent: "_Slot | None" = None
+    parent: "Slot | None" = None
     view: Node | None = None
     index: int = 0
     is_data: bool = False  # it is another tensor's ``data``, so autograd does not count writes into it
+    number: int = field(default_factory=itertools.count().__next__)
 
+    @property
+    def chain(self) -> list["Slot"]:
+        """This slot, and those that it is a view of."""
+        return [self, *self.parent.chain] if self.parent else [self]
 
-def _root(slot: _Slot) -> _Slot:
-    return _root(slot.parent) if slot.parent else slot
+    @property
+    def root(self) -> "Slot":
+        return self.parent.root if self.parent else self
+
+    def copy(self) -> "Slot":
+        return replace(self, parent=self.parent and self.parent.copy())
 
 
 def _is_same_layout(tensor: Tensor, shape: Sequence[int], strides: Sequence[int]) -> bool:
@@ -103,16 +113,18 @@ class Recorder(_torch.TorchDispatchMode):
         self.symbols = symbols
         self.nodes: list[Node] = []
         self.scope: tuple[ModuleCall, ...] = ()
-        self.function = 0
+        self.function = self.module_calls = 0
         self.in_custom_function = False
         self.draws: list[Node] = []
         self.key = Value(torch.int64, (4,), name="key")
         self.keeps_detach = keeps_detach
         self.checks = ValueChecks(self.emit)
         self.overwritten: list[Value] = []  # through ``data``
+        self.written: list[Value] = []  # the values that any write has replaced
+        self.literals: set[Value] = set()  # the tensors that the pass has made of Python's numbers
         self._adopt = adopt
         self._decide = decide
-        self._slots: dict[int, _Slot] = {}
+        self._slots: dict[int, Slot] = {}
         self._sources: list[tuple[Tensor, Value]] = []
         self._data_sizes = DataSizes(self.emit)
         self._key = self.given(self.key)
@@ -128,12 +140,30 @@ class Recorder(_torch.TorchDispatchMode):
         """Makes a fake tensor that stands for an input of the graph."""
         with _torch.disable_current_modes():
             fake = self.symbols.empty(value.shape, value.dtype)
-        self._slots[id(fake)] = _Slot(fake, fake, value)
+        self._slots[id(fake)] = Slot(fake, fake, value)
         self._sources.append((fake, value))
         return fake
 
     def knows(self, tensor: Tensor) -> bool:
         return id(tensor) in self._slots
+
+    def is_current(self, tensor: Tensor) -> bool:
+        """Whether the tensor is known, and ``value`` would not have to take a view again."""
+        chain = self._slots[id(tensor)].chain if self.knows(tensor) else []
+        return bool(chain) and all(
+            not (each.parent and each.view) or each.parent.value is each.view.args[0] for each in chain
+        )
+
+    def order_of(self, tensor: Tensor) -> int:
+        """Returns a number by which known tensors sort in the order in which they became known."""
+        return self._slots[id(tensor)].number
+
+    def snapshot(self, tensor: Tensor) -> Slot:
+        return self._slots[id(tensor)].copy()
+
+    def bind(self, fake: Tensor, slot: Slot) -> None:
+        """Makes a new fake tensor known, with the value and the parents of this slot."""
+        self._slots[id(fake)] = replace(slot, tensor=fake, fake=fake)
 
     def value(self, tensor: Tensor) -> Value:
         return self._current(self._slot(tensor))
@@ -144,7 +174,7 @@ class Recorder(_torch.TorchDispatchMode):
         if in_place:
             self._write(slot, value)
         else:
-            self._slots[id(tensor)] = _Slot(tensor, slot.fake, value)
+            self._slots[id(tensor)] = Slot(tensor, slot.fake, value)
 
     def data_of(self, tensor: Tensor) -> Tensor:
         data = tensor.data
@@ -263,7 +293,7 @@ class Recorder(_torch.TorchDispatchMode):
         reason = "Python reads a tensor's value, as `if`, `.item()` and `.tolist()` do"
         return self.reject(reason, "keep the computation in tensors, for example with torch.where")
 
-    def _slot(self, tensor: Tensor) -> _Slot:
+    def _slot(self, tensor: Tensor) -> Slot:
         if id(tensor) not in self._slots:
             assert self._adopt is not None
             value = self._adopt(tensor)
@@ -271,11 +301,11 @@ class Recorder(_torch.TorchDispatchMode):
             if not isinstance(tensor, _torch.FakeTensor):
                 with _torch.disable_current_modes():
                     fake = self.symbols.fakes.empty(tensor.shape, tensor.dtype, tensor.stride())
-            self._slots[id(tensor)] = _Slot(tensor, fake, value)
+            self._slots[id(tensor)] = Slot(tensor, fake, value)
             self._sources.append((tensor, value))
         return self._slots[id(tensor)]
 
-    def _current(self, slot: _Slot) -> Value:
+    def _current(self, slot: Slot) -> Value:
         """Returns the slot's value. Takes a view again if its parent has been written since."""
         if slot.parent is not None and slot.view is not None:
             parent = self._current(slot.parent)
@@ -375,6 +405,8 @@ class Recorder(_torch.TorchDispatchMode):
         outputs = [None if fake is None else self._describe(fake) for fake in fakes]
         recorded = map_leaves(args, self._argument)
         parent = self._slot(args[0]) if op.is_view else None
+        if op is aten.lift_fresh.default:
+            self.literals.add(recorded[0])
         if operator_name(op) in _RESHAPES and op is not aten.view.dtype:
             op, recorded = aten.reshape.default, [recorded[0], self._result_shape(result)]
         if _is_whole_view(op, recorded, outputs[0]):
@@ -392,7 +424,7 @@ class Recorder(_torch.TorchDispatchMode):
             value = values[index]
             if stops_gradient and value.dtype.is_floating_point:
                 value = self.emit(aten.detach.default, value, value)
-            self._slots[id(fake)] = _Slot(fake, fake, value, parent, node, index)
+            self._slots[id(fake)] = Slot(fake, fake, value, parent, node, index)
         return result
 
     def _batch_norm(self, *args: Any) -> Any:
@@ -427,16 +459,16 @@ class Recorder(_torch.TorchDispatchMode):
             new = self._record(self._functional(op), args)
         if torch.Tag.inplace_view in op.tags:
             slot, taken = self._slot(target), self._slot(new)
-            taken.parent = _Slot(**vars(slot))
+            taken.parent = Slot(**vars(slot))
             self._run(op, args)
-            self._slots[id(target)] = _Slot(**{**vars(taken), "tensor": target, "fake": slot.fake})
+            self._slots[id(target)] = Slot(**{**vars(taken), "tensor": target, "fake": slot.fake})
             return target
         return self._store(target, new)
 
     def _resize(self, target: Tensor, shape: Sequence[int]) -> bool:
         """Resizes a tensor if the pass has made it empty, so that no view or caller sees the change."""
         slot = self._slot(target)
-        base = _root(slot)
+        base = slot.root
         if base.fake is not base.tensor or not base.value.node or 0 not in base.value.shape:
             return False
         zeros = aten.zeros.default
@@ -483,11 +515,13 @@ class Recorder(_torch.TorchDispatchMode):
                 return overload
         raise self.reject(f"{op.name()} writes into an argument", "use the form that returns a new tensor")
 
-    def _write(self, slot: _Slot, value: Value, hidden: bool = False) -> None:
+    def _write(self, slot: Slot, value: Value, hidden: bool = False) -> None:
         """Writes a value. Gradients pass unchanged through ``hidden`` writes (``no_grad`` or ``data``)."""
         parent, view = slot.parent, slot.view
+        if parent is None:
+            self.written.append(slot.value)
         if slot.is_data:
-            self.overwritten.append(self._current(_root(slot)))
+            self.overwritten.append(self._current(slot.root))
         if parent is not None and view is not None:
             is_detached = self.keeps_detach and view.name == "detach"
             self._write(parent, self._scatter(slot, self._current(parent), value), hidden or is_detached)
@@ -501,7 +535,7 @@ class Recorder(_torch.TorchDispatchMode):
             (value,) = self._append(marker)
         slot.value = value
 
-    def _scatter(self, slot: _Slot, base: Value, part: Value) -> Value:
+    def _scatter(self, slot: Slot, base: Value, part: Value) -> Value:
         """Returns ``base`` with ``part`` in place of the slot's view."""
         assert slot.view is not None
         name = slot.view.name

@@ -161,6 +161,11 @@ class Symbols(ShapeEnv):
         finally:
             self._has_cases, self._unequal = None, []
 
+    @property
+    def count(self) -> int:
+        """The number of symbols, with those of the sizes that depend on data."""
+        return len(self._names)
+
     def conditions(self) -> list[Expr]:
         """Returns what the operators assumed, apart from what only chooses between equivalent ways."""
         return [c for guard in self.guards if not _chooses_layout(c := self._convert(guard.expr))]

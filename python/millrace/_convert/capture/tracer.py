@@ -5,7 +5,6 @@ import bisect
 import builtins
 import contextlib
 import hashlib
-import itertools
 import math
 import traceback
 from collections.abc import Iterator, Mapping, Sequence
@@ -35,6 +34,7 @@ from .effects import Effects
 from .fake_results import SYMBOLIC
 from .float32_regions import Regions
 from .recorder import Recorder
+from .reuse import BlockReuse, CopiedResults
 from .symbolic import KEEP_ALL_ELEMENTS, Symbols
 from .watcher import Watcher
 
@@ -56,6 +56,7 @@ class Traceable(abc.ABC):
     earlier_shapes: Sequence[Sequence[int]] = ()  # of ``example``, in an earlier conversion of this structure
     unread: set[int] = field(default_factory=set)  # the integer arguments that no trace has used so far
     tolerates_effects: bool = False
+    reuses_blocks: bool = True  # see `reuse`
     regions: Regions | None = None  # which finds where the model turns autocast off
 
     @property
@@ -137,6 +138,7 @@ class Tracer:
         )
         self.effects = Effects(self.recorder, task.tolerates_effects)
         self._constants: list[Tensor] = []
+        self._decisions = 0
         self._custom = CustomFunctions(self.recorder)
         self._names = {id(tensor): name for name, tensor in tensors.items()}
         self._entries: list[tuple[int, str]] = [(-1, "")]  # autograd's node count at each change of scope
@@ -170,9 +172,17 @@ class Tracer:
             self.effects.check_function(func, args, kwargs)
 
         calls, regions = functions.Functions(recorder, observe), self.task.regions
+        paths = {id(module): path for path, module in self.task.model.named_modules() if path}
+
+        def count_events() -> int:
+            lists = recorder.checks.made, self.effects.found, calls.failures
+            return sum(map(len, lists)) + recorder.symbols.count + watcher.assignments + self._decisions
+
+        reuse = BlockReuse(recorder, watcher, paths, count_events)
         try:
             with (
-                self._scopes(),
+                self._scopes(paths),
+                reuse.intercepting() if self.task.reuses_blocks and not regions else contextlib.nullcontext(),
                 watcher,
                 recorder,
                 calls,
@@ -207,13 +217,11 @@ class Tracer:
         self._entries.append((_torch.next_sequence_number(), self.recorder.path))
 
     @contextlib.contextmanager
-    def _scopes(self) -> Iterator[None]:
-        paths = {id(module): path for path, module in self.task.model.named_modules() if path}
-        numbers = itertools.count(1)
-
+    def _scopes(self, paths: Mapping[int, str]) -> Iterator[None]:
         def before(module: torch.nn.Module) -> None:
             if id(module) in paths:
-                call = ModuleCall(paths[id(module)], type(module).__name__, next(numbers))
+                self.recorder.module_calls += 1
+                call = ModuleCall(paths[id(module)], type(module).__name__, self.recorder.module_calls)
                 self.enter((*self.recorder.scope, call))
 
         def after(module: torch.nn.Module) -> None:
@@ -244,6 +252,10 @@ class Tracer:
         """Returns the tensors outside the model's state into which the pass has written."""
         return [tensor for tensor in self._constants if self.recorder.value(tensor).node]
 
+    def outside_constants(self) -> list[Tensor]:
+        """Returns the tensors outside the model's state that the pass has read, and has not made itself."""
+        return [each for each in self._constants if self.recorder.value(each) not in self.recorder.literals]
+
     def _constant(self, tensor: Tensor) -> tuple[str, Tensor]:
         """Names a tensor that is not the model's. Also returns what the trace keeps of it."""
         self._constants.append(tensor)
@@ -260,6 +272,7 @@ class Tracer:
 
     def _decide(self, value: Value) -> Tensor | None:
         """Computes a tensor's contents if they are the same in every step."""
+        self._decisions += 1
         node = value.node
         if node and self.task.is_called_by_python and not value.shape and _tests_finiteness(node):
             return self._assume_finite(node)
@@ -300,7 +313,9 @@ class Tracer:
             seen.add(node)
             pending += [following for following, _ in node.next_functions]
             function = getattr(node, _torch.FUNCTION_CLASS, None)
-            if function and not is_traced_whole(function) and not self._custom.has_traced(node):
+            if function is None or function is CopiedResults:
+                continue
+            if not is_traced_whole(function) and not self._custom.has_traced(node):
                 place = bisect.bisect_right(self._entries, _torch.sequence_number(node)(), key=lambda e: e[0])
                 reason = (
                     f"the backward pass of the custom autograd.Function {function.__name__} would be lost"

@@ -13,8 +13,8 @@ import threading
 import types
 import weakref
 from collections import OrderedDict, deque
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, NamedTuple
 
 from torch import Tensor
 from torch.nn import Module
@@ -45,11 +45,24 @@ _MAX_PACKAGE_ITEMS = 64  # a package's larger containers are registries
 _DICT_VIEWS = (types.MappingProxyType, *map(type, ({0: 0}.keys(), {0: 0}.values(), {0: 0}.items())))
 
 
+class Read(NamedTuple):
+    """A read of a watched object's attribute. With ``is_by_name``, through ``getattr`` or ``hasattr``."""
+
+    owner: object
+    name: str
+    is_by_name: bool = False
+
+
+def distinct(reads: Iterable[Read]) -> list[Read]:
+    return list({(id(read.owner), read.name, read.is_by_name): read for read in reads}.values())
+
+
 class Watcher:
     """Guards what the model reads, and saves it in ``changes``, by intercepting attribute access.
 
     An object is watched from the moment that it is read, so this follows references to any depth.
-    ``assigned`` holds the attributes that were assigned in the roots' own modules.
+    ``assigned`` holds the attributes that were assigned in the roots' own modules. Repeating the ``reads``
+    gives the same guards without running the model, unless there are ``further_roots``.
     """
 
     def __init__(
@@ -68,13 +81,17 @@ class Watcher:
         self._is_block, self._outer = is_block, outer
         self._in_package = False  # what is being followed was named by an installed package's code
         self.assigned: dict[tuple[int, str], tuple[Module, str]] = {}
+        self.assignments = 0
+        self.reads: list[Read] = []
+        self.further_roots = 0
         self._own = {each for root in roots.values() if isinstance(root, Module) for each in root.modules()}
         self.changes = Changes()
         self.tests_for_int = False  # some code may ask `type(x) is int`, which no stand-in can answer
         self._imports: set[str] = set()
         self._is_reading_all = False
         self._guards, self._roots = guards, roots
-        self._watched: dict[int, tuple[str, object]] = {}
+        self.watched: list[object] = []  # all that the model may have reached, in the order of finding
+        self._watched: dict[int, tuple[str, int]] = {}  # the label and index of each, by its id
         self._check = check
         # Reads of these cannot be intercepted, so every attribute name in the user's code is guarded.
         self._namespaces: list[tuple[str, Namespace, bool]] = []
@@ -108,7 +125,24 @@ class Watcher:
 
     def add(self, label: str, root: object) -> None:
         """Watches code that the model reaches through PyTorch's dispatcher."""
+        self.further_roots += 1
         self._unobserved(self._watch, label, root)
+
+    def paused(self) -> contextlib.AbstractContextManager[None]:
+        """Lets the converter read the model's attributes without guarding them."""
+        return state.patched(self, "_thread", None)
+
+    def repeat(self, read: Read) -> None:
+        """Guards what this read would. Call it while ``paused``."""
+        (self._note_name if read.is_by_name else self._read_attribute)(read.owner, read.name)
+
+    def number_of(self, thing: object) -> int | None:
+        """Returns the object's index in ``watched``."""
+        return self._watched[id(thing)][1] if id(thing) in self._watched else None
+
+    def intercepts(self, thing: object) -> bool:
+        """Whether each read of this object's attributes is seen."""
+        return id(thing) in self._watched and (type(thing) in self._classes or isinstance(thing, Module))
 
     def _unobserved(self, work: Callable[..., None], *args: object) -> None:
         thread, self._thread = self._thread, None
@@ -118,6 +152,7 @@ class Watcher:
             self._thread = thread
 
     def _note_assignment(self, module: Module, name: str) -> None:
+        self.assignments += 1
         if "hooks" in name:  # a library's flag that it has installed hooks, which are undone
             self.changes.flags.append((vars(module), name, vars(module).get(name, MISSING)))
         elif module in self._own:
@@ -152,8 +187,10 @@ class Watcher:
     def _read_attribute(self, owner: object, name: str) -> None:
         is_own = name in (*_torch.REGISTRIES, _torch.COMPILED_CALL) or (id(owner), name) in self.assigned
         if name == "__dict__" and not isinstance(owner, Module):
+            self.reads.append(Read(owner, name))
             self._read_all(owner)
         elif not is_own and not name.startswith("__"):
+            self.reads.append(Read(owner, name))
             label = f"{self.label_of(owner)}.{name}"
             self._read(label, vars(owner), name)
             if name not in vars(owner):
@@ -176,7 +213,7 @@ class Watcher:
         if value is not MISSING:
             is_cache = self._in_package and type(value) not in (int, float)
             if not (callable(value) or is_cache):  # tracing replaces some functions
-                self.changes.variables.append((label, holder, name, value))
+                self.changes.keep_variable(label, holder, name, value)
             if not (is_cache and isinstance(value, CONTAINERS) and len(value) > _MAX_PACKAGE_ITEMS):
                 self._read(label, holder, name)
 
@@ -187,7 +224,8 @@ class Watcher:
     def _watch(self, label: str, value: Any) -> None:
         if id(value) in self._watched or isinstance(value, int | float | str | enum.Enum | Watcher | None):
             return
-        self._watched[id(value)] = (label, value)
+        self._watched[id(value)] = (label, len(self.watched))
+        self.watched.append(value)
         if not self._in_package:
             self._check(label, value)
         if isinstance(value, Module):
@@ -216,6 +254,7 @@ class Watcher:
         elif type(value) is weakref.ref:
             self._watch(label, value())
         elif isinstance(value, contextvars.ContextVar):
+            self.changes.keep_context(value)
             self._read(label, Computed(lambda _, default: value.get(default)), "")
         elif isinstance(value, _DICT_VIEWS):
             self._read(label, Computed(lambda *_: gc.get_referents(value)[0]), "")  # the dict itself
@@ -238,7 +277,7 @@ class Watcher:
             return
         if kind.__dictoffset__ and not kind.__flags__ & _IMMUTABLE_TYPE:
             if not self._in_package and package_of(value) != "millrace":  # a loss may read its trainer
-                self.changes.objects.append((label, vars(value), dict(vars(value))))
+                self.changes.keep_object(label, vars(value))
             self._intercept(kind)
         elif hasattr(value, "__dict__"):
             self._add_namespace(label, vars(value))
@@ -332,15 +371,15 @@ class Watcher:
         self, builtin: Callable[..., object], owner: object, name: str, *default: object
     ) -> object:
         """Takes the place of ``getattr`` and ``hasattr`` in the user's code."""
-
-        def note() -> None:
-            holder = getattr(owner, "__dict__", None)
-            if isinstance(owner, types.SimpleNamespace | types.ModuleType) and holder is not None:
-                self._guards.add(f"{self.label_of(owner)}.{name}", holder, name)  # it may be missing now
-            self._names.add(name)
-            self._read_names([name], list(self._namespaces))
-
         is_watched = id(owner) in self._watched and self._thread == threading.get_ident()
         if is_watched and not name.startswith("__"):
-            self._unobserved(note)
+            self._unobserved(self._note_name, owner, name)
         return builtin(owner, name, *default)
+
+    def _note_name(self, owner: object, name: str) -> None:
+        self.reads.append(Read(owner, name, is_by_name=True))
+        holder = getattr(owner, "__dict__", None)
+        if isinstance(owner, types.SimpleNamespace | types.ModuleType) and holder is not None:
+            self._guards.add(f"{self.label_of(owner)}.{name}", holder, name)  # it may be missing now
+        self._names.add(name)
+        self._read_names([name], list(self._namespaces))

@@ -4,6 +4,7 @@ So a conversion follows the model's branches for a GPU. PyTorch's and Millrace's
 """
 
 import contextlib
+import contextvars
 import sys
 from collections.abc import Callable, Iterator
 from types import FrameType
@@ -19,6 +20,8 @@ from . import threads
 from .targets import Target, placed_targets, target_of
 
 _CPU = Target(torch.device("cpu"))
+_CALL_CODE = getattr(Module, _torch.CALL).__code__
+_shown = contextvars.ContextVar[dict[int, Target | None] | None]("millrace.shown", default=None)
 # What a tensor on a device answers, given that and the answer of a tensor on the CPU.
 _ANSWERS: dict[str, Callable[[torch.device, Any], object]] = {
     "device": lambda device, _: device,
@@ -67,7 +70,7 @@ class DeviceView:
         def current(frame: FrameType | None) -> Target:
             self.was_read = True
             while frame is not None:
-                is_call = frame.f_code is getattr(Module, _torch.CALL).__code__
+                is_call = frame.f_code is _CALL_CODE
                 if is_call and (target := by_module.get(id(frame.f_locals["self"]))):
                     return target
                 frame = frame.f_back
@@ -77,10 +80,16 @@ class DeviceView:
             return current(sys._getframe(1)).capability or original(device)
 
         with threads.one_at_a_time(), contextlib.ExitStack() as stack:
+            stack.callback(_shown.reset, _shown.set(by_module))
             stack.enter_context(threads.replaced(torch.cuda, "get_device_capability", capability))
             for kind, name in ((_torch.FakeTensor, "device"), *((Tensor, name) for name in _ANSWERS)):
                 stack.enter_context(_answering(kind, name, current, redirection))
             yield
+
+
+def target_shown_to(module: Module) -> Target | None:
+    """Returns the device that the module's code sees, while a view is shown."""
+    return (_shown.get() or {}).get(id(module))
 
 
 def views_to_try(model: Module, default: torch.device) -> list[DeviceView]:

@@ -148,6 +148,12 @@ class Guards:
         """Stops guarding a holder, and returns the names that were read in it."""
         return [self._places.pop(key)[2] for key in list(self._places) if key[0] == id(holder)]
 
+    def values(self) -> Iterator[object]:
+        """Yields the name and the present value of each guarded place, and each registry."""
+        for _, holder, name in self._places.values():
+            yield from (name, holder.get(name, MISSING))
+        yield from (registry for _, registry in self._registries.values())
+
     def freeze(self) -> None:
         """Takes the present values as those that later ones are compared with."""
         self._tests, self._quick, self._weights, self._other_tests = [], _QuickTests(), _WeightTests(), []

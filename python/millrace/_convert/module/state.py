@@ -221,6 +221,24 @@ def without_compilation() -> contextlib.AbstractContextManager[object]:
     return torch.compiler.set_stance("force_eager") if is_in_use else contextlib.nullcontext()
 
 
+def global_settings() -> tuple[object, ...]:
+    """Returns those of PyTorch's switches that decide which operators a function calls."""
+    backends: Any = torch.backends
+    return (
+        torch.is_grad_enabled(),
+        torch.is_inference_mode_enabled(),
+        torch.get_default_dtype(),
+        torch.are_deterministic_algorithms_enabled(),
+        autocast.settings(),
+        backends.cuda.flash_sdp_enabled(),
+        backends.cuda.math_sdp_enabled(),
+        backends.cuda.mem_efficient_sdp_enabled(),
+        backends.cuda.fp16_bf16_reduction_math_sdp_allowed(),
+        backends.mkldnn.enabled,
+        backends.cudnn.enabled,
+    )
+
+
 class _ConverterThread(threading.local):
     is_converting = False
 
