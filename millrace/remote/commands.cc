@@ -266,6 +266,9 @@ Command read_other_command(const std::string& kind, Reader& reader, std::string_
   if (kind == "precision") {
     return read_precision(reader);
   }
+  if (kind == "measure") {
+    return SettleSpeeds{};
+  }
   if (kind != "exit") {
     reject_message("the unknown command " + in_quotes(kind));
   }

@@ -162,13 +162,16 @@ struct SetPrecision {
   Float32Mode mode{};
 };
 
+// "measure": see Job::settle_speeds().
+struct SettleSpeeds {};
+
 // "exit": the script is ending.
 struct Exit {};
 
 using Command =
     std::variant<WriteBytes, ReadBytes, Forget, OpenCached, MapShared, AddToCache, RunOperator,
                  RejectedOperator, LoadProgram, StartCall, RunPhase, AccumulateGradients,
-                 ExchangeGradients, TakeGradients, SetPrecision, Exit>;
+                 ExchangeGradients, TakeGradients, SetPrecision, SettleSpeeds, Exit>;
 
 struct CommandBatch {
   int64_t number = 0;      // ascending; a batch may be sent again after a regrouping

@@ -50,7 +50,8 @@ bool is_collective(const Command& command) {
   return std::holds_alternative<RunPhase>(command) ||
          std::holds_alternative<AccumulateGradients>(command) ||
          std::holds_alternative<ExchangeGradients>(command) ||
-         std::holds_alternative<TakeGradients>(command);
+         std::holds_alternative<TakeGradients>(command) ||
+         std::holds_alternative<SettleSpeeds>(command);
 }
 
 bool belongs_to_world(const Command& command) {
@@ -312,6 +313,8 @@ void Executor::run(const TakeGradients& command) {
 }
 
 void Executor::run(const SetPrecision& command) { set_float32_mode(command.mode); }
+
+void Executor::run(const SettleSpeeds& /*command*/) { job_.settle_speeds(); }
 
 void Executor::run(const Exit& /*command*/) { is_dismissed_ = true; }
 

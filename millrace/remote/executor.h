@@ -50,6 +50,7 @@ class Executor {
   void run(const ExchangeGradients& command);
   void run(const TakeGradients& command);
   static void run(const SetPrecision& command);
+  void run(const SettleSpeeds& command);
   void run(const Exit& command);
   void finish_reads();
   void await_passes_reading(int64_t storage);

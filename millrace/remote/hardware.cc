@@ -5,12 +5,14 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
+#include <chrono>
 #include <cmath>
 #include <map>
 #include <memory>
 #include <optional>
 #include <set>
 #include <string>
+#include <thread>
 #include <tuple>
 #include <utility>
 
@@ -38,6 +40,8 @@ namespace millrace::remote {
 namespace {
 
 constexpr uint8_t kGreetingMessage = 107;  // below the kinds of comm/joined
+constexpr double kFloatSeconds = 0.4;      // of measuring a device in float32
+constexpr int kMostTurnsPerRound = 8;
 
 // Name, host, threads and compute capability.
 using DeviceRows = std::vector<std::tuple<std::string, std::string, int, std::vector<int>>>;
@@ -86,7 +90,7 @@ std::string gpu_title(at::Device gpu) {
 // CPUs are measured in float32, in which they compute unless they have instructions for 16 bits.
 // The same holds for a GPU that lacks the dtype.
 double speed_in(at::ScalarType dtype, at::Device device, int threads) {
-  const double seconds = dtype == at::kFloat ? 0.4 : 0.1;
+  const double seconds = dtype == at::kFloat ? kFloatSeconds : 0.1;
   if (!device.is_cpu() && dtype != at::kFloat) {
     try {
       return measure_sustained_flops_per_s(device, threads, seconds, dtype);
@@ -96,29 +100,34 @@ double speed_in(at::ScalarType dtype, at::Device device, int threads) {
   return measure_sustained_flops_per_s(device, threads, seconds);
 }
 
+int num_turns(const World& world) { return std::min(world.num_processes(), kMostTurnsPerRound); }
+
+int most_rounds(const World& world) {
+  constexpr int kMostTurns = 16;
+  return kMostTurns / std::max(num_turns(world), 2);
+}
+
+std::vector<double> gathered(World& world, const std::vector<double>& own) {
+  std::vector<double> all;
+  for (const std::vector<double>& speeds : all_gather(world, own, kPatienceS)) {
+    all.insert(all.end(), speeds.begin(), speeds.end());
+  }
+  return all;
+}
+
 // Returns the speeds of all processes' devices. Processes that share cores would get unequal parts
 // of them, so they take turns.
-std::vector<double> measure_speeds(World& world, const std::vector<at::Device>& devices,
-                                   int threads, at::ScalarType dtype, bool is_fixed) {
-  constexpr double kFixedFlopsPerS = 4e10;
-  constexpr int kMostTurnsPerRound = 8;
-  constexpr int kMostTurns = 16;
-  const int turns = std::min(world.num_processes(), kMostTurnsPerRound);
-  const auto measure = [&] {
-    std::vector<double> own;
-    for (int turn = 0; turn < turns; ++turn) {
-      barrier(world, kPatienceS);
-      for (std::size_t i = 0; world.process() % turns == turn && i < devices.size(); ++i) {
-        own.push_back(is_fixed ? kFixedFlopsPerS : speed_in(dtype, devices[i], threads));
-      }
+std::vector<double> measure_in_turns(World& world, const std::vector<at::Device>& devices,
+                                     int threads, at::ScalarType dtype) {
+  const int turns = num_turns(world);
+  std::vector<double> own;
+  for (int turn = 0; turn < turns; ++turn) {
+    barrier(world, kPatienceS);
+    for (std::size_t i = 0; world.process() % turns == turn && i < devices.size(); ++i) {
+      own.push_back(speed_in(dtype, devices[i], threads));
     }
-    std::vector<double> all;
-    for (const std::vector<double>& speeds : all_gather(world, own, kPatienceS)) {
-      all.insert(all.end(), speeds.begin(), speeds.end());
-    }
-    return all;
-  };
-  return settled_speeds(measure, kMostTurns / std::max(turns, 2));
+  }
+  return gathered(world, own);
 }
 
 void follow_float32_mode(World& world) {
@@ -276,11 +285,37 @@ std::vector<double> settled_speeds(const std::function<std::vector<double>()>& m
   return best;
 }
 
-Value measure_hardware(World& world, const UsableDevices& own, int threads, bool measures,
+std::optional<double> measure_unattended(World& world, int threads) {
+  constexpr double kTurnS = 1.25 * kFloatSeconds;
+  const auto cores = all_gather(world, usable_cores_id(), kPatienceS);
+  if (world.leads()) {
+    return std::nullopt;
+  }
+  const auto own = cores.begin() + world.process();
+  const int64_t turn = std::count(cores.begin() + 1, own, *own) % kMostTurnsPerRound;
+  std::this_thread::sleep_for(std::chrono::duration<double>(kTurnS * static_cast<double>(turn)));
+  return speed_in(at::kFloat, at::kCPU, threads);
+}
+
+std::vector<double> settle_speeds(World& world, at::Device device, int threads,
+                                  std::optional<double> earlier) {
+  barrier(world, kPatienceS);  // all have finished measuring
+  bool is_first = true;
+  const auto measure = [&] {
+    return std::exchange(is_first, false)
+               ? gathered(world, {earlier ? *earlier : speed_in(at::kFloat, device, threads)})
+               : measure_in_turns(world, {device}, threads, at::kFloat);
+  };
+  return settled_speeds(measure, most_rounds(world) + 1);
+}
+
+Value measure_hardware(World& world, const UsableDevices& own, int threads, Measurement measurement,
                        const std::vector<at::Device>& known) {
+  constexpr double kFixedFlopsPerS = 4e10;
   const std::vector<double> memory =
       measure_available_memory(world, known.empty() ? own.devices : known);
-  const bool is_fixed = broadcast(world, uses_fixed_costs() || !measures, kPatienceS);
+  const bool is_fixed =
+      broadcast(world, uses_fixed_costs() || measurement == Measurement::kNone, kPatienceS);
   follow_float32_mode(world);
   DeviceRows own_rows;
   for (const at::Device device : own.devices) {
@@ -290,12 +325,17 @@ Value measure_hardware(World& world, const UsableDevices& own, int threads, bool
   const auto is_gpu_process = [](const DeviceRows& each) {
     return !each.empty() && std::get<0>(each.front()) != "cpu";
   };
-  const bool ranks_gpus =
-      (rows.size() > 1 || own_rows.size() > 1) && std::ranges::any_of(rows, is_gpu_process);
+  const bool has_gpus = std::ranges::any_of(rows, is_gpu_process);
+  const bool ranks_gpus = has_gpus && (rows.size() > 1 || own_rows.size() > 1);
+  const bool guesses = broadcast(world, measurement == Measurement::kSpeedsLater, kPatienceS) &&
+                       !is_fixed && !has_gpus && rows.size() > 1;
+  const std::vector<double> assumed(own.devices.size(), kFixedFlopsPerS * (guesses ? threads : 1));
   std::map<std::string, std::vector<double>> speeds;
   for (const at::ScalarType dtype : {at::kFloat, at::kBFloat16, at::kHalf}) {
+    const auto measure = [&] { return measure_in_turns(world, own.devices, threads, dtype); };
     if (dtype == at::kFloat || ranks_gpus) {
-      speeds[dtype_name(dtype)] = measure_speeds(world, own.devices, threads, dtype, is_fixed);
+      speeds[dtype_name(dtype)] = is_fixed || guesses ? gathered(world, assumed)
+                                                      : settled_speeds(measure, most_rounds(world));
     }
   }
   const ProcessMemory occupied = measure_process_memory();
@@ -335,6 +375,7 @@ Value measure_hardware(World& world, const UsableDevices& own, int threads, bool
   }
   Value hardware;
   hardware.set("devices", described);
+  hardware.set("guesses_speeds", Value::of(guesses));
   hardware.set("notes", notes);
   hardware.set("links", ring_links(world, is_fixed));
   return hardware;

@@ -5,6 +5,7 @@
 #include <c10/core/Device.h>
 
 #include <functional>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -56,17 +57,34 @@ int threads_of_process(World& world);
 std::vector<double> settled_speeds(const std::function<std::vector<double>()>& measure,
                                    int most_rounds);
 
+enum class Measurement {
+  kNone,  // speeds and links get fixed values
+  kAll,
+  // If all devices are CPUs, their speeds are guessed until settle_speeds(), and the script goes
+  // on.
+  kSpeedsLater,
+};
+
+// In a worker, measures its CPU once those before it that share its cores have. The script returns
+// nothing, at once.
+std::optional<double> measure_unattended(World& world, int threads);
+
+// Returns the speed of each process's device. `earlier` is this one's from measure_unattended().
+// The script's work may have disturbed that, so unequal speeds are measured again.
+std::vector<double> settle_speeds(World& world, at::Device device, int threads,
+                                  std::optional<double> earlier);
+
 // Returns, in process 0:
 //   "devices": for each device of each process, in order, its "process", "index", "name", "host",
 //              "threads", "memory_bytes", "capability", "flops_per_s" by dtype, and its process's
 //              "anonymous_bytes" and "library_bytes"
 //   "notes":   for each process, those of its UsableDevices
 //   "links":   for each process, "bandwidth_bytes_per_s" and "latency_s" to the next one in a ring
+// and in all processes "guesses_speeds".
 // Processes that were measured before come first, and pass their devices as `known` instead of
 // `own`. They take part only in measuring the links, and in sharing their machines' memory.
-// Workers first take over the script's TF32 settings. Unless the script `measures`, speeds and
-// links get fixed values.
-Value measure_hardware(World& world, const UsableDevices& own, int threads, bool measures = true,
+// Workers first take over the script's TF32 settings. The script's `measurement` holds for all.
+Value measure_hardware(World& world, const UsableDevices& own, int threads, Measurement measurement,
                        const std::vector<at::Device>& known = {});
 
 }  // namespace millrace::remote

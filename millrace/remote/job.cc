@@ -67,10 +67,10 @@ bool is_loss(const Error& error) {
 }  // namespace
 
 Job::Job(const WorldPlace& place, const std::vector<std::string>& devices, Timeout timeout,
-         bool measures, bool is_newcomer)
+         Measurement measurement, bool is_newcomer)
     : choice_(read_devices(devices, kRanksPerProcess)),
       timeout_(timeout),
-      measures_(measures),
+      measurement_(measurement),
       membership_(place) {
   keep_freed_memory();
   membership_.allow_newcomers(kRanksPerProcess, timeout_);
@@ -135,10 +135,20 @@ void Job::measure_newcomers() {
     threads_ = threads;
     devices_ = own.devices;
   }
-  hardware_ = is_new ? measure_hardware(world(), own, threads_, measures_)
-                     : measure_hardware(world(), {}, threads_, measures_, devices_);
+  hardware_ = is_new ? measure_hardware(world(), own, threads_, measurement_)
+                     : measure_hardware(world(), {}, threads_, measurement_, devices_);
   hardware_.set("members", value_list(members()));
   first_newcomer_ = members().back() + 1;
+  if (hardware_.find("guesses_speeds")->boolean) {
+    unattended_speed_ = measure_unattended(world(), threads_);
+  }
+  if (measurement_ == Measurement::kSpeedsLater) {
+    measurement_ = Measurement::kAll;  // a newcomer is planned for at once
+  }
+}
+
+std::vector<double> Job::settle_speeds() {
+  return remote::settle_speeds(world(), devices_.front(), threads_, unattended_speed_);
 }
 
 void Job::dismiss_newcomers() {

@@ -37,10 +37,10 @@ class Job {
  public:
   // Joins the others, and measures the devices and links with them. Throws what Membership::join()
   // throws, and Error(kUnsupported) for a device that this host lacks. remote/hardware.h explains
-  // the names of `devices`. Unless the script `measures`, speeds and links get fixed values.
+  // the names of `devices`. It also explains the `measurement`, which only the script chooses.
   // A worker that `is_newcomer` joins a running job, whose script calls admit().
   Job(const WorldPlace& place, const std::vector<std::string>& devices, Timeout timeout,
-      bool measures = true, bool is_newcomer = false);
+      Measurement measurement = Measurement::kAll, bool is_newcomer = false);
   ~Job();
   Job(const Job&) = delete;
   Job& operator=(const Job&) = delete;
@@ -48,6 +48,8 @@ class Job {
   // Has the devices of the processes that have joined last (remote/hardware.h), and the "members"
   // of that time.
   const Value& hardware() const { return hardware_; }
+  // Returns each process's speed, where hardware() has guessed them. Collective.
+  std::vector<double> settle_speeds();
   at::Device device(int index) const;
   int threads() const { return threads_; }  // this process's share of its host's cores
   int64_t generation() const { return generation_.number; }
@@ -85,7 +87,8 @@ class Job {
   const DeviceChoice choice_;
   std::vector<at::Device> devices_;
   const Timeout timeout_;
-  const bool measures_;
+  Measurement measurement_;
+  std::optional<double> unattended_speed_;
   std::mutex mutex_;
   std::condition_variable arrived_;
   std::map<int, std::deque<std::string>> inbox_;  // by process; guarded by mutex_

@@ -34,7 +34,7 @@ void obey_until_dismissed(remote::Job& job, remote::Executor& executor) {
 
 void serve_script(const WorldPlace& place, const std::vector<std::string>& devices,
                   bool is_newcomer) {
-  remote::Job job(place, devices, kWorkerTimeout, /*measures=*/true, is_newcomer);
+  remote::Job job(place, devices, kWorkerTimeout, remote::Measurement::kAll, is_newcomer);
   set_intra_op_threads(job.threads());
   remote::Executor executor(job, default_cache_dir());
   while (!executor.is_dismissed()) {

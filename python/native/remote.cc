@@ -114,10 +114,12 @@ void bind_remote(py::module_& module) {
                        const std::vector<std::string>& devices, const std::string& config,
                        bool measures) {
         const py::gil_scoped_release released;
-        return std::make_unique<remote::Job>(place.value_or(WorldPlace{}), devices,
-                                             config_from_json(config).parallel.timeout(), measures);
+        return std::make_unique<remote::Job>(
+            place.value_or(WorldPlace{}), devices, config_from_json(config).parallel.timeout(),
+            measures ? remote::Measurement::kSpeedsLater : remote::Measurement::kNone);
       }))
       .def("hardware", [](const remote::Job& job) { return to_json(job.hardware(), -1); })
+      .def("settle_speeds", &remote::Job::settle_speeds, without_gil)
       .def("send", &remote::Job::send, without_gil)
       .def("receive", &receive_reply, without_gil)
       .def("check", &remote::Job::check)

@@ -333,7 +333,8 @@ def test_activations_are_freed_with_their_graph():
 
 
 def test_a_conversion_does_not_disturb_another_thread(monkeypatch):
-    ready, converting = (millrace.parallelize(mlp(), parallel=STAGES, train=STRICT) for _ in range(2))
+    models = mlp(), mlp(nn.Softsign(), outputs=11)  # no stored trace may serve the second
+    ready, converting = (millrace.parallelize(each, parallel=STAGES, train=STRICT) for each in models)
     x, found, original = randn(6, 4), [], Recorder.__exit__
     expected = ready(x)
 

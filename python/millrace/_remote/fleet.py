@@ -83,6 +83,7 @@ class Fleet:
     ``epoch`` counts the events after which calls need new plans. ``current`` is the site of the weights that
     were used last. ``sites`` has the lost ones too, until another worker joins.
     ``gpus`` are those of the script's process, which has either these or its CPU as sites.
+    While it ``guesses_speeds``, the workers measure theirs, and the script converts its model.
     """
 
     _MEASURES = True  # the speeds of the devices and links
@@ -106,6 +107,7 @@ class Fleet:
         self.sites: list[Site] = []
         self._measured_links: dict[frozenset[int], Link] = {}  # by the members at their ends
         notes = self._add_measured()
+        self.guesses_speeds: bool = json.loads(self.job.hardware())["guesses_speeds"]
         self.home = self.current = self.sites[0]
         self.gpus = [site.device for site in self.sites if not site.link and site.device.type != "cpu"]
         self.lock, self.numbers, self.epoch = threading.RLock(), itertools.count(1), 0
@@ -141,6 +143,21 @@ class Fleet:
             ends = frozenset((members[process], members[(process + 1) % len(members)]))
             self._measured_links.setdefault(ends, measured)
         return notes
+
+    def settle_speeds(self) -> None:
+        """Replaces guessed speeds by measured ones. Raises ``Regrouped`` if a worker is lost meanwhile."""
+        if not self.guesses_speeds:
+            return
+        links = [link for link in self.links if not link.is_lost]
+        with self.regrouping(), _deferring_signals(), in_phase(self.hosts, "measuring the hosts"):
+            for link in links:
+                self.send(link, {"do": "measure"})
+                link.flush()
+            speeds = dict(zip(self.job.members(), self.job.settle_speeds(), strict=True))
+            for site in self.live_sites:
+                if site.device.type == "cpu":
+                    site.flops_per_s = speeds[site.member]
+            self.guesses_speeds = False
 
     @property
     def live_sites(self) -> list[Site]:

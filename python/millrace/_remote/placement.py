@@ -77,10 +77,22 @@ class Placement:
         self._has_checked_room = False
         self._settled: object = None  # the model's state when its weights were last placed
         self._can_train = False  # whether training was then found to fit
+        self._guessed_speeds = self._relative_speeds() if fleet.guesses_speeds else None
         hooks.install_for(fleet)
         self._place_by_structure(model)
         self.ledger.open()
         _placements.add(self)
+
+    def _relative_speeds(self) -> list[float]:
+        return [site.flops_per_s / self.fleet.home.flops_per_s for site in self.fleet.live_sites]
+
+    def follow_speeds(self) -> None:
+        """Places the weights again if the hosts' speeds were guessed wrongly. Call it before sending them."""
+        if self._guessed_speeds is not None and (model := self._model()) is not None:
+            self.fleet.settle_speeds()
+            guessed, self._guessed_speeds = self._guessed_speeds, None
+            if guessed != self._relative_speeds():
+                self._place_by_structure(model)
 
     def _others(self) -> list["Placement"]:
         return [each for each in _placements if each is not self and each.fleet is self.fleet]

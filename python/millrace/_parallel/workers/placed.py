@@ -219,6 +219,7 @@ class PlacedWorkers(Workers):
     def _send_weights(self) -> None:
         if not self.why_unavailable():
             with self.lock:
+                self.repeating(self.placement.follow_speeds)
                 self.repeating(lambda: self.placement.upload(self._show_progress))
                 self.placement.weights.streamed.before_python()
 
@@ -256,6 +257,7 @@ class PlacedWorkers(Workers):
         inputs: Sequence[Tensor],
         weights: Mapping[str, Tensor],
     ) -> CallPlan:
+        self.placement.follow_speeds()
         if order is None:
             return self._plans.for_evaluation(graphs, len(inputs[0]), weights)
         self._optimizer.start()

@@ -13,7 +13,9 @@ import torch
 from torch import Tensor
 
 from ... import _native
+from ..._convert import cache
 from ..._convert.calls.graphs import CallGraphs
+from ..._convert.driver import checked_once
 from ..._convert.ir import half
 from ..._convert.ir.model_format import Manifest, graphs_of, tensors_read
 from ..._convert.module.elsewhere import with_examples
@@ -341,12 +343,22 @@ class PlacedPlans:
         config, example = json.loads(self._layout.runner_config), moved(list(inputs), "cpu")
         home = self._fleet.home.device
         config["train"]["device"] = str(home) if home.type == "cuda" else home.type
-        profile, ties = _native.profile_call(
-            graphs.native, tensors, example, samples, self._threads, json.dumps(config)
-        )
+        native = graphs.native
+
+        def measure() -> tuple[str, list[tuple[str, str, str, int]]]:
+            return _native.profile_call(native, tensors, example, samples, self._threads, json.dumps(config))
+
+        if home.type == "cpu" and not _native.uses_fixed_costs():
+            # The speed tells processors and quotas apart.
+            speed = round(math.log2(self._fleet.home.flops_per_s))
+            settings = [samples, self._threads, config, speed, sorted(_native.pass_switches()[0])]
+            key = cache.digest([cache.converter_digest(), native, [each.shape for each in example], settings])
+            profile, ties = checked_once(key, measure)
+        else:
+            profile, ties = measure()
         if home.type == "cpu" and not self._profiles:  # later, the optimizer's state would count too
             self._fleet.home.process = process_memory(self._placement.ledger.all_placed())
-        return json.loads(profile), ties
+        return json.loads(profile), list(map(tuple, ties))
 
     def _describe(
         self, costs: LayerCosts, plan: SitePlan, keys: Mapping[str, object], predicts: bool
