@@ -36,6 +36,12 @@ class Changes:
         self._objects.append((label, attributes, dict(attributes)))
         self._shared.append(lambda: list(attributes.values()))
 
+    def keep_container(self, label: str, container: Any, is_variable: bool) -> None:
+        """A ``variable`` may be read by any code. Each read of a module's attribute is seen."""
+        self.contents.append((label, container, items_of(container)))
+        if is_variable:
+            self._shared.append(lambda: items_of(container))
+
     def keep_context(self, variable: ContextVar[object]) -> None:
         self._shared.append(lambda: variable.get(None))
 

@@ -268,7 +268,8 @@ class Watcher:
 
     def _watch_object(self, label: str, value: object) -> None:
         if isinstance(value, CONTAINERS):
-            self.changes.contents += [] if self._in_package else [(label, value, items_of(value))]
+            if not self._in_package:
+                self.changes.keep_container(label, value, not label.startswith("model."))
             for item in items_of(value):
                 self._watch(label, item)
         kind = type(value)
