@@ -85,7 +85,10 @@ def main() -> None:
         for training in ("full", "LoRA"):
             for hosts in (1, 3):
                 command = [sys.executable, __file__, "--measure", folder, training, str(hosts)]
-                output = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
+                variables = os.environ | {"MILLRACE_CACHE": f"{folder}/cache"}  # so that these are first runs
+                output = subprocess.run(
+                    command, env=variables, stdout=subprocess.PIPE, text=True, check=True
+                ).stdout
                 rows += json.loads(output.splitlines()[-1])
     for row in rows:
         planned, peak = row["planned_bytes"], row["peak_bytes"]

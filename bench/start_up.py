@@ -56,22 +56,6 @@ def in_new_process(workload: Workload, cache: Path | None) -> float:
         return pool.apply(first_step_s, (workload, cache))
 
 
-def describe(rows: dict[str, dict[str, list[float]]]) -> str:
-    """Returns the median and the largest wait beyond PyTorch's, over the workloads."""
-    sentences = []
-    for side in SIDES[1:]:
-        waits = [
-            statistics.median(ours - theirs for ours, theirs in zip(row[side], row["pytorch_s"], strict=True))
-            for name, row in rows.items()
-            if name in WORKLOADS
-        ]
-        run = side.removesuffix("_s").replace("_", " ")
-        sentences.append(
-            f"A {run} adds a median of {statistics.median(waits):.1f} s, and at most {max(waits):.1f} s."
-        )
-    return " ".join(sentences)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--workloads", nargs="+", choices=CHOICES, metavar="NAME", help="default: the sweep")
@@ -92,8 +76,6 @@ def main() -> None:
                 for side in SIDES:
                     row[side].append(in_new_process(CHOICES[name], None if side == "pytorch_s" else cache))
             print(name, *(f"{side} {statistics.median(row[side]):.2f}" for side in SIDES), flush=True)
-    if rows.keys() & WORKLOADS.keys():
-        print(describe(rows))
     if options.json:
         machine = describe_machine(len(os.sched_getaffinity(0)))
         options.json.write_text(json.dumps({"machine": machine, "workloads": rows}) + "\n")

@@ -64,11 +64,6 @@ def sweep_table(results: Results) -> str:
         summary(kind, [each for name, each in swept.items() if kinds[name] == kind])
         for kind in sorted({kinds[name] for name in swept})
     ]
-    first_loss_s = statistics.median(each.first_loss_s for each in swept.values())
-    second_loss_s = statistics.median(each.second_loss_s for each in swept.values())
-    lines.append(
-        f"The median time to the first loss is {first_loss_s:.1f} s, and to the second {second_loss_s:.1f} s."
-    )
     if errors := [each.prediction_error for each in swept.values() if each.prediction_error is not None]:
         lines.append(
             f"Predictions are off by a median of {statistics.median(map(abs, errors)):.0%}, "

@@ -1,5 +1,6 @@
 """Finds and undoes the changes to the variables and objects that a model's code has reached."""
 
+import itertools
 import operator
 import types
 from collections.abc import Callable
@@ -25,6 +26,8 @@ class Changes:
         self.memories: list[tuple[str, Memory, bytes]] = []
         self.contents: list[tuple[str, Any, list[Any]]] = []  # of containers and NumPy arrays
         self._names: list[tuple[str, Namespace, set[str]]] = []
+        self._filled: list[tuple[Any, list[object]]] = []
+        self._empty: list[object] = []  # most are the hooks of modules
         self._shared: list[Callable[[], object]] = []  # each reads a variable, or an object's attributes
 
     def keep_variable(self, label: str, holder: Namespace | Cell, name: str, value: object) -> None:
@@ -38,7 +41,11 @@ class Changes:
 
     def keep_container(self, label: str, container: Any, is_variable: bool) -> None:
         """A ``variable`` may be read by any code. Each read of a module's attribute is seen."""
-        self.contents.append((label, container, items_of(container)))
+        self.contents.append((label, container, items := items_of(container)))
+        if items:
+            self._filled.append((container, items))
+        else:
+            self._empty.append(container)
         if is_variable:
             self._shared.append(lambda: items_of(container))
 
@@ -54,7 +61,8 @@ class Changes:
         return (
             all(holder.get(name, MISSING) is value for _, holder, name, value in self._variables.values())
             and all(_has_items(holder, items_of(before)) for _, holder, before in self._objects)
-            and all(is_array(each) or _has_items(each, items) for _, each, items in self.contents)
+            and all(itertools.starmap(_has_items, self._filled))
+            and not any(self._empty)
         )
 
     def keep_names(self, label: str, holder: Namespace) -> None:
@@ -115,8 +123,6 @@ class Changes:
 
 
 def _has_items(container: Any, items: list[object]) -> bool:
-    if not (container or items):  # as with most hooks of modules
-        return True
     return len(now := items_of(container)) == len(items) and all(map(operator.is_, now, items))
 
 

@@ -104,8 +104,9 @@ class FakeResults:
         dtype = tensors[0].dtype
         if dtype not in (torch.float32, torch.float64) or any(each.dtype != dtype for each in tensors):
             return None
-        for each in () if shape_rules.takes_any_strides(op) else tensors:
-            if argument_key(self._meta(each.shape, dtype)) != argument_key(each):  # it is not contiguous
+        for each in tensors:
+            is_contiguous = argument_key(self._meta(each.shape, dtype)) == argument_key(each)
+            if not is_contiguous and not shape_rules.takes_strides_of(op, each):
                 return None
         shapes = rule(*(arg.shape if isinstance(arg, Tensor) else arg for arg in args))
         if isinstance(shapes, torch.Size):

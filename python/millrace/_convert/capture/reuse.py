@@ -9,7 +9,7 @@ import contextlib
 import functools
 import operator
 from collections import ChainMap, OrderedDict, defaultdict
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -60,14 +60,14 @@ class _BlockCall:
     def _number(self, part: object) -> int:
         return self._numbers.setdefault(id(part), len(self._numbers))
 
-    def _of_tensor(self, tensor: Tensor | None) -> Hashable:
+    def _of_tensor(self, tensor: Tensor | None) -> object:
         if tensor is None:
             return None
         self.tensors.append(tensor)
         flags = tensor.requires_grad, tensor.is_leaf, encoding_of(tensor)
         return self._number(tensor), type(tensor), argument_key(tensor), flags
 
-    def _of_argument(self, part: Any) -> Hashable:
+    def _of_argument(self, part: Any) -> object:
         if type(part) is UnreadInteger:
             return id(part)
         if isinstance(part, Tensor) and self._recorder.is_current(part):
@@ -78,7 +78,7 @@ class _BlockCall:
             return argument_key(part)
         raise _NotReusable
 
-    def _of_module(self, module: Module | None) -> Hashable:
+    def _of_module(self, module: Module | None) -> object:
         if module is None or id(module) in self._numbers:
             return self._number(module)
         self._number(module)
@@ -204,7 +204,7 @@ class _Copy:
                 fake = self._recorder.symbols.fakes.from_meta(traced.meta)
                 if traced.requires_grad:
                     weight = torch.empty(0, device="cpu", requires_grad=True)  # stands for the block's own
-                    (fake,) = CopiedResults.apply([fake], weight, *self._call.arguments)  # type: ignore[no-untyped-call]
+                    (fake,) = CopiedResults.apply([fake], weight, *self._call.arguments)
             self._recorder.bind(fake, self._slot(traced.slot))
             self._fakes[id(traced)] = fake
         return self._fakes[id(traced)]
@@ -218,7 +218,7 @@ class BlockReuse:
     ) -> None:
         self._recorder, self._watcher, self._paths = recorder, watcher, paths
         self._count_events = count_events
-        self._templates = defaultdict[Hashable, list[_Template | None]](list)
+        self._templates = defaultdict[object, list[_Template | None]](list)
 
     @contextlib.contextmanager
     def intercepting(self) -> Iterator[None]:
@@ -271,8 +271,8 @@ class BlockReuse:
 
     def _position(self) -> _Position:
         recorder = self._recorder
-        lists = recorder.nodes, recorder.draws, self._watcher.reads, recorder.written
-        nodes, draws, reads, written = map(len, lists)
+        nodes, draws, written = len(recorder.nodes), len(recorder.draws), len(recorder.written)
+        reads = len(self._watcher.reads)
         return _Position(
             nodes, draws, reads, written, recorder.module_calls, recorder.function, recorder.scope
         )

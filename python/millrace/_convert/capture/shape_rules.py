@@ -4,6 +4,7 @@ A rule gets the shapes of contiguous tensors in place of the tensors, and return
 with the same dtype. It returns None where the operator would need a guard, or raise an error.
 """
 
+import itertools
 import math
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -112,6 +113,17 @@ def rule_for(op: object) -> Callable[..., Shapes] | None:
     return _pointwise if _torch.opname(op) in _ARITHMETIC else _RULES.get(op)
 
 
-def takes_any_strides(op: object) -> bool:
-    """Whether the operator's rule also holds for tensors that are not contiguous."""
-    return _RULES.get(op) in (_mm, _addmm)
+def takes_strides_of(op: object, tensor: torch.Tensor) -> bool:
+    """Whether the operator's rule also holds for this tensor, if it is not contiguous.
+
+    A pointwise result is contiguous if its operands have their dimensions in the usual order, as slices do.
+    """
+    if rule_for(op) is not _pointwise:
+        return _RULES.get(op) in (_mm, _addmm)
+    sizes, strides = (
+        [each.node.hint if isinstance(each, torch.SymInt) else each for each in numbers]
+        for numbers in (tensor.shape, tensor.stride())
+    )
+    if None in (*sizes, *strides) or min(sizes, default=0) <= 1:
+        return False
+    return all(outer > inner for outer, inner in itertools.pairwise([*strides, 0]))

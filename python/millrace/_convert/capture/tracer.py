@@ -175,8 +175,8 @@ class Tracer:
         paths = {id(module): path for path, module in self.task.model.named_modules() if path}
 
         def count_events() -> int:
-            lists = recorder.checks.made, self.effects.found, calls.failures
-            return sum(map(len, lists)) + recorder.symbols.count + watcher.assignments + self._decisions
+            found = len(recorder.checks.made) + len(self.effects.found) + len(calls.failures)
+            return found + recorder.symbols.count + watcher.assignments + self._decisions
 
         reuse = BlockReuse(recorder, watcher, paths, count_events)
         try:

@@ -3,6 +3,7 @@
 import contextlib
 import time
 from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, cast
 
 import torch
 from torch import Tensor
@@ -26,11 +27,13 @@ from ..layout import CallPlan
 from ..reporting.timeline import PhaseTrace
 from ..workers.accumulation import Accumulation, SummedCall
 from ..workers.base import PendingCall
-from ..workers.placed import PlacedWorkers
 from ..workers.placed_calls import GradientSum, PlacedCall
 from . import nodes
 from .deferred import DeferredTensor, Forward, plain_operators
 from .variant import PlannedProgram, Variant, is_fatal
+
+if TYPE_CHECKING:  # a run on one host does not load it
+    from ..workers.placed import PlacedWorkers
 
 Values = dict[Value, Tensor]
 _LONG_PASS_FLOPS = 1 << 30
@@ -235,9 +238,10 @@ class ConvertedCall:
 
         The backward pass ``accumulates`` if its only effect would be to add to every leaf's ``.grad``.
         """
-        workers = self.variant.runtime.workers
-        if not isinstance(workers, PlacedWorkers) or workers.why_unavailable():
+        runtime = self.variant.runtime
+        if not runtime.layout.is_placed or runtime.workers.why_unavailable():
             return False
+        workers = cast("PlacedWorkers", runtime.workers)
         accumulation = workers.accumulation
         if not (self.plan.sums_calls or accumulation.delays) or not accumulates():
             return False

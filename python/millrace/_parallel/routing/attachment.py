@@ -26,8 +26,6 @@ from ..layout import Layout
 from ..reporting.report import Report
 from ..reporting.report_file import update_report_file
 from ..workers.base import Workers
-from ..workers.placed import PlacedWorkers
-from ..workers.processes import ProcessWorkers
 from ..workers.threads import ThreadWorkers
 from . import compilation, python_call
 from .dispatch import Dispatcher
@@ -42,6 +40,19 @@ _RULE_NOTE = (
 
 class _ModelThread(threading.local):
     is_inside = False  # whether this thread is in a call of the model
+
+
+def _workers_for(model: Module, layout: Layout, fleet: Fleet | None, report: Report) -> Workers:
+    """Imports only the kind that the run uses."""
+    if fleet is not None:
+        from ..workers.placed import PlacedWorkers
+
+        return PlacedWorkers(layout, model, fleet, report)
+    if layout.processes > 1:
+        from ..workers.processes import ProcessWorkers
+
+        return ProcessWorkers(layout, model)
+    return ThreadWorkers(layout, model)
 
 
 class Attachment:
@@ -63,10 +74,7 @@ class Attachment:
         self.report.say_copies()
         if rule := layout.rule_keys.get("rule"):
             self.report.note(_RULE_NOTE.format(rule))
-        if fleet is not None:
-            self._workers: Workers = PlacedWorkers(layout, model, fleet, self.report)
-        else:
-            self._workers = (ProcessWorkers if layout.processes > 1 else ThreadWorkers)(layout, model)
+        self._workers = _workers_for(model, layout, fleet, self.report)
         self._close = weakref.finalize(
             model, _end, self._workers, weakref.ref(self), self.report, os.getpid()
         )

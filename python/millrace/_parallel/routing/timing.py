@@ -1,5 +1,6 @@
 """Times a block or a call on the workers and in Python, for a model without a given layout."""
 
+import math
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -19,9 +20,9 @@ from .. import world
 from ..calls.call import ConvertedCall, Values
 from ..calls.invocation import Invocation
 
-# Timing takes up to eight steps. A call with this many forward FLOPs is first screened in less than two.
+# Timing takes up to eight steps. A call with this many forward FLOPs is first screened, usually in under two.
 _LARGE_FLOPS = 2e10
-_SCREENING_MARGIN = 1.1  # a first step on half of a batch overstates Python's time
+_SCREENING_MARGINS = (1.1, 1.05)  # half of a batch overstates Python's time, most of all in a first step
 _SMALL_FLOPS = 2e9  # below it, neither the time nor the memory of a step in Python matters
 _GPU_BYTES = 256 << 20
 _MAX_ROUNDS = 2
@@ -148,17 +149,25 @@ def _speedup(module: Module, invocation: Invocation) -> float:
         # The first step plans, and allocates memory.
         return [seconds(forward) for _ in range(1 if _native.uses_fixed_costs() else 2)]
 
-    def screened() -> float:
-        """Estimates the speedup from one step of each side. Python's has half of the activations."""
-        _native.return_freed_memory()
-        part = _first_half(invocation)
-        try:
-            in_python_s = seconds(in_python, part) * invocation.symbols["B"] / part.symbols["B"]
-        except Exception:  # the module may reject half of a batch, as batch norm does a single sample
-            return 0
-        _native.return_freed_memory()
-        converted(invocation).plan_ahead()
-        return in_python_s / seconds(on_workers)
+    def screened() -> float | None:
+        """Returns the speedup if a step or two of each side show a clear one.
+
+        Python's steps have half of the activations, so that they do not raise the peak of memory.
+        """
+        part, in_python_s, on_workers_s = _first_half(invocation), math.inf, math.inf
+        for margin in _SCREENING_MARGINS:
+            _native.return_freed_memory()
+            try:
+                in_python_s = min(in_python_s, seconds(in_python, part))
+            except Exception:  # the module may reject half of a batch, as batch norm does a single sample
+                return None
+            _native.return_freed_memory()
+            converted(invocation).plan_ahead()
+            on_workers_s = min(on_workers_s, seconds(on_workers))
+            speedup = in_python_s * invocation.symbols["B"] / part.symbols["B"] / on_workers_s
+            if speedup >= margin:
+                return speedup
+        return None
 
     ours, theirs = [], []
     with (
@@ -166,7 +175,7 @@ def _speedup(module: Module, invocation: Invocation) -> float:
         checks.without_hooks(tensors.values()),
         state.patched(variant, "is_guessing", False),
     ):
-        if invocation.flops >= _LARGE_FLOPS and (estimate := screened()) >= _SCREENING_MARGIN:
+        if invocation.flops >= _LARGE_FLOPS and (estimate := screened()):
             return estimate
         for _ in range(_MAX_ROUNDS):
             theirs += turn(in_python)
