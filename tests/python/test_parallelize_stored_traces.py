@@ -104,7 +104,7 @@ def test_changes_outside_the_model_need_a_new_trace(run, monkeypatch):
 def test_a_stored_trace_serves_other_sizes_values_and_unread_options(run):
     def make_model(rate):
         args = argparse.Namespace(gain=2, rate=rate, table=torch.full([6], rate, dtype=torch.float64))
-        return net(lambda m, x: x * args.gain + args.table + torch.tensor([1.0, 2, 3, 4, 5, 6]))
+        return net(lambda m, x: x * args.gain + args.table + torch.tensor([1.0, 2, 3, 4, 5, 6]).add_(1))
 
     assert run(lambda: make_model(0.1), (6, 5, 4))
     assert not run(lambda: make_model(0.2), (4, 7, 4))

@@ -73,7 +73,7 @@ def _dependencies(model: Module, reads: Sequence[Read] | _NumberedReads) -> _Dep
     return _Dependencies(numbered, guards, watcher.watched, fingerprint.digest())
 
 
-class _Pickler(pickle.Pickler):
+class _TracePickler(pickle.Pickler):
     """Refers to the objects that the model holds by their numbers."""
 
     def __init__(self, file: io.BytesIO, objects: list[object]) -> None:
@@ -99,7 +99,7 @@ def _operator(namespace: str, name: str, overload: str) -> object:
     return getattr(getattr(getattr(torch.ops, namespace), name), overload)
 
 
-class _Unpickler(pickle.Unpickler):
+class _TraceUnpickler(pickle.Unpickler):
     objects: list[object]
 
     def persistent_load(self, place: tuple[str, int]) -> object:
@@ -129,7 +129,7 @@ class StoredTraces:
                 found = _dependencies(self._model, reads)
                 if (content := cache.load_bytes(cache.digest([self._name, found.digest]))) is None:
                     continue
-                unpickler = _Unpickler(io.BytesIO(content))
+                unpickler = _TraceUnpickler(io.BytesIO(content))
                 unpickler.objects = found.objects
                 stored: StoredTrace = unpickler.load()
                 if _has_values(stored.trace.tensors, stored.decided):
@@ -153,7 +153,9 @@ class StoredTraces:
                     return
             decided = {name: example_of(trace.tensors[name]).detach().clone() for name in structure.decided}
             trace = replace(trace, watched=Guards(), structure=replace(structure, reads=None))
-            _Pickler(file := io.BytesIO(), found.objects).dump(replace(stored, trace=trace, decided=decided))
+            _TracePickler(file := io.BytesIO(), found.objects).dump(
+                replace(stored, trace=trace, decided=decided)
+            )
             cache.store_bytes(cache.digest([self._name, found.digest]), file.getvalue())
             others = [reads for reads in self._read_lists() if list(map(tuple, reads)) != found.reads]
             cache.store(self._name, [found.reads, *others][:_MAX_READ_LISTS])

@@ -18,6 +18,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextvars import ContextVar
 from copyreg import dispatch_table
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -79,7 +80,7 @@ class Fingerprint:
         stamps = []
         for file in sorted(self._files):
             with contextlib.suppress(OSError):
-                status = os.stat(file)
+                status = Path(file).stat()
                 stamps.append((file, status.st_size, status.st_mtime_ns))
         return hashlib.sha256(repr([self._parts, stamps]).encode(errors="backslashreplace")).hexdigest()
 
@@ -225,7 +226,7 @@ class Fingerprint:
     def _add_library_values(
         self, variables: Mapping[Any, Any], constants: tuple[type, ...], depth: int
     ) -> None:
-        """Adds the variables of a module, a class or a registry. Other data may be a cache, and is left out."""
+        """Adds the variables of a module, a class or a registry. Other data may be a cache."""
         for name, value in list(variables.items()):
             kind = type(value)
             while kind in _WRAPPERS:

@@ -93,7 +93,7 @@ class _BlockCall:
 
 
 @dataclass
-class _Position:
+class _TracePosition:
     """How far the trace has come."""
 
     nodes: int
@@ -117,8 +117,8 @@ class _Template:
     """A traced call. ``given`` maps the values that it reads to indices of its arguments and own tensors."""
 
     modules: list[Module]
-    start: _Position
-    end: _Position
+    start: _TracePosition
+    end: _TracePosition
     nodes: list[Node]
     draws: list[Node]
     given: dict[Value, int]
@@ -269,18 +269,18 @@ class BlockReuse:
                 templates[-1] = self._template(call, start, output)
         return output
 
-    def _position(self) -> _Position:
+    def _position(self) -> _TracePosition:
         recorder = self._recorder
         nodes, draws, written = len(recorder.nodes), len(recorder.draws), len(recorder.written)
         reads = len(self._watcher.reads)
-        return _Position(
+        return _TracePosition(
             nodes, draws, reads, written, recorder.module_calls, recorder.function, recorder.scope
         )
 
     def _shared_values(self, count: int | None = None) -> list[object]:
         return [_contents(value) for value in self._watcher.changes.shared_values(count)]
 
-    def _template(self, call: _BlockCall, start: _Position, output: object) -> _Template:
+    def _template(self, call: _BlockCall, start: _TracePosition, output: object) -> _Template:
         recorder, roots = self._recorder, list[Value]()
         nodes, draws = recorder.nodes[start.nodes :], recorder.draws[start.draws :]
         made = {value for node in nodes for value in node.results}

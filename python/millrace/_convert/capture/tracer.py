@@ -254,7 +254,7 @@ class Tracer:
 
     def outside_constants(self) -> list[Tensor]:
         """Returns the tensors outside the model's state that the pass has read, and has not made itself."""
-        return [each for each in self._constants if self.recorder.value(each) not in self.recorder.literals]
+        return [each for each in self._constants if id(each) not in self.recorder.literals]
 
     def _constant(self, tensor: Tensor) -> tuple[str, Tensor]:
         """Names a tensor that is not the model's. Also returns what the trace keeps of it."""
