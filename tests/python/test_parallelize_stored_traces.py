@@ -5,6 +5,7 @@ import re
 import subprocess
 import sys
 import threading
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -123,6 +124,28 @@ def test_a_model_that_reads_an_object_without_a_description_is_traced_each_time(
         return net(lambda m, x: x * (1 + m.lock.locked()), lock=threading.Lock())
 
     assert [run(make_model), run(make_model)] == [True, True]
+
+
+def scaled_by_file(model, x):
+    with open("gain") as file:  # noqa: PTH123
+        return x * int(file.read())
+
+
+@pytest.mark.parametrize(
+    "middle", [scaled_by_file, lambda m, x: x * Path("gain").stat().st_size], ids=["builtin", "module"]
+)
+def test_a_model_that_looks_outside_its_process_is_traced_each_time(middle, run):
+    for gain in ("2", "10"):
+        Path("gain").write_text(gain)
+        assert run(lambda: net(middle))
+
+
+def test_each_rank_has_its_own_trace(run, monkeypatch):
+    found = []
+    for rank in ("0", "1", "0"):
+        monkeypatch.setenv("LOCAL_RANK", rank)
+        found.append(run(lambda: net(lambda m, x: x.tanh())))
+    assert found == [True, True, False]
 
 
 @pytest.mark.parametrize("damage", ["truncated", "writable by others"])

@@ -8,7 +8,6 @@ or stored makes each run trace the model, as the first does.
 import contextlib
 import io
 import pickle
-import sys
 import types
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -114,7 +113,8 @@ class StoredTraces:
         self._model, self._name = model, ""
         with contextlib.suppress(Exception):
             fingerprint = Fingerprint()
-            fingerprint.add([type(model).__qualname__, call, sys.version, torch.__version__])
+            fingerprint.add([type(model).__qualname__, call])
+            fingerprint.add_process()
             fingerprint.add([state.global_settings(), _torch.function_modes(), _native.pass_switches()[0]])
             fingerprint.add_libraries(model)
             self._name = cache.digest([cache.converter_digest(), fingerprint.digest()])

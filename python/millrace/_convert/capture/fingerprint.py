@@ -39,13 +39,21 @@ _CALLED = ("__func__", "fget", "func")
 _WRAPPED = (*_CALLED, "__self__", "args", "keywords")
 _BUILTINS = (types.BuiltinFunctionType, types.MethodWrapperType)
 _OWN_PACKAGES = {*sys.stdlib_module_names, "millrace"}  # their versions are compared, and not their code
+# The standard library's other modules may answer with a file's content, the time or the host's name.
+_PURE_MODULES = {
+    *("abc", "argparse", "builtins", "cmath", "collections", "contextlib", "contextvars", "copy", "copyreg"),
+    *("dataclasses", "decimal", "enum", "fractions", "functools", "inspect", "itertools", "logging", "math"),
+    *("numbers", "operator", "re", "reprlib", "string", "types", "typing", "warnings", "weakref"),
+}
+_IMPURE_NAMES = {"eval", "exec", "fromfile", "hash", "id", "initial_seed", "input", "load", "loadtxt", "open"}
+_PLACE_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
 _IMMUTABLE_TYPE = 1 << 8
 _MAX_PARTS = 1 << 21
 _REGISTRY_DEPTH = 2
 
 
 class NoFingerprint(Exception):
-    """Some state cannot be described, or is too large."""
+    """Some state cannot be described, is too large, or lies outside the process."""
 
 
 def _file_of(module: object) -> str:
@@ -108,6 +116,9 @@ class Fingerprint:
 
     def _add_state(self, value: Any) -> None:
         kind = type(value)
+        package = value.__name__.partition(".")[0] if kind is types.ModuleType else package_of(value)
+        if package in sys.stdlib_module_names and package.lstrip("_") not in _PURE_MODULES:
+            raise NoFingerprint
         if isinstance(value, Tensor):
             layout = tuple(value.shape), value.stride(), value.dtype, value.device, value.requires_grad
             self._parts.append([*layout, plain_type(value).__qualname__, encoding_of(value)])
@@ -170,6 +181,8 @@ class Fingerprint:
                 self.add(value if is_plain else type(value).__qualname__)
         else:
             names = dict.fromkeys(name for each in _codes(code) for name in each.co_names)
+            if not _IMPURE_NAMES.isdisjoint(names):
+                raise NoFingerprint
             self._add_all([code, function.__defaults__, function.__kwdefaults__, *cells])
             self._add_all(scope.get(name, MISSING) for name in names)
         texts = (text for each in _codes(code) for text in each.co_consts if type(text) is str)
@@ -198,6 +211,13 @@ class Fingerprint:
         code = function.__code__
         self._parts.append((code.co_filename, code.co_firstlineno))
         self._files.add(code.co_filename)
+
+    def add_process(self) -> None:
+        """Adds what a model may ask about its process, which stays the same while that runs."""
+        group = torch.distributed
+        place = (group.get_rank(), group.get_world_size()) if group.is_initialized() else None
+        self.add([sys.version, str(torch.__version__), torch.get_num_threads(), place])
+        self.add([os.environ.get(name) for name in (*_PLACE_VARIABLES, "CUDA_VISIBLE_DEVICES")])
 
     def add_libraries(self, model: Module) -> None:
         """Adds the functions and switches of the library modules that the model's own modules import from.
