@@ -21,6 +21,7 @@ from millrace._convert.capture import budget
 from millrace._parallel import layout
 from millrace._parallel.calls import deferred
 from millrace._parallel.calls.call import ConvertedCall
+from millrace._parallel.workers.shared_memory import SharedWeights
 
 pytestmark = pytest.mark.usefixtures("isolated")
 
@@ -243,7 +244,7 @@ else:
 
 def test_a_forked_child_has_weights_of_its_own():
     model = mlp()
-    weights = millrace._parallel.workers.shared_memory.SharedWeights(model)
+    weights = SharedWeights(model)
     expected = copy.deepcopy(model.state_dict())
     child = multiprocessing.get_context("fork").Process(target=lambda: model[0].weight.data.zero_())
     child.start()
