@@ -34,7 +34,7 @@ EXPERIMENT = Experiment(
     criterion=Criterion(
         "throughput over tuned bsp", paper=None, condition="accuracy within 1 point, with momentum correction"
     ),
-    differences="We time sparse steps, not scaling. Our momentum correction is a reconstruction. "
+    differences="We time sparse steps, not scaling. The momentum correction is the paper's as recalled. "
     "Without momentum it has nothing to correct, so that run is not judged.",
     run=run,
     two_models=True,

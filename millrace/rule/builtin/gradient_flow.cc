@@ -4,18 +4,17 @@
 //
 // Source: Sun et al., Optimizing Network Performance for Distributed DNN Training on GPU Clusters:
 // ImageNet/AlexNet Training in 1.5 Minutes, arXiv:1902.06855: lazy all-reduce and coarse-grained
-// sparse communication with momentum correction and warm-up dense training. The order of its
-// passes is our reconstruction, chosen so that a sum is conserved:
+// sparse communication with momentum correction and warm-up dense training. One update is:
 //
-//   u = momentum u + P/samples g + decay w    velocity of this replica, never masked
-//   r = r + lr u                              what is still to be applied, this update's lr inside
-//   w[mask] -= (sum of r[mask]) / P;  r[mask] = 0
-//   norms = sum over replicas of |r|, chunk by chunk
-//   mask of the next update = the ceil(share x chunks) largest, ties to the lower index
+//   c = keep c + P/samples g + decay w     the carry of each of the P replicas
+//   norms = sum over replicas of |c|, chunk by chunk
+//   in the mask:  u = momentum u + mean(c);  w -= lr u;  c = 0
+//   next mask = the ceil(share x chunks) largest norms, ties to the lower index
 //
-// P/samples: the mean over replicas then is the mean over samples. So sum applied + mean r = sum of
-// lr x mean u, and w - mean(r) is what dense training does for the same gradients. A full mask is
-// SGD with momentum, to rounding. Norms travel beside the last chunks.
+// Outside the mask, u and w stay. `keep` is the momentum, so a waiting gradient fades as it would
+// in the velocity. Without momentum that would drop it at once, so `keep` is then 1. A full mask is
+// SGD with momentum, to rounding. P/samples makes the mean over replicas the mean over samples.
+// Norms travel beside the last chunks.
 //
 // With density < 1 the rule makes the step itself; the run's optimizer is not asked. So `momentum`
 // and `decay` are the run's, for whoever makes the rule to fill in; -1, unset, counts as 0.
@@ -64,7 +63,8 @@ class SparseFlow final : public Rule {
   void keep(Port& port, RuleMemory& memory) override {
     open(port);
     memory.vector("velocity", velocity_, velocity_->size, port);
-    memory.vector("residual", residual_, residual_->size, port);
+    memory.vector("carry", carry_, carry_->size, port);
+    memory.vector("residual", stored_residual_, carry_->size, port);
     memory.vector("norms", norms_, norms_->size, port);
     memory.number("updates", update_);
   }
@@ -72,6 +72,7 @@ class SparseFlow final : public Rule {
   Task gradients_ready(Port& port, Range range, bool last) override {
     if (!update_is_open_) {
       open_update();
+      fill(port, *norms_, 0);
     }
     take_in(port, range);
     const int64_t waiting = packed_end_ - started_end_;
@@ -84,7 +85,9 @@ class SparseFlow final : public Rule {
     if (!last) {
       co_return;
     }
-    start_norms(port);
+    if (sends_norms_) {
+      norms_under_way_ = port.start_all_reduce(*norms_);
+    }
     for (const int64_t number : under_way_) {
       co_await port.reduced(number);
     }
@@ -92,12 +95,25 @@ class SparseFlow final : public Rule {
   }
 
   Task step(Port& port) override {
+    if (stored_residual_ != nullptr) {
+      move_to_host(*stored_residual_);
+      co_await port.all_reduce(*stored_residual_);
+      co_await port.all_reduce(*velocity_);
+    }
     copy(port, port.weights(), port.current());
-    port.charge(packed_end_);
+    port.charge(2 * packed_end_);
     Vector& weights = host_weights_.read(port, port.weights());
+    const double per_replica = 1.0 / port.num_members();
+    if (stored_residual_ != nullptr) {
+      add_scaled(port, weights, -per_replica, *stored_residual_);
+      scale(port, *velocity_, per_replica);
+      stored_residual_ = nullptr;
+    }
+    const internal::MomentumStep step{
+        .momentum = options_.momentum, .lr = port.update().lr, .gradient_scale = per_replica};
     for (const Packed& packed : packed_chunks_) {
-      internal::subtract_quotient(weights, chunks_.range(packed.chunk), *packed_, packed.at,
-                                  port.num_members());
+      internal::apply_momentum(step, chunks_.range(packed.chunk), weights, *velocity_, *packed_,
+                               packed.at);
     }
     host_weights_.write_back();
     // Now, since the next ranges come while a backward runs, which waits for nobody.
@@ -120,7 +136,7 @@ class SparseFlow final : public Rule {
       const int64_t size = port.num_elements();
       chunks_ = {size, std::min(options_.chunk, std::max<int64_t>(size, 1))};
       velocity_ = &make_host_vector(port, size);
-      residual_ = &make_host_vector(port, size);
+      carry_ = &make_host_vector(port, size);
       norms_ = &make_host_vector(port, chunks_.count());
       const bool all_at_first = options_.warmup + options_.ramp > 0;
       packed_ = &make_host_vector(
@@ -134,12 +150,13 @@ class SparseFlow final : public Rule {
     return internal::num_chunks_sent(share, chunks_.count());
   }
 
-  // Chooses the mask. Norms that nobody has sent are zeros: nothing waits after a full mask.
+  // Chooses the mask by the previous update's norms, which are zeros before the first.
   void open_update() {
     in_mask_.assign(static_cast<std::size_t>(chunks_.count()), false);
     for (const uint32_t chunk : internal::largest_chunks(*norms_, num_sent(update_))) {
       in_mask_[chunk] = true;
     }
+    sends_norms_ = num_sent(update_ + 1) < chunks_.count();
     missing_.resize(in_mask_.size());
     for (int64_t chunk = 0; chunk < chunks_.count(); ++chunk) {
       missing_[static_cast<std::size_t>(chunk)] = chunks_.range(chunk).size();
@@ -152,43 +169,39 @@ class SparseFlow final : public Rule {
 
   void take_in(Port& port, Range range) {
     const Update& update = port.update();
-    const internal::MomentumStep step{
-        .momentum = options_.momentum,
-        .decay = options_.decay,
-        .lr = update.lr,
-        .gradient_scale = update.samples > 0 ? port.num_members() / update.samples : 0};
+    const internal::CarryFactors factors{
+        .carry = options_.momentum > 0 ? options_.momentum : 1,
+        .gradient = update.samples > 0 ? port.num_members() / update.samples : 0,
+        .weights = options_.decay};
     port.charge(2 * range.size());
-    internal::correct_momentum(step, range, *velocity_, *residual_,
-                               host_gradient_.read(port, port.gradient(), range),
-                               host_weights_.read(port, port.current(), range));
+    internal::add_to_carry(factors, range, *carry_,
+                           host_gradient_.read(port, port.gradient(), range),
+                           host_weights_.read(port, port.current(), range));
     host_gradient_.write_back();
     for (int64_t chunk = range.begin / chunks_.chunk;
          chunk < chunks_.count() && chunk * chunks_.chunk < range.end; ++chunk) {
       const auto index = static_cast<std::size_t>(chunk);
       const Range all = chunks_.range(chunk);
       missing_[index] -= std::min(range.end, all.end) - std::max(range.begin, all.begin);
+      if (missing_[index] == 0 && sends_norms_) {
+        internal::set_chunk_norm(chunks_, chunk, *carry_, *norms_);
+      }
       if (missing_[index] == 0 && in_mask_[index]) {
         port.charge(all.size());
-        internal::move_out(*residual_, all, *packed_, packed_end_);
+        internal::move_out(*carry_, all, *packed_, packed_end_);
         packed_chunks_.push_back({chunk, packed_end_});
         packed_end_ += all.size();
       }
     }
   }
 
-  void start_norms(Port& port) {
-    const auto num_packed = static_cast<int64_t>(packed_chunks_.size());
-    if (num_packed < chunks_.count()) {
-      port.charge(chunks_.num_elements);
-      internal::chunk_norms(chunks_, *residual_, *norms_);
-      norms_under_way_ = port.start_all_reduce(*norms_);
-    }
-  }
-
   Options options_;
   Chunks chunks_;
   Vector* velocity_ = nullptr;
-  Vector* residual_ = nullptr;
+  Vector* carry_ = nullptr;
+  // A checkpoint of release 0.3 or earlier has a velocity per replica, and steps that are not
+  // applied yet. The next update averages both, and applies those steps.
+  Vector* stored_residual_ = nullptr;
   Vector* norms_ = nullptr;
   Vector* packed_ = nullptr;
   HostCopy host_gradient_;
@@ -198,6 +211,7 @@ class SparseFlow final : public Rule {
 
   // Of the update at hand.
   bool update_is_open_ = false;
+  bool sends_norms_ = false;  // the next update needs them to choose its mask
   std::vector<bool> in_mask_;
   std::vector<int64_t> missing_;  // elements of each chunk that are not ready
   std::vector<Packed> packed_chunks_;

@@ -65,32 +65,26 @@ std::vector<uint32_t> largest_chunks(const Vector& norms, int64_t num) {
   return highest(scores, num);
 }
 
-void chunk_norms(const Chunks& chunks, const Vector& values, Vector& norms) {
+void set_chunk_norm(const Chunks& chunks, int64_t index, const Vector& values, Vector& norms) {
   visit(values, [&](auto all) {
-    auto* norm = beside(all, norms, 0);
-    for (int64_t c = 0; c < chunks.count(); ++c) {
-      const Range range = chunks.range(c);
-      norm[c] = static_cast<typename decltype(all)::element_type>(
-          sum_of_magnitudes(all.data() + range.begin, range.size()));
-    }
+    const Range range = chunks.range(index);
+    *beside(all, norms, index) = static_cast<typename decltype(all)::element_type>(
+        sum_of_magnitudes(all.data() + range.begin, range.size()));
   });
 }
 
-void correct_momentum(const MomentumStep& step, Range range, Vector& velocity, Vector& residual,
-                      Vector& gradient, const Vector& weights) {
-  visit(velocity, [&](auto all) {
+void add_to_carry(const CarryFactors& factors, Range range, Vector& carry, Vector& gradient,
+                  const Vector& weights) {
+  visit(carry, [&](auto all) {
     using T = typename decltype(all)::element_type;
-    T* u = beside(all, velocity, 0);
-    T* r = beside(all, residual, 0);
+    T* c = beside(all, carry, 0);
     T* g = beside(all, gradient, 0);
     const T* w = beside(all, weights, 0);
-    const T momentum = static_cast<T>(step.momentum);
-    const T decay = static_cast<T>(step.decay);
-    const T lr = static_cast<T>(step.lr);
-    const T scale = static_cast<T>(step.gradient_scale);
+    const T keep = static_cast<T>(factors.carry);
+    const T scale = static_cast<T>(factors.gradient);
+    const T decay = static_cast<T>(factors.weights);
     for (int64_t i = range.begin; i < range.end; ++i) {
-      u[i] = momentum * u[i] + (scale * g[i] + decay * w[i]);
-      r[i] += lr * u[i];
+      c[i] = keep * c[i] + (scale * g[i] + decay * w[i]);
       g[i] = 0;
     }
   });
@@ -104,14 +98,19 @@ void move_out(Vector& from, Range range, Vector& to, int64_t at) {
   });
 }
 
-void subtract_quotient(Vector& to, Range range, const Vector& from, int64_t at, double divisor) {
-  visit(to, [&](auto all) {
+void apply_momentum(const MomentumStep& step, Range range, Vector& weights, Vector& velocity,
+                    const Vector& packed, int64_t at) {
+  visit(weights, [&](auto all) {
     using T = typename decltype(all)::element_type;
-    T* w = beside(all, to, range.begin);
-    const T* a = beside(all, from, at);
-    const T d = static_cast<T>(divisor);
+    T* w = beside(all, weights, range.begin);
+    T* u = beside(all, velocity, range.begin);
+    const T* g = beside(all, packed, at);
+    const T momentum = static_cast<T>(step.momentum);
+    const T lr = static_cast<T>(step.lr);
+    const T scale = static_cast<T>(step.gradient_scale);
     for (int64_t i = 0; i < range.size(); ++i) {
-      w[i] -= a[i] / d;
+      u[i] = momentum * u[i] + scale * g[i];
+      w[i] -= lr * u[i];
     }
   });
 }

@@ -4,7 +4,7 @@
 //
 // Source: Sun et al., Optimizing Network Performance for Distributed DNN Training on GPU Clusters:
 // ImageNet/AlexNet Training in 1.5 Minutes (GradientFlow), arXiv:1902.06855, coarse-grained sparse
-// communication. The order of the passes (norms after the reset) is our reconstruction.
+// communication.
 #pragma once
 
 #include <cstdint>
@@ -35,27 +35,33 @@ int64_t num_chunks_sent(double share, int64_t count);
 // `norms` has no data.
 std::vector<uint32_t> largest_chunks(const Vector& norms, int64_t num);
 
-// norms[c] = sum of |values| over chunk c, added in float64 in an order that depends on the
+// norms[index] = sum of |values| over that chunk, added in float64 in an order that depends on the
 // chunk's size alone. `norms` has chunks.count() elements.
-void chunk_norms(const Chunks& chunks, const Vector& values, Vector& norms);
+void set_chunk_norm(const Chunks& chunks, int64_t index, const Vector& values, Vector& norms);
 
-// What momentum correction needs of an update.
-struct MomentumStep {
-  double momentum = 0;
-  double decay = 0;
-  double lr = 0;
-  double gradient_scale = 0;
+// The factor of each term of a new carry.
+struct CarryFactors {
+  double carry = 0;
+  double gradient = 0;
+  double weights = 0;
 };
 
-// velocity = momentum velocity + gradient_scale gradient + decay weights; residual += lr velocity;
-// gradient = 0; on `range` of each.
-void correct_momentum(const MomentumStep& step, Range range, Vector& velocity, Vector& residual,
-                      Vector& gradient, const Vector& weights);
+// Sets the carry to the weighted sum of the three vectors, and the gradient to 0, within `range`.
+void add_to_carry(const CarryFactors& factors, Range range, Vector& carry, Vector& gradient,
+                  const Vector& weights);
 
 // to[at, ...) = from[range]; from[range] = 0.
 void move_out(Vector& from, Range range, Vector& to, int64_t at);
 
-// to[range] -= from[at, ...) / divisor.
-void subtract_quotient(Vector& to, Range range, const Vector& from, int64_t at, double divisor);
+struct MomentumStep {
+  double momentum = 0;
+  double lr = 0;
+  double gradient_scale = 0;
+};
+
+// velocity = momentum velocity + gradient_scale packed[at, ...); weights -= lr velocity; on
+// `range`.
+void apply_momentum(const MomentumStep& step, Range range, Vector& weights, Vector& velocity,
+                    const Vector& packed, int64_t at);
 
 }  // namespace millrace::internal

@@ -25,7 +25,7 @@ constexpr RuleLaw kLaws[] = {
     {"pipe-sgd", "summed gradients are applied width - 1 updates later, the last ones at the end",
      check_pipe_sgd},
     {"gradient-flow",
-     "summed gradients; with density < 1 also velocities, residuals and chunk masks",
+     "summed gradients; with density < 1 also the velocity, carries and chunk masks",
      check_gradient_flow},
     {"powersgd", "one power iteration on each summed gradient matrix, with error feedback",
      check_powersgd},

@@ -31,23 +31,19 @@ double share_of(const RuleOptions& options, int64_t update) {
   return 1 - (1 - density) * (update < warmup ? 0 : done);
 }
 
-// Every replica keeps a velocity u and a residual r:
-//   u = mu u + P/samples g + decay w;  r = r + lr u;  w = w - mean of r and r = 0 within the mask;
-// the next mask: the chunks of the largest sum |r| over all replicas.
+// Every replica keeps a carry c = keep c + P/samples g + decay w, where keep is mu, or 1 if mu is
+// 0. Within the mask: u = mu u + mean of c;  w = w - lr u;  c = 0. The next mask has the chunks of
+// the largest sum |c| over all replicas, before that reset.
 void check_sparse_flow(const StageRun& run, Judge& judge) {
-  const auto replicas = static_cast<std::size_t>(run.num_replicas());
+  const int replicas = run.num_replicas();
   const int64_t size = run.initial.numel();
   const int64_t chunk = std::min(run.options.integer("chunk"), std::max<int64_t>(size, 1));
   const int64_t count = (size + chunk - 1) / chunk;
   const double momentum = std::max(0.0, run.options.number("momentum"));
   const double decay = std::max(0.0, run.options.number("decay"));
   std::vector<double> norms(static_cast<std::size_t>(count), 0);
-  std::vector<at::Tensor> velocity(replicas);
-  std::vector<at::Tensor> residual(replicas);
-  for (std::size_t r = 0; r < replicas; ++r) {
-    velocity[r] = at::zeros_like(run.initial);
-    residual[r] = at::zeros_like(run.initial);
-  }
+  at::Tensor velocity = at::zeros_like(run.initial);
+  at::Tensor carry = at::zeros({replicas, size}, run.initial.options());
   at::Tensor weights = run.initial.clone();
   for (int64_t step = 0; step < run.num_steps(); ++step) {
     std::vector<int64_t> order(norms.size());
@@ -58,30 +54,20 @@ void check_sparse_flow(const StageRun& run, Judge& judge) {
     const double exact = share_of(run.options, step) * static_cast<double>(count);
     order.resize(static_cast<std::size_t>(
         std::min<double>(static_cast<double>(count), std::ceil(exact * (1 - 1e-12)))));
-    for (std::size_t r = 0; r < replicas; ++r) {
-      velocity[r].mul_(momentum).add_(run.gradient(step, static_cast<int>(r)),
-                                      static_cast<double>(replicas) / run.all(step));
-      velocity[r].add_(weights, decay);
+    carry.mul_(momentum > 0 ? momentum : 1).add_(weights, decay);
+    for (int replica = 0; replica < replicas; ++replica) {
+      carry[replica].add_(run.gradient(step, replica), replicas / run.all(step));
     }
-    for (std::size_t r = 0; r < replicas; ++r) {
-      residual[r].add_(velocity[r], run.rate(step));
+    const auto chunk_of = [&](const at::Tensor& values, int64_t index) {
+      return values.slice(-1, index * chunk, (index + 1) * chunk);
+    };
+    for (int64_t each = 0; each < count; ++each) {
+      norms[static_cast<std::size_t>(each)] = chunk_of(carry, each).abs().sum().item<double>();
     }
     for (const int64_t each : order) {
-      const int64_t begin = each * chunk;
-      const int64_t length = std::min(chunk, size - begin);
-      for (std::size_t r = 0; r < replicas; ++r) {
-        at::Tensor waiting = residual[r].narrow(0, begin, length);
-        weights.narrow(0, begin, length).sub_(waiting, 1.0 / static_cast<double>(replicas));
-        waiting.zero_();
-      }
-    }
-    for (int64_t each = 0; each < count && static_cast<int64_t>(order.size()) < count; ++each) {
-      const int64_t begin = each * chunk;
-      double& norm = norms[static_cast<std::size_t>(each)];
-      norm = 0;
-      for (const at::Tensor& waiting : residual) {
-        norm += waiting.narrow(0, begin, std::min(chunk, size - begin)).abs().sum().item<double>();
-      }
+      chunk_of(velocity, each).mul_(momentum).add_(chunk_of(carry, each).mean(0));
+      chunk_of(weights, each).sub_(chunk_of(velocity, each), run.rate(step));
+      chunk_of(carry, each).zero_();
     }
     judge.expect_all_after(step, weights);
   }

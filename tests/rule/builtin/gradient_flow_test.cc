@@ -6,6 +6,7 @@
 #include <set>
 
 #include "millrace/base/error.h"
+#include "millrace/rule/arithmetic.h"
 #include "millrace/rule/rule.h"
 #include "tests/base/caught.h"
 #include "tests/rule/rule_world.h"
@@ -86,7 +87,7 @@ Values mean_of(RuleWorld& world, std::size_t vector) {
   return mean;
 }
 constexpr std::size_t kVelocity = 0;
-constexpr std::size_t kResidual = 1;
+constexpr std::size_t kCarry = 1;
 
 // --- dense
 
@@ -178,36 +179,16 @@ TEST(GradientFlow, ReductionsBeginDuringTheBackwardAndTheRestAtItsEnd) {
 
 // --- sparse
 
-// The rule as its source's section puts it, member by member, in float64.
+// The rule in the paper's form, in float64: an unsent gradient is stored times the momentum.
 class Oracle {
  public:
   Oracle(const Options& options, const WorldConfig& config)
-      : options_(options), config_(config), weights_(config.initial) {
-    const Values zeros(weights_.size());
-    velocity_.assign(static_cast<std::size_t>(config.num_members), zeros);
-    residual_ = velocity_;
+      : options_(options), config_(config), weights_(config.initial), velocity_(weights_.size()) {
+    history_.assign(static_cast<std::size_t>(config.num_members), velocity_);
     norms_.assign((weights_.size() + chunk() - 1) / chunk(), 0);
   }
 
   void update(int64_t number, double share) {
-    const auto num_members = static_cast<std::size_t>(config_.num_members);
-    double samples = 0;
-    for (std::size_t m = 0; m < num_members; ++m) {
-      samples += config_.own_samples(static_cast<int>(m), number);
-    }
-    for (std::size_t m = 0; m < num_members; ++m) {
-      const auto member = static_cast<int>(m);
-      Values gradient(weights_.size());
-      if (config_.own_samples(member, number) > 0) {
-        gradient = config_.gradient(member, number, weights_);
-      }
-      for (std::size_t i = 0; i < weights_.size(); ++i) {
-        velocity_[m][i] = options_.momentum * velocity_[m][i] +
-                          static_cast<double>(num_members) / samples * gradient[i] +
-                          options_.decay * weights_[i];
-        residual_[m][i] += config_.lr_at(number) * velocity_[m][i];
-      }
-    }
     std::vector<std::size_t> order(norms_.size());
     std::iota(order.begin(), order.end(), 0);
     std::stable_sort(order.begin(), order.end(),
@@ -215,21 +196,32 @@ class Oracle {
     order.resize(static_cast<std::size_t>(std::ceil(share * static_cast<double>(order.size()))));
     const std::set<std::size_t> mask(order.begin(), order.end());
     std::fill(norms_.begin(), norms_.end(), 0);
-    for (std::size_t i = 0; i < weights_.size(); ++i) {
-      double total = 0;
-      for (std::size_t m = 0; m < num_members; ++m) {
-        total += residual_[m][i];
-        residual_[m][i] = mask.contains(i / chunk()) ? 0 : residual_[m][i];
-        norms_[i / chunk()] += std::abs(residual_[m][i]);
-      }
-      weights_[i] -= mask.contains(i / chunk()) ? total / static_cast<double>(num_members) : 0;
+    double samples = 0;
+    for (int member = 0; member < config_.num_members; ++member) {
+      samples += config_.own_samples(member, number);
     }
-    num_sent_ = static_cast<int64_t>(mask.size());
+    Values sum(weights_.size());
+    for (int member = 0; member < config_.num_members; ++member) {
+      Values& history = history_[static_cast<std::size_t>(member)];
+      const Values gradient = config_.gradient(member, number, weights_);
+      for (std::size_t i = 0; i < weights_.size(); ++i) {
+        const double g =
+            config_.num_members / samples * gradient[i] + options_.decay * weights_[i] + history[i];
+        history[i] = mask.contains(i / chunk()) ? 0 : options_.momentum * g;
+        norms_[i / chunk()] += std::abs(g);
+        sum[i] += g;
+      }
+    }
+    for (std::size_t i = 0; i < weights_.size(); ++i) {
+      if (mask.contains(i / chunk())) {
+        velocity_[i] = options_.momentum * velocity_[i] + sum[i] / config_.num_members;
+        weights_[i] -= config_.lr_at(number) * velocity_[i];
+      }
+    }
   }
 
   const Values& weights() const { return weights_; }
-  const Values& residual(int member) const { return residual_[static_cast<std::size_t>(member)]; }
-  int64_t num_sent() const { return num_sent_; }
+  const Values& velocity() const { return velocity_; }
 
  private:
   std::size_t chunk() const { return static_cast<std::size_t>(options_.chunk); }
@@ -237,12 +229,12 @@ class Oracle {
   Options options_;
   WorldConfig config_;
   Values weights_;
-  std::vector<Values> velocity_, residual_;
+  Values velocity_;
+  std::vector<Values> history_;
   Values norms_;
-  int64_t num_sent_ = 0;
 };
 
-TEST(GradientFlow, SparseTrainingFollowsTheFormulaAndConservesItsSum) {
+TEST(GradientFlow, SparseTrainingFollowsTheFormula) {
   // 43 elements: ten chunks of 4 and one of 3.
   const Options options{.density = 0.3, .chunk = 4, .momentum = 0.9, .decay = 0.01};
   for (int num_members = 1; num_members <= 4; ++num_members) {
@@ -255,45 +247,71 @@ TEST(GradientFlow, SparseTrainingFollowsTheFormulaAndConservesItsSum) {
     config.num_ranges = 5;
     RuleWorld world("gradient-flow", options.value(), config);
     Oracle oracle(options, config);
-    Values expected(43);  // sum of lr x mean velocity
     for (int64_t number = 0; number < 30; ++number) {
       world.run(1);
       oracle.update(number, 0.3);
-      const Values velocity = mean_of(world, kVelocity);
-      const Values residual = mean_of(world, kResidual);
-      Values conserved(43);
-      for (std::size_t i = 0; i < expected.size(); ++i) {
-        expected[i] += config.lr_at(number) * velocity[i];
-        conserved[i] = config.initial[i] - world.weights(0)[i] + residual[i];
-      }
-      EXPECT_LE(distance(conserved, expected), 1e-14);
       for (int member = 0; member < num_members; ++member) {
         EXPECT_EQ(world.weights(member), world.weights(0));
         EXPECT_LE(distance(world.weights(member), oracle.weights()), 1e-14);
-        EXPECT_LE(
-            distance(values_of(world.port(member).own_vector(kResidual)), oracle.residual(member)),
-            1e-14);
+        EXPECT_LE(distance(values_of(world.port(member).own_vector(kVelocity)), oracle.velocity()),
+                  1e-14);
       }
-      EXPECT_EQ(oracle.num_sent(), 4);
     }
-    EXPECT_GT(distance(mean_of(world, kResidual), Values(43)), 1e-3);
+    EXPECT_GT(distance(mean_of(world, kCarry), Values(43)), 1e-3);
   }
 }
 
-TEST(GradientFlow, WeightsLessTheMeanResidualAreThoseOfDenseTraining) {
-  const Options options{.density = 0.2, .momentum = 0.9};
+TEST(GradientFlow, WithoutMomentumNoGradientIsLost) {
+  const Options options{.density = 0.2};
   WorldConfig config = config_of(3, 50, options);
+  config.lr_at = [](int64_t /*step*/) { return 0.1; };
   RuleWorld dense("bsp", Value::map(), config);
   dense.run(20);
   RuleWorld sparse("gradient-flow", options.value(), config);
   sparse.run(20);
   Values difference = sparse.settled();
-  const Values residual = mean_of(sparse, kResidual);
+  const Values carry = mean_of(sparse, kCarry);
   for (std::size_t i = 0; i < difference.size(); ++i) {
-    difference[i] -= residual[i];
+    difference[i] -= 0.1 * carry[i];
   }
   EXPECT_LE(distance(difference, dense.settled()), 1e-14);
   EXPECT_GT(distance(sparse.settled(), dense.settled()), 1e-2);
+}
+
+// The state of release 0.3: a velocity per replica and unapplied steps, all elements alike.
+class EarlierState final : public RuleMemory {
+ public:
+  EarlierState(double velocity, double residual) : velocity_(velocity), residual_(residual) {}
+
+  void vector(std::string_view name, Vector*& vector, int64_t size, Port& port) override {
+    if (name == "velocity" || name == "residual") {
+      vector = vector == nullptr ? &port.make_vector(size) : vector;
+      fill(port, *vector, name == "velocity" ? velocity_ : residual_);
+    }
+  }
+  void numbers(std::string_view /*name*/, std::vector<double>& /*values*/) override {}
+
+ private:
+  double velocity_;
+  double residual_;
+};
+
+TEST(GradientFlow, AnEarlierCheckpointLosesNeitherStepsNorVelocity) {
+  const Options options{.density = 0.5, .momentum = 0.5};
+  WorldConfig config = config_of(2, 8, options);
+  config.initial = Values(8, 10);
+  config.lr_at = [](int64_t /*step*/) { return 0.5; };
+  config.gradient = [](int /*member*/, int64_t /*step*/, const Values&) { return Values(8); };
+  RuleWorld world("gradient-flow", options.value(), config);
+  for (const int member : {0, 1}) {
+    EarlierState state(2 + 4 * member, 1 + 2 * member);
+    world.rule(member).keep(world.port(member), state);
+  }
+  // Every weight takes the mean residual, 2. The first chunk then steps by 0.5 x 2, and 0.5 x 1.
+  world.run(2);
+  EXPECT_THAT(world.weights(0), ElementsAre(6.5, 6.5, 6.5, 6.5, 8, 8, 8, 8));
+  EXPECT_EQ(world.weights(1), world.weights(0));
+  EXPECT_THAT(values_of(world.port(1).own_vector(kVelocity)), ElementsAre(1, 1, 1, 1, 4, 4, 4, 4));
 }
 
 // 0.99 of 11 chunks is all of them, by the path of packed chunks.
@@ -364,8 +382,8 @@ TEST(GradientFlow, WarmUpSendsAllAndThenLessAndLess) {
       EXPECT_LE(distance(world.settled(), dense.settled()), 1e-15);
     }
   }
-  // Norms, 10 of them, from the first update on that leaves something behind.
-  EXPECT_THAT(sent, ElementsAre(10, 10, 10, 7 + 10, 4 + 10, 1 + 10, 1 + 10));
+  // Norms, 10 of them, before each update that leaves something behind.
+  EXPECT_THAT(sent, ElementsAre(10, 10, 10 + 10, 7 + 10, 4 + 10, 1 + 10, 1 + 10));
 }
 
 TEST(GradientFlow, SegmentsChangeNothing) {

@@ -45,7 +45,9 @@ TEST(Chunks, NormsAreSumsOfMagnitudes) {
   std::vector<float> values = {1, -2, 3, -4, 5, -6, 7};
   std::vector<float> norms(3, -1);
   Vector into = view(norms);
-  chunk_norms({7, 3}, view(values), into);
+  for (const int64_t chunk : {0, 1, 2}) {
+    set_chunk_norm({7, 3}, chunk, view(values), into);
+  }
   EXPECT_THAT(norms, ElementsAre(6, 15, 7));
   EXPECT_THAT(largest_chunks(into, 2), ElementsAre(1, 2));
 }
@@ -55,38 +57,37 @@ TEST(Chunks, WithoutDataNormsAreEqual) {
   EXPECT_THAT(largest_chunks(norms, 3), ElementsAre(0, 1, 2));
   Vector nothing{nullptr, 5, false};
   move_out(nothing, {0, 3}, nothing, 2);
-  subtract_quotient(nothing, {0, 3}, nothing, 2, 2);
-  chunk_norms({5, 1}, nothing, nothing);
-  correct_momentum({}, {0, 5}, nothing, nothing, nothing, nothing);
+  apply_momentum({}, {0, 3}, nothing, nothing, nothing, 2);
+  set_chunk_norm({5, 1}, 0, nothing, nothing);
+  add_to_carry({}, {0, 5}, nothing, nothing, nothing);
 }
 
-TEST(Chunks, MomentumIsCorrectedWithinTheRange) {
-  std::vector<double> u = {1, 1, 1};
-  std::vector<double> r = {10, 10, 10};
+TEST(Chunks, TheCarryGrowsWithinTheRange) {
+  std::vector<double> c = {1, 1, 1};
   std::vector<double> g = {4, 8, 12};
   std::vector<double> w = {100, 200, 300};
-  Vector velocity = view(u);
-  Vector residual = view(r);
+  Vector carry = view(c);
   Vector gradient = view(g);
-  correct_momentum({.momentum = 0.5, .decay = 0.25, .lr = 2, .gradient_scale = 0.25}, {1, 3},
-                   velocity, residual, gradient, view(w));
-  EXPECT_THAT(u, ElementsAre(1, 52.5, 78.5));
-  EXPECT_THAT(r, ElementsAre(10, 115, 167));
+  add_to_carry({.carry = 0.5, .gradient = 0.25, .weights = 0.25}, {1, 3}, carry, gradient, view(w));
+  EXPECT_THAT(c, ElementsAre(1, 52.5, 78.5));
   EXPECT_THAT(g, ElementsAre(4, 0, 0));
 }
 
-TEST(Chunks, MovedOutAndSubtracted) {
+TEST(Chunks, MovedOutAndApplied) {
   std::vector<float> from = {1, 2, 3, 4, 5};
   std::vector<float> packed = {9, 9, 9, 9};
   std::vector<float> weights = {10, 10, 10, 10, 10};
-  Vector residual = view(from);
+  std::vector<float> velocities = {4, 4, 4, 4, 4};
+  Vector carry = view(from);
   Vector to = view(packed);
   Vector w = view(weights);
-  move_out(residual, {2, 4}, to, 1);
+  Vector u = view(velocities);
+  move_out(carry, {2, 4}, to, 1);
   EXPECT_THAT(from, ElementsAre(1, 2, 0, 0, 5));
   EXPECT_THAT(packed, ElementsAre(9, 3, 4, 9));
-  subtract_quotient(w, {2, 4}, to, 1, 2);
-  EXPECT_THAT(weights, ElementsAre(10, 10, 8.5, 8, 10));
+  apply_momentum({.momentum = 0.25, .lr = 2, .gradient_scale = 0.5}, {2, 4}, w, u, to, 1);
+  EXPECT_THAT(velocities, ElementsAre(4, 4, 2.5, 3, 4));
+  EXPECT_THAT(weights, ElementsAre(10, 10, 5, 4, 10));
 }
 
 }  // namespace
