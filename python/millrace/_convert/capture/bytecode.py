@@ -44,8 +44,14 @@ def names_in(code: types.CodeType) -> Names:
     )
 
 
-def _instructions(code: types.CodeType) -> Iterator[dis.Instruction]:
-    yield from dis.get_instructions(code)
+def nested_code(code: types.CodeType) -> Iterator[types.CodeType]:
+    """Yields this code, and that of all functions that it defines."""
+    yield code
     for constant in code.co_consts:
         if isinstance(constant, types.CodeType):
-            yield from _instructions(constant)
+            yield from nested_code(constant)
+
+
+def _instructions(code: types.CodeType) -> Iterator[dis.Instruction]:
+    for each in nested_code(code):
+        yield from dis.get_instructions(each)

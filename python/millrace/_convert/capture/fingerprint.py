@@ -30,7 +30,9 @@ from ..._quantized import encoding_of
 from ..module.elsewhere import plain_type
 from ..module.guards import MISSING, is_array, items_of
 from ..rejection import is_installed
+from .bytecode import nested_code
 from .packages import package_of
+from .watcher import IMMUTABLE_TYPE
 
 _CONSTANTS = (type(None), bool, int, float, complex, str, bytes, range, type(Ellipsis))
 _TORCH_CONSTANTS = (torch.dtype, torch.device, torch.layout, torch.memory_format, _torch.OpOverload)
@@ -47,7 +49,6 @@ _PURE_MODULES = {
 }
 _IMPURE_NAMES = {"eval", "exec", "fromfile", "hash", "id", "initial_seed", "input", "load", "loadtxt", "open"}
 _PLACE_VARIABLES = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
-_IMMUTABLE_TYPE = 1 << 8
 _MAX_PARTS = 1 << 21
 _REGISTRY_DEPTH = 2
 
@@ -65,13 +66,6 @@ def _is_library_module(name: object) -> bool:
     """Whether a Python module is the standard library's, or installed. A script's author edits the others."""
     package = str(name).partition(".")[0]
     return package in (*_OWN_PACKAGES, "torch") or is_installed(_file_of(sys.modules.get(str(name))))
-
-
-def _codes(code: types.CodeType) -> Iterator[types.CodeType]:
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, types.CodeType):
-            yield from _codes(constant)
 
 
 class Fingerprint:
@@ -180,12 +174,12 @@ class Fingerprint:
                 is_plain = isinstance(value, (*_CONSTANTS, types.FunctionType, *_WRAPPERS))
                 self.add(value if is_plain else type(value).__qualname__)
         else:
-            names = dict.fromkeys(name for each in _codes(code) for name in each.co_names)
+            names = dict.fromkeys(name for each in nested_code(code) for name in each.co_names)
             if not _IMPURE_NAMES.isdisjoint(names):
                 raise NoFingerprint
             self._add_all([code, function.__defaults__, function.__kwdefaults__, *cells])
             self._add_all(scope.get(name, MISSING) for name in names)
-        texts = (text for each in _codes(code) for text in each.co_consts if type(text) is str)
+        texts = (text for each in nested_code(code) for text in each.co_consts if type(text) is str)
         self._parts.append(
             [(text, os.environ[text]) for text in texts if text.isupper() and text in os.environ]
         )
@@ -286,7 +280,7 @@ def _entries(value: object, of_objects: bool) -> Mapping[object, object]:
 
 def _keeps_state_in_dict(kind: type) -> bool:
     return not any(
-        base.__flags__ & _IMMUTABLE_TYPE or vars(base).get("__slots__") for base in kind.__mro__[:-1]
+        base.__flags__ & IMMUTABLE_TYPE or vars(base).get("__slots__") for base in kind.__mro__[:-1]
     )
 
 

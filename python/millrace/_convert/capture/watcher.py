@@ -27,7 +27,7 @@ from .changes import Changes, data_names
 from .holders import Attributes, Cell, Computed, Memory, Namespace
 from .packages import absolute_name, is_library, is_package, package_of
 
-_IMMUTABLE_TYPE = 1 << 8
+IMMUTABLE_TYPE = 1 << 8
 # The standard library's holders of settings. Its other objects are constant, or change only their caches.
 _NAMESPACES = {
     "argparse",
@@ -203,7 +203,7 @@ class Watcher:
     def _read_class(self, label: str, kind: type, name: str) -> None:
         for base in kind.__mro__:
             if name in vars(base):
-                if base is not Module and not base.__flags__ & _IMMUTABLE_TYPE:
+                if base is not Module and not base.__flags__ & IMMUTABLE_TYPE:
                     self._read_variable(label, self._holders.setdefault(id(base), Attributes(base)), name)
                 if not callable(vars(base)[name]):  # a method may call the one that it overrides
                     return
@@ -276,7 +276,7 @@ class Watcher:
         is_standard = package_of(value) in sys.stdlib_module_names and package_of(value) not in _NAMESPACES
         if is_standard or kind in (OrderedDict, deque) or kind.__module__.startswith(("torch._", "numpy")):
             return
-        if kind.__dictoffset__ and not kind.__flags__ & _IMMUTABLE_TYPE:
+        if kind.__dictoffset__ and not kind.__flags__ & IMMUTABLE_TYPE:
             if not self._in_package and package_of(value) != "millrace":  # a loss may read its trainer
                 self.changes.keep_object(label, vars(value))
             self._intercept(kind)

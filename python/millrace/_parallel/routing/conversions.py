@@ -9,8 +9,9 @@ import torch
 from torch.nn import Module
 
 from ..._convert.calls import arguments, objects
-from ..._convert.calls.conversion import CallConversion, Rejected, convert_call, reject_module
+from ..._convert.calls.conversion import CallConversion
 from ..._convert.calls.integer_arguments import can_be_size
+from ..._convert.calls.search import Rejected, convert_call, reject_module
 from ..._convert.calls.tracing import Surroundings
 from ..._convert.capture import budget
 from ..._convert.conversion_cache import MAX_CONVERSIONS, OTHER_ARGUMENTS, OTHER_SIZE, ConversionCache
