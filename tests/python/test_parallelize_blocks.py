@@ -396,7 +396,7 @@ def test_a_large_model_is_screened_on_half_of_its_batch(margin, rows_in_python, 
         rows.append(len(given[0][0]))
         return run_eagerly(module, given, *rest)
 
-    monkeypatch.setattr(timing, "_SCREENING_MARGINS", (margin, margin))
+    monkeypatch.setattr(timing, "_SCREENING_MARGIN", margin)
     monkeypatch.setattr(timing.tracing, "run_eagerly", note)
     monkeypatch.setattr(timing, "may_win_by_blocks", lambda _: False)
 

@@ -1,6 +1,5 @@
 """Times a block or a call on the workers and in Python, for a model without a given layout."""
 
-import math
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -22,7 +21,7 @@ from ..calls.invocation import Invocation
 
 # Timing takes up to eight steps. A call with this many forward FLOPs is first screened, usually in under two.
 _LARGE_FLOPS = 2e10
-_SCREENING_MARGINS = (1.1, 1.05)  # half of a batch overstates Python's time, most of all in a first step
+_SCREENING_MARGIN = 1.1  # half of a batch overstates Python's time, most of all in a first step
 _SMALL_FLOPS = 2e9  # below it, neither the time nor the memory of a step in Python matters
 _GPU_BYTES = 256 << 20
 _MAX_ROUNDS = 2
@@ -150,22 +149,20 @@ def _speedup(module: Module, invocation: Invocation) -> float:
         return [seconds(forward) for _ in range(1 if _native.uses_fixed_costs() else 2)]
 
     def screened() -> float | None:
-        """Returns the speedup if a step or two of each side show a clear one.
+        """Returns the speedup if one step in Python and up to two on the workers show a clear one.
 
-        Python's steps have half of the activations, so that they do not raise the peak of memory.
+        Python's step has half of the activations and comes first, so it does not raise the peak of memory.
         """
-        part, in_python_s, on_workers_s = _first_half(invocation), math.inf, math.inf
-        for margin in _SCREENING_MARGINS:
-            _native.return_freed_memory()
-            try:
-                in_python_s = min(in_python_s, seconds(in_python, part))
-            except Exception:  # the module may reject half of a batch, as batch norm does a single sample
-                return None
-            _native.return_freed_memory()
-            converted(invocation).plan_ahead()
-            on_workers_s = min(on_workers_s, seconds(on_workers))
-            speedup = in_python_s * invocation.symbols["B"] / part.symbols["B"] / on_workers_s
-            if speedup >= margin:
+        part = _first_half(invocation)
+        _native.return_freed_memory()
+        try:
+            in_python_s = seconds(in_python, part) * invocation.symbols["B"] / part.symbols["B"]
+        except Exception:  # the module may reject half of a batch, as batch norm does a single sample
+            return None
+        _native.return_freed_memory()
+        converted(invocation).plan_ahead()
+        for _ in range(2):  # the first step also allocates memory
+            if (speedup := in_python_s / seconds(on_workers)) >= _SCREENING_MARGIN:
                 return speedup
         return None
 
@@ -182,7 +179,8 @@ def _speedup(module: Module, invocation: Invocation) -> float:
             ours += turn(on_workers)
             if _native.uses_fixed_costs():
                 return invocation.flops / _BREAK_EVEN_FLOPS
-            if not 1 / _CLEAR_RATIO < min(theirs) / min(ours) < _CLEAR_RATIO:
+            # A choice of Python is cached, so one stalled step of the workers must not decide it.
+            if min(theirs) / min(ours) >= _CLEAR_RATIO:
                 break
     _native.return_freed_memory()  # of the side that will not run again
     return min(theirs) / min(ours)
