@@ -41,6 +41,9 @@ def test_the_quickstarts_script_has_the_same_losses_on_two_processes(monkeypatch
     without, placed = losses[::2], losses[1::2]
     assert placed == pytest.approx(without, abs=0.0011)  # the last printed digit
     assert placed[1] < 0.8 * placed[0]
+    theirs, ours = map(int, re.findall(r"median step (\d+) ms", done.stdout))
+    assert f"a step is {theirs / ours:.2f}x as fast" in done.stdout
+    assert ("cannot win much here" in done.stdout) == (theirs < 1.05 * ours)
 
 
 @each_version("tour.ipynb")
