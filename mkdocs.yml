@@ -40,13 +40,13 @@ nav:
       - choosing.md
       - migrating.md
   - Guide:
-      - Interfaces: [parallelize.md, ddp.md, python.md, output.md, library.md]
+      - Interfaces: [parallelize.md, ddp.md, python.md, command-line.md, library.md]
       - Models: [loading-models.md, frozen-weights.md, batch-norm.md, dead-rows.md, precision.md]
       - Data: [data.md, tables.md, graph-data.md]
       - Runs: [checkpoints.md, predict.md, verify.md]
       - Parallelism: [schedules.md, rules.md, sharding.md, splitting.md, branches.md, planners.md]
-      - Machines: [cores.md, devices.md, processes.md, networks.md, timeouts.md, recovery.md, cloud.md]
-      - Speed: [kernels.md, replay.md, time-to-accuracy.md, tuning.md, emulation.md]
+      - Machines: [machines.md, devices.md, processes.md, recovery.md, cloud.md]
+      - Speed: [profiling.md, replay.md, time-to-accuracy.md, tuning.md, emulation.md]
   - Reference:
       - python-api.md
       - keys.md
@@ -61,6 +61,7 @@ nav:
           - reference/machines.md
           - reference/gpus.md
           - reference/verification.md
+          - reference/kernels.md
           - reference/tuning.md
       - formats.md
       - model-folder.md
@@ -76,8 +77,8 @@ nav:
       - Planning: [methods/planning.md, flexflow.md, methods/profiling.md]
       - Training: [methods/training.md, methods/muon.md, methods/eigenpro.md]
       - Graphs: [graph-networks.md, bgl.md]
-      - Models: [methods/capsnet.md, methods/parareal.md, methods/spikepipe.md, methods/pipefusion.md, lstm.md]
-      - Hardware: [accelerators.md, out-of-core.md]
+      - Models: [methods/capsnet.md, methods/parareal.md, methods/spikepipe.md, methods/pipefusion.md]
+      - Hardware: accelerators.md
   - Results:
       - performance.md
       - architectures.md

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from speed.allocator import ForkServer
 from speed.machine import describe_machine
-from speed.page import publish
+from speed.page import file_for, publish
 from speed.processes import RunError
 from speed.report import SIDES, render
 from speed.results import Results
@@ -95,8 +95,10 @@ def parse_arguments() -> argparse.Namespace:
         parser.error(
             "--rounds must be at least 0; --steps, --screenings, --timeout and the seconds must be positive"
         )
-    if not 2 <= args.cores <= len(os.sched_getaffinity(0)) or args.microbatches < 2:
-        parser.error("--cores and --microbatches must be at least 2, and that many cores must be available")
+    if not 1 <= args.cores <= len(os.sched_getaffinity(0)):
+        parser.error(f"--cores must be from 1 to the {len(os.sched_getaffinity(0))} that are available")
+    if args.microbatches < 2:
+        parser.error("--microbatches must be at least 2")
     for workload in map(WORKLOADS.__getitem__, args.workloads):
         is_uneven = workload.batch > 1 and workload.batch % args.cores
         if is_uneven or (workload.has_pipeline and workload.batch % args.microbatches):
@@ -153,7 +155,7 @@ def main() -> None:
         sys.exit(f"interrupted; --report prints the results that {args.results} holds")
     print(render(results, args.workloads))
     if args.publish and complete:
-        publish(results, args.sweep)
+        publish(results, file_for(args.cores, args.sweep))
     sys.exit(0 if complete else 1)
 
 

@@ -2,6 +2,7 @@
 """Times pipeline schedules on eight emulated devices, with 32 equal layers and 16 microbatches."""
 
 import argparse
+import json
 import os
 import sys
 import tempfile
@@ -11,7 +12,7 @@ from pathlib import Path
 from experiments.harness import Context, RunError, Training
 from experiments.harness.profiles import Layer, profile
 from speed.program import Millrace
-from speed.report import spread, table
+from speed.summaries import schedule_table
 from speed.timing import alternate
 
 SCHEDULES = [
@@ -45,6 +46,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("schedules", nargs="*", default=SCHEDULES)
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--json", type=Path, help="where to write the measurements")
     args = parser.parse_args()
     program = os.environ.get("MILLRACE") or Path(sys.executable).with_name("millrace")
     with tempfile.TemporaryDirectory() as folder:
@@ -55,14 +57,16 @@ def main() -> None:
             runs = alternate({name: partial(train, context, name) for name in args.schedules}, args.rounds)
         except RunError as error:
             sys.exit(str(error))
-        rows = {
-            f"`{name}`": {
-                "Emulated": spread((1e3 * run.step_s for run in each), ".1f"),
-                "Predicted": spread((1e3 * run.read("prediction.json")["step_s"] for run in each[:1]), ".1f"),
+        results = {
+            name: {
+                "step_s": [run.step_s for run in each],
+                "predicted_step_s": each[0].read("prediction.json")["step_s"],
             }
             for name, each in runs.items()
         }
-    print(table("Milliseconds per step:", rows, "Schedule", pad=False))
+    print(schedule_table(results))
+    if args.json:
+        args.json.write_text(json.dumps(results, indent=1) + "\n")
 
 
 if __name__ == "__main__":

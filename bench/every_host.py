@@ -28,7 +28,9 @@ from hosts.shapes import TINY
 from speed.link import linked_namespaces
 from speed.machine import describe_machine
 from speed.processes import RunError
+from speed.report import paired_ratios
 from speed.resident import ResidentJob
+from speed.sections import update
 from speed.timing import alternate
 
 RESULTS = Path(__file__).with_suffix(".json")
@@ -108,7 +110,7 @@ def row(setting: Setting, found: dict[str, Any]) -> str:
     cores = setting.sides[first].cores
     speedups = []
     for name, other in others:
-        ratios = [theirs / ours for theirs, ours in zip(other["step_s"], own["step_s"], strict=True)]
+        ratios = paired_ratios(own["step_s"], other["step_s"])
         label = f"`{name.split()[0]}={len(cores)}`" if name.endswith("by hand") else name
         speedups.append(f"{label} {statistics.median(ratios):.2f}")
     predicted = next((line.split()[1] for line in own["layout"].splitlines() if line.startswith("step")), "")
@@ -153,8 +155,7 @@ def main() -> None:
             path.write_text(json.dumps(results, indent=1) + "\n")
             print(row(setting, results[name]), flush=True)
     if not args.json:
-        before, rest = PAGE.read_text().split(HEADER)
-        PAGE.write_text(before + table(results) + "\n" + rest.split("\n\n", 1)[1])
+        update(PAGE, {"every_host": table(results)})
     if failed:
         sys.exit(f"failed: {', '.join(failed)}")
 

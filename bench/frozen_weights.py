@@ -125,6 +125,9 @@ def measure_loss(options: argparse.Namespace) -> None:
             trainer.plan(batches[0])
             losses.append(trainer.evaluate(batches)["loss"])
         print(f"{name}: loss {losses[-1]:.4f} ({losses[-1] - losses[0]:+.4f}) on {tokens.numel()} tokens")
+    if options.json:
+        results = {"model": options.model, "loss": dict(zip(options.formats, losses, strict=True))}
+        options.json.write_text(json.dumps(results, indent=1) + "\n")
 
 
 def main() -> None:
@@ -139,6 +142,7 @@ def main() -> None:
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="for loss")
     parser.add_argument("--text", type=Path, default="/usr/share/common-licenses/GPL-3", help="for loss")
     parser.add_argument("--tokens", type=int, default=2048, help="for loss")
+    parser.add_argument("--json", type=Path, help="for loss: where to write the measurements")
     options = parser.parse_args()
     (measure_memory if options.measure == "memory" else measure_loss)(options)
 

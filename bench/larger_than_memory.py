@@ -9,6 +9,7 @@ Control groups limit each host. Needs root; exits with status 77 without the rig
 
 import argparse
 import contextlib
+import json
 import os
 import re
 import shutil
@@ -26,6 +27,7 @@ from hosts.network import Network
 from hosts.scripts.common import llama_config
 from hosts.shapes import LLAMA_1B, LLAMA_8B, Shape
 from speed.link import linked_namespaces
+from speed.machine import describe_machine
 from speed.processes import RunError
 from speed.resident import Launch, ResidentJob, socket_in
 
@@ -61,11 +63,13 @@ def peak_gb(limits: Limits) -> float:
     return sum(int(each.read_text().split("VmHWM:")[1].split()[0]) for each in statuses) * 1024 / 1e9
 
 
-def print_memory(plan: str, hosts: Sequence[Limits]) -> None:
+def report_memory(plan: str, hosts: Sequence[Limits]) -> dict[str, Any]:
+    peaks, planned = list(map(peak_gb, hosts)), re.search(r"; ([\d.]+) GB of ", plan)
     print(plan)
-    print("peak resident GB by host:", ", ".join(f"{peak_gb(each):.2f}" for each in hosts))
-    if planned := re.search(r"needs about ([\d.]+) GB", plan):
-        print(f"planned over measured: {float(planned[1]) / peak_gb(hosts[0]):.2f}")
+    print("peak resident GB by host:", ", ".join(f"{each:.2f}" for each in peaks))
+    if planned:
+        print(f"planned over measured: {float(planned[1]) / peaks[0]:.2f}")
+    return {"peak_gb": peaks, "planned_gb": planned and float(planned[1])}
 
 
 def measure_memory(args: argparse.Namespace, scratch: Path) -> None:
@@ -83,7 +87,10 @@ def measure_memory(args: argparse.Namespace, scratch: Path) -> None:
             loss = f", loss {each['loss']:.4f}" if "loss" in each else ""
             print(f"{each['phase']}: {each['seconds']:.1f} s, read {each['read_bytes'] / 1e9:.1f} GB{loss}")
         line, first, second, saved = phases
-        print_memory(saved["plan"], hosts)
+        results = {"machine": describe_machine(len(os.sched_getaffinity(0))), "limit_gb": args.gb}
+        results |= {"losses": [first["loss"], second["loss"]], **report_memory(saved["plan"], hosts)}
+        if args.json:
+            args.json.write_text(json.dumps(results, indent=1) + "\n")
         start_s = first["seconds"] - first["sending_s"] - second["seconds"]
         start_s += 0 if args.quantize else line["seconds"]
         print(
@@ -119,7 +126,7 @@ def measure_speed(args: argparse.Namespace, scratch: Path) -> None:
                 print(f"reads are limited to {rate / 1e6:.0f} MB/s from now on")
             ratios.append(fast["seconds"] / slow["seconds"])
         print(in_memory.ask(None)[0]["plan"])
-        print_memory(streaming.ask(None)[0]["plan"], [limits])
+        report_memory(streaming.ask(None)[0]["plan"], [limits])
     ratios = ratios[WARM_UP_STEPS:]
     print(f"share of the speed: {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
 
@@ -134,6 +141,7 @@ def main() -> None:
         command.add_argument("--files", type=Path, metavar="FOLDER", help="keep the model's files here")
     memory.add_argument("--hosts", type=int, choices=range(1, 9), default=1)
     memory.add_argument("--quantize", choices=["int8", "nf4"])
+    memory.add_argument("--json", type=Path, help="where to write the measurements")
     speed.add_argument("--pairs", type=int, choices=range(1, 101), default=5, metavar="N")
     args = parser.parse_args()
     args.files = args.files and args.files.resolve()

@@ -20,10 +20,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from scaling import publish
+from scaling import PAGE
 from speed.link import linked_namespaces
 from speed.link_systems import BATCHES, COMPUTE_BOUND_LAYOUTS, LAYOUTS, PEERS
 from speed.processes import RunError
+from speed.sections import update
 from speed.timing import alternate
 from speed.torchrun import TorchrunJob
 
@@ -112,7 +113,7 @@ def main() -> None:
                 args.json.write_text(json.dumps(results, indent=1) + "\n")
     if args.publish:
         RESULTS.write_text(json.dumps(results, indent=1) + "\n")
-        publish("link", table(results))
+        update(PAGE, {"link": table(results)})
 
 
 if __name__ == "__main__":

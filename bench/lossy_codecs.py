@@ -24,6 +24,7 @@ from experiments.harness import Context, Settings, Training
 from experiments.harness.pretrained import Logits, next_token_loss, shifted, write_data, write_task
 from speed.program import ROOT, Millrace
 from speed.report import MISSING, Row, table
+from speed.sections import update
 from torch import Tensor
 from until.tasks import DistilGpt2
 
@@ -31,7 +32,6 @@ from millrace import _native
 
 RESULTS = ROOT / "bench/lossy_codecs.json"
 PAGE = ROOT / "docs/methods/compression.md"
-MARKER = "<!-- bench/lossy_codecs.py writes the rest of this page. -->\n"
 BATCH, STEPS = 4, 12
 FOUR_STAGES = (3, 5, 7)  # the layers before each cut: the embedding, and two, four or all six blocks
 RING_BLOCK = 1 << 21  # the values that a ring of two processes encodes at a time
@@ -206,10 +206,6 @@ def render(results: Results) -> str:
     return "\n\n".join(tables) + "\n"
 
 
-def generate_page(page: str, results: Results) -> str:
-    return page[: page.index(MARKER)] + MARKER + "\n" + render(results)
-
-
 def main() -> None:
     parts = ("cuts", "boundaries", "gradients")
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
@@ -232,7 +228,7 @@ def main() -> None:
     if results.keys() >= set(parts):
         print(render(results), end="")
         if options.results == RESULTS:
-            PAGE.write_text(generate_page(PAGE.read_text(), results))
+            update(PAGE, {"codecs": render(results)})
 
 
 if __name__ == "__main__":

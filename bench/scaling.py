@@ -16,8 +16,11 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+from speed.sections import Sections, update
+
 ROOT = Path(__file__).absolute().parents[1]
 PAGE = ROOT / "docs/scaling.md"
+RESULTS = ROOT / "bench/scaling.json"
 STEPS, REPLICA_BATCH, DEPTH, WIDTH = 8, 32, 8, 512
 TIMEOUT_S = 900
 
@@ -117,10 +120,8 @@ def table(rows: list[tuple[dict[str, str], Counts]]) -> str:
     return "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
 
 
-def publish(name: str, text: str) -> None:
-    begin, end = f"<!-- begin {name} -->\n", f"<!-- end {name} -->\n"
-    page = PAGE.read_text()
-    PAGE.write_text(f"{page[: page.index(begin)]}{begin}\n{text}\n{page[page.index(end) :]}")
+def sections(results: dict[str, Any]) -> Sections:
+    return {name: table(rows) for name, rows in results.items()}
 
 
 def main() -> None:
@@ -140,16 +141,17 @@ def main() -> None:
         def folder() -> Path:
             return Path(tempfile.mkdtemp(dir=parent))
 
-        simulated = [count_simulated(name, folder()) for name in SIMULATED_PLANS]
+        simulated = [count_simulated("auto", folder())]
         counted = [
             ({"layout": layout, "processes": str(count)}, count_real(layout, count, folder()))
             for layout in args.layouts
             for count in args.processes
         ]
-    for name, rows in (("counted", counted), ("simulated", simulated)):
-        print(table(rows))
-        if args.publish:
-            publish(name, table(rows))
+    results = {"counted": counted, "simulated": simulated}
+    print(*sections(results).values(), sep="\n")
+    if args.publish:
+        RESULTS.write_text(json.dumps(results) + "\n")
+        update(PAGE, sections(results))
 
 
 if __name__ == "__main__":

@@ -71,7 +71,7 @@ class WorkloadBenchmark:
         self._setups = [
             setup
             for setup in SETUPS.values()
-            if setup.applies_to(workload) and setup.name in (options.setups or SETUPS)
+            if setup.applies_to(workload, options.cores) and setup.name in (options.setups or SETUPS)
         ]
         program = hashlib.sha256(options.program.encode()).hexdigest()[:8]
         self._cache = options.folder / "millrace-cache" / f"{workload.name}-{program}"

@@ -20,6 +20,11 @@ def spread(values: Iterable[float], style: str) -> str:
     return f"{median} ({ordered[0]:{style}} to {ordered[-1]:{style}})" if len(ordered) > 1 else median
 
 
+def paired_ratios(ours_s: Iterable[float], theirs_s: Iterable[float]) -> list[float]:
+    """Our speed over theirs in each pair of runs. A published speedup is the median of these."""
+    return [theirs / ours for ours, theirs in zip(ours_s, theirs_s, strict=True)]
+
+
 def speed(values: Iterable[float]) -> str:
     """The median, with at least three significant digits."""
     if not (ordered := sorted(values)):

@@ -16,7 +16,9 @@ class Setup:
     def name(self) -> str:
         return self.strategy + "+channels-last" * self.channels_last + "+compile" * self.compiled
 
-    def applies_to(self, workload: Workload) -> bool:
+    def applies_to(self, workload: Workload, cores: int) -> bool:
+        if self.strategy != "threads" and cores == 1:
+            return False
         if self.strategy == "pipeline" and not workload.has_pipeline:
             return False
         if self.strategy == "ddp" and workload.batch == 1:

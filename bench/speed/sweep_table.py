@@ -3,14 +3,16 @@
 import statistics
 from dataclasses import dataclass
 
-from .report import MISSING, Row, spread, table
+from .report import Row, spread, table
 from .results import Results, WorkloadResults
+from .setups import SETUPS
 from .workloads import SWEEP, WORKLOADS
 
 
 @dataclass(frozen=True)
 class SweepFigures:
     baseline: str
+    has_compiled_rival: bool
     ratios: list[float]
     memory: float  # over one eager process
     first_loss_s: float
@@ -18,15 +20,15 @@ class SweepFigures:
     prediction_error: float | None  # of Trainer's step, over its prediction
 
     def row(self) -> Row:
-        return {
-            "Against": self.baseline,
+        row = {
+            "Against": self.baseline + " \\*" * self.has_compiled_rival,
             "Speedup": spread(self.ratios, ".2f"),
             "Memory": f"{self.memory:.2f}",
             "First and second loss, s": f"{self.first_loss_s:.1f}, {self.second_loss_s:.1f}",
-            "Step over prediction": MISSING
-            if self.prediction_error is None
-            else f"{self.prediction_error:+.0%}",
         }
+        if self.prediction_error is not None:
+            row["Step over prediction"] = f"{self.prediction_error:+.0%}"
+        return row
 
 
 def figures_of(workload: WorkloadResults) -> SweepFigures:
@@ -38,6 +40,7 @@ def figures_of(workload: WorkloadResults) -> SweepFigures:
     ]
     return SweepFigures(
         comparison.baseline(),
+        any(SETUPS[name].compiled and workload.screened_speed(name) for name in workload.screening),
         comparison.ratios("parallelize"),
         max(run.training_peak_bytes for run in comparison.parallelize) / eager.training_peak_bytes,
         comparison.parallelize[0].first_loss_s,
@@ -46,11 +49,16 @@ def figures_of(workload: WorkloadResults) -> SweepFigures:
     )
 
 
+def span(values: list[float]) -> str:
+    return f"{min(values):.2f} to {max(values):.2f}"
+
+
 def summary(kind: str, figures: list[SweepFigures]) -> str:
     medians = [statistics.median(each.ratios) for each in figures]
     return (
         f"The {len(medians)} float32 models with {kind} batches have a geometric mean of "
-        f"{statistics.geometric_mean(medians):.2f} ({min(medians):.2f} to {max(medians):.2f})."
+        f"{statistics.geometric_mean(medians):.2f}, and a median of "
+        f"{statistics.median(medians):.2f} ({span(medians)})."
     )
 
 

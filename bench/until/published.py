@@ -2,7 +2,6 @@
 
 import json
 import math
-import re
 import statistics
 from pathlib import Path
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 from speed.processes import RunError
 from speed.program import ROOT
 from speed.report import Row, table
+from speed.sections import Sections, update
 
 from .results import Results
 from .studies import STUDIES, Side, System
@@ -111,24 +111,16 @@ def headline(studies: list[Results]) -> str:
     return table("", rows, "Model, link", pad=False).strip()
 
 
-def generate_pages(root: Path = ROOT) -> dict[Path, str]:
-    """Returns each page with its generated section renewed."""
+def sections(root: Path = ROOT) -> dict[Path, Sections]:
     studies = [published(name, root) for name in STUDIES if name in _read(root)]
-    sections = {
-        root / "docs/choosing.md": "\n\n".join([headline(studies), *map(times_table, studies)]),
-        root / "docs/time-to-accuracy.md": "\n\n".join(map(steps_table, studies)),
+    return {
+        root / "docs/choosing.md": {"until": "\n\n".join([headline(studies), *map(times_table, studies)])},
+        root / "docs/time-to-accuracy.md": {"until": "\n\n".join(map(steps_table, studies))},
     }
-    pages = {}
-    for page, text in sections.items():
-        parts = re.split(r"(?s)(?<=<!-- generated: until -->\n).*?(?=<!-- end -->)", page.read_text())
-        if len(parts) != 2:
-            raise RunError(f"{page} must have one generated section named `until`")
-        pages[page] = f"\n{text}\n\n".join(parts)
-    return pages
 
 
 def publish(results: Results, root: Path = ROOT) -> None:
     raw = _read(root) | {results.study.task: results.raw}
     (root / RESULTS).write_text(json.dumps(raw, indent=1) + "\n")
-    for page, text in generate_pages(root).items():
-        page.write_text(text)
+    for page, texts in sections(root).items():
+        update(page, texts)

@@ -1,4 +1,4 @@
-// [train] kernels: whose float32 kernels run on the CPU (docs/performance.md).
+// [train] kernels: whose float32 kernels run on the CPU (docs/reference/kernels.md).
 #pragma once
 
 #include <string>

@@ -1,4 +1,4 @@
-// [train.out_of_core]: matrix products run in tiles on emulated devices (docs/out-of-core.md).
+// [train.out_of_core]: matrix products run in tiles on emulated devices (docs/accelerators.md).
 #pragma once
 
 #include <cstdint>

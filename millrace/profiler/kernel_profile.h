@@ -1,5 +1,5 @@
 // Kernel profile: where the seconds of a training step go, primitive by primitive, and what could
-// be mended. Made by `millrace profile --kernels`; docs/kernels.md says how to read it.
+// be mended. Made by `millrace profile --kernels`; docs/profiling.md says how to read it.
 //
 // Source: "Deep Learning Models on CPUs: A Methodology for Efficient Training" (ProfileDNN, Fu et
 // al., JMLTAP 2023): group primitives by kind and shape, compare each with the same primitive

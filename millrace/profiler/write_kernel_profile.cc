@@ -1,4 +1,4 @@
-// The JSON form of a kernel profile; docs/kernels.md lists its fields.
+// The JSON form of a kernel profile; docs/profiling.md lists its fields.
 #include <utility>
 
 #include "millrace/base/value_list.h"

@@ -28,10 +28,3 @@ def test_8_bits_keep_the_first_loss_of_distilgpt2_within_1_percent_at_every_cut(
 def test_the_smoke_run_gives_all_tables(tmp_path):
     tables = run_benchmark("--smoke", "--results", tmp_path / "results.json")
     assert tables.count("| `quantize8` |") == 3
-
-
-def test_the_manual_shows_the_committed_results(monkeypatch):
-    monkeypatch.syspath_prepend(BENCH)
-    from lossy_codecs import PAGE, RESULTS, generate_page
-
-    assert generate_page(PAGE.read_text(), json.loads(RESULTS.read_text())) == PAGE.read_text()

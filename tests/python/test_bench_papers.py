@@ -80,12 +80,12 @@ def test_rows_are_kept_and_a_failure_loses_no_other_row(papers):
 def test_publishing_takes_neither_failed_nor_older_results(papers):
     file, kept = Path("docs/papers.md"), Path("build/papers/full/good.json")
     file.parent.mkdir()
-    file.write_text(f"# Title\n\n{page.MARKER}")
+    file.write_text("# Title\n\n<!-- generated: experiments -->\n<!-- end -->\n")
     index = Path("docs/methods.md")
     rows = "| **A paper**: a title | works | {} |\n| **A paper II** | works | yes | - |\n"
     index.write_text(rows.format("no | -"))
-    readme, link = Path("README.md"), "experiments from the methods' papers](docs/papers.md)"
-    readme.write_text(f"- Speed.\n- Of [9 {link}, all are reproduced.\n- Memory.\n")
+    readme, line = Path("README.md"), "- Verdicts: <!-- generated: verdicts -->{}<!-- end -->.\n"
+    readme.write_text(line.format("9 reproduced"))
     papers("good", "rejected")
     assert papers("--publish", "--short").returncode == 2
     assert papers("--publish").returncode == 0
@@ -95,7 +95,7 @@ def test_publishing_takes_neither_failed_nor_older_results(papers):
     assert "small. Gain: speed (paper: 2x).\n  a | b Chosen after seeing results: the size." in text
     assert "## Not run yet\n\n- `rejected`\n" in text
     assert index.read_text() == rows.format("no | simulated only")
-    assert readme.read_text() == f"- Speed.\n- The verdicts of [1 {link}: 1 simulated only.\n- Memory.\n"
+    assert readme.read_text() == line.format("1 simulated only")
 
     replace(result, date="2000-01-01").save(kept)
     file.write_text(text.replace("| 15.0 |", "| 16.0 |"))
@@ -105,14 +105,10 @@ def test_publishing_takes_neither_failed_nor_older_results(papers):
     assert file.read_text() == text
 
 
-def test_the_page_is_current():
-    text, published = page.PAGE.read_text(), page.load_published()
-    assert text == page.generate_page(text, published), "run bench/papers --publish"
+def test_the_index_is_current():
+    published = page.load_published()
     index = page.INDEX.read_text()
     assert index == page.generate_index(index, published), "run bench/papers --publish"
-    readme = page.README.read_text()
-    assert readme == page.generate_readme(readme, published), "run bench/papers --publish"
-    assert f"The verdicts of [{len(published)} experiments" in readme
     assert list(published) == experiment_names(), "run bench/papers --missing, and publish"
 
 

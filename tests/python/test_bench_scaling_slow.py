@@ -11,7 +11,6 @@ import pytest
 BENCH = Path(__file__).parents[2] / "bench"
 sys.path.insert(0, str(BENCH))
 
-import llama_link  # noqa: E402
 import scaling  # noqa: E402
 
 pytestmark = pytest.mark.usefixtures("measured_costs")
@@ -55,7 +54,3 @@ def test_every_system_trains_the_same_llama_over_the_link(tmp_path):
     rounds = json.loads((tmp_path / "rounds.json").read_text())["link-bound"]
     assert set(rounds) == {"ddp", "fsdp2", "data-parallel", "zero-3", "planned"}
     assert "shard zero-3" in rounds["zero-3"][0]["layout"]
-
-
-def test_the_manual_shows_the_committed_link_results():
-    assert llama_link.table(json.loads(llama_link.RESULTS.read_text())) in scaling.PAGE.read_text()

@@ -18,7 +18,7 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "bench"))
 from speed.allocator import find_tcmalloc
 from speed.costs import balanced_cut
 from speed.millrace_runs import check_parameters, describe_layout, trainer_tables
-from speed.page import PAGE, RESULTS, SWEEP_RESULTS, generate_page
+from speed.page import RESULTS, store
 from speed.processes import Processes, RunError, call
 from speed.report import render
 from speed.results import Comparison, ModelCosts, Results, Run, WorkloadResults, without_folders
@@ -183,8 +183,10 @@ def test_saved_results_keep_the_fastest_setup(results, tmp_path):
     assert loaded.workloads["lenet"].fastest_setups(["ddp+compile", "pipeline"]) == []
 
 
-def test_the_page_shows_the_published_results():
-    page = PAGE.read_text()
-    empty = generate_page(page, Results("another machine"), Results("another machine"))
-    assert empty.count("Not measured.") == 2
-    assert generate_page(empty, Results.load(RESULTS), Results.load(SWEEP_RESULTS)) == page
+def test_publishing_keeps_other_workloads_only_of_the_same_machine(tmp_path):
+    published, file = Results.load(RESULTS["two_cores"]), tmp_path / "results.json"
+    for name in ("llava", "sd3"):
+        store(replace(published, workloads={name: published.workloads[name]}), file)
+    assert list(Results.load(file).workloads) == ["llava", "sd3"]
+    store(Results("another machine"), file)
+    assert Results.load(file).workloads == {}

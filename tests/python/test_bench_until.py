@@ -12,7 +12,7 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "bench"))
 
 from speed.processes import RunError
 from until.measure import measure_seed, steps_to_target
-from until.published import generate_pages, headline, published, times_table
+from until.published import headline, published, times_table
 from until.results import Results
 from until.studies import LINKS_MBIT, STUDIES, Curve, Side, System
 
@@ -91,11 +91,6 @@ def test_a_side_must_have_the_first_losses_of_its_curve(loss):
     results.raw["times"][1]["first_losses"] = [3.0, loss]
     with pytest.raises(RunError, match="DDP has the losses"):
         results.check_first_losses()
-
-
-def test_the_pages_show_the_published_results():
-    for page, text in generate_pages().items():
-        assert page.read_text() == text
 
 
 @pytest.mark.parametrize("name", STUDIES)

@@ -87,6 +87,8 @@ class Study:
             flags.append(f"--rule={rule}:{options}")
         command = ["bench", "rules", self.config, "--repeats=1", *flags]
         rows = self.context.json(*command, settings=self.settings)["rules"]
+        for run, row in zip(runs, rows, strict=True):
+            self.context.record(run, accuracies=row.get("accuracies"), train_s=row.get("train_s"))
         return [
             Trial(0, math.inf) if row["diverged_seeds"] else Trial(row["accuracies"][0], row["train_s"][0])
             for row in rows

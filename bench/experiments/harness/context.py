@@ -4,7 +4,7 @@ import json
 import statistics
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeVar
@@ -42,6 +42,14 @@ class Training:
         """The `step`, `eval`, `recovery` or other lines of metrics.jsonl."""
         lines = (self.folder / "metrics.jsonl").read_text().splitlines()
         return [event for event in map(json.loads, lines) if event["event"] == kind]
+
+    def measured(self) -> dict[str, object]:
+        """The step time, and the training time, loss and accuracy at the end, as far as the run has them."""
+        done = self.events("done") if (self.folder / "metrics.jsonl").exists() else []
+        values = {
+            key: event[key] for event in done for key in ("train_s", "loss", "accuracy") if key in event
+        }
+        return values | ({"step_s": self.step_s} if (self.folder / "trace.json").exists() else {})
 
     @cached_property
     def trace(self) -> Any:
@@ -112,6 +120,13 @@ class Context:
     scratch: Path  # an empty folder, removed after the experiment
     short: bool
     network: Network | None = None
+    measurements: list[dict[str, object]] = field(default_factory=list)  # published beside the verdict
+
+    def record(self, settings: Settings, **values: object) -> None:
+        """Keeps what a run has measured, with those of its settings that name no file."""
+        kept = {key: value for key, value in settings.items() if "/" not in str(value)}
+        link = {"link": self.network.rate} if self.network else {}
+        self.measurements.append({"settings": kept, **link, **values})
 
     def linked(
         self, rate: str, hosts: int = 2, workers_per_host: int = 1, processes_per_host: int = 1
@@ -174,7 +189,9 @@ class Context:
                 **(settings or {}),
             }
         self.text("train", file, "--json", "--verbose", f"--run-dir={folder}", *flags, settings=settings)
-        return Training(folder, self.millrace.log.read_text())
+        run = Training(folder, self.millrace.log.read_text())
+        self.record(settings or {}, **run.measured())
+        return run
 
     def paired(
         self, ours: Callable[[], Training], baseline: Callable[[], Training], rounds: int | None = None

@@ -100,7 +100,9 @@ class Testbed:
         return cls(link, tables, local.step_s, description)
 
     def step_s(self, settings: Settings) -> float:
-        return mean_step_s(self.link.train(self.tables, {"parallel.collective": "ring", **settings}))
+        seconds = mean_step_s(self.link.train(self.tables, {"parallel.collective": "ring", **settings}))
+        self.link.record(settings, mean_step_s=seconds)
+        return seconds
 
     def tuned_bsp(self, settings: Settings | None = None) -> Settings:
         """Adds the fastest bucket size. Small buckets overlap more, but each message takes CPU time."""
@@ -110,7 +112,7 @@ class Testbed:
 
     def paired(self, ours: Settings, baseline: Settings) -> StepTimes:
         runs = {"ours": partial(self.step_s, ours), "baseline": partial(self.step_s, baseline)}
-        return StepTimes(**alternate(runs, self.link.size(full=2, short=1)))
+        return StepTimes(**alternate(runs, self.link.rounds))
 
     def __str__(self) -> str:
         return self.description

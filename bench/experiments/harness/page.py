@@ -9,6 +9,7 @@ from typing import Any, get_args
 
 from speed.program import ROOT
 from speed.report import listing, table
+from speed.sections import Sections, update
 
 from .experiment import Experiment
 from .rows import Result, escaped, experiment_names, load_experiment
@@ -18,7 +19,6 @@ RESULTS = ROOT / "bench/experiments/results.json"
 PAGE = ROOT / "docs/papers.md"
 INDEX = ROOT / "docs/methods.md"
 README = ROOT / "README.md"
-MARKER = "<!-- bench/papers --publish writes the rest of this page. -->\n"
 VERDICTS = get_args(Verdict)
 
 Published = dict[str, dict[str, Any]]  # by experiment: the date, the machine and Result.evidence
@@ -64,13 +64,13 @@ def _remarks(experiment: Experiment) -> str:
     return experiment.differences + models + "".join(f" {k}: {text}." for k, text in remarks.items() if text)
 
 
-def generate_page(page: str, published: Published) -> str:
-    """`page` with a new generated part."""
+def page_sections(published: Published) -> Sections:
     rows = {}
     notes = []
     for name, result in sorted(published.items()):
         experiment = load_experiment(name)
-        rows[f"{experiment.paper} (`{name}`)"] = {
+        mark = "" if "measurements" in result else " \\*"
+        rows[f"{experiment.paper} (`{name}`){mark}"] = {
             "the paper's figure": experiment.marked_claim,
             "ours": result["figure"],
             "run": result["kind"],
@@ -83,7 +83,7 @@ def generate_page(page: str, published: Published) -> str:
         listing("## Other machines", _other_machines(published)),
         listing("## Not run yet", (f"`{name}`" for name in experiment_names() if name not in published)),
     ]
-    return f"{page.partition(MARKER)[0]}{MARKER}\n" + "\n\n".join(filter(None, parts)) + "\n"
+    return {"experiments": "\n\n".join(filter(None, parts))}
 
 
 def generate_index(index: str, published: Published) -> str:
@@ -95,11 +95,8 @@ def generate_index(index: str, published: Published) -> str:
     return index
 
 
-def generate_readme(readme: str, published: Published) -> str:
-    """`readme` with a new line for the count of verdicts."""
-    link = "experiments from the methods' papers](docs/papers.md)"
-    line = f"- The verdicts of [{len(published)} {link}: {_counts(published, 'verdict', VERDICTS)}."
-    return re.sub(rf"(?m)^- .*{re.escape(link)}.*$", line, readme)
+def readme_sections(published: Published) -> Sections:
+    return {"verdicts": _counts(published, "verdict", VERDICTS)}
 
 
 def publish(results: dict[str, Result]) -> None:
@@ -111,11 +108,7 @@ def publish(results: dict[str, Result]) -> None:
             published[name] = {"date": result.date, "machine": result.machine, **result.evidence}
     for name, each in published.items():
         each["verdict"] = load_experiment(name).judge(each["gains"], each["condition_met"])
-    texts = {
-        RESULTS: json.dumps(published, indent=1, sort_keys=True) + "\n",
-        PAGE: generate_page(PAGE.read_text(), published),
-        INDEX: generate_index(INDEX.read_text(), published),
-        README: generate_readme(README.read_text(), published),
-    }
-    for file, text in texts.items():
-        file.write_text(text)
+    RESULTS.write_text(json.dumps(published, indent=1, sort_keys=True) + "\n")
+    INDEX.write_text(generate_index(INDEX.read_text(), published))
+    update(PAGE, page_sections(published))
+    update(README, readme_sections(published))

@@ -62,7 +62,8 @@ def run_experiment(name: str, millrace: Millrace, short: bool) -> Result:
     try:
         experiment = load_experiment(name)
         with tempfile.TemporaryDirectory() as scratch:
-            outcome = experiment.run(Context(millrace, Path(scratch), short))
+            context = Context(millrace, Path(scratch), short)
+            outcome = experiment.run(context)
         evidence = {
             "figure": outcome.figure,
             "setting": outcome.setting,
@@ -70,6 +71,7 @@ def run_experiment(name: str, millrace: Millrace, short: bool) -> Result:
             "criterion": str(experiment.criterion),
             "gains": [float(gain) for gain in outcome.gains],
             "condition_met": outcome.condition_met,
+            "measurements": context.measurements,
             "verdict": experiment.judge(outcome.gains, outcome.condition_met),
         }
         cells = {
