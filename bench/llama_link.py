@@ -24,6 +24,7 @@ from scaling import PAGE
 from speed.link import linked_namespaces
 from speed.link_systems import BATCHES, COMPUTE_BOUND_LAYOUTS, LAYOUTS, PEERS
 from speed.processes import RunError
+from speed.report import paired_ratios
 from speed.sections import update
 from speed.timing import alternate
 from speed.torchrun import TorchrunJob
@@ -71,7 +72,7 @@ def rows(regime: str, rounds: Rounds) -> Iterator[str]:
     peak_mb = {name: max(run["peak_bytes"] for run in runs) / 1e6 for name, runs in rounds.items()}
     for name in filter(rounds.__contains__, LAYOUTS):
         peer = min(RIVALS[name], key=step_s.__getitem__)
-        ratios = [b["step_s"] / a["step_s"] for a, b in zip(rounds[name], rounds[peer], strict=True)]
+        ratios = paired_ratios(*([run["step_s"] for run in rounds[side]] for side in (name, peer)))
         yield (
             f"| {regime} ({BATCHES[regime]}) | {name} / {peer} | {step_s[name]:.3f} / {step_s[peer]:.3f} "
             f"| {statistics.median(ratios):.2f}x ({min(ratios):.2f} to {max(ratios):.2f}) "

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from speed.delay import delayed
 from speed.processes import RunError
+from speed.report import paired_ratios
 from speed.resident import ResidentJob
 from speed.timing import alternate
 
@@ -91,7 +92,7 @@ def run(args: argparse.Namespace, network: Network, shape: Shape) -> dict[str, A
     first, *_ = seconds
     print(f"\n| side | step, s | speed of {first} over it |\n| --- | --- | --- |")
     for name, own in seconds.items():
-        ratios = [theirs / ours for theirs, ours in zip(own, seconds[first], strict=True)]
+        ratios = paired_ratios(seconds[first], own)
         ratio = f"{statistics.median(ratios):.2f}x ({min(ratios):.2f} to {max(ratios):.2f})"
         print(f"| {name} | {statistics.median(own):.2f} | {ratio} |")
     return {"step_s": seconds, "losses": turns.losses}

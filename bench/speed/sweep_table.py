@@ -3,7 +3,7 @@
 import statistics
 from dataclasses import dataclass
 
-from .report import Row, spread, table
+from .report import MISSING, Row, spread, table
 from .results import Results, WorkloadResults
 from .setups import SETUPS
 from .workloads import SWEEP, WORKLOADS
@@ -19,15 +19,16 @@ class SweepFigures:
     second_loss_s: float
     prediction_error: float | None  # of Trainer's step, over its prediction
 
-    def row(self) -> Row:
+    def row(self, shows_prediction: bool) -> Row:
         row = {
             "Against": self.baseline + " \\*" * self.has_compiled_rival,
             "Speedup": spread(self.ratios, ".2f"),
             "Memory": f"{self.memory:.2f}",
             "First and second loss, s": f"{self.first_loss_s:.1f}, {self.second_loss_s:.1f}",
         }
-        if self.prediction_error is not None:
-            row["Step over prediction"] = f"{self.prediction_error:+.0%}"
+        if shows_prediction:
+            error = self.prediction_error
+            row["Step over prediction"] = MISSING if error is None else f"{error:+.0%}"
         return row
 
 
@@ -77,5 +78,8 @@ def sweep_table(results: Results) -> str:
             f"Predictions are off by a median of {statistics.median(map(abs, errors)):.0%}, "
             f"and {sum(error > 0 for error in errors)} of {len(errors)} are too low."
         )
-    rows = {f"`{name}`{', padded' * (kinds[name] == 'padded')}": each.row() for name, each in figures.items()}
+    rows = {
+        f"`{name}`{', padded' * (kinds[name] == 'padded')}": each.row(bool(errors))
+        for name, each in figures.items()
+    }
     return table("\n".join(lines), rows, "Workload", pad=False)

@@ -22,6 +22,7 @@ from speed.page import RESULTS, store
 from speed.processes import Processes, RunError, call
 from speed.report import render
 from speed.results import Comparison, ModelCosts, Results, Run, WorkloadResults, without_folders
+from speed.sweep_table import sweep_table
 from speed.tasks import make_task, trained_parameters
 from speed.timing import Length, Training
 from speed.workloads import WORKLOADS, write_run_config
@@ -190,3 +191,10 @@ def test_publishing_keeps_other_workloads_only_of_the_same_machine(tmp_path):
     assert list(Results.load(file).workloads) == ["llava", "sd3"]
     store(Results("another machine"), file)
     assert Results.load(file).workloads == {}
+
+
+def test_one_table_holds_rows_with_and_without_a_prediction():
+    results = Results.load(RESULTS["sweep"])
+    results.workloads["sd3"] = Results.load(RESULTS["two_cores"]).workloads["sd3"]
+    (row,) = (line for line in sweep_table(results).splitlines() if line.startswith("| `sd3`"))
+    assert row.endswith("| - |")
