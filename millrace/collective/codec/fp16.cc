@@ -8,6 +8,8 @@
 namespace millrace::builtin_codecs {
 namespace {
 
+using internal::select_bits;
+
 // Exponents are at bit 23 of a float with bias 127, at bit 10 of a half with bias 15.
 struct Fp16 {
   static constexpr CodecBound kBound{0x1p-11, 0, 0x1p-25, 65504};
@@ -23,8 +25,8 @@ struct Fp16 {
         std::bit_cast<uint32_t>(std::bit_cast<float>(rest) + std::bit_cast<float>(kHalfBits)) -
         kHalfBits;
     const uint32_t large = rest > internal::kInfinityBits ? 0x7e00U : 0x7c00U;
-    uint32_t half = rest < (113U << 23U) ? small : normal;
-    half = rest >= (143U << 23U) ? large : half;
+    uint32_t half = select_bits(rest < (113U << 23U), small, normal);
+    half = select_bits(rest >= (143U << 23U), large, half);
     return static_cast<uint16_t>(half | (sign >> 16U));
   }
 
@@ -36,8 +38,8 @@ struct Fp16 {
     constexpr uint32_t kLeastBits = 113U << 23U;  // 2^-14
     const uint32_t small = std::bit_cast<uint32_t>(std::bit_cast<float>(rest + kLeastBits) -
                                                    std::bit_cast<float>(kLeastBits));
-    uint32_t bits = exponent == 0 ? small : normal;
-    bits = exponent == (0x7c00U << 13U) ? large : bits;
+    uint32_t bits = select_bits(exponent == 0, small, normal);
+    bits = select_bits(exponent == (0x7c00U << 13U), large, bits);
     return bits | ((half & 0x8000U) << 16U);
   }
 };

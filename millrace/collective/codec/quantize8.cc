@@ -18,6 +18,7 @@ namespace millrace {
 namespace {
 
 constexpr int32_t kNotFinite = -128;
+constexpr uint32_t kNanBits = internal::kInfinityBits | internal::kQuietBit;
 // Below this a scale would lose bits as a float.
 constexpr double kLeast = 0x1p-126;
 
@@ -62,11 +63,12 @@ class Quantize8 final : public Codec {
     const float* from = values.data();
     std::byte* to = bytes.data() + kScaleBytes;
     for (std::size_t i = 0; i < values.size(); ++i) {
-      const bool finite =
-          (std::bit_cast<uint32_t>(from[i]) & ~internal::kSignBit) < internal::kInfinityBits;
-      const float rounded = (finite ? from[i] : 0.0F) / divisor + kRounder;
-      const int32_t code = std::bit_cast<int32_t>(rounded) - std::bit_cast<int32_t>(kRounder);
-      to[i] = static_cast<std::byte>(finite ? code : kNotFinite);
+      const auto bits = std::bit_cast<uint32_t>(from[i]);
+      const bool finite = (bits & ~internal::kSignBit) < internal::kInfinityBits;
+      const float rounded = from[i] / divisor + kRounder;
+      const uint32_t code = std::bit_cast<uint32_t>(rounded) - std::bit_cast<uint32_t>(kRounder);
+      to[i] = static_cast<std::byte>(
+          internal::select_bits(finite, code, static_cast<uint32_t>(kNotFinite)));
     }
   }
 
@@ -77,8 +79,8 @@ class Quantize8 final : public Codec {
     float* to = values.data();
     for (std::size_t i = 0; i < values.size(); ++i) {
       const int32_t code = (std::to_integer<int32_t>(from[i]) ^ 0x80) - 0x80;  // its sign
-      to[i] = code == kNotFinite ? std::numeric_limits<float>::quiet_NaN()
-                                 : static_cast<float>(code) * scale;
+      const auto bits = std::bit_cast<uint32_t>(static_cast<float>(code) * scale);
+      to[i] = std::bit_cast<float>(internal::select_bits(code == kNotFinite, kNanBits, bits));
     }
   }
 

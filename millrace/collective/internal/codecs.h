@@ -22,6 +22,13 @@ constexpr uint32_t kSignBit = 0x80000000U;
 constexpr uint32_t kInfinityBits = 0x7f800000U;
 constexpr uint32_t kQuietBit = 0x00400000U;
 
+// Returns `condition ? when_true : when_false`, by masks. With that operator, GCC moves an
+// operand's floating-point arithmetic into a branch, and then does not vectorize the loop.
+constexpr uint32_t select_bits(bool condition, uint32_t when_true, uint32_t when_false) {
+  const uint32_t mask = 0U - static_cast<uint32_t>(condition);
+  return (when_true & mask) | (when_false & ~mask);
+}
+
 inline void check_sizes(const Codec& codec, std::size_t num_values, std::size_t num_bytes) {
   MILLRACE_CHECK(
       static_cast<int64_t>(num_bytes) == codec.wire_bytes(static_cast<int64_t>(num_values)),
