@@ -513,6 +513,21 @@ def test_one_plan_file_runs_through_every_interface_on_one_host_and_across_hosts
         assert json.loads(Path(f"run{processes}/plan.json").read_text())["stages"] == stages
 
 
+@pytest.mark.parametrize("options", [{}, {"hosts": HOSTS[:2]}])
+def test_keys_beside_a_plan_file_replace_its_values(running_hosts, options):
+    stages = [{"layers": ["0"], "ranks": [0]}, {"layers": ["1"], "ranks": [1]}]
+    stored = {"schedule": "1f1b", "microbatches": 2, "microbatch_sizes": [1, 2], "recompute": "none"}
+    Path("plan.json").write_text(json.dumps({"stages": stages, **stored}))
+    keys = {"schedule": "gpipe", "microbatches": 3, "recompute": "layer"}
+    model = nn.Sequential(nn.Linear(6, 8), nn.Linear(8, 4)).double()
+    millrace.parallelize(model, parallel={"plan": "plan.json", **keys}, **options)
+    model(batches()[0][0]).sum().backward()
+    plan = json.loads(millrace.explain(model).save_plan("used.json").read_text())
+    millrace.release(model)
+    plan["schedule"] = plan["schedule"].removesuffix("-placed")
+    assert {key: plan[key] for key in ("stages", *keys)} == {"stages": stages, **keys}
+
+
 @pytest.mark.parametrize(
     ("stages", "reason"),
     [

@@ -36,7 +36,7 @@ class LayoutKeys:
     def _read(self, path: str) -> None:
         plan: dict[str, Any] = json.loads(_native.read_plan(path))
         sites, used = len(self._fleet.sites), {rank for stage in plan["stages"] for rank in stage["ranks"]}
-        self.keys, self.file = {}, {}
+        given, self.keys, self.file = self.keys, {}, {}
         if plan.get("split_parts", 1) > 1:
             self.drop("placed weights have no splits")
         elif max(*used, *plan.get("weight_owners", ()), 0) >= sites:
@@ -49,7 +49,9 @@ class LayoutKeys:
             self.keys = {"plan": "placement", "microbatches": plan["microbatches"]}
             if plan["recompute"] != "none":
                 self.keys["recompute"] = plan["recompute"]
-            if not _is_file(plan["schedule"]) and _native.has_flush(plan["schedule"]):
+            if "schedule" in given:
+                self.keys["schedule"] = given["schedule"]
+            elif not _is_file(plan["schedule"]) and _native.has_flush(plan["schedule"]):
                 self.keys["schedule"] = plan["schedule"]
 
     def drop(self, reason: str) -> None:
