@@ -11,12 +11,11 @@ from typing import Any
 
 import peft
 import torch
-from until.studies import LORA_RANK
 from until.tasks import DistilGpt2
 
 import millrace
 
-BATCH, RATE = 4, 5e-4
+BATCH, RATE, LORA_RANK = 4, 5e-4, 32
 STAGES = {"replicas": [1, 1], "microbatches": 1}
 METHODS: dict[str, dict[str, Any]] = {
     "exact": {},

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Times Millrace and PyTorch to a target accuracy or loss, on two hosts with a rate-limited link.
+"""Times Millrace and PyTorch to a target accuracy or loss, on four and eight hosts with rate-limited links.
 
-The hosts are network namespaces with one core each; docs/time-to-accuracy.md has the settings. Finished
+The hosts are network namespaces with a CPU quota each; docs/time-to-accuracy.md has the settings. Finished
 parts are kept, so the same command continues. Remove the folder to measure again. Needs root, ip, tc,
-tcmalloc and 16 GB of memory, and downloads distilgpt2. Exits with status 77 without the right to make
-namespaces.
+tcmalloc and 20 GB of memory, and downloads distilgpt2. Exits with status 77 if it cannot make namespaces, or
+control groups of version 1.
 """
 
 import argparse
@@ -14,7 +14,7 @@ from pathlib import Path
 
 from speed.processes import RunError
 from speed.program import ROOT
-from until.measure import measure, measure_curves, measure_times, prepare
+from until.measure import Measurement
 from until.published import publish, steps_table, times_table
 from until.results import Results
 from until.studies import EARLIER_NAMES, STUDIES
@@ -25,8 +25,8 @@ def main() -> None:
     parser.add_argument("studies", nargs="*", metavar="STUDY", help=f"{', '.join(STUDIES)}; default: all")
     parser.add_argument("--folder", type=Path, default=ROOT / "build/time-to-accuracy", help="for the runs")
     part = parser.add_mutually_exclusive_group()
-    part.add_argument("--times", action="store_true", help="only time the steps, on an idle machine")
-    part.add_argument("--curves", nargs="+", metavar="NAME", help="only count these curves' steps")
+    part.add_argument("--times", action="store_true", help="only tune, and time the steps on an idle machine")
+    part.add_argument("--curves", nargs="+", metavar="NAME", help="only tune and count these curves")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--smoke", action="store_true", help="a few steps of each side")
     mode.add_argument("--publish", action="store_true", help="also update the manual")
@@ -43,14 +43,17 @@ def main() -> None:
     for name in names:
         study = STUDIES[name].as_smoke() if args.smoke else STUDIES[name]
         folder = args.folder.resolve() / ("smoke" if args.smoke else "full") / name
+        measurement = Measurement(study, folder)
         try:
-            prepare(study, folder)
+            measurement.prepare()
             if args.curves:
-                measure_curves(study, folder, args.curves)
+                for curve in study.curves.values():
+                    if curve.name in args.curves:
+                        measurement.curve(curve)
             elif args.times:
-                measure_times(study, folder)
+                measurement.times()
             else:
-                results = Results(study, measure(study, folder))
+                results = Results(study, measurement.whole())
                 print(steps_table(results), times_table(results), sep="\n\n")
                 if args.publish:
                     publish(results)

@@ -1,33 +1,19 @@
-"""PipeDream: throughput against data parallelism, from the steps that bench/time_to_accuracy.py has timed."""
+"""PipeDream: a pipeline with a replicated stage against data parallelism, by the time to an accuracy."""
 
-import statistics
+from .harness import Context, Criterion, Experiment, Outcome
+from .harness.studies import CHOSEN_AFTER, StudiedMethod
 
-from until.published import link_name, published
-from until.studies import Side, System
-
-from .harness import Context, Criterion, Experiment, Outcome, times
-
-JUDGED_MBIT = 1000
+DENSE = ("fp16 hook", "overlapped bsp with fp16", "ASA with fp16", "replicas with fp16")
 
 
-def run(_: Context) -> Outcome:
-    results = published("vgg16")
-    ours, flushed = results.with_method("PipeDream"), results.with_method("1F1B")
-    replicas = [side for side in results.study.sides if side.system is System.DDP]
-    replicas.append(results.with_method("overlapped bsp"))
-
-    def gains(baseline: Side, mbit: int) -> list[float]:
-        """PipeDream's samples per second in each turn, over the baseline's median."""
-        sample_s = statistics.median(results.step_s(baseline, mbit)) / baseline.curve.batch
-        return [sample_s * ours.curve.batch / step_s for step_s in results.step_s(ours, mbit)]
-
-    by_link = {mbit: gains(results.fastest(replicas, mbit), mbit) for mbit in results.links_mbit}
-    figures = ", ".join(f"{times(each)} at {link_name(mbit)}" for mbit, each in by_link.items())
+def run(context: Context) -> Outcome:
+    ours = StudiedMethod(context, "vgg16", "PipeDream")
+    gains = ours.over(*DENSE, "PowerSGD hook")
     return Outcome(
-        figure=f"throughput over the data parallelism that is first at the target: {figures}; "
-        f"over synchronous 1F1B: {times(gains(flushed, JUDGED_MBIT))} at {link_name(JUDGED_MBIT)}",
-        setting="[A narrow VGG-16](time-to-accuracy.md), 2 hosts, momentum 0.9",
-        gains=by_link[JUDGED_MBIT],
+        figure=f"speed to the accuracy on {ours.hosts}: {gains} over data parallelism, "
+        f"{ours.over(*DENSE)} if that sends dense gradients, and {ours.over_pytorch()} over PyTorch's best",
+        setting=f"{ours.setting}, layouts 3-1 and 7-1",
+        gains=gains.pooled,
     )
 
 
@@ -36,11 +22,9 @@ EXPERIMENT = Experiment(
     claim="VGG-16 on 4 x 4 V100 at 10 Gbit/s reaches its accuracy 5.3x as fast as data parallelism, "
     "with layout 15-1",
     kind="real",
-    criterion=Criterion("throughput over data parallelism, at 1 Gbit/s", paper=None),
-    differences="No stage is replicated. The time to the accuracy is not compared, because only PipeDream "
-    "had the smaller batch, which needs fewer samples.",
+    criterion=Criterion("speed to the accuracy over data parallelism", paper=5.3),
+    differences="The layout is set by hand. The paper's baseline does not compress.",
     run=run,
-    sound_baseline="the fastest of overlapped bsp and DDP with its hooks and accumulation",
-    chosen_after="throughput as the gain; the initial weights, the target and the baseline's learning rates, "
-    "from trials in PyTorch",
+    sound_baseline="the fastest of four exchanges in fp16, and DDP's PowerSGD hook",
+    chosen_after=CHOSEN_AFTER,
 )

@@ -1,24 +1,24 @@
-"""Theano-MPI: its exchanges by time to an accuracy, as bench/time_to_accuracy.py has published it."""
+"""Theano-MPI: its exchanges against a blocking all-reduce as in the paper, and against overlapped ones."""
 
-from until.published import link_name, published
+from .harness import Context, Criterion, Experiment, Outcome
+from .harness.studies import CHOSEN_AFTER, StudiedMethod
 
-from .harness import Context, Criterion, Experiment, Outcome, times
+BLOCKING = "blocking all-reduce"
+OVERLAPPED = ("fp16 hook", "overlapped bsp with fp16")
 
-MBIT = 1000
 
-
-def run(_: Context) -> Outcome:
-    results = published("vgg16")
-    baseline = results.with_method("overlapped bsp")
-    gains = {
-        method: results.gains(results.with_method(method), baseline, MBIT)
-        for method in ("asa", "asa with fp16", "EASGD")
-    }
+def run(context: Context) -> Outcome:
+    asa, asa16, one_line = (
+        StudiedMethod(context, "vgg16", method) for method in ("ASA", "ASA with fp16", "replicas with fp16")
+    )
+    gains = asa16.exchange_over(BLOCKING)
     return Outcome(
-        figure=f"speed to {results.study.target:.0%} accuracy over overlapped bsp: "
-        + ", ".join(f"{method} {times(each)}" for method, each in gains.items()),
-        setting=f"[A narrow VGG-16](time-to-accuracy.md), 2 hosts at {link_name(MBIT)}, momentum 0.9",
-        gains=gains["asa with fp16"],
+        figure=f"the exchange's speed over a blocking all-reduce on {asa.hosts}: "
+        f"ASA {asa.exchange_over(BLOCKING)}, with fp16 {gains}. Speed to the accuracy over an overlapped "
+        f"all-reduce, all with fp16: ASA {asa16.over(*OVERLAPPED)}, "
+        f"the one line's replicas {one_line.over(*OVERLAPPED)}",
+        setting=asa.setting,
+        gains=gains.pooled,
     )
 
 
@@ -26,11 +26,11 @@ EXPERIMENT = Experiment(
     paper="Theano-MPI",
     claim="on 8 GPUs, ASA communicates about 3x as fast as a host-staged all-reduce, and 6x with fp16",
     kind="real",
-    criterion=Criterion("speed to the accuracy of asa with fp16 over overlapped bsp", paper=None),
-    differences="Our times include computation, the backend is Gloo, and CPUs have no copies to the host for "
-    "ASA to save.",
+    criterion=Criterion("the speed of ASA with fp16 over a blocking all-reduce", paper=6),
+    differences="That baseline is weak: it neither overlaps nor compresses. Ours is Gloo's, and CPUs have no "
+    "copies to the host for ASA to save. The one line's replicas exchange as ASA does, but return float32 "
+    "weights.",
     run=run,
     confirmed=False,
-    sound_baseline="bsp overlaps its all-reduce with the backward pass",
-    chosen_after="the initial weights and the target, from a trial in PyTorch",
+    chosen_after=CHOSEN_AFTER,
 )

@@ -25,6 +25,18 @@ def set_rate(space: str, device: str, rate: str) -> None:
     command(f"tc -n {space} qdisc replace dev {device} root tbf rate {rate} burst 32kb latency 50ms")
 
 
+def _namespace(name: object) -> str:
+    return f"millrace-bench-{os.getpid()}-{name}"
+
+
+def set_rates(spaces: list[str], rate: str) -> None:
+    """Changes the rate of all links of `linked_namespaces`, in both directions."""
+    for host, space in enumerate(spaces):
+        set_rate(space, DEVICE, rate)
+        if len(spaces) != 2:
+            set_rate(_namespace("switch"), f"port{host}", rate)
+
+
 def route(space: str, device: str) -> None:
     """Sends a host's traffic through this device."""
     command(f"ip -n {space} route replace 10.77.0.0/24 dev {device} congctl reno")
@@ -50,7 +62,7 @@ def linked_namespaces(rate: str, hosts: int = 2) -> Iterator[list[str]]:
     with contextlib.ExitStack() as stack:
 
         def add_namespace(name: object) -> str:
-            space = f"millrace-bench-{os.getpid()}-{name}"
+            space = _namespace(name)
             try:
                 command(f"ip netns add {space}")
             except (OSError, subprocess.CalledProcessError):

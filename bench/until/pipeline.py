@@ -1,5 +1,6 @@
-"""The studies' models in two stages, for ``torch.distributed.pipelining``."""
+"""The studies' models in stages, for ``torch.distributed.pipelining`` and for Millrace."""
 
+import bisect
 from typing import Any
 
 from torch import Tensor, nn
@@ -24,14 +25,40 @@ class _Permute(nn.Module):
         return x.permute(self._order)
 
 
-def stage_of(model: Any, cut: int, rank: int) -> nn.Module:
-    """The first stage has ``cut`` layers of VGG, or that many blocks of GPT-2."""
+def stage_of(model: Any, cuts: tuple[int, ...], rank: int) -> nn.Module:
+    """``cuts`` count layers of VGG, or blocks of GPT-2."""
+    start, stop = (None, *cuts, None)[rank : rank + 2]
+    is_first, is_last = start is None, stop is None
     if isinstance(model, nn.Sequential):  # only contiguous tensors can be sent, and these are channels-last
-        stages = [*model[:cut], _Permute(0, 2, 3, 1)], [_Permute(0, 3, 1, 2), *model[cut:]]
-    else:
-        body = model.transformer
-        stages = [_Gpt2Embedding(body), *body.h[:cut]], [*body.h[cut:], body.ln_f, model.lm_head]
-    return nn.Sequential(*stages[rank])
+        return nn.Sequential(
+            nn.Identity() if is_first else _Permute(0, 3, 1, 2),
+            *model[start:stop],
+            nn.Identity() if is_last else _Permute(0, 2, 3, 1),
+        )
+    body = model.transformer
+    return nn.Sequential(
+        _Gpt2Embedding(body) if is_first else nn.Identity(),
+        *body.h[start:stop],
+        *([body.ln_f, model.lm_head] if is_last else []),
+    )
+
+
+def _converted_layers(model: Any) -> dict[str, int]:
+    """Returns the names of Millrace's layers, each with the index that cuts refer to."""
+    if isinstance(model, nn.Sequential):
+        return {str(index): index for index, layer in enumerate(model) if list(layer.parameters())}
+    blocks = {f"transformer.h.{index}": index for index in range(len(model.transformer.h))}
+    return {"transformer.wte": -1, **blocks, "lm_head": len(blocks)}
+
+
+def plan_of(model: Any, cuts: tuple[int, ...], hosts: int) -> dict[str, Any]:
+    """Returns a plan with the stages of ``stage_of``. The first is replicated on the hosts that are left."""
+    replicas = hosts - len(cuts)
+    ranks = [list(range(replicas)), *([rank] for rank in range(replicas, hosts))]
+    stages: list[dict[str, Any]] = [{"layers": [], "ranks": each} for each in ranks]
+    for name, index in _converted_layers(model).items():
+        stages[bisect.bisect_right(cuts, index)]["layers"].append(name)
+    return {"stages": stages}
 
 
 def loss_of(logits: Tensor, targets: Tensor) -> Tensor:

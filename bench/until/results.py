@@ -1,15 +1,15 @@
-"""Derives times and leads from a study's raw results."""
+"""Derives times and speedups from raw results. Pair i has seed i's steps and round i's step time."""
 
-import math
 import statistics
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
 from speed.processes import RunError
+from speed.report import paired_ratios
 
-from .measure import steps_to_target
-from .studies import Side, Study, System
+from .counting import Run, steps_to_target
+from .design import Side, Study, Testbed
 
 LOSS_TOLERANCE = 1e-3  # relative; sides that share a curve differ by rounding, some of them to 16 bits
 
@@ -19,68 +19,51 @@ class Results:
     study: Study
     raw: dict[str, Any]
 
-    @property
-    def links_mbit(self) -> list[int]:
-        return sorted({record["mbit"] for record in self.raw["times"]})
+    def record(self, testbed: Testbed, side: Side) -> Any:
+        return self.raw["times"][testbed.name][side.name]
 
-    def runs(self, side: Side) -> list[dict[str, Any]]:
-        return list(self.raw["curves"][side.curve.name]["runs"])
+    def runs(self, testbed: Testbed, side: Side) -> list[Run]:
+        return list(self.raw["curves"][side.curve.name]["runs"][str(self.record(testbed, side)["batch"])])
 
-    def steps(self, side: Side) -> list[float]:
-        """To the target, for each seed. Infinite for a miss."""
-        return [steps_to_target(self.study, run) for run in self.runs(side)]
+    def steps(self, testbed: Testbed, side: Side) -> list[float]:
+        """Returns each seed's steps to the target, which are infinite for a miss."""
+        return [steps_to_target(self.study, run) for run in self.runs(testbed, side)]
 
-    def step_s(self, side: Side, mbit: int) -> list[float]:
-        """For each turn."""
-        return list(self._record(side, mbit)["step_s"])
+    def timed(self, testbed: Testbed, side: Side, what: str = "step_s") -> list[float]:
+        """Returns a time of each round."""
+        return [turn[what] for turn in self.record(testbed, side)["turns"]]
 
-    def seconds(self, side: Side, mbit: int) -> float:
-        """The median steps to the target, times the median step."""
-        return statistics.median(self.steps(side)) * statistics.median(self.step_s(side, mbit))
+    def seconds(self, testbed: Testbed, side: Side) -> list[float]:
+        """Returns each pair's time to the target."""
+        pairs = zip(self.steps(testbed, side), self.timed(testbed, side), strict=True)
+        return [steps * step_s for steps, step_s in pairs]
 
-    def least_seconds(self, side: Side, mbit: int) -> float:
-        """A lower bound, for a side that has missed the target."""
-        return self.study.step_limit(side.curve) * statistics.median(self.step_s(side, mbit))
+    def fastest(self, testbed: Testbed, sides: Iterable[Side]) -> Side:
+        return min(sides, key=lambda side: statistics.median(self.seconds(testbed, side)))
 
-    def fastest(self, sides: Iterable[Side], mbit: int) -> Side:
-        return min(sides, key=lambda side: self.seconds(side, mbit))
+    def best_baseline(self, testbed: Testbed) -> Side:
+        return self.fastest(testbed, (side for side in testbed.sides if not side.system.is_millrace))
 
-    def tuned(self, row: str, mbit: int) -> Side:
-        return self.fastest((side for side in self.study.sides if side.row == row), mbit)
+    def gains(self, testbed: Testbed, ours: Side, baseline: Side) -> list[float]:
+        """Returns each pair's speedup. Our miss gives 0, and the baseline's counts as ending at the limit."""
+        limit = self.study.step_limit(self.record(testbed, baseline)["batch"])
+        pairs = zip(self.steps(testbed, baseline), self.timed(testbed, baseline), strict=True)
+        return paired_ratios(self.seconds(testbed, ours), (min(steps, limit) * each for steps, each in pairs))
 
-    def best_baseline(self, mbit: int) -> Side:
-        return self.fastest((side for side in self.study.sides if not side.system.is_millrace), mbit)
-
-    def fastest_dense_ddp(self, mbit: int) -> Side:
-        """With or without the fp16 hook and accumulation."""
-        sides = (side for side in self.study.sides if side.system is System.DDP and side.hook != "powersgd")
-        return self.fastest(sides, mbit)
-
-    def with_method(self, method: str) -> Side:
-        (found,) = (side for side in self.study.sides if side.method == method)
-        return found
-
-    def gains(self, ours: Side, baseline: Side, mbit: int) -> list[float]:
-        """The baseline's time over ours for each seed; 0 where either missed the target."""
-        ratio = statistics.median(self.step_s(baseline, mbit)) / statistics.median(self.step_s(ours, mbit))
-        pairs = zip(self.steps(ours), self.steps(baseline), strict=True)
-        return [ratio * theirs / own if math.isfinite(own + theirs) else 0.0 for own, theirs in pairs]
+    def final_accuracies(self, curve: str) -> list[float]:
+        """Returns each seed's accuracy after the study's `quality_steps`."""
+        return [each["accuracy"] for each in self.raw["curves"][curve]["quality"]]
 
     def check_first_losses(self) -> float:
         """Returns the largest relative difference between a side's first losses and those of its curve."""
         largest = 0.0
-        for side in self.study.sides:
-            if side.depends_on_cut:
-                continue
-            runs = self.runs(side) + self.raw["curves"][side.curve.name]["rejected"]
-            expected = next(run["first_losses"] for run in runs if run["lr"] == side.curve.rates[0])
-            for mbit in self.links_mbit:
-                found = self._record(side, mbit)["first_losses"]
+        for testbed in self.study.testbeds:
+            for side in testbed.sides:
+                record = self.record(testbed, side)
+                tuned = self.raw["curves"][side.curve.name]["tuning"][str(record["batch"])][0]
+                found, expected = record["first_losses"], tuned["first_losses"]
                 differences = [abs(own / theirs - 1) for own, theirs in zip(found, expected, strict=True)]
                 if not all(each <= LOSS_TOLERANCE for each in differences):
                     raise RunError(f"{side.name} has the losses {found}, but its curve has {expected}")
                 largest = max([largest, *differences])
         return largest
-
-    def _record(self, side: Side, mbit: int) -> Any:
-        return next(each for each in self.raw["times"] if (each["side"], each["mbit"]) == (side.name, mbit))

@@ -29,6 +29,7 @@ class Task(ABC):
     train: Batch
     test: Batch
     test_batch: int
+    microbatch_size: int  # of pipelines, unless that gives fewer microbatches than stages
 
     def __init__(self, smoke: bool = False) -> None:
         self.smoke = smoke
@@ -78,11 +79,17 @@ def _images(prefix: str, count: int) -> Batch:
     return F.pad(pixels, [2] * 4).div(255).sub_(0.286).div_(0.353), labels
 
 
+def _classified(logits: Tensor, labels: Tensor) -> dict[str, Tensor]:
+    return {"loss": F.cross_entropy(logits, labels), "accuracy": (logits.argmax(1) == labels).float().mean()}
+
+
 class NarrowVgg16(Task):
     """VGG-16 with an eighth of the channels, on Fashion-MNIST. Its classifier has 83% of the weights.
 
     It has neither batch norm nor dropout, so the update does not depend on how a batch is divided.
     """
+
+    microbatch_size = 16
 
     def __init__(self, smoke: bool = False) -> None:
         super().__init__(smoke)
@@ -115,11 +122,7 @@ class NarrowVgg16(Task):
         return F.cross_entropy(model(batch[0]), batch[1])
 
     def metrics(self, model: Any, batch: Batch) -> dict[str, Tensor]:
-        logits, labels = model(batch[0]), batch[1]
-        return {
-            "loss": F.cross_entropy(logits, labels),
-            "accuracy": (logits.argmax(1) == labels).float().mean(),
-        }
+        return _classified(model(batch[0]), batch[1])
 
 
 class DistilGpt2(Task):
@@ -129,6 +132,7 @@ class DistilGpt2(Task):
     """
 
     test_batch = 8
+    microbatch_size = 2
 
     def __init__(self, smoke: bool = False) -> None:
         from transformers import AutoTokenizer
@@ -172,4 +176,26 @@ class DistilGpt2(Task):
         return {"loss": self.loss(model, batch)}
 
 
-TASKS: dict[str, Callable[[bool], Task]] = {"vgg16": NarrowVgg16, "distilgpt2": DistilGpt2}
+class SmallVocabularyGpt2(DistilGpt2):
+    """Keeps only the tokens that occur in the text. The whole head would have the work of four blocks."""
+
+    def __init__(self, smoke: bool = False) -> None:
+        super().__init__(smoke)
+        self._tokens, rows = torch.unique(torch.cat([self.test[0], self.train[0]]), return_inverse=True)
+        test, train = rows[: 4 * self.test_batch], rows[len(self.test[0]) :]
+        self.train, self.test = (train, train), (test, test)
+
+    def model(self) -> Any:
+        model = super().model()
+        table = model.get_input_embeddings().weight[self._tokens]
+        model.resize_token_embeddings(len(table))
+        for layer in (model.get_input_embeddings(), model.get_output_embeddings()):
+            layer.weight = nn.Parameter(table.clone(), requires_grad=False)
+        return model
+
+    def metrics(self, model: Any, batch: Batch) -> dict[str, Tensor]:
+        logits = model(input_ids=batch[0]).logits
+        return _classified(logits[:, :-1].flatten(0, 1), batch[1][:, 1:].flatten())
+
+
+TASKS: dict[str, Callable[[bool], Task]] = {"vgg16": NarrowVgg16, "distilgpt2": SmallVocabularyGpt2}

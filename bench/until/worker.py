@@ -1,26 +1,33 @@
 """One resident process of a study. A message holds a learner's setup, a method's name, and its arguments."""
 
 import contextlib
+import gc
 import os
 import sys
 from multiprocessing.connection import Client, Connection
 
-from .studies import Setup
+from .design import Setup
 
 
 def serve(connection: Connection) -> None:
-    os.environ["HF_HUB_OFFLINE"] = "1"  # a host reaches only the other host
+    os.environ["HF_HUB_OFFLINE"] = "1"  # a host reaches only the other hosts
     with contextlib.suppress(EOFError):
-        from .learners import LEARNERS, Learner  # after connecting, so that all jobs import at once
+        from .learners import LEARNERS, Learner, preload  # after connecting, so that all jobs import at once
 
         learners: dict[Setup, Learner] = {}
         while True:
             setup, method, arguments = connection.recv()
+            if method == "preload":
+                preload(setup)
+                connection.send(None)
+                continue
             if setup not in learners:
                 learners[setup] = LEARNERS[setup.side.system](setup)
-            connection.send(getattr(learners[setup], method)(*arguments))
+            reply = getattr(learners[setup], method)(*arguments)
             if method == "close":
                 del learners[setup]
+                gc.collect()
+            connection.send(reply)
 
 
 if __name__ == "__main__":
