@@ -2,7 +2,7 @@
 # that its sources may include, besides base and core. LAYERS orders its subfolders: each may include
 # only those before it. scripts/check_includes.sh enforces both.
 cmake_minimum_required(VERSION 3.22)
-project(millrace VERSION 0.3.0 LANGUAGES CXX)
+project(millrace VERSION 0.4.0 LANGUAGES CXX)
 
 set(MILLRACE_TORCH ON CACHE STRING "Build the library that needs libtorch: ON, OFF, AUTO (if found)")
 set_property(CACHE MILLRACE_TORCH PROPERTY STRINGS AUTO ON OFF)

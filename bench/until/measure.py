@@ -86,7 +86,10 @@ class Measurement:
             }
 
     def _tuning(self, curve: Curve) -> dict[str, list[Run]]:
-        """Returns the trials by batch. Each search starts at the best rate of the next smaller batch."""
+        """Returns the trials by batch.
+
+        A search starts at the lowest rate that has won so far, because an unstable one may win by luck.
+        """
         sides = self.study.sides_of(curve)
         (testbed, side), lr, found = sides[0], curve.first_lr, {}
         with Hosts(testbed) as hosts:
@@ -94,7 +97,7 @@ class Measurement:
                 setup = self._setup(testbed, side, batch, {"lr": lr, "variant": ""})
                 path = self.folder / f"tuning {curve.name} {batch}.json"
                 found[str(batch)] = _kept(path, partial(tune, self.study, hosts, setup))
-                lr = found[str(batch)][0]["lr"]
+                lr = min(lr, found[str(batch)][0]["lr"])
         return found
 
     def _candidates(self, testbed: Testbed, side: Side) -> Candidates:

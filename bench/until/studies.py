@@ -31,8 +31,8 @@ def _vgg16_testbed(hosts: int) -> Testbed:
     pipedream = Side(
         System.TRAINER,
         "PipeDream",
-        Curve(f"PipeDream {hosts - 1}-1", 0.00125),
-        (16, 32, 64),
+        Curve(f"PipeDream {hosts - 1}-1", 0.005 / hosts),
+        (16, 32),
         ("parallel.schedule=pipedream",),
         cuts=(_VGG_CLASSIFIER,),
         has_flush=False,
@@ -43,14 +43,14 @@ def _vgg16_testbed(hosts: int) -> Testbed:
         System.AS_DDP,
         "PowerSGD",
         Curve("PowerSGD", 0.0025, checks_quality=True),
-        medium,
+        medium[:2],
         ("parallel.rule=powersgd", f"rule.rank={POWERSGD_RANK}", f"rule.warmup={DENSE_STEPS}"),
     )
     diloco = Side(
         System.AS_DDP,
         "DiLoCo",
         Curve("DiLoCo", 0.0025, ("rule.outer_lr=0.4", "rule.outer_lr=1.0"), checks_quality=True),
-        medium,
+        medium[:2],
         ("parallel.rule=diloco", f"rule.tau={ROUND_STEPS}"),
         timed_steps=ROUND_STEPS,
     )
@@ -79,7 +79,7 @@ def _distilgpt2_testbeds() -> tuple[Testbed, ...]:
     alone = _one_process(plain, (4, 8, 16), steps=1)
 
     def pipeline(hosts: int, system: System, method: str, curve: Curve, *settings: str) -> Side:
-        batches = (hosts, 2 * hosts, 4 * hosts)
+        batches = (8, 16, 32) if curve == plain else (8, 16)
         return Side(system, method, curve, batches, settings, cuts=_GPT2_CUTS[hosts], timed_steps=1)
 
     def fast_link(hosts: int) -> Testbed:

@@ -13,7 +13,7 @@ from until.studies import PLAIN
 from .context import Context, times
 from .experiment import Outcome
 
-CHOSEN_AFTER = "the target, from a trial in PyTorch"
+CHOSEN_AFTER = "the target and the ranges of the tuning, from untimed trials"
 
 
 @dataclass(frozen=True)
