@@ -3,7 +3,7 @@
 
 The hosts are network namespaces with a CPU quota each; docs/time-to-accuracy.md has the settings. Finished
 parts are kept, so the same command continues. Remove the folder to measure again. Needs root, ip, tc,
-tcmalloc and 20 GB of memory, and downloads distilgpt2. Exits with status 77 if it cannot make namespaces, or
+tcmalloc and 24 GB of memory, and downloads distilgpt2. Exits with status 77 if it cannot make namespaces, or
 control groups of version 1.
 """
 

@@ -73,10 +73,14 @@ def read_idx(name: str, header_bytes: int, count: int) -> Tensor:
 
 
 def _images(prefix: str, count: int) -> Batch:
-    """Padded to 32 x 32 for the five poolings."""
     pixels = read_idx(f"{prefix}-images-idx3", 16, count * 28 * 28).view(count, 1, 28, 28)
     labels = read_idx(f"{prefix}-labels-idx1", 8, count).long()
-    return F.pad(pixels, [2] * 4).div(255).sub_(0.286).div_(0.353), labels
+    return pixels, labels
+
+
+def _normalized(images: Batch) -> Batch:
+    """Also pads them to 32 x 32, for the five poolings."""
+    return F.pad(images[0], [2] * 4).div(255).sub_(0.286).div_(0.353), images[1]
 
 
 def _classified(logits: Tensor, labels: Tensor) -> dict[str, Tensor]:
@@ -94,8 +98,12 @@ class NarrowVgg16(Task):
     def __init__(self, smoke: bool = False) -> None:
         super().__init__(smoke)
         self.train = _images("train", SMOKE_SAMPLES if smoke else 60_000)
-        self.test = _images("t10k", SMOKE_SAMPLES if smoke else TEST_IMAGES)
+        self.test = _normalized(_images("t10k", SMOKE_SAMPLES if smoke else TEST_IMAGES))
         self.test_batch = len(self.test[0]) // 8
+
+    def batches(self, seed: int, size: int, steps: range) -> list[Batch]:
+        """The training images stay bytes until now, because dozens of processes hold them."""
+        return list(map(_normalized, super().batches(seed, size, steps)))
 
     def model(self) -> nn.Sequential:
         torch.manual_seed(0)

@@ -67,8 +67,9 @@ def time_sides(testbed: Testbed, candidates: Mapping[Side, Candidates], rounds: 
     """Returns a record per side. The sides stay resident, and take turns."""
     setups, records = {}, {}
     with Hosts(testbed) as hosts:
-        for side, own in candidates.items():
-            setups[side.name], records[side.name] = choose_batch(hosts, own)
+        # Every process of a Trainer converts the whole model, so these start while memory is plentiful.
+        for side in sorted(candidates, key=lambda side: side.system is not System.TRAINER):
+            setups[side.name], records[side.name] = choose_batch(hosts, candidates[side])
         hosts.limit()
         turns = alternate({name: partial(take_turn, hosts, setup) for name, setup in setups.items()}, rounds)
         hosts.lift_limits()

@@ -1,12 +1,23 @@
 """One resident process of a study. A message holds a learner's setup, a method's name, and its arguments."""
 
 import contextlib
+import ctypes
 import gc
 import os
 import sys
 from multiprocessing.connection import Client, Connection
 
 from .design import Setup
+
+
+def _return_memory() -> None:
+    """Gives a closed learner's memory back to the system, since all hosts share one machine's."""
+    gc.collect()
+    allocator = ctypes.CDLL(None)
+    if hasattr(allocator, "MallocExtension_ReleaseFreeMemory"):  # tcmalloc
+        allocator.MallocExtension_ReleaseFreeMemory()
+    else:
+        allocator.malloc_trim(0)
 
 
 def serve(connection: Connection) -> None:
@@ -26,7 +37,7 @@ def serve(connection: Connection) -> None:
             reply = getattr(learners[setup], method)(*arguments)
             if method == "close":
                 del learners[setup]
-                gc.collect()
+                _return_memory()
             connection.send(reply)
 
 
