@@ -29,7 +29,7 @@ EXPERIMENT = Experiment(
     criterion=Criterion("the speed of ASA with fp16 over a blocking all-reduce", paper=6),
     differences="That baseline is weak: it neither overlaps nor compresses. Ours is Gloo's, and CPUs have no "
     "copies to the host for ASA to save. The one line's replicas give each whole tensor one owner, which "
-    "returns float32 weights. One tensor has most of this model's weights, so its owner's link is the limit.",
+    "returns float32 weights.",
     run=run,
     confirmed=False,
     chosen_after=CHOSEN_AFTER,
