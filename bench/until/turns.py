@@ -73,7 +73,7 @@ def time_sides(testbed: Testbed, candidates: Mapping[Side, Candidates], rounds: 
         hosts.limit()
         turns = alternate({name: partial(take_turn, hosts, setup) for name, setup in setups.items()}, rounds)
         hosts.lift_limits()
+        # The sides end with their processes. Closing a Trainer beside the others would need too much memory.
         for name, setup in setups.items():
             records[name] |= {"turns": turns[name], "layout": hosts.ask(setup, "layout")[0]}
-            hosts.ask(setup, "close")
     return records
