@@ -30,7 +30,7 @@ endfunction()
 # Optimizing instrumented code is slow, so only the parsers that compute much get -O1.
 millrace_fuzzed(core -O1
   millrace/core/action.cc millrace/core/checkpoint.cc millrace/core/cluster.cc millrace/core/limits.cc
-  millrace/core/pipedream_graph.cc millrace/core/plan.cc millrace/core/profile.cc
+  millrace/core/pipedream_graph.cc millrace/core/plan*.cc millrace/core/profile.cc
   millrace/core/schedule.cc millrace/core/kernel_choices.cc millrace/core/layer_split.cc)
 millrace_fuzzed(tune -O0 millrace/tune/record.cc)
 millrace_fuzzed(schedule -O1
