@@ -39,6 +39,17 @@ def decodes(monkeypatch):
     return sizes
 
 
+@pytest.mark.parametrize("format", ["int8", "nf4"])
+def test_the_manual_has_the_bits_and_the_largest_error(format):
+    torch.manual_seed(0)
+    blocks = (2 * torch.rand(1 << 15, 32) - 1) * (1 + torch.rand(1 << 15, 1))
+    codes = packing.codes_in_file(packing.quantized_rows(blocks, format), blocks.shape)
+    decoded = quantized_weight(format, codes, blocks.shape, torch.float32)
+    error = ((decoded - blocks).abs().amax(1) / blocks.abs().amax(1)).max()
+    row = f'| `"{format}"` | {8 * codes.numel() / blocks.numel():g} | {(1000 * error).ceil() / 1000:.3f} |'
+    assert row in (Path(__file__).parents[2] / "docs/frozen-weights.md").read_text().splitlines()
+
+
 @pytest.mark.parametrize("format", [*GGUF_SCALES, "fp8"])
 def test_values_and_their_casts_are_exact(format):
     weight, values = random_weight(format, (2, 21, 512))
