@@ -8,11 +8,12 @@ import argparse
 import json
 import multiprocessing
 import os
-import statistics
 import tempfile
 import time
 from multiprocessing.connection import Connection
 from pathlib import Path
+
+from speed.report import paired_ratios, spread
 
 SIZES = {"vocab_size": 8000, "hidden_size": 512, "intermediate_size": 1536, "num_hidden_layers": 3}
 SIZES |= {"num_attention_heads": 8, "num_key_value_heads": 4, "head_dim": 64}
@@ -73,9 +74,7 @@ def main() -> None:
         choices = [json.loads(file.read_text()) for file in Path(cache).glob("products-*.json")]
     for name, seconds in steps.items():
         for side in options.against:
-            ratios = [theirs / ours for ours, theirs in zip(seconds[CHOSEN], seconds[side], strict=True)]
-            spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
-            print(f"{name} over {side}: {statistics.median(ratios):.2f} ({spread})")
+            print(f"{name} over {side}: {spread(paired_ratios(seconds[CHOSEN], seconds[side]), '.2f')}")
     if options.out:
         options.out.write_text(json.dumps({"choices": choices, "step_s": steps}, indent=1) + "\n")
 
