@@ -1,0 +1,65 @@
+#!/usr/bin/env python3
+"""Times ./quickstart or ./check in a fresh clone of each commit, in this order. Needs an idle machine.
+
+Every run has a new virtual environment, and empty caches for the compiler, pip and Millrace. Debian's
+packages stay installed.
+"""
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from speed.machine import describe_machine
+from speed.program import ROOT
+
+
+def commit_of(name: str) -> str:
+    command = ["git", "rev-parse", "--quiet", "--verify", "--end-of-options", f"{name}^{{commit}}"]
+    found = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    if found.returncode:
+        raise argparse.ArgumentTypeError(f"{name} is no commit")
+    return found.stdout.strip()
+
+
+def cold_seconds(script: str, commit: str) -> float:
+    with tempfile.TemporaryDirectory() as folder:
+        clone = Path(folder, "millrace")
+        subprocess.run(["git", "clone", "--quiet", "--no-checkout", ROOT, clone], check=True)
+        subprocess.run(["git", "checkout", "--quiet", "--detach", commit], cwd=clone, check=True)
+        caches = {name: f"{folder}/{name}" for name in ("CCACHE_DIR", "PIP_CACHE_DIR", "MILLRACE_CACHE")}
+        # This program's own environment must not supply the tools of the build.
+        own_tools = Path(sys.prefix, "bin") if sys.prefix != sys.base_prefix else None
+        path = os.pathsep.join(each for each in os.get_exec_path() if Path(each) != own_tools)
+        start = time.monotonic()
+        run = subprocess.run([clone / script], env=os.environ | caches | {"PATH": path}, check=False)
+        if run.returncode:
+            sys.exit(f"./{script} failed at {commit}")
+        return time.monotonic() - start
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("script", choices=["quickstart", "check"])
+    parser.add_argument("commits", nargs="+", type=commit_of, metavar="COMMIT")
+    parser.add_argument(
+        "--json", type=Path, help="a file of raw results, whose entry for the script is replaced"
+    )
+    options = parser.parse_args()
+    stored = json.loads(options.json.read_text()) if options.json and options.json.exists() else {}
+    machine, runs = describe_machine(len(os.sched_getaffinity(0))), []
+    for commit in options.commits:
+        seconds = cold_seconds(options.script, commit)
+        print(f"./{options.script} at {commit:.8}: {seconds:.0f} s", flush=True)
+        runs.append({"commit": commit, "seconds": seconds})
+        stored[options.script] = {"machine": machine, "runs": runs}
+        if options.json:
+            options.json.write_text(json.dumps(stored, indent=1) + "\n")
+
+
+if __name__ == "__main__":
+    main()
