@@ -140,8 +140,9 @@ def test_a_side_must_have_the_first_losses_of_its_curve(loss):
         results.check_first_losses()
 
 
-def test_the_published_vgg16_has_five_pairs_on_four_and_eight_hosts():
-    results = published("vgg16")
+@pytest.mark.parametrize("name", STUDIES)
+def test_a_published_study_has_five_pairs_on_four_and_eight_hosts(name):
+    results = published(name)
     assert {testbed.hosts for testbed in results.study.testbeds} == {4, 8}
     for testbed in results.study.testbeds:
         for side in testbed.sides:
@@ -155,7 +156,7 @@ def test_the_published_vgg16_needs_100_steps():
     assert statistics.median(results.steps(testbed, results.best_baseline(testbed))) >= 100
 
 
-@pytest.mark.parametrize("name", ["pipedream", "theano_mpi", "powersgd", "diloco"])
+@pytest.mark.parametrize("name", ["pipedream", "pipedream_2bw", "theano_mpi", "powersgd", "diloco", "accept"])
 def test_a_papers_row_follows_from_the_published_study(name):
     result = run_experiment(name, millrace=None, short=False)
     assert not result.error
