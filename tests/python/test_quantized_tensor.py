@@ -46,8 +46,11 @@ def test_the_manual_has_the_bits_and_the_largest_error(format):
     codes = packing.codes_in_file(packing.quantized_rows(blocks, format), blocks.shape)
     decoded = quantized_weight(format, codes, blocks.shape, torch.float32)
     error = ((decoded - blocks).abs().amax(1) / blocks.abs().amax(1)).max()
-    row = f'| `"{format}"` | {8 * codes.numel() / blocks.numel():g} | {(1000 * error).ceil() / 1000:.3f} |'
-    assert row in (Path(__file__).parents[2] / "docs/frozen-weights.md").read_text().splitlines()
+    page = (Path(__file__).parents[2] / "docs/frozen-weights.md").read_text()
+    (row,) = (line for line in page.splitlines() if line.startswith(f'| `"{format}"` |'))
+    bits, bound = map(float, row.split("|")[2:4])
+    assert bits == 8 * codes.numel() / blocks.numel()
+    assert 0.98 * bound < error <= bound
 
 
 @pytest.mark.parametrize("format", [*GGUF_SCALES, "fp8"])
