@@ -148,7 +148,8 @@ def _check_placed(device: torch.device, hosts: list[str] | None) -> str:
     gpus = [f"{device.type}:{index}" for index in range(1 if hosts else 2)]
     with _compared(model, batch, differences):
         devices = ["cpu"] if device.type == "cpu" else gpus
-        parallelize(model, hosts=hosts, devices=devices, verbose=False)
+        # The default planner may prefer replicas, or one GPU.
+        parallelize(model, hosts=hosts, devices=devices, parallel={"plan": "placement"}, verbose=False)
         optimizer = _sgd(model)
         for _ in range(_STEPS):
             _step(model, optimizer, batch)

@@ -28,7 +28,7 @@ ends_with() {
 # Without its temporary folder the checkpoint check fails.
 TMPDIR=$work/missing ends_with 1 "^failed +checkpoint " --self-test --device cpu --check checkpoint
 ends_with 0 "report was not saved" --self-test --device cpu --check float32 -o "$work/report.json/below"
-CUDA_VISIBLE_DEVICES= ends_with 2 '(no GPU is visible|built without CUDA).*use `cpu`' --self-test
+CUDA_VISIBLE_DEVICES= ends_with 2 ' --device: .*(no GPU is visible|built without CUDA).*use `cpu`' --self-test
 ends_with 2 "did you mean .dropout" --self-test --device cpu --check dropuot
 [[ $failed == 0 ]] && echo "the self-test passes on the CPU and reports failures"
 exit $((failed > 0))

@@ -15,6 +15,16 @@ def test_scenario(name):
     assert not found, found[name]
 
 
+@pytest.mark.usefixtures("measured_costs")
+@pytest.mark.parametrize("check", ["parallelize-devices", "parallelize-hosts"])
+def test_the_self_test_divides_a_model_between_two_gpus(check, tmp_path):
+    command = [sys.executable, "-m", "millrace", "doctor", "--self-test", "--json", f"--check={check}"]
+    variables = simulated_gpus.environment(tmp_path / "log")
+    ran = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=1000)
+    assert [each["status"] for each in json.loads(ran.stdout)["checks"]] == ["passed"], ran.stderr
+
+
+@pytest.mark.usefixtures("measured_costs")
 def test_the_self_test_writes_its_report(tmp_path):
     """With one GPU it skips the checks that need NCCL, which is not simulated."""
     variables = simulated_gpus.environment(tmp_path / "log", SIMULATED_GPUS="1")

@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.usefixtures("measured_costs")
+
 
 @pytest.mark.parametrize(
     "check",

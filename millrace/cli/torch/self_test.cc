@@ -174,9 +174,12 @@ int run_self_test(const DoctorArgs& args, Output& output) {
   // Processes are started before the other checks leave threads behind.
   std::stable_partition(checks.begin(), checks.end(),
                         [](const SelfTestCheck& check) { return check.processes > 1; });
-  {
+  try {
     const BlockedSignals blocked;
     compute_device(device, 0);  // CUDA starts its threads
+  } catch (Error& error) {
+    error.at_key("--device");
+    throw;
   }
   const Value system = report_system(output);
   Value list = Value::list();
