@@ -270,6 +270,37 @@ def test_a_tiny_model_leaves_the_workers_unused_and_the_summary_says_so(capsys):
     millrace.release(model)
 
 
+def explained_with_links(bytes_per_s, folder, **keys):
+    """A call's computing takes about as long as sending the weights at 12 MB/s."""
+    cluster = folder / "cluster.json"
+    cluster.write_text(json.dumps({"level": [{"size": 4, "bandwidth_bytes_per_s": bytes_per_s}]}))
+    model = nn.Sequential(nn.Linear(1, 512), *(nn.Linear(512, 512) for _ in range(4)), nn.Linear(512, 1))
+    parallel = {"plan": "auto", "threads": 1, "cluster": str(cluster), **keys}
+    millrace.parallelize(model, hosts=FOUR, parallel=parallel)
+    model(torch.randn(2048, 1)).sum().backward()
+    text = str(millrace.explain(model))
+    millrace.release(model)
+    return text
+
+
+@pytest.mark.parametrize(
+    ("bytes_per_s", "keys", "is_blamed"),
+    [(1e4, {}, True), (1e4, {"workers": 1}, False), (1e11, {}, False)],
+    ids=["slow", "one host by choice", "fast"],
+)
+def test_links_are_blamed_if_they_keep_the_other_hosts_out(bytes_per_s, keys, is_blamed, tmp_path):
+    text = explained_with_links(bytes_per_s, tmp_path, **keys)
+    rows = re.findall(r"(?m)^(\w+) +the links limit the step, and keep the other hosts out", text)
+    assert rows == ["note", "limit"] * is_blamed
+    assert (text.count("no layers") == 3) == (bytes_per_s == 1e4)
+
+
+@pytest.mark.parametrize(("bytes_per_s", "is_offered"), [(1e4, False), (1.45e7, True)])
+def test_a_delay_is_offered_if_it_would_let_the_other_hosts_help(bytes_per_s, is_offered, tmp_path):
+    text = explained_with_links(bytes_per_s, tmp_path)
+    assert text.count("no layers") == 3 and ("pipedream-2bw" in text) == is_offered
+
+
 def test_a_lost_replica_costs_nothing_but_its_share():
     hosts = FOUR[:3]
 

@@ -1,6 +1,5 @@
 """Says what limits the step of a placed model, by predicting it without that limit."""
 
-import copy
 import statistics
 from collections import Counter
 
@@ -8,10 +7,10 @@ from ..._errors import Error
 from ..._remote.fleet import Site
 from ..._remote.placement import Placement
 from ..._remote.planning import without_layout
+from .placed_alternatives import gain_of_fast_links, with_fast_links
 from .placed_plans import MainPlan
 
 _LARGE_SHARE = 0.25  # of the step, from which a part limits it
-_FAST_LINKS = 1e-3  # the factor on the time of every message
 _SLOWER_LINK = 1.5
 _BUSIER_HOST = 1.2
 
@@ -21,10 +20,9 @@ def step_limit(placement: Placement, main: MainPlan, step_s: float) -> str:
     plan, planner = main.prediction, placement.planner
     scale = step_s / plan.step_s
     taken = placement.ledger.taken_beside(each for layer in main.costs.weights for each in layer)
-    with_fast_links = copy.copy(planner)
-    with_fast_links.cluster = copy.copy(planner.cluster)
-    with_fast_links.cluster.transfer_factor = _FAST_LINKS
-    unlinked_s = with_fast_links.predict(main.costs, taken, plan.fields).step_s
+    if notes := gain_of_fast_links(planner, main.costs, plan, taken, main.keys):
+        return notes[0]
+    unlinked_s = with_fast_links(planner).predict(main.costs, taken, plan.fields).step_s
     busy = {
         site: plan.busy_s[site] * planner.optimizer.calls for site in plan.busy_s if site in plan.used_sites
     }

@@ -1,13 +1,11 @@
 """Describes a placed model's plan: where its layers are, the memory of each site, and what limits it."""
 
-import copy
 import itertools
 import statistics
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
 from ... import _native
-from ..._config import DELAYED_SCHEDULE
 from ..._remote.fleet import Group, Site
 from ..._remote.placement import Placement
 from ..._remote.planning import SitePlan, SitePlanner, without_layout
@@ -15,9 +13,9 @@ from ..._remote.sites import size_of
 from ..._remote.structure import LayerCosts
 from ..._wording import byte_count, counted
 from ..reporting.report import span
+from .placed_alternatives import gain_of_delay, gain_of_fast_links
 
 _FULL_PIPELINE = 0.75  # the share of the time in which equal stages compute
-_WORTH_DELAYING = 1.2
 
 
 def spans_of(placement: Placement) -> list[tuple[Group, str]]:
@@ -49,7 +47,8 @@ def summary_rows(
     if predicts and len(plan.needed_bytes) > 1 and not any(plan.streamed):
         taken = placement.ledger.taken_beside(each for layer in costs.weights for each in layer)
         rows.append(("step", _prediction(placement.planner, costs, plan, taken, keys, kind)))
-        notes += _gain_of_delay(placement.planner, costs, plan, taken, keys)
+        notes += gain_of_fast_links(placement.planner, costs, plan, taken, keys)
+        notes += gain_of_delay(placement.planner, costs, plan, taken, keys)
     return rows + [("note", note) for note in notes]
 
 
@@ -102,25 +101,6 @@ def _prediction(
     if alone_s is None:
         return f"{text}; the model fits no single {kind}"
     return f"{text}, {alone_s / plan.step_s:.1f}x as fast as one {kind}"
-
-
-def _gain_of_delay(
-    planner: SitePlanner,
-    costs: LayerCosts,
-    plan: SitePlan,
-    taken: Mapping[Site, float],
-    keys: Mapping[str, object],
-) -> list[str]:
-    """Returns a note if one step of delay would gain much. The planner never chooses that."""
-    if planner.delays or not costs.can_sum_calls or not any(site.link for site in plan.used_sites):
-        return []
-    delaying = copy.copy(planner)
-    delaying.delays = True
-    delayed = delaying.plan(costs, taken, without_layout(keys), stages=plan.stages())
-    if planner.shortage(delayed) or plan.step_s < _WORTH_DELAYING * delayed.step_s:
-        return []
-    keys_text, gain = f'parallel={{"schedule": "{DELAYED_SCHEDULE}"}}', plan.step_s / delayed.step_s
-    return [f"{keys_text} would be {gain:.1f}x as fast, but applies each gradient one step late"]
 
 
 def _figures_of(placement: Placement, plan: SitePlan, site: Site) -> Iterator[str]:
