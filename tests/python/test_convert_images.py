@@ -9,6 +9,7 @@ from parallelizing import REPLICAS, STAGES, assert_ran_on, assert_same_script, d
 from torch import nn
 from torch.nn import functional as F
 
+from millrace._convert import convert_training
 from millrace._convert.check import check, eager
 
 FULL = os.environ.get("MILLRACE_FULL") == "1"
@@ -140,3 +141,19 @@ def test_conversion_allows_only_relu_flips_that_rounding_explains(operator, with
     compare_flipped(within_rounding)
     with pytest.raises(check.Mismatch, match="differs"):
         compare_flipped(1e-4)
+
+
+@pytest.mark.usefixtures("isolated")
+def test_the_check_gives_pytorch_no_channels_last_image(monkeypatch):
+    """For a narrow, strided 1x1 convolution of one, oneDNN writes out of bounds."""
+    images, replay = [], check.replay
+
+    def recording(nodes, values, evaluate):
+        images.extend(each for each in values.values() if each.dim() == 4)
+        replay(nodes, values, evaluate)
+
+    monkeypatch.setattr(check, "replay", recording)
+    model = nn.Sequential(nn.Conv2d(3, 4, 3), nn.Conv2d(4, 8, 1, 2), nn.Flatten())
+    convert_training(model, (torch.randn(4, 3, 18, 18), torch.randn(4, 512)), F.mse_loss)
+    assert (4, 16, 16) in [each.shape[1:] for each in images]
+    assert all(each.is_contiguous() for each in images)

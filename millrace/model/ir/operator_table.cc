@@ -5,6 +5,7 @@
 #include <fmt/format.h>
 #include <torch/csrc/jit/frontend/function_schema_parser.h>
 
+#include <algorithm>
 #include <cstring>
 #include <map>
 #include <optional>
@@ -35,6 +36,24 @@ Tensors all_reduce_kernel(const KernelCall& call) {
 
 Tensors all_gather_kernel(const KernelCall& call) {
   return {call.peers().gather(call.tensor(0), call.integer(1))};
+}
+
+// Makes the operands of a narrow, strided 1x1 convolution_backward channels-first. For
+// channels-last ones, oneDNN writes past its workspace (its issue 6035).
+void avoid_workspace_overflow(torch::jit::Stack& stack) {
+  constexpr int64_t kChannelBlock = 16;  // of its widest kernel
+  const at::Tensor& weight = stack[2].toTensor();
+  const auto is_one = [](int64_t size) { return size == 1; };
+  if (!weight.is_cpu() || weight.dim() < 4 || weight.size(1) >= kChannelBlock ||
+      !std::ranges::all_of(weight.sizes().slice(2), is_one) ||
+      std::ranges::all_of(stack[4].toIntVector(), is_one)) {
+    return;
+  }
+  for (c10::IValue* operand : {&stack[1], &stack[2]}) {
+    if (operand->toTensor().suggest_memory_format() != at::MemoryFormat::Contiguous) {
+      *operand = operand->toTensor().clone(at::MemoryFormat::Contiguous);
+    }
+  }
 }
 
 const InternalOperator kAllReduceOperator("millrace::all_reduce(Tensor self) -> Tensor",
@@ -85,7 +104,12 @@ Tensors GraphOperator::run_cpu_kernel(const KernelCall& call) const {
   return results;
 }
 
-void GraphOperator::dispatch(torch::jit::Stack& stack) const { handle->callBoxed(stack); }
+void GraphOperator::dispatch(torch::jit::Stack& stack) const {
+  if (handle->operator_name().name == "aten::convolution_backward") {
+    avoid_workspace_overflow(stack);
+  }
+  handle->callBoxed(stack);
+}
 
 GraphOperator find_graph_operator(const std::string& name) {
   if (const auto own = internal_operators().find(name); own != internal_operators().end()) {

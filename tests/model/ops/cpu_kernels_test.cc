@@ -94,6 +94,21 @@ TEST(CpuKernels, ConvolutionsTakeStridesGroupsAndChannelsLast) {
   }
 }
 
+TEST(CpuKernels, LibtorchGetsANarrowStridedPointwiseConvolutionChannelsFirst) {
+  const OperatorCase backward{
+      "aten::convolution_backward",
+      {floats({32, 8, 16, 16}), floats({32, 4, 32, 32}).contiguous(at::MemoryFormat::ChannelsLast),
+       floats({8, 4, 1, 1})},
+      {operand(0), operand(1), operand(2), GraphList{8}, GraphList{2, 2}, GraphList{0, 0},
+       GraphList{1, 1}, false, GraphList{0, 0}, 1, GraphList{true, true, true}},
+      3};
+  const Tensors found = backward.run(at::kFloat, CpuKernels::kLibtorch);
+  const Tensors expected = backward.run(at::kDouble, CpuKernels::kLibtorch);
+  EXPECT_TRUE(found[0].is_contiguous());
+  EXPECT_LE(found[1].sub(expected[1]).abs().max().item<double>(),
+            2e-5 * expected[1].abs().max().item<double>());
+}
+
 TEST(CpuKernels, EachChoiceRunsAnotherConvolution) {
   const OperatorCase call = convolution_case(floats({4, 32, 10, 10}), floats({40, 32, 3, 3}), 1, 1);
   const at::Tensor direct = call.run(at::kFloat, CpuKernels::kDirect)[0];

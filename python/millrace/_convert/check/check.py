@@ -402,6 +402,9 @@ class Checker:
         gradients = {value: g for value, g in zip(layer.previous, flowing, strict=True) if g is not None}
         gradients |= {layer.reads[name]: gradient for name, gradient in weights.items()}
 
+        # The reference gets PyTorch's layout. With channels-last, oneDNN can write out of bounds.
+        given = given | {value: given[value].contiguous() for value in layer.previous if len(value.shape) > 3}
+
         def reference(jitter: int) -> list[Compared]:
             leaves = {value: given[value].detach().requires_grad_() for value in gradients}
             values = given | leaves
