@@ -14,6 +14,7 @@ import os
 import sys
 import tempfile
 import warnings
+from functools import partial
 
 import torch
 from torch import nn
@@ -31,6 +32,8 @@ DTYPES = (torch.float32, torch.complex64, torch.int64, torch.bool)
 UNINITIALIZED = ("empty", "new_empty", "resize_", "resize_as_")
 # PyTorch itself reads out of bounds if their data no longer fit their offsets or strides.
 FIXED_SIZES = ("_segment_reduce", "as_strided", "_unsafe_masked_index", "linalg.ldl_solve")
+# With repeated rows their gradient is undefined, and its digits are rounding noise.
+NEED_FULL_RANK = ("linalg.qr",)
 FAILURES = ("wrong", "raises", "crashes")
 
 
@@ -97,11 +100,11 @@ def chosen_samples(name, count):
     return sorted(itertools.islice(generate(info), MOST_SAMPLES), key=freedom, reverse=True)[:count]
 
 
-def resized(tensor, old, new):
+def resized(name, tensor, old, new):
     """Repeats or drops entries, in every dimension of the old size."""
     for dim, size in enumerate(tensor.shape):
         tensor = tensor.index_select(dim, torch.arange(new) % old) if size == old else tensor
-    return tensor
+    return tensor + torch.rand_like(tensor) if name in NEED_FULL_RANK else tensor
 
 
 def batches(name, first):
@@ -127,7 +130,7 @@ def batches(name, first):
         changes = [(shape[0], shape[0] + 3), (shape[-1], 2 * shape[-1] + 1), (middle, 2), (middle, 1)]
         for old, new in dict.fromkeys(changes):
             if old not in (1, new):
-                yield f"size {new} for {old}", changed(lambda each: resized(each, old, new), True)  # noqa: B023
+                yield f"size {new} for {old}", changed(partial(resized, name, old=old, new=new), True)
 
 
 def outcome(model, batch):

@@ -40,7 +40,9 @@ def parallelized(model, parallel=PIPELINE):
 @pytest.mark.parametrize(
     ("name", "dtype"), [("gpt2", torch.float16), ("unet", torch.bfloat16), ("lstm", torch.bfloat16)]
 )
-def test_a_whole_model(name, dtype):
+def test_a_whole_model(name, dtype, monkeypatch):
+    if name == "lstm" and not torch.ops.mkldnn._is_mkldnn_bf16_supported():
+        monkeypatch.setattr(torch.backends.mkldnn, "enabled", False)  # or PyTorch's own LSTM raises
     explanation = assert_trains_as_pytorch(ARCHITECTURES[name](), dtype)
     assert (explanation.stages, explanation.native_share) == (2, 1)
 
