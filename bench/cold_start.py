@@ -2,7 +2,8 @@
 """Times ./quickstart or ./check in a fresh clone of each commit, in this order. Needs an idle machine.
 
 Every run has a new virtual environment, and empty caches for the compiler, pip and Millrace. Debian's
-packages stay installed.
+packages stay installed. The first commit must pass. The others are its baselines, whose
+exit status is recorded.
 """
 
 import argparse
@@ -26,7 +27,8 @@ def commit_of(name: str) -> str:
     return found.stdout.strip()
 
 
-def cold_seconds(script: str, commit: str) -> float:
+def run_cold(script: str, commit: str) -> tuple[float, int]:
+    """Returns the seconds and the exit status."""
     with tempfile.TemporaryDirectory() as folder:
         clone = Path(folder, "millrace")
         subprocess.run(["git", "clone", "--quiet", "--no-checkout", ROOT, clone], check=True)
@@ -37,9 +39,7 @@ def cold_seconds(script: str, commit: str) -> float:
         path = os.pathsep.join(each for each in os.get_exec_path() if Path(each) != own_tools)
         start = time.monotonic()
         run = subprocess.run([clone / script], env=os.environ | caches | {"PATH": path}, check=False)
-        if run.returncode:
-            sys.exit(f"./{script} failed at {commit}")
-        return time.monotonic() - start
+        return time.monotonic() - start, run.returncode
 
 
 def main() -> None:
@@ -51,11 +51,14 @@ def main() -> None:
     )
     options = parser.parse_args()
     stored = json.loads(options.json.read_text()) if options.json and options.json.exists() else {}
-    machine, runs = describe_machine(len(os.sched_getaffinity(0))), []
+    machine = describe_machine(len(os.sched_getaffinity(0)))
+    runs: list[dict[str, object]] = []
     for commit in options.commits:
-        seconds = cold_seconds(options.script, commit)
-        print(f"./{options.script} at {commit:.8}: {seconds:.0f} s", flush=True)
-        runs.append({"commit": commit, "seconds": seconds})
+        seconds, status = run_cold(options.script, commit)
+        print(f"./{options.script} at {commit:.8}: {seconds:.0f} s, exit status {status}", flush=True)
+        if status and not runs:
+            sys.exit(status)
+        runs.append({"commit": commit, "seconds": seconds, "exit_status": status})
         stored[options.script] = {"machine": machine, "runs": runs}
         if options.json:
             options.json.write_text(json.dumps(stored, indent=1) + "\n")

@@ -46,11 +46,13 @@ def sections() -> dict[Path, Sections]:
     docs = ROOT / "docs"
     return {
         ROOT / "README.md": {
+            "quickstart_time": summaries.quickstart_time(),
             "over_ddp": over_ddp(),
             "over_pytorch": over_pytorch(),
             "memory_limit": summaries.memory_limit(),
             **papers.readme_sections(papers.load_published()),
         },
+        docs / "install.md": {"quickstart_run": summaries.quickstart_run()},
         docs / "performance.md": {
             **against_pytorch.sections(),
             "start_up": summaries.start_up(),

@@ -31,6 +31,16 @@ def start_up() -> str:
     return table("", runs, "Seconds beyond PyTorch's first step", pad=False)
 
 
+def quickstart_time() -> str:
+    """The time of the first commit that was measured. Any others are its baselines."""
+    return f"{raw_results('cold_start')['quickstart']['runs'][0]['seconds'] / 60:.0f} minutes"
+
+
+def quickstart_run() -> str:
+    machine = raw_results("cold_start")["quickstart"]["machine"]
+    return f"With Debian's packages installed, one run in a fresh clone took {quickstart_time()} on {machine}"
+
+
 def planned_memory() -> str:
     ratios = [row["planned_bytes"] / row["peak_bytes"] for row in raw_results("planned_memory")]
     return f"{min(ratios):.2f}x to {max(ratios):.2f}x"
