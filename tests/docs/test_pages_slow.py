@@ -20,6 +20,7 @@ def test_the_script_for_two_hosts():
     save = 'trainer.save_model("adapter")'
     changes = [("node1\nnode2", "localhost slots=2"), ("node1:", "...:"), ("node2:", "...:")]
     changes += [
+        ("as fast as one host", "as fast as one of these processes"),
         ("max_steps=10", "max_steps=2"),
         (save, f"{save}\nassert millrace.explain(model).stages == 3"),
     ]

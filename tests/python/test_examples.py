@@ -37,6 +37,7 @@ def test_the_quickstarts_script_has_the_same_losses_on_two_processes(monkeypatch
     done = subprocess.run(command, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stderr
     assert len(re.findall(r"^  host ", done.stdout, re.MULTILINE)) == 2 and "no layers" not in done.stdout
+    assert "as fast as one of these processes" in done.stdout  # not "one host": they share its cores
     losses = list(map(float, re.findall(r"loss (\S+)", done.stdout)))
     without, placed = losses[::2], losses[1::2]
     assert placed == pytest.approx(without, abs=0.0011)  # the last printed digit

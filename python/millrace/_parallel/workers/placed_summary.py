@@ -46,7 +46,8 @@ def summary_rows(
     notes += [*_speed_notes(placement, plan, costs), *_survival_notes(placement)]
     if predicts and len(plan.needed_bytes) > 1 and not any(plan.streamed):
         taken = placement.ledger.taken_beside(each for layer in costs.weights for each in layer)
-        rows.append(("step", _prediction(placement.planner, costs, plan, taken, keys, kind)))
+        unit = "process" if _shares_a_host(placement, plan) else kind
+        rows.append(("step", _prediction(placement.planner, costs, plan, taken, keys, unit)))
         notes += gain_of_fast_links(placement.planner, costs, plan, taken, keys)
         notes += gain_of_delay(placement.planner, costs, plan, taken, keys)
     return rows + [("note", note) for note in notes]
@@ -86,21 +87,29 @@ def _share_of(plan: SitePlan, site: Site, samples: int) -> Iterator[str]:
         yield f"{share * samples:.3g} of {counted(samples, 'sample')}"
 
 
+def _shares_a_host(placement: Placement, plan: SitePlan) -> bool:
+    """Whether a host runs several processes, each on a part of its cores."""
+    hosts = [placement.fleet.names[member] for member in {site.member for site in plan.needed_bytes}]
+    return len(set(hosts)) < len(hosts)
+
+
 def _prediction(
     planner: SitePlanner,
     costs: LayerCosts,
     plan: SitePlan,
     taken: Mapping[Site, float],
     keys: Mapping[str, object],
-    kind: str,
+    unit: str,
 ) -> str:
+    """Describes the predicted step, and its gain over one ``unit``: a host, a device or a process."""
     text, used = f"{plan.step_s:.3g} s predicted", len(plan.used_sites)
+    units, one = ("processes", "one of these processes") if unit == "process" else (f"{unit}s", f"one {unit}")
     if used == 1:
-        return f"{text}; more {kind}s would not shorten it"
+        return f"{text}; more {units} would not shorten it"
     alone_s = planner.one_site_s(costs, taken, without_layout(keys))
     if alone_s is None:
-        return f"{text}; the model fits no single {kind}"
-    return f"{text}, {alone_s / plan.step_s:.1f}x as fast as one {kind}"
+        return f"{text}; the model fits no single {unit}"
+    return f"{text}, {alone_s / plan.step_s:.1f}x as fast as {one}"
 
 
 def _figures_of(placement: Placement, plan: SitePlan, site: Site) -> Iterator[str]:
