@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import subprocess
+import threading
 import traceback
 
 import pytest
@@ -119,6 +120,38 @@ def test_exception_in_the_data_has_its_traceback_and_loses_nothing():
     train_eagerly(expected, sgd(expected), F.cross_entropy, DataLoader(DATA, 4))
     assert_same_weights(resumed, expected)
     assert not torch.equal(model[0].weight, mlp()[0].weight)
+
+
+@pytest.mark.parametrize("error", [OSError, KeyboardInterrupt])
+@pytest.mark.parametrize("parallel", [{"workers": 1}, TWO_STAGES])
+def test_every_batch_before_an_exception_in_the_data_is_trained(parallel, error):
+    batches = list(DataLoader(DATA, 4))[:6]
+
+    def failing():
+        yield from batches
+        raise error
+
+    model, expected = mlp(), mlp()
+    with pytest.raises(error), trainer_of(model, parallel=parallel) as trainer:
+        trainer.fit(failing())
+    train_eagerly(expected, sgd(expected), F.cross_entropy, batches)
+    assert_same_weights(model, expected)
+
+
+def test_an_exception_in_the_data_is_raised_although_a_callback_stops_before_it():
+    has_failed = threading.Event()
+
+    def failing():
+        yield from list(DataLoader(DATA, 4))[:2]
+        has_failed.set()
+        raise OSError("the disk is gone")
+
+    def stop(event):
+        if has_failed.is_set():
+            trainer.stop()
+
+    with pytest.raises(OSError, match="the disk is gone"), trainer_of(mlp(), callbacks=[stop]) as trainer:
+        trainer.fit(failing())
 
 
 def test_ctrl_c_saves_and_the_resumed_run_ends_as_an_unbroken_one():

@@ -65,6 +65,7 @@ class Fit:
         self._stream = open_stream(run, train, "train", self._on_pause)
         recovery.check_data(train, test)
         self._stream.data_id, self._stream.groups_for = options.data_id, self._groups_for
+        self._stream.defers_errors = True
         self._next_step = self._last_epoch = 0
         self._pauses = self._stopped = self._converts_again = self._only_evaluates = False
         self._totals = {"steps": 0, "samples": 0, "train_s": 0.0}  # before the last conversion
@@ -116,6 +117,7 @@ class Fit:
             if run.engine.launched:  # process 0 may have converted alone, and all must choose alike
                 run.converted.graphs.forget_variants()
             self._stream.release()
+        self._stream.raise_deferred_error()  # if the run has ended before it reached that batch
         if done.interrupted:
             raise Error("another process stopped the run; a checkpoint was saved", code="interrupted")
         run.state.end_fit(self._last_epoch, end, self._stopped)

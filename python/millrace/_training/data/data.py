@@ -290,6 +290,9 @@ class Stream:
         self.groups_for: Callable[[object], list[Settings]] = lambda batch: []
         self._iterator: Iterator[object] = iter(())
         self.waiting: list[object] = []  # batches that come before those of the iterator
+        # Whether the batches before an exception in the data are used before the exception ends the run.
+        self.defers_errors = False
+        self._deferred_error: BaseException | None = None
         self._epoch: int | None = None
         self._is_paused = self._continues = self._expects_batch = False
 
@@ -371,13 +374,27 @@ class Stream:
         if not continues:
             self._iterator, self._epoch, self._expects_batch = iter(()), epoch, skipped == 0
             with self._listener.keeping_errors(may_hang=True):
-                self._iterator = map(copy_batch, self._batches.epoch(epoch, skipped))
+                batches = map(copy_batch, self._batches.epoch(epoch, skipped))
+                self._iterator = self._until_error(batches) if self.defers_errors else batches
+
+    def _until_error(self, batches: Iterator[object]) -> Iterator[object]:
+        try:
+            yield from batches
+        except (Exception, KeyboardInterrupt, SystemExit) as error:
+            self._deferred_error, self._expects_batch = error, False
+
+    def raise_deferred_error(self) -> None:
+        error, self._deferred_error = self._deferred_error, None
+        if error is not None:
+            raise error
 
     def proceed(self) -> bool:
         """After ``next`` has returned None: whether the epoch goes on."""
         is_paused, self._is_paused = self._is_paused, False
         with self._listener.keeping_errors():
-            if is_paused and self._on_pause(batch := self.waiting.pop(0)):
+            if not is_paused:
+                self.raise_deferred_error()
+            elif self._on_pause(batch := self.waiting.pop(0)):
                 self.prepend([batch])
             return is_paused
         return False
