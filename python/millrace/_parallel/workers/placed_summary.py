@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from ... import _native
 from ..._remote.fleet import Group, Site
 from ..._remote.placement import Placement
-from ..._remote.planning import SitePlan, SitePlanner, without_layout
+from ..._remote.planning import SitePlan, without_layout
 from ..._remote.sites import size_of
 from ..._remote.structure import LayerCosts
 from ..._wording import byte_count, counted
@@ -46,8 +46,7 @@ def summary_rows(
     notes += [*_speed_notes(placement, plan, costs), *_survival_notes(placement)]
     if predicts and len(plan.needed_bytes) > 1 and not any(plan.streamed):
         taken = placement.ledger.taken_beside(each for layer in costs.weights for each in layer)
-        unit = "process" if _shares_a_host(placement, plan) else kind
-        rows.append(("step", _prediction(placement.planner, costs, plan, taken, keys, unit)))
+        rows.append(("step", _prediction(placement, costs, plan, taken, keys, kind)))
         notes += gain_of_fast_links(placement.planner, costs, plan, taken, keys)
         notes += gain_of_delay(placement.planner, costs, plan, taken, keys)
     return rows + [("note", note) for note in notes]
@@ -94,21 +93,20 @@ def _shares_a_host(placement: Placement, plan: SitePlan) -> bool:
 
 
 def _prediction(
-    planner: SitePlanner,
+    placement: Placement,
     costs: LayerCosts,
     plan: SitePlan,
     taken: Mapping[Site, float],
     keys: Mapping[str, object],
-    unit: str,
+    kind: str,
 ) -> str:
-    """Describes the predicted step, and its gain over one ``unit``: a host, a device or a process."""
     text, used = f"{plan.step_s:.3g} s predicted", len(plan.used_sites)
-    units, one = ("processes", "one of these processes") if unit == "process" else (f"{unit}s", f"one {unit}")
     if used == 1:
-        return f"{text}; more {units} would not shorten it"
-    alone_s = planner.one_site_s(costs, taken, without_layout(keys))
+        return f"{text}; more {kind}s would not shorten it"
+    alone_s = placement.planner.one_site_s(costs, taken, without_layout(keys))
     if alone_s is None:
-        return f"{text}; the model fits no single {unit}"
+        return f"{text}; the model fits no single {kind}"
+    one = "one of these processes" if _shares_a_host(placement, plan) else f"one {kind}"
     return f"{text}, {alone_s / plan.step_s:.1f}x as fast as {one}"
 
 
