@@ -39,7 +39,7 @@ Tensors all_gather_kernel(const KernelCall& call) {
 }
 
 // Makes the operands of a narrow, strided 1x1 convolution_backward channels-first. For
-// channels-last ones, oneDNN writes past its workspace (its issue 6035).
+// channels-last ones, oneDNN writes past its workspace.
 void avoid_workspace_overflow(torch::jit::Stack& stack) {
   constexpr int64_t kChannelBlock = 16;  // of its widest kernel
   const at::Tensor& weight = stack[2].toTensor();
