@@ -15,6 +15,11 @@ import millrace
 PIPELINE = {"stages": 2, "microbatches": 2}
 
 
+def onednn_runs(architecture):
+    """Whether PyTorch can run it in bfloat16 with oneDNN. Its LSTM raises on processors without that type."""
+    return architecture != "lstm" or torch.ops.mkldnn._is_mkldnn_bf16_supported()
+
+
 def gradient(model):
     return torch.cat([p.grad.cpu().double().flatten() for p in model.parameters() if p.grad is not None])
 

@@ -13,6 +13,7 @@ from autocasting import (
     assert_trains_as_pytorch,
     assert_trl_trains_on_two_stages,
     gradient,
+    onednn_runs,
     sft_trainer,
 )
 from parallelizing import STRICT, Net
@@ -41,8 +42,7 @@ def parallelized(model, parallel=PIPELINE):
     ("name", "dtype"), [("gpt2", torch.float16), ("unet", torch.bfloat16), ("lstm", torch.bfloat16)]
 )
 def test_a_whole_model(name, dtype, monkeypatch):
-    if name == "lstm" and not torch.ops.mkldnn._is_mkldnn_bf16_supported():
-        monkeypatch.setattr(torch.backends.mkldnn, "enabled", False)  # or PyTorch's own LSTM raises
+    monkeypatch.setattr(torch.backends.mkldnn, "enabled", onednn_runs(name))
     explanation = assert_trains_as_pytorch(ARCHITECTURES[name](), dtype)
     assert (explanation.stages, explanation.native_share) == (2, 1)
 

@@ -6,13 +6,19 @@ import pytest
 import torch
 import trl
 from architectures import ARCHITECTURES
-from autocasting import assert_trains_as_pytorch, assert_trl_trains_on_two_stages, sentences, tokenizer
+from autocasting import (
+    assert_trains_as_pytorch,
+    assert_trl_trains_on_two_stages,
+    onednn_runs,
+    sentences,
+    tokenizer,
+)
 
 
 @pytest.mark.parametrize("instructions", [True, False])
 @pytest.mark.parametrize("name", ARCHITECTURES)
 def test_architecture(name, instructions, monkeypatch):
-    monkeypatch.setattr(torch.backends.mkldnn, "enabled", instructions)
+    monkeypatch.setattr(torch.backends.mkldnn, "enabled", instructions and onednn_runs(name))
     assert assert_trains_as_pytorch(ARCHITECTURES[name]()).native_share == 1
 
 
