@@ -1,13 +1,29 @@
 #include "millrace/exchange/background.h"
 
 #include <ATen/Parallel.h>
+#include <pthread.h>
 
+#include <memory>
 #include <utility>
 
 #include "millrace/base/cores.h"
 #include "millrace/transport/activity.h"
 
 namespace millrace {
+namespace {
+
+// Calls at::set_num_threads(1), one thread at a time. The first call after a fork replaces
+// libtorch's thread pool without a lock, and a second thread would find no pool.
+void use_one_intra_op_thread() {
+  static std::mutex mutex;
+  // The thread that holds the mutex does not exist in a forked child.
+  [[maybe_unused]] static const int kRegistered =
+      ::pthread_atfork(nullptr, nullptr, [] { std::construct_at(&mutex); });
+  const std::lock_guard<std::mutex> lock(mutex);
+  at::set_num_threads(1);
+}
+
+}  // namespace
 
 Background::~Background() {
   {
@@ -52,7 +68,7 @@ void Background::wait(int64_t number) {
 
 void Background::run() {
   unpin_thread();
-  at::set_num_threads(1);
+  use_one_intra_op_thread();
   std::unique_lock<std::mutex> lock(mutex_);
   while (true) {
     changed_.wait(lock, [this] { return leaving_ || !todo_.empty(); });
