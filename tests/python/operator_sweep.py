@@ -33,7 +33,7 @@ UNINITIALIZED = ("empty", "new_empty", "resize_", "resize_as_")
 # PyTorch itself reads out of bounds if their data no longer fit their offsets or strides.
 FIXED_SIZES = ("_segment_reduce", "as_strided", "_unsafe_masked_index", "linalg.ldl_solve")
 # With repeated rows their gradient is undefined, and its digits are rounding noise.
-NEED_FULL_RANK = ("linalg.qr",)
+NEED_FULL_RANK = ("linalg.qr", "pinverse")
 FAILURES = ("wrong", "raises", "crashes")
 
 

@@ -9,6 +9,7 @@ import frozen_model
 import pytest
 import torch
 from architectures import ARCHITECTURES
+from autocasting import onednn_runs
 from parallelizing import STAGES, STRICT, Net, descend, randn
 from torch import nn
 from torch.nn.functional import mse_loss
@@ -171,7 +172,8 @@ def finished(monkeypatch):
 
 @pytest.mark.parametrize("interface", ["parallelize", "autocast", "Trainer"])
 @pytest.mark.parametrize("name", ARCHITECTURES if FULL else ["gpt2"])
-def test_a_right_conversion_passes_on_other_sizes(finished, name, interface):
+def test_a_right_conversion_passes_on_other_sizes(finished, name, interface, monkeypatch):
+    monkeypatch.setattr(torch.backends.mkldnn, "enabled", interface != "autocast" or onednn_runs(name))
     case = ARCHITECTURES[name]()
     batches = [case.batch(4 + step, 9 + 3 * step, step) for step in range(4)]
     optimizer = torch.optim.AdamW(case.model.parameters(), 0.01)
