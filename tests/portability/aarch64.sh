@@ -30,6 +30,7 @@ mkdir -p build/aarch64/compiler
 ln -sf "$(type -P aarch64-linux-gnu-g++)" build/aarch64/compiler/c++
 left_out=(
   '^launch\..*_multiproc_test'  # start aarch64 programs without the emulator, as those labelled `cli` do
+  '^kernels\.InstructionSets\.(EndAtAvx2|ArePortable)'  # do so too; they test a variable that is read only on x86-64
   'ACompilerThatIsMissing'  # under qemu, posix_spawn does not report that a program is missing
   '^tune\.Search\.(EachTries|TransferGuides)'  # need XGBoost
   'LargeFilesEndInReasonableTime|RunAsLoweredForAnyNumberOfSteps'  # emulation exceeds their time limits
