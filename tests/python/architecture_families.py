@@ -143,10 +143,15 @@ def detector(make):
 
 
 def fcos():
+    """Its heads use GELU. Rounding can flip a ReLU's input near zero, and so change the update by 2e-3."""
     anchors = AnchorGenerator(((4,),), ((1.0,),))
-    return detector(
+    case = detector(
         partial(detection.FCOS, num_classes=2, min_size=32, max_size=32, anchor_generator=anchors)
     )
+    for name, module in list(case.model.named_modules()):
+        if isinstance(module, nn.ReLU):
+            case.model.set_submodule(name, nn.GELU())
+    return case
 
 
 def ssd():
