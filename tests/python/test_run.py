@@ -1,6 +1,7 @@
 """`millrace run`, `doctor --hosts` and the start of workers, on this machine."""
 
 import contextlib
+import ctypes
 import json
 import os
 import re
@@ -37,6 +38,14 @@ def supervisor_of(script):
             if words[1:2] == [b"internal-supervisor"] and json.loads(words[2])["script"] == script:
                 return int(file.parent.name)
     raise AssertionError(f"process {script} has no supervisor")
+
+
+def open_process(pid):
+    """Returns a descriptor of the process. Conda's builds of Python lack os.pidfd_open."""
+    pidfd_open = 434  # on x86-64 and aarch64
+    descriptor = ctypes.CDLL(None, use_errno=True).syscall(pidfd_open, pid, 0)
+    assert descriptor >= 0, os.strerror(ctypes.get_errno())
+    return descriptor
 
 
 def has_ended(descriptor):
@@ -81,7 +90,7 @@ def test_workers_end_with_the_script_but_not_with_each_other(ending):
     assert not children(script.pid)  # which a loop of os.wait() would wait for
     supervisor = supervisor_of(script.pid)
     first, second = children(supervisor)
-    survivors = [os.pidfd_open(pid) for pid in (supervisor, second)]
+    survivors = [open_process(pid) for pid in (supervisor, second)]
     os.kill(first, signal.SIGKILL)
     assert "(process 1) was killed by signal 9" in script.stderr.readline()
     assert not select.select(survivors, [], [], 0)[0]

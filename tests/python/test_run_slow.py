@@ -5,7 +5,7 @@ import os
 import signal
 from pathlib import Path
 
-from test_run import WAITING, children, finish, has_ended, start, supervisor_of
+from test_run import WAITING, children, finish, has_ended, open_process, start, supervisor_of
 
 TRAINING = """
 import sys, torch, millrace
@@ -33,7 +33,7 @@ def test_workers_outlast_a_paused_script_but_not_a_silent_host():
     try:
         assert [each.stdout.readline() for each in scripts] == ["True\n", "True\n", "running\n"]
         silent_supervisor = supervisor_of(cut_off.pid)
-        orphan = os.pidfd_open(*children(silent_supervisor))
+        orphan = open_process(*children(silent_supervisor))
         stopped = [paused.pid, cut_off.pid, silent_supervisor, *children(supervisor_of(waiting.pid))]
         for pid in stopped:
             os.kill(pid, signal.SIGSTOP)

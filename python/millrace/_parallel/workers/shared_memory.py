@@ -1,5 +1,6 @@
 """Tensors in memory that local processes share. It needs no space in /dev/shm."""
 
+import ctypes
 import math
 import mmap
 import os
@@ -17,6 +18,7 @@ from ..._remote.handle import Ref, View
 from ..._remote.link import Command
 
 _ALIGNMENT = 64
+_MFD_CLOEXEC = 1
 
 
 def _aligned(size: int) -> int:
@@ -28,12 +30,20 @@ def _address(tensor: Tensor) -> int:
     return int(getattr(tensor, "const_data_ptr", tensor.data_ptr)())
 
 
+def _create_memory_file() -> int:
+    """Returns the descriptor of a new file in memory. Conda's builds of Python lack ``os.memfd_create``."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"millrace", _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
+
+
 class Segment:
     """A file in memory that may grow. A worker process maps it as the storage ``number``."""
 
     def __init__(self) -> None:
         self.number = 0
-        self._descriptor = os.memfd_create("millrace")
+        self._descriptor = _create_memory_file()
         self._memory: Any = b""
         weakref.finalize(self, os.close, self._descriptor)
 
