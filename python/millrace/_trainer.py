@@ -342,7 +342,8 @@ class Trainer:
         It compares the loss, every gradient and the update, with the same dropout masks and batch norm
         statistics on both sides. The tolerance is 1e-4 in float32 and 1e-9 in float64. A codec may add its
         error bound, and Muon the rounding errors that it amplifies. After a difference, PyTorch's log-softmax
-        is repeated in float64, because its float32 sum over a large vocabulary is less exact than Millrace's.
+        and then its matrix products are repeated in float64, because their float32 sums over a large
+        vocabulary can be less exact than Millrace's.
         """
         with self._calling("verify", in_callbacks=False) as run:
             if "local" in run.config.train:

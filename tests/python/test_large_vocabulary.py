@@ -6,6 +6,7 @@ import torch
 from torch.nn.functional import cross_entropy
 
 import millrace
+from millrace._convert.check.eager import ExactProducts
 
 CLASSES = 50_000
 BATCH = torch.full((4, 8), 0.125), torch.tensor([1, 2, 3, 4])
@@ -24,6 +25,13 @@ def classifier():
 def first_gradient(model):
     x, y = BATCH
     return torch.autograd.grad(cross_entropy(model(x.to(model[0].bias.dtype)), y), model[0].bias)[0]
+
+
+def test_the_most_exact_reference_is_close_to_float64():
+    model = classifier()
+    exact = first_gradient(copy.deepcopy(model).double())
+    with ExactProducts():
+        assert (first_gradient(model) - exact).abs().max() < 1e-5 * exact.abs().max()
 
 
 def test_conversion_and_verify_accept_what_is_more_exact_than_pytorch():

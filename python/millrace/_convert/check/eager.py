@@ -17,6 +17,7 @@ from ..module import autocast, host, stand_ins, state
 from .outcome import Outcome
 
 _PRODUCTS = {"addmm", "bmm", "convolution", "mm"}
+_MATRIX_PRODUCTS = {torch.ops.aten.addmm.default, torch.ops.aten.bmm.default, torch.ops.aten.mm.default}
 _FUSED_NORMS = {
     "native_batch_norm",
     "_native_batch_norm_legit",
@@ -60,6 +61,19 @@ class ExactSoftmax(_torch.DispatchMode):
         if func is torch.ops.aten._log_softmax.default and args[0].dtype == torch.float32:
             return func(args[0].double(), *args[1:]).float()
         return func(*args, **(kwargs or {}))
+
+
+class ExactProducts(ExactSoftmax):
+    """Also computes matrix products in float64.
+
+    Depending on PyTorch's version and the processor, a float32 product that sums over 50,000 classes can
+    move a gradient by 1e-3.
+    """
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func in _MATRIX_PRODUCTS and args[0].dtype == torch.float32:
+            return func(*(each.double() for each in args), **(kwargs or {})).float()
+        return super().__torch_dispatch__(func, types, args, kwargs)
 
 
 class Jitter(ExactSoftmax):

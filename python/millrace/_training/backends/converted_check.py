@@ -15,7 +15,7 @@ from torch.overrides import TorchFunctionMode
 from ... import _native
 from ..._config import normalizes_parts
 from ..._convert import Conversion, eager_step
-from ..._convert.check.eager import ExactSoftmax
+from ..._convert.check.eager import ExactProducts, ExactSoftmax
 from ..._convert.ir import half
 from ..._convert.ir.model_format import has_batch_norm
 from ..._convert.module.state import substituted
@@ -72,9 +72,10 @@ class Verifier:
                 part_sizes=normalized,
             )
             loss_slack = self._allow_rounding(eager, slack)
-            # A run's softmax rounds like PyTorch's, unless it is part of a fused cross-entropy.
-            for softmax in (contextlib.nullcontext(), ExactSoftmax()):
-                with softmax, half.Float32Sums():
+            # Tries more and more exact references. A run's softmax and products round like PyTorch's,
+            # unless Millrace has its own kernels for them.
+            for precision in (contextlib.nullcontext(), ExactSoftmax(), ExactProducts()):
+                with precision, half.Float32Sums():
                     expected_loss, expected = eager()
                 result = Verification(self._tolerance)
                 result._note("the loss", max(abs(loss - expected_loss) - loss_slack, 0), abs(expected_loss))
