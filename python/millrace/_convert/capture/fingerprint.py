@@ -274,7 +274,8 @@ def _entries(value: object, of_objects: bool) -> Mapping[object, object]:
     if type(value) is dict:
         return value
     if of_objects and type(value).__dictoffset__ and not issubclass(type(value), types.ModuleType):
-        return object.__getattribute__(value, "__dict__")  # type: ignore[no-any-return]
+        with contextlib.suppress(AttributeError):  # from Python 3.12, a TypeVar hides its dict
+            return object.__getattribute__(value, "__dict__")  # type: ignore[no-any-return]
     return {}
 
 
