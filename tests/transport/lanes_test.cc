@@ -176,9 +176,10 @@ TEST(ReceiveAny, WaitsNoLongerThanAllowed) {
   EXPECT_GE(waited_s, kShortS);
   EXPECT_EQ(error.rank(), 1);
   EXPECT_FALSE(error.microbatch().has_value());
-  EXPECT_THAT(
-      error.message(),
-      HasSubstr("rank 1 waits on channel 3 for a message from any rank, timed out after 0.2 s"));
+  EXPECT_THAT(error.message(),
+              HasSubstr("rank 1 waits on channel 3 for a message from any rank, timed out after "));
+  // The message has the measured wait, which a busy machine prolongs.
+  EXPECT_THAT(error.message(), ::testing::ContainsRegex(R"(after (0\.[2-9]|[1-9][0-9.]*) s)"));
 }
 
 // Every sender's messages come in the order it sent them, and none is lost or taken twice, while

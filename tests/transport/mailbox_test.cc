@@ -213,8 +213,9 @@ TEST(Mailboxes, TimeoutSaysWhoWaitsForWhatAndWhatTheBoxHolds) {
   EXPECT_EQ(error.code(), ErrorCode::kTimeout);
   EXPECT_THAT(
       error.message(),
-      HasSubstr(
-          "rank 3 waits for SEND_F of stage 1, microbatch 7 from rank 2, timed out after 0.2 s"));
+      HasSubstr("rank 3 waits for SEND_F of stage 1, microbatch 7 from rank 2, timed out after "));
+  // The message has the measured wait, which a busy machine prolongs.
+  EXPECT_THAT(error.message(), ::testing::ContainsRegex(R"(after (0\.[2-9]|[1-9][0-9.]*) s)"));
   EXPECT_THAT(error.message(), HasSubstr("SEND_F of stage 1, microbatch 6 from rank 2"));
   EXPECT_EQ(error.rank(), 3);
   EXPECT_EQ(error.microbatch(), 7);

@@ -138,7 +138,9 @@ TEST(Meeting, TimeoutNamesTheMissing) {
     EXPECT_EQ(timeout.rank(), first_was_0 ? 3 : 5);
     EXPECT_THAT(timeout.message(),
                 HasSubstr("waits for ranks 4, 9 in collective operation 7 (float32 [4]) of ranks "
-                          "3, 4, 5, 9, timed out after 0.2 s"));
+                          "3, 4, 5, 9, timed out after "));
+    // The message has the measured wait, which a busy machine prolongs.
+    EXPECT_THAT(timeout.message(), ::testing::ContainsRegex(R"(after (0\.[2-9]|[1-9][0-9.]*) s)"));
     EXPECT_GE(waited_s[first_was_0 ? 0 : 2], kShortS);
     EXPECT_EQ(other.code(), ErrorCode::kPeerLost);
     EXPECT_THAT(other.message(), HasSubstr("waits for ranks 4, 9"));

@@ -155,7 +155,9 @@ TEST(Inproc, DeadlineNamesTheRanksAndMeasuresTheWait) {
     EXPECT_THAT(
         error.message(),
         HasSubstr(
-            "rank 3 waits for SEND_F of stage 1, microbatch 7 from rank 2, timed out after 0.2 s"));
+            "rank 3 waits for SEND_F of stage 1, microbatch 7 from rank 2, timed out after "));
+    // The message has the measured wait, which a busy machine prolongs.
+    EXPECT_THAT(error.message(), ::testing::ContainsRegex(R"(after (0\.[2-9]|[1-9][0-9.]*) s)"));
   }
   EXPECT_GE(monotonic_s() - start_s, kShortS);
   EXPECT_LT(monotonic_s() - start_s, 20 * kShortS);
