@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from millrace._parallel.workers.placed_corrections import Corrections
+from millrace._parallel.workers.placed_limit import step_limit
 from millrace._remote.cluster import FleetCluster
 from millrace._remote.fleet import Site
 from millrace._remote.planning import SitePlanner
@@ -17,7 +18,7 @@ from millrace._remote.structure import LayerCosts
 class Hosts:
     """Two equal hosts, and a pipeline through both."""
 
-    def __init__(self, bytes_per_s=125e6):
+    def __init__(self, bytes_per_s=125e6, output_bytes=1000):
         links = None, type("Worker", (), {"member": 1, "is_lost": False})()
         self.sites = [Site(f"host{n}", torch.device("cpu"), 0, 1, 1e11, 1e11, links[n]) for n in range(2)]
         link = {"bandwidth_bytes_per_s": bytes_per_s, "latency_s": 1e-4}
@@ -25,7 +26,8 @@ class Hosts:
         fleet.links, fleet.link_between = links[1:], lambda *_: link
         times = dict.fromkeys(("forward_s", "input_gradient_s", "weight_gradient_s"), 0.01)
         layers = [
-            {"name": f"l{n}", "output_bytes": 1000, "stash_bytes": 0, "parameter_bytes": 10**7} | times
+            {"name": f"l{n}", "output_bytes": output_bytes, "stash_bytes": 0, "parameter_bytes": 10**7}
+            | times
             for n in range(12)
         ]
         profile = {"artifact": "profile", "version": 1, "model": "", "samples_per_microbatch": 1}
@@ -33,7 +35,8 @@ class Hosts:
         self.costs = LayerCosts(profile | {"layers": layers}, [each["name"] for each in layers], weights, 16)
         self.planner = SitePlanner(fleet, FleetCluster(fleet, {}), json.dumps({"parallel": {}}), "none")
         ledger = SimpleNamespace(taken_beside=lambda _: {})
-        self.corrections = Corrections(SimpleNamespace(planner=self.planner, fleet=fleet, ledger=ledger))
+        self.placement = SimpleNamespace(planner=self.planner, fleet=fleet, ledger=ledger)
+        self.corrections = Corrections(self.placement)
         self.plan = self.best()
 
     def best(self):
@@ -89,3 +92,29 @@ def test_a_layout_that_has_run_faster_is_taken_again():
     earlier = hosts.corrections.best_other(hosts.fitted, hosts.best())
     assert earlier.groups == first.groups != hosts.plan.groups
     assert hosts.corrections.steps_until_moving(hosts.costs, hosts.fitted, earlier) < 3
+
+
+@pytest.mark.parametrize(("output_bytes", "slowness"), [(5_000_000, 2), (5_000_000, 5), (600_000, 1.6)])
+def test_a_link_that_has_slowed_is_noticed_and_fitted(output_bytes, slowness):
+    hosts = Hosts(output_bytes=output_bytes)
+    usual, slow = hosts.step(), hosts.step()
+    slow.seconds += (slowness - 1) * slow.passes_s
+    slow.passes_s *= slowness
+
+    def before(*steps):
+        return hosts.corrections.step_before_slowdown(hosts.plan, steps)
+
+    assert before(slow) is None
+    hosts.steps_until_moving(usual, usual)
+    assert before() is before(usual, usual, slow) is before(hosts.step(pause_s=600), usual) is None
+    assert before(usual, slow, slow) == pytest.approx(usual.seconds)
+    hosts.steps_until_moving(slow, slow)
+    assert hosts.fitted.step_s == pytest.approx(slow.seconds, rel=0.1)
+    assert before(slow, slow) is None
+
+
+def test_computing_is_not_blamed_for_a_step_far_above_the_prediction():
+    hosts = Hosts()
+    main = SimpleNamespace(prediction=hosts.plan, costs=hosts.costs, keys={"plan": "auto", "stages": 2})
+    assert "computing limits the step" in step_limit(hosts.placement, main, hosts.plan.step_s)
+    assert "unexplained waits limit the step" in step_limit(hosts.placement, main, 3 * hosts.plan.step_s)

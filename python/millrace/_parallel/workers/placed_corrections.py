@@ -7,7 +7,7 @@ cost. The weights move once the time that has been lost so far would have paid f
 import math
 import statistics
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from ..._remote.fleet import Site
@@ -20,6 +20,8 @@ from .step_meter import MeasuredStep
 _NOISE = 1.1  # the factor within which sites count as equally mispredicted
 _LEAST_TRANSFER_SHARE = 0.02  # of a step, below which it says nothing about messages
 _TRANSFER_FACTORS = 0.25, 32.0
+_OVERESTIMATE, _BISECTIONS = 1.25, 6  # a fit that exceeds the measured step by this factor is refined
+_SLOWDOWN = 1.5  # the factor from which the last fit no longer explains the steps
 _WORTH_MOVING = 0.92  # of the present step's time
 _STEPS_TO_LOAD = 0.5  # about the time in which the sites load another program
 
@@ -35,32 +37,52 @@ class Corrections:
 
     def fit(self, costs: LayerCosts, plan: SitePlan, steps: Sequence[MeasuredStep]) -> SitePlan:
         """Changes the planner's figures so that it predicts these steps. Returns the new prediction."""
-        planner, cluster = self._planner, self._planner.cluster
+        planner = self._planner
         taken = self._placement.ledger.taken_beside(each for layer in costs.weights for each in layer)
         calls = statistics.median_low(step.calls for step in steps)
         planner.optimizer = replace(planner.optimizer, calls=calls)
-        # The lower quartile leaves out the steps in which the script has evaluated, saved or paused.
-        script_s = sorted(step.seconds - step.passes_s for step in steps)[(len(steps) - 1) // 4]
-        step_s = script_s + statistics.median_low(step.passes_s for step in steps)
+        script_s, step_s = _script_s(steps), _step_s(steps)
 
         def predicted() -> SitePlan:
             return planner.predict(costs, taken, plan.fields)
 
         self._fit_speeds(predicted(), steps)
         planner.extra_call_s += (script_s - predicted().script_s) / calls
-        factor, with_messages_s = cluster.transfer_factor, predicted().step_s
-        cluster.transfer_factor = factor / 1000
-        without_s = predicted().step_s
-        if with_messages_s - without_s > _LEAST_TRANSFER_SHARE * with_messages_s:
-            factor *= (step_s - without_s) / (with_messages_s - without_s)
-        cluster.transfer_factor = min(max(factor, _TRANSFER_FACTORS[0]), _TRANSFER_FACTORS[1])
-        fitted = predicted()
+        fitted = self._fit_transfers(predicted, step_s, bool(self.step_before_slowdown(plan, steps)))
         self._error, self._tried[_layout_of(plan)] = step_s / fitted.step_s, (step_s, fitted)
         return fitted
+
+    def step_before_slowdown(self, plan: SitePlan, steps: Sequence[MeasuredStep]) -> float | None:
+        """Returns the step that the plan was last fitted to, if these steps are much slower."""
+        tried = self._tried.get(_layout_of(plan))
+        return tried[0] if tried and steps and _step_s(steps) > _SLOWDOWN * tried[0] else None
 
     def forget_layouts(self) -> None:
         """Call it when the measured steps are no longer those of the model's main call."""
         self._tried.clear()
+
+    def _fit_transfers(self, predicted: Callable[[], SitePlan], step_s: float, has_slowed: bool) -> SitePlan:
+        """Scales the cost of messages so that the prediction is about ``step_s``, and returns it."""
+        cluster = self._planner.cluster
+
+        def with_factor(factor: float) -> SitePlan:
+            cluster.transfer_factor = factor
+            return predicted()
+
+        low = high = cluster.transfer_factor
+        present_s, without_s = with_factor(low).step_s, with_factor(low / 1000).step_s
+        if present_s - without_s > _LEAST_TRANSFER_SHARE * present_s:
+            high *= (step_s - without_s) / (present_s - without_s)
+        elif has_slowed and step_s > _OVERESTIMATE * present_s:  # neither the hosts nor the script explain it
+            high = _TRANSFER_FACTORS[1]
+        high = min(max(high, _TRANSFER_FACTORS[0]), _TRANSFER_FACTORS[1])
+        fitted = with_factor(high)
+        # Computing hides short messages, so extrapolating from them can overestimate the factor.
+        if present_s < step_s and fitted.step_s > _OVERESTIMATE * step_s:
+            for _ in range(_BISECTIONS):
+                fitted = with_factor(middle := math.sqrt(low * high))
+                low, high = (middle, high) if fitted.step_s < step_s else (low, middle)
+        return fitted
 
     def _fit_speeds(self, plan: SitePlan, steps: Sequence[MeasuredStep]) -> None:
         """The profile's own error is common to all sites, so unused ones get the typical correction."""
@@ -111,6 +133,15 @@ class Corrections:
             for site in (old_owner, new_owner) if old_owner is not new_owner else ():
                 sent[site] += with_state * trained
         return _seconds_to_send(self._placement, home, sent)
+
+
+def _script_s(steps: Sequence[MeasuredStep]) -> float:
+    """Returns the script's own time. The lower quartile leaves out evaluation, saving and pauses."""
+    return sorted(step.seconds - step.passes_s for step in steps)[(len(steps) - 1) // 4]
+
+
+def _step_s(steps: Sequence[MeasuredStep]) -> float:
+    return _script_s(steps) + statistics.median_low(step.passes_s for step in steps)
 
 
 def _differs_steadily(own: Sequence[float], typical: Sequence[float]) -> bool:

@@ -13,6 +13,7 @@ from .placed_plans import MainPlan
 _LARGE_SHARE = 0.25  # of the step, from which a part limits it
 _SLOWER_LINK = 1.5
 _BUSIER_HOST = 1.2
+_UNEXPLAINED = 1.5  # the measured over the predicted step, from which computing is not blamed
 
 
 def step_limit(placement: Placement, main: MainPlan, step_s: float) -> str:
@@ -35,6 +36,8 @@ def step_limit(placement: Placement, main: MainPlan, step_s: float) -> str:
     cause = max(parts, key=parts.__getitem__)
     rest = f"{scale * (plan.step_s - parts[cause]):.2g} s"
     if parts[cause] < _LARGE_SHARE * plan.step_s:
+        if scale > _UNEXPLAINED:
+            return "unexplained waits limit the step; check the links with `millrace doctor --hosts`"
         share = f"{min(1.0, busy[busiest] / plan.step_s):.0%}"
         if len(busy) == 1 or busy[busiest] > _BUSIER_HOST * statistics.median_low(busy.values()):
             return f"{busiest.name}'s computing limits the step, and takes {share} of it"

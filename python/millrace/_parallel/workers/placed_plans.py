@@ -39,6 +39,7 @@ _GROWTH_IN_SHORT_MEMORY = 1.2
 _WORTH_PLANNING = 0.95  # of the assumed memory, below which a plan that was short of it is made again
 _WORTH_LOADING = 0.95  # of the present step's time, below which other microbatches are taken
 _STEPS_BETWEEN_CORRECTIONS = (2, 8, 64)  # the last one repeats
+_STEPS_AFTER_SLOWDOWN = 9  # until the next correction; as many as StepMeter keeps, so that all are timed
 _LOADED_KEYS = ("schedule", "microbatches", "recompute", "pending_calls")  # those that a program depends on
 _PLANNING_ERRORS = ("invalid-argument", "unsupported", "out-of-memory")
 
@@ -102,6 +103,13 @@ class PlacedPlans:
     def main(self) -> MainPlan | None:
         """None while there is none for the present hosts."""
         return self._main if self._main and self._main.placed.ranks == self._fleet.live_sites else None
+
+    @property
+    def step_before_slowdown(self) -> float | None:
+        """The main plan's step at its last correction, if the steps have become much slower since."""
+        if (main := self.main) is None:
+            return None
+        return self._corrections.step_before_slowdown(main.prediction, main.placed.meter.steps)
 
     def for_evaluation(self, graphs: CallGraphs, samples: int, weights: Mapping[str, Tensor]) -> PlacedPlan:
         """Returns the plan of a call without a backward pass, which needs no profile."""
@@ -262,6 +270,9 @@ class PlacedPlans:
         main = self.main
         if main is None or not self._fleet.links or _native.uses_fixed_costs():
             return
+        if self.step_before_slowdown:
+            due = main.placed.meter.count + _STEPS_AFTER_SLOWDOWN
+            self._steps_to_measure = min(self._steps_to_measure, due)
         if main.placed.meter.count >= self._steps_to_measure:
             self._steps_to_measure = next(self._waits, _STEPS_BETWEEN_CORRECTIONS[-1])
             main.placed.meter.count = 0
