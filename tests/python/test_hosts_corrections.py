@@ -118,3 +118,15 @@ def test_computing_is_not_blamed_for_a_step_far_above_the_prediction():
     main = SimpleNamespace(prediction=hosts.plan, costs=hosts.costs, keys={"plan": "auto", "stages": 2})
     assert "computing limits the step" in step_limit(hosts.placement, main, hosts.plan.step_s)
     assert "unexplained waits limit the step" in step_limit(hosts.placement, main, 3 * hosts.plan.step_s)
+
+
+def test_moving_over_a_link_that_has_slowed_is_priced_at_its_present_speed():
+    slowed, always_slow = (Hosts(bytes_per_s, output_bytes=5_000_000) for bytes_per_s in (125e6, 125e6 / 20))
+    slowed.steps_until_moving(slowed.step(), slowed.step())
+    always_slow.plan = always_slow.planner.predict(always_slow.costs, {}, slowed.plan.fields)
+    waits = []
+    for hosts in (slowed, always_slow):
+        fitted = hosts.corrections.fit(hosts.costs, hosts.plan, [always_slow.step()] * 2)
+        alone = hosts.planner.plan(hosts.costs, {}, {"plan": "auto", "workers": 1})
+        waits.append(hosts.corrections.steps_until_moving(hosts.costs, fitted, alone))
+    assert waits[0] == pytest.approx(waits[1], rel=0.3) and 3 < waits[1] < math.inf

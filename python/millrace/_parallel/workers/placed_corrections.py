@@ -34,6 +34,7 @@ class Corrections:
         self._placement, self._planner = placement, placement.planner
         self._error = 1.0  # the measured over the predicted step, which the fit could not explain
         self._tried: dict[object, tuple[float, SitePlan]] = {}  # each layout's latest step and plan
+        self._doubts_links = False  # after a slowdown, the bandwidths from the start may no longer hold
 
     def fit(self, costs: LayerCosts, plan: SitePlan, steps: Sequence[MeasuredStep]) -> SitePlan:
         """Changes the planner's figures so that it predicts these steps. Returns the new prediction."""
@@ -48,7 +49,9 @@ class Corrections:
 
         self._fit_speeds(predicted(), steps)
         planner.extra_call_s += (script_s - predicted().script_s) / calls
-        fitted = self._fit_transfers(predicted, step_s, bool(self.step_before_slowdown(plan, steps)))
+        has_slowed = self.step_before_slowdown(plan, steps) is not None
+        self._doubts_links |= has_slowed
+        fitted = self._fit_transfers(predicted, step_s, has_slowed)
         self._error, self._tried[_layout_of(plan)] = step_s / fitted.step_s, (step_s, fitted)
         return fitted
 
@@ -132,7 +135,8 @@ class Corrections:
                 sent[site] += sum(map(size_of, weights)) - trained
             for site in (old_owner, new_owner) if old_owner is not new_owner else ():
                 sent[site] += with_state * trained
-        return _seconds_to_send(self._placement, home, sent)
+        slowness = max(1.0, self._planner.cluster.transfer_factor) if self._doubts_links else 1
+        return slowness * _seconds_to_send(self._placement, home, sent)
 
 
 def _script_s(steps: Sequence[MeasuredStep]) -> float:
