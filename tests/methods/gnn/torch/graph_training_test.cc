@@ -486,6 +486,7 @@ class ReleasingProcesses {
         runs_{graph_run(config, layout, workloads_[0]), graph_run(config, layout, workloads_[1])},
         worlds_(joined_worlds(layout.partitions, 2, 60)) {
     each([this](std::size_t process) {
+      await_receiver(process);
       loops_[process] =
           std::make_unique<TrainingLoop>(runs_[process], worlds_[process].get(), callback_);
       release_whole_graph(runs_[process], *workloads_[process], *worlds_[process]);
@@ -507,6 +508,15 @@ class ReleasingProcesses {
   static void each(const std::function<void(std::size_t)>& work) {
     const auto errors = run_ranks(2, [&](int process) { work(static_cast<std::size_t>(process)); });
     EXPECT_EQ(thrown(errors), "");
+  }
+
+  // Exchanges a message with the other process. The receiving thread has then allocated its
+  // buffers, which a measurement of the heap would otherwise count only sometimes.
+  void await_receiver(std::size_t process) {
+    const auto own = worlds_[process]->communicator(worlds_[process]->local_ranks().front());
+    const int other = worlds_[1 - process]->local_ranks().front();
+    own->send(other, {}, at::zeros({1}));
+    own->receive(other, {}, nullptr, nullptr);
   }
 
   std::vector<std::shared_ptr<Workload>> workloads_;
