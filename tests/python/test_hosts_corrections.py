@@ -7,8 +7,12 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from millrace import _native
 from millrace._parallel.workers.placed_corrections import Corrections
 from millrace._parallel.workers.placed_limit import step_limit
+from millrace._parallel.workers.placed_plans import MainPlan, PlacedPlans
+from millrace._parallel.workers.placed_status import PlacedStatus
+from millrace._parallel.workers.step_meter import StepMeter
 from millrace._remote.cluster import FleetCluster
 from millrace._remote.fleet import Site
 from millrace._remote.planning import SitePlanner
@@ -111,6 +115,38 @@ def test_a_link_that_has_slowed_is_noticed_and_fitted(output_bytes, slowness):
     hosts.steps_until_moving(slow, slow)
     assert hosts.fitted.step_s == pytest.approx(slow.seconds, rel=0.1)
     assert before(slow, slow) is None
+
+
+def test_a_slowdown_brings_the_correction_forward_and_shows_in_the_status(monkeypatch):
+    monkeypatch.setattr(_native, "uses_fixed_costs", lambda: False)
+    hosts = Hosts(output_bytes=5_000_000)
+    hosts.placement.reviewed = hosts.costs
+    report = SimpleNamespace(timeline=SimpleNamespace(extra_work=0))
+    plans = PlacedPlans(SimpleNamespace(parallel={}), hosts.placement, report, None)
+    placed = SimpleNamespace(ranks=hosts.sites, meter=StepMeter(), streamed=False)
+    plans._main = MainPlan(placed, hosts.plan, hosts.costs, {"plan": "auto", "stages": 2})
+    status, steps, corrected = PlacedStatus(hosts.placement, plans), [], []
+
+    def fit(main):
+        main.prediction = plans._corrections.fit(main.costs, main.prediction, placed.meter.steps)
+        corrected.append(len(steps))
+
+    def train(count, wait_s=0):
+        for _ in range(count):
+            steps.append(step := hosts.step())
+            step.seconds, step.passes_s = step.seconds + wait_s, step.passes_s + wait_s
+            placed.meter.steps.append(step)
+            placed.meter.count += 1
+            plans.correct()
+
+    monkeypatch.setattr(plans, "_correct", fit)
+    train(80)
+    assert corrected == [2, 10, 74] and "computing limits the step" in status.conclusion()
+    train(5, wait_s=4 * hosts.plan.step_s)  # most of the nine latest steps
+    assert "has slowed the step" in status.conclusion()
+    train(9, wait_s=4 * hosts.plan.step_s)
+    assert corrected == [2, 10, 74, 94] and "link" in status.conclusion()
+    assert "has slowed the step" not in status.conclusion()
 
 
 def test_computing_is_not_blamed_for_a_step_far_above_the_prediction():
