@@ -91,6 +91,27 @@ Job::Job(const WorldPlace& place, const std::vector<std::string>& devices, Timeo
 
 Job::~Job() { exit_world(); }
 
+void Job::check_joined() const {
+  if (world_ == nullptr) {
+    throw Error(ErrorCode::kPeerLost, "the workers have ended");
+  }
+}
+
+World& Job::world() const {
+  check_joined();
+  return *world_;
+}
+
+CallRunner& Job::runner() {
+  check_joined();
+  return *runner_;
+}
+
+Accumulator& Job::accumulator() {
+  check_joined();
+  return *accumulator_;
+}
+
 void Job::enter_world() {
   world_ = membership_.world();
   if (world_ == nullptr) {

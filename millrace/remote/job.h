@@ -66,19 +66,21 @@ class Job {
   void abort(const Error& cause) { world().abort(cause); }
 
   std::shared_ptr<CallProgram> load(const LoadProgram& command);
-  CallRunner& runner() { return *runner_; }
-  Accumulator& accumulator() { return *accumulator_; }
+  CallRunner& runner();
+  Accumulator& accumulator();
 
   // As Membership::regroup(), and measures the newcomers. Returns the cause. Programs and calls of
   // the earlier world must not run again.
   std::string regroup();
   // In the script: meets the newcomers of `meeting`. Unless that throws, regroup() must follow.
   void admit(const WorldPlace& meeting) { membership_.meet_newcomers(meeting); }
-  // Waits until all others have called it too, unless the world has failed.
+  // Waits until all others have called it too, unless the world has failed. Whatever needs the
+  // other processes afterwards throws Error(kPeerLost).
   void leave();
 
  private:
-  World& world() const { return *world_; }
+  void check_joined() const;
+  World& world() const;
   void enter_world();
   void exit_world();
   void measure_newcomers();

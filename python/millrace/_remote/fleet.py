@@ -255,7 +255,7 @@ class Fleet:
 
     def regroup(self, error: Error) -> Error:
         """Goes on with the workers that are left. Returns what to raise in place of ``error``."""
-        if not is_process_loss(error):
+        if not is_process_loss(error) or not self.close.alive:
             return error
         with _deferring_signals():
             lost = self._regroup()

@@ -325,7 +325,8 @@ class PlacedWorkers(Workers):
         """Leaves the fleet. Its worker processes end once no handle needs them."""
         optimizers.step_listeners.discard(self)
         self._report.forget_hosts()
-        with contextlib.suppress(Error):  # nobody is left to read these gradients
-            self.accumulation.close()
+        if self._fleet.close.alive:  # at exit, the workers end before the model
+            with contextlib.suppress(Error):  # nobody is left to read these gradients
+                self.accumulation.close()
         self._plans.forget_weights()
         self.placement.close()
