@@ -119,7 +119,7 @@ class StepParts {
                             phases.backward_span_s + phases.forward_busy_s});
     }
     return std::max({serial_s + kSlowerBesideBackward * forward_s, busiest_s + boundary_core_s(),
-                     (serial_s + passes_.step_s) / (plan_.pending_calls + 1)});
+                     boundary_link_s(), (serial_s + passes_.step_s) / (plan_.pending_calls + 1)});
   }
 
   // What the forward passes of a later call add to a backward phase that runs beside them.
@@ -215,6 +215,23 @@ class StepParts {
         }
       }
       most_s = std::max(most_s, core_s(rank.rank, flow));
+    }
+    return most_s;
+  }
+
+  // The longest time for which one call's messages between stages occupy a link in one direction.
+  double boundary_link_s() const {
+    double most_s = 0;
+    for (const RankTrace& rank : passes_.trace.ranks) {
+      std::vector<double> seconds(plan_.workers);  // by receiver
+      for (const TraceEvent& event : rank.events) {
+        const int peer = event.action.peer;
+        if (is_send(event.action.kind) && peer != rank.rank) {
+          seconds.at(peer) +=
+              static_cast<double>(event.bytes) / cluster_.bandwidth_between(rank.rank, peer);
+        }
+      }
+      most_s = std::max(most_s, std::ranges::max(seconds));
     }
     return most_s;
   }
