@@ -2,6 +2,7 @@
 
 import json
 import math
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -115,6 +116,41 @@ def test_a_link_that_has_slowed_is_noticed_and_fitted(output_bytes, slowness):
     hosts.steps_until_moving(slow, slow)
     assert hosts.fitted.step_s == pytest.approx(slow.seconds, rel=0.1)
     assert before(slow, slow) is None
+
+
+@pytest.mark.parametrize("slowness", [100, 4000, 100_000])
+def test_a_fast_link_that_becomes_slow_is_named_and_its_bandwidth_found(slowness):
+    slowed, always_slow = (Hosts(1e6 * factor, output_bytes=1_000_000) for factor in (slowness, 1))
+    slowed.steps_until_moving(slowed.step(), slowed.step())
+    always_slow.plan = always_slow.planner.predict(always_slow.costs, {}, slowed.plan.fields)
+    step = always_slow.step()
+    for _ in range(2):  # a later correction keeps the result
+        fitted = slowed.corrections.fit(slowed.costs, slowed.plan, [step] * 2)
+        assert fitted.step_s == pytest.approx(step.seconds, rel=0.1)
+        assert slowed.planner.cluster.transfer_factor == pytest.approx(slowness, rel=0.2)
+    main = SimpleNamespace(prediction=fitted, costs=slowed.costs, keys={"plan": "auto", "stages": 2})
+    assert "host1's link limits the step" in step_limit(slowed.placement, main, step.seconds)
+
+
+def test_a_slowdown_of_a_plan_on_one_host_does_not_count_against_the_links():
+    hosts = Hosts()
+    hosts.plan = hosts.planner.plan(hosts.costs, {}, {"plan": "auto", "workers": 1})
+    usual, slow = (hosts.step(slowness=[1] * len(hosts.plan.busy_s)) for _ in range(2))
+    slow.seconds, slow.passes_s = slow.seconds + 3 * slow.passes_s, 4 * slow.passes_s
+    for step in (usual, slow):
+        hosts.corrections.fit(hosts.costs, hosts.plan, [step] * 2)
+    assert hosts.planner.cluster.transfer_factor == 1
+
+
+@pytest.mark.parametrize(("calls", "delays"), [(1, True), (8, True), (8, False)])
+def test_overlapping_calls_are_predicted_no_faster_than_their_link(calls, delays):
+    hosts = Hosts(bytes_per_s := 1e6, output_bytes=(output_bytes := 1_000_000))
+    planner, (home, worker) = hosts.planner, hosts.sites
+    planner.delays, planner.optimizer = delays, replace(planner.optimizer, calls=calls)
+    # Both ends are with the script, so an activation and a gradient cross the link in each direction.
+    stages = planner.stages(hosts.costs.names, [(home,), *[(worker,)] * 10, (home,)])
+    plan = planner.plan(replace(hosts.costs, can_sum_calls=True), {}, {}, stages=stages)
+    assert plan.step_s >= calls * 2 * hosts.costs.batch * output_bytes / bytes_per_s
 
 
 def test_a_slowdown_brings_the_correction_forward_and_shows_in_the_status(monkeypatch):

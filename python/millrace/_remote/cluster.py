@@ -18,6 +18,7 @@ _GPU_SHARE = 0.9
 # The speed of the core on which the times of Python and of messages were measured.
 _REFERENCE_FLOPS_PER_S = 6e10
 _MESSAGE_S, _BYTE_S = 1e-4, 1.5e-9  # of a process's core, to send or to receive
+LARGEST_OVERHEAD_FACTOR = 32.0  # on the latency and processor time of messages
 _WITHIN_PROCESS = {"bandwidth_bytes_per_s": 1e10, "latency_s": 1e-5}  # assumed between a process's GPUs
 
 
@@ -25,7 +26,7 @@ class FleetCluster:
     """``has_all_links`` is whether a cluster file describes the link between any two sites.
 
     Measured steps correct it: ``speed_factors`` multiply the sites' speeds, and ``transfer_factor`` the time
-    of every message.
+    of every message. Beyond ``LARGEST_OVERHEAD_FACTOR`` it only lowers the bandwidths.
     """
 
     def __init__(self, fleet: Fleet, parallel: Mapping[str, Any]) -> None:
@@ -93,8 +94,12 @@ class FleetCluster:
             return 1
         return max(1.0, _REFERENCE_FLOPS_PER_S * site.threads / site.flops_per_s)
 
+    @property
+    def _overhead_factor(self) -> float:
+        return min(self.transfer_factor, LARGEST_OVERHEAD_FACTOR)
+
     def message_costs(self, site: Site) -> dict[str, float]:
-        factor = self.transfer_factor * self.slowness(site)
+        factor = self._overhead_factor * self.slowness(site)
         return {"message_s": factor * _MESSAGE_S, "byte_s": factor * _BYTE_S}
 
     def document(self, dtype: torch.dtype) -> dict[str, object]:
@@ -105,7 +110,7 @@ class FleetCluster:
             link = self.link(live[one], live[other])
             links[one, other] = (
                 link["bandwidth_bytes_per_s"] / self.transfer_factor,
-                link["latency_s"] * self.transfer_factor,
+                link["latency_s"] * self._overhead_factor,
             )
         usual = statistics.mode(links.values() or [tuple(_WITHIN_PROCESS.values())])
         speeds = [

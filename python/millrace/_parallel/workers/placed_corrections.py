@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
+from ..._remote.cluster import LARGEST_OVERHEAD_FACTOR
 from ..._remote.fleet import Site
 from ..._remote.placement import Placement
 from ..._remote.planning import SitePlan
@@ -19,8 +20,9 @@ from .step_meter import MeasuredStep
 
 _NOISE = 1.1  # the factor within which sites count as equally mispredicted
 _LEAST_TRANSFER_SHARE = 0.02  # of a step, below which it says nothing about messages
-_TRANSFER_FACTORS = 0.25, 32.0
-_OVERESTIMATE, _BISECTIONS = 1.25, 6  # a fit that exceeds the measured step by this factor is refined
+_LEAST_TRANSFER_FACTOR = 0.25
+_SLOWED_LINK_FACTOR = 1e6  # the largest transfer factor after a slowdown
+_OVERESTIMATE, _BISECTIONS = 1.25, 9  # a fit that exceeds the measured step by this factor is refined
 _SLOWDOWN = 1.5  # the factor from which the last fit no longer explains the steps
 _WORTH_MOVING = 0.92  # of the present step's time
 _STEPS_TO_LOAD = 0.5  # about the time in which the sites load another program
@@ -73,12 +75,13 @@ class Corrections:
             return predicted()
 
         low = high = cluster.transfer_factor
+        largest = _SLOWED_LINK_FACTOR if self._doubts_links else LARGEST_OVERHEAD_FACTOR
         present_s, without_s = with_factor(low).step_s, with_factor(low / 1000).step_s
         if present_s - without_s > _LEAST_TRANSFER_SHARE * present_s:
             high *= (step_s - without_s) / (present_s - without_s)
         elif has_slowed and step_s > _OVERESTIMATE * present_s:  # neither the hosts nor the script explain it
-            high = _TRANSFER_FACTORS[1]
-        high = min(max(high, _TRANSFER_FACTORS[0]), _TRANSFER_FACTORS[1])
+            high = largest if with_factor(largest).step_s > step_s else low  # the plan may use no link
+        high = min(max(high, _LEAST_TRANSFER_FACTOR), largest)
         fitted = with_factor(high)
         # Computing hides short messages, so extrapolating from them can overestimate the factor.
         if present_s < step_s and fitted.step_s > _OVERESTIMATE * step_s:

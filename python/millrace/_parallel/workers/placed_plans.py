@@ -32,14 +32,13 @@ from ..reporting.report import Report
 from .placed_corrections import Corrections
 from .placed_keys import LayoutKeys
 from .placed_summary import spans_of, summary_rows
-from .step_meter import StepMeter
+from .step_meter import KEPT_STEPS, StepMeter
 
 _SHORT_OF_MEMORY = 0.75  # the share of a site's memory from which longer inputs are planned again
 _GROWTH_IN_SHORT_MEMORY = 1.2
 _WORTH_PLANNING = 0.95  # of the assumed memory, below which a plan that was short of it is made again
 _WORTH_LOADING = 0.95  # of the present step's time, below which other microbatches are taken
 _STEPS_BETWEEN_CORRECTIONS = (2, 8, 64)  # the last one repeats
-_STEPS_AFTER_SLOWDOWN = 9  # until the next correction; as many as StepMeter keeps, so that all are timed
 _LOADED_KEYS = ("schedule", "microbatches", "recompute", "pending_calls")  # those that a program depends on
 _PLANNING_ERRORS = ("invalid-argument", "unsupported", "out-of-memory")
 
@@ -271,7 +270,7 @@ class PlacedPlans:
         if main is None or not self._fleet.links or _native.uses_fixed_costs():
             return
         if self.step_before_slowdown:
-            due = main.placed.meter.count + _STEPS_AFTER_SLOWDOWN
+            due = main.placed.meter.count + KEPT_STEPS  # so that all of them are timed
             self._steps_to_measure = min(self._steps_to_measure, due)
         if main.placed.meter.count >= self._steps_to_measure:
             self._steps_to_measure = next(self._waits, _STEPS_BETWEEN_CORRECTIONS[-1])

@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 
 from ..reporting.timeline import Lane
 
-_KEPT_STEPS, _MOST_PHASES = 9, 512
+KEPT_STEPS = 9
+_MOST_PHASES = 512
 
 
 @dataclass
@@ -36,13 +37,13 @@ class StepMeter:
     """
 
     def __init__(self) -> None:
-        self.steps, self.count = deque[MeasuredStep](maxlen=_KEPT_STEPS), 0
+        self.steps, self.count = deque[MeasuredStep](maxlen=KEPT_STEPS), 0
         self._step: MeasuredStep | None = None  # nothing is recorded before a step has ended
         self._start_s, self.is_timed = 0.0, False
 
     def expect_reading(self, count: float) -> None:
         """Times the next step if it will be among ``steps`` when there have been ``count``."""
-        self.is_timed = count - self.count <= _KEPT_STEPS
+        self.is_timed = count - self.count <= KEPT_STEPS
 
     def count_call(self) -> None:
         if self._step is not None:
