@@ -106,7 +106,7 @@ struct SavedRun {
                   "this run's model was passed in code; load it there with TrainerOptions::resume")
           .in_file(dir);
     } else {
-      load(samples);
+      load_in_stored_encoding(checkpoint.manifest, config, [&] { load(samples); });
       if (has_frozen_weights(workload.model) && !config.train.init_weights.empty()) {
         apply_init_weights(workload, config);  // checkpoints hold no constants
       }

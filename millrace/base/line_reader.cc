@@ -11,8 +11,9 @@
 
 namespace millrace {
 
-LineReader::LineReader(const std::string& path, std::optional<std::string_view> bytes)
-    : path_(path), bytes_(bytes.value_or("")), decoder_(path) {
+LineReader::LineReader(const std::string& path, std::optional<std::string_view> bytes,
+                       TextEncoding encoding)
+    : path_(path), bytes_(bytes.value_or("")), decoder_(path, std::move(encoding)) {
   if (!bytes) {
     file_.emplace(path);
   }
@@ -38,10 +39,10 @@ std::string_view LineReader::peek() {
   constexpr std::size_t kPieceBytes = std::size_t{1} << 18;
   while (position_ >= text_.size() && !at_end_) {
     const std::size_t kept = undecoded_.size();
-    if (kept >= kMaxLineBytes) {
+    if (decoder_.pending_bytes() >= kMaxLineBytes) {
       throw internal::bad_file(path_, line_ + 1, "the line is longer than 64 MiB");
     }
-    const std::size_t wanted = std::max(kPieceBytes, kept);
+    const std::size_t wanted = std::max(kPieceBytes, decoder_.pending_bytes());
     undecoded_.resize(kept + wanted);
     const std::size_t got = read(undecoded_.data() + kept, wanted);
     undecoded_.resize(kept + got);

@@ -18,7 +18,8 @@ class LineReader {
   static constexpr std::size_t kMaxLineBytes = std::size_t{64} << 20;
 
   // `bytes`, if given, are read in place of the file. They are not gzipped, and must outlive this.
-  explicit LineReader(const std::string& path, std::optional<std::string_view> bytes = {});
+  explicit LineReader(const std::string& path, std::optional<std::string_view> bytes = {},
+                      TextEncoding encoding = {});
 
   // The file's first bytes, not decoded. Call it at most once, before the other methods.
   std::string_view first_bytes(std::size_t count);

@@ -4,14 +4,15 @@
 
 #include <algorithm>
 #include <array>
+#include <cerrno>
 #include <climits>
-#include <optional>
 #include <utility>
 
 #include "millrace/base/error.h"
 #include "millrace/base/file.h"
 #include "millrace/base/file_format.h"
 #include "millrace/base/internal/parse.h"
+#include "millrace/base/text.h"
 
 namespace millrace {
 namespace {
@@ -20,19 +21,14 @@ using namespace std::string_view_literals;
 
 constexpr std::string_view kUtf8Mark = "\xEF\xBB\xBF";
 
-struct TextEncoding {
-  std::size_t unit_bytes = 1;  // 2 for UTF-16, 4 for UTF-32
-  bool big_endian = false;
-};
-
-uint32_t unit_at(std::string_view bytes, std::size_t at, TextEncoding encoding) {
-  uint32_t unit = 0;
-  for (std::size_t i = 0; i < encoding.unit_bytes; ++i) {
-    const std::size_t place = encoding.big_endian ? i : encoding.unit_bytes - 1 - i;
-    unit = unit << 8 | static_cast<unsigned char>(bytes[at + place]);
-  }
-  return unit;
-}
+// UTF-32LE's mark starts with that of UTF-16LE, so it comes first.
+constexpr auto kByteOrderMarks = std::to_array<std::pair<std::string_view, std::string_view>>({
+    {kUtf8Mark, "utf-8"},
+    {"\xFF\xFE\0\0"sv, "utf-32le"},
+    {"\0\0\xFE\xFF"sv, "utf-32be"},
+    {"\xFF\xFE", "utf-16le"},
+    {"\xFE\xFF", "utf-16be"},
+});
 
 int line_at(std::string_view text, std::size_t offset) {
   int line = 1;
@@ -42,128 +38,6 @@ int line_at(std::string_view text, std::size_t offset) {
     }
   }
   return line;
-}
-
-void append_utf8(uint32_t code, std::string& out) {
-  if (code < 0x80) {
-    out += static_cast<char>(code);
-    return;
-  }
-  const int following = code < 0x800 ? 1 : code < 0x10000 ? 2 : 3;
-  out += static_cast<char>((0xFF80U >> following) | (code >> (6 * following)));
-  for (int i = following - 1; i >= 0; --i) {
-    out += static_cast<char>(0x80U | ((code >> (6 * i)) & 0x3FU));
-  }
-}
-
-std::optional<TextEncoding> wide_encoding(std::string_view bytes) {
-  if (bytes.starts_with("\xFF\xFE\0\0"sv) || bytes.starts_with("\0\0\xFE\xFF"sv)) {
-    return TextEncoding{4, bytes[0] == '\0'};
-  }
-  if (bytes.starts_with("\xFF\xFE") || bytes.starts_with("\xFE\xFF")) {
-    return TextEncoding{2, bytes[0] == '\xFE'};
-  }
-  // Without a mark, UTF-16 shows in the zero byte of each ASCII character.
-  const std::string_view start = bytes.substr(0, 4096);
-  std::array<std::size_t, 2> zeros = {0, 0};
-  for (std::size_t i = 0; i < start.size(); ++i) {
-    zeros[i % 2] += start[i] == '\0' ? 1 : 0;
-  }
-  const auto [fewer, more] = std::minmax(zeros[0], zeros[1]);
-  if (more * 6 > start.size() && fewer * 4 < more) {
-    return TextEncoding{2, zeros[0] > zeros[1]};
-  }
-  return std::nullopt;
-}
-
-std::string from_wide(std::string_view bytes, TextEncoding encoding, const std::string& file) {
-  std::string text;
-  std::size_t at = 0;
-  const auto damaged = [&] {
-    return internal::bad_file(
-        file, line_at(text, text.size()),
-        fmt::format("the file looks like UTF-{} but is damaged or cut short; save it as UTF-8",
-                    8 * encoding.unit_bytes));
-  };
-  const auto next_unit = [&] {
-    if (bytes.size() - at < encoding.unit_bytes) {
-      throw damaged();
-    }
-    const uint32_t unit = unit_at(bytes, at, encoding);
-    at += encoding.unit_bytes;
-    return unit;
-  };
-  while (at < bytes.size()) {
-    uint32_t code = next_unit();
-    if (encoding.unit_bytes == 2 && code >= 0xD800 && code < 0xDC00) {
-      const uint32_t low = next_unit();
-      if (low < 0xDC00 || low > 0xDFFF) {
-        throw damaged();
-      }
-      code = 0x10000 + ((code - 0xD800) << 10) + (low - 0xDC00);
-    }
-    if ((code >= 0xD800 && code <= 0xDFFF) || code > 0x10FFFF) {
-      throw damaged();
-    }
-    append_utf8(code, text);
-  }
-  return text;
-}
-
-// Nothing if the bytes are more likely another encoding. Western text has accented letters singly
-// or in short runs inside words of ASCII letters; Cyrillic and East Asian encodings have long runs.
-std::optional<std::string> from_windows_1252(std::string_view bytes) {
-  // Bytes 0x80 to 0x9F. Zero: unassigned, or 0x83, which starts katakana in Shift JIS.
-  constexpr std::array<uint16_t, 32> kPunctuation = {
-      0x20AC, 0,      0x201A, 0,      0x201E, 0x2026, 0x2020, 0x2021, 0x02C6, 0x2030, 0x0160,
-      0x2039, 0x0152, 0,      0x017D, 0,      0,      0x2018, 0x2019, 0x201C, 0x201D, 0x2022,
-      0x2013, 0x2014, 0x02DC, 0x2122, 0x0161, 0x203A, 0x0153, 0,      0x017E, 0x0178};
-  const auto byte = [&](std::size_t i) -> unsigned {
-    return i < bytes.size() ? static_cast<unsigned char>(bytes[i]) : 0;
-  };
-  const auto is_letter = [&](std::size_t i) { return (byte(i) | 0x20U) - 'a' < 26; };
-  std::string text;
-  for (std::size_t at = 0; at < bytes.size();) {
-    if (byte(at) < 0x80) {
-      text += bytes[at++];
-      continue;
-    }
-    const std::size_t begin = at;
-    for (; byte(at) >= 0x80; ++at) {
-      const uint32_t code = byte(at) < 0xA0 ? kPunctuation[byte(at) - 0x80] : byte(at);
-      if (code == 0 || code == 0xFF || internal::utf8_length(bytes, at) != 0) {
-        return std::nullopt;
-      }
-      append_utf8(code, text);
-    }
-    const bool in_word = (begin > 0 && is_letter(begin - 1)) || is_letter(at);
-    if (at - begin > (in_word ? 3U : 1U)) {
-      return std::nullopt;
-    }
-  }
-  return text;
-}
-
-std::string from_narrow(std::string_view bytes, const std::string& file) {
-  const std::size_t invalid = internal::find_invalid_utf8(bytes);
-  if (invalid == std::string_view::npos) {
-    return std::string(bytes);
-  }
-  if (std::optional<std::string> text = from_windows_1252(bytes)) {
-    return std::move(*text);
-  }
-  throw internal::bad_file(file, line_at(bytes, invalid),
-                           fmt::format("byte 0x{:02x} is not UTF-8, and the file's encoding cannot "
-                                       "be told; save the file as UTF-8",
-                                       static_cast<unsigned char>(bytes[invalid])));
-}
-
-void reject_binary(std::string_view text, const std::string& file) {
-  if (const std::size_t zero = text.find('\0'); zero != std::string_view::npos) {
-    throw internal::bad_file(
-        file, line_at(text, zero),
-        "expected text, found binary data (a NUL byte); save the file as plain text in UTF-8");
-  }
 }
 
 // Marks are dropped at the start of every line, because joining files leaves them there.
@@ -188,38 +62,17 @@ void normalize_lines(std::string& text) {
   text.resize(size);
 }
 
-// Up to the last line end that no later byte can extend.
-std::string_view whole_lines(std::string_view bytes, TextEncoding encoding) {
-  uint32_t following = '\n';
-  for (std::size_t units = bytes.size() / encoding.unit_bytes; units > 0; --units) {
-    const uint32_t unit = unit_at(bytes, (units - 1) * encoding.unit_bytes, encoding);
-    if (unit == '\n' || (unit == '\r' && following != '\n' && following != '\r')) {
-      return bytes.substr(0, units * encoding.unit_bytes);
-    }
-    following = unit;
-  }
-  return {};
-}
-
-std::string decode_lines(std::string_view bytes, TextEncoding encoding, const std::string& file) {
-  std::string text;
-  if (encoding.unit_bytes > 1) {
-    text = from_wide(bytes, encoding, file);
-    reject_binary(text, file);
-  } else {
-    reject_binary(bytes, file);
-    text = from_narrow(bytes, file);
-  }
-  if (text.ends_with('\x1A')) {  // the end-of-file mark that Windows' `copy` appends
-    text.pop_back();
-  }
-  normalize_lines(text);
-  return text;
+// The size of the text up to the last line end that no later character can extend.
+std::size_t size_of_whole_lines(std::string_view text) {
+  const std::size_t end = text.find_last_of("\r\n", text.find_last_not_of('\r'));
+  return end == std::string_view::npos || text.find_first_not_of('\r') == std::string_view::npos
+             ? 0
+             : end + 1;
 }
 
 }  // namespace
 
-void TextDecoder::detect_encoding(std::string_view start) {
+void TextDecoder::open(std::string_view start) {
   if (const FileFormat* format = binary_format(start);
       format != nullptr || start.starts_with("{\\rtf")) {
     throw internal::bad_file(
@@ -227,26 +80,89 @@ void TextDecoder::detect_encoding(std::string_view start) {
         fmt::format("expected text, found {}; save it as plain text in UTF-8",
                     format != nullptr ? format->name : "a Rich Text document"));
   }
-  const TextEncoding encoding = wide_encoding(start).value_or(TextEncoding{});
-  unit_bytes_ = encoding.unit_bytes;
-  big_endian_ = encoding.big_endian;
+  for (const auto& [mark, name] : kByteOrderMarks) {
+    if (start.starts_with(mark)) {
+      encoding_ = {std::string(name)};
+      break;
+    }
+  }
+  // To iconv, an empty name is the locale's encoding, and `//IGNORE` drops invalid bytes.
+  if (!encoding_.name.empty() && encoding_.name.find('/') == std::string::npos) {
+    iconv_t opened = iconv_open("UTF-8", encoding_.name.c_str());
+    if (reinterpret_cast<intptr_t>(opened) != -1) {
+      converter_ = {opened, iconv_close};
+      return;
+    }
+  }
+  throw Error(
+      ErrorCode::kInvalidArgument,
+      fmt::format("{}: expected an encoding that `iconv -l` lists, such as windows-1252, "
+                  "found {}",
+                  encoding_.key.empty() ? "encoding" : encoding_.key, in_quotes(encoding_.name)))
+      .in_file(file_);
+}
+
+// `offset` is in pending_.
+void TextDecoder::reject(std::size_t offset, const std::string& cause) const {
+  const int64_t line = std::min<int64_t>(lines_taken_ + line_at(pending_, offset), INT_MAX);
+  Error error = internal::bad_file(
+      file_, static_cast<int>(line),
+      fmt::format("{}; {}save the file as UTF-8", cause,
+                  encoding_.key.empty()
+                      ? ""
+                      : "name the file's encoding, such as windows-1252 or utf-16le, or "));
+  if (!encoding_.key.empty()) {
+    error.at_key(encoding_.key);
+  }
+  throw Error(error);
+}
+
+// Appends to pending_.
+void TextDecoder::convert(std::string_view& bytes, bool is_last) {
+  const std::size_t before = pending_.size();
+  char* in = const_cast<char*>(bytes.data());
+  std::size_t left = bytes.size();
+  std::string buffer(std::size_t{1} << 14, '\0');
+  // Without input, iconv writes a letter that it has held back for a combining accent.
+  const auto run = [&](char** from) {
+    char* out = buffer.data();
+    std::size_t room = buffer.size();
+    const bool failed = iconv(converter_.get(), from, &left, &out, &room) == SIZE_MAX;
+    const int failure = failed ? errno : 0;
+    pending_.append(buffer.data(), out);
+    return failure;
+  };
+  int failure = E2BIG;
+  while (failure == E2BIG) {
+    failure = run(&in);
+  }
+  bytes.remove_prefix(bytes.size() - left);
+  if (const std::size_t zero = pending_.find('\0', before); zero != std::string::npos) {
+    reject(zero, "expected text, found binary data (a NUL byte)");
+  }
+  if (failure == EILSEQ || (failure != 0 && is_last)) {
+    reject(pending_.size(), fmt::format("byte 0x{:02x} is not valid in {}",
+                                        static_cast<unsigned char>(bytes[0]), encoding_.name));
+  }
+  if (is_last) {
+    run(nullptr);
+  }
 }
 
 std::string TextDecoder::take_lines(std::string_view& bytes, bool is_last) {
-  if (unit_bytes_ == 0) {
-    detect_encoding(bytes);
+  if (converter_ == nullptr) {
+    open(bytes);
   }
-  const TextEncoding encoding{unit_bytes_, big_endian_};
-  const std::string_view lines = is_last ? bytes : whole_lines(bytes, encoding);
-  bytes.remove_prefix(lines.size());
-  try {
-    std::string text = decode_lines(lines, encoding, file_);
-    lines_taken_ += std::ranges::count(text, '\n');
-    return text;
-  } catch (const Error& error) {
-    const int64_t line = std::min<int64_t>(lines_taken_ + error.line().value_or(0), INT_MAX);
-    throw internal::bad_file(file_, static_cast<int>(line), error.message());
+  convert(bytes, is_last);
+  if (is_last && pending_.ends_with('\x1A')) {  // the end-of-file mark that Windows' `copy` appends
+    pending_.pop_back();
   }
+  const std::size_t size = is_last ? pending_.size() : size_of_whole_lines(pending_);
+  std::string text = std::exchange(pending_, pending_.substr(size));
+  text.resize(size);
+  normalize_lines(text);
+  lines_taken_ += std::ranges::count(text, '\n');
+  return text;
 }
 
 std::string decode_text(std::string_view bytes, const std::string& file) {

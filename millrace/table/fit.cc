@@ -6,6 +6,7 @@
 #include <map>
 #include <optional>
 #include <set>
+#include <utility>
 
 #include "millrace/base/counted.h"
 #include "millrace/table/folded_name.h"
@@ -160,6 +161,7 @@ FittedTable fit_table(const Source& source, const FitOptions& options, const Hol
   if (reader.width() != survey.columns.size()) {
     throw changed();
   }
+  reader.notes();  // a doubtful header comes before the errors that follow from it
   FittedTable fitted{.encoding = {.missing = options.missing, .separator = reader.separator()},
                      .num_rows = survey.num_rows};
   Encoding& encoding = fitted.encoding;
@@ -167,7 +169,14 @@ FittedTable fit_table(const Source& source, const FitOptions& options, const Hol
   std::optional<internal::LabelFitter> labels;
   if (!options.features_only) {
     const std::size_t column = *encoding.find(ColumnRole::kLabel);
-    fitted.num_rows = labels.emplace(reader, column, survey, options).num_labeled_rows();
+    internal::ColumnSurvey found = survey.columns[column];
+    if (options.label_missing.given) {
+      TableReader again(source, options.table);
+      found = internal::survey_table(again, options.label_missing).columns.at(column);
+    }
+    labels.emplace(reader, column, std::move(found),
+                   options.label_missing.given ? options.label_missing : options.missing, options);
+    fitted.num_rows = labels->num_labeled_rows();
     if (fitted.num_rows < 2) {
       throw reader.error(
           0,

@@ -13,8 +13,11 @@ namespace millrace::table {
 namespace {
 
 // A new file may be too short for detection, so its first row is compared with the training file.
-TableOptions input_options(const Source& source, const Encoding& encoding) {
-  TableOptions options{.header_needs_known_name = true, .fallback_decimal = encoding.decimal};
+TableOptions input_options(const Source& source, const Encoding& encoding,
+                           const TextEncoding& text_encoding) {
+  TableOptions options{.rows = {.encoding = text_encoding},
+                       .header_needs_known_name = true,
+                       .fallback_decimal = encoding.decimal};
   std::set<std::string> feature_names;
   for (const Column& column : encoding.columns) {
     options.known_names.push_back(column.name);
@@ -24,11 +27,12 @@ TableOptions input_options(const Source& source, const Encoding& encoding) {
   }
   Row first;
   try {
-    RowReader(source, {.separator = encoding.separator}).next(first);
+    RowReader(source, {.separator = encoding.separator, .encoding = text_encoding}).next(first);
   } catch (const Error&) {
     return options;  // quotes may be invalid with this separator only
   }
-  if (first.fields.size() == 1 && RowReader(source).separator() == ',') {
+  if ((first.fields.size() == 1 || !encoding.separator) &&
+      RowReader(source, options.rows).separator()) {
     options.fallback_decimal.reset();  // saved in another locale
   }
   const std::set<std::string> cells(first.fields.begin(), first.fields.end());
@@ -52,8 +56,9 @@ std::optional<std::size_t> find_id(const TableReader& reader, const RowEncoder& 
 }  // namespace
 
 void read_inputs(const Source& source, const Encoding& encoding, int64_t part_rows,
-                 const std::function<void(InputRows)>& visit) {
-  TableReader reader(source, input_options(source, encoding));
+                 const std::function<void(InputRows)>& visit, const TextEncoding& text_encoding) {
+  TableReader reader(source, input_options(source, encoding, text_encoding));
+  reader.notes();  // refuses a doubtful header before any row is passed on
   if (reader.leading_rows().empty()) {
     throw reader.error(0, "expected rows of data, found none");
   }

@@ -24,7 +24,8 @@ struct InputRows {
 // a header, and otherwise by position. The label, the ID and ignored columns may be absent. Throws
 // Error(kBadFile) if the file does not fit.
 void read_inputs(const Source& source, const Encoding& encoding, int64_t part_rows,
-                 const std::function<void(InputRows)>& visit);
+                 const std::function<void(InputRows)>& visit,
+                 const TextEncoding& text_encoding = {});
 InputRows read_inputs(const Source& source, const Encoding& encoding);  // all at once
 
 }  // namespace millrace::table

@@ -1,12 +1,9 @@
 #include "millrace/table/label_spellings.h"
 
-#include <fmt/format.h>
-
 #include <algorithm>
 #include <cctype>
 
 #include "millrace/table/cells.h"
-#include "millrace/table/messages.h"
 
 namespace millrace::table {
 namespace {
@@ -39,28 +36,16 @@ unsigned spelling_style(std::string_view text) {
 
 }  // namespace
 
-void LabelSpellings::add(std::string_view label, int line) {
+void LabelSpellings::add(std::string_view label) {
   if (!is_missing(label)) {
     name_styles_ |= spelling_style(label) & ~kOtherStyle;
     return;
-  }
-  if (marker_styles_ == 0) {
-    first_marker_ = label;
-    first_line_ = line;
   }
   marker_styles_ |= spelling_style(label);
 }
 
 bool LabelSpellings::markers_look_like_classes() const {
   return marker_styles_ != 0 && (marker_styles_ & ~name_styles_) == 0;
-}
-
-std::string LabelSpellings::warning(std::string_view path, std::string_view column) const {
-  return warning_at(
-      path, first_line_,
-      fmt::format(
-          R"(`{0}` in {1} is read as a class; set data.missing to ["{0}"] to skip its rows, or to [])",
-          first_marker_, column));
 }
 
 }  // namespace millrace::table

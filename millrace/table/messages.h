@@ -30,6 +30,14 @@ inline std::string short_list(const std::vector<std::string>& items) {
   return text;
 }
 
+// For a label such as NA. `column` is a column_title(), and `key` lists the missing labels.
+inline std::string ambiguous_label_message(const std::string& label, std::string_view column,
+                                           std::string_view key) {
+  return fmt::format(
+      R"({} in {} may be a class or a missing label; set {} to [] if it is a class, or to ["{}"])",
+      in_quotes(label), column, key, label);
+}
+
 // "iris.csv:3: text", or without the line if that is 0.
 inline std::string note_at(std::string_view path, int line, std::string_view text) {
   path.remove_prefix(path.rfind('/') + 1);

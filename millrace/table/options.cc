@@ -53,13 +53,29 @@ std::optional<char> read_character(Reader& keys, std::string_view key, std::stri
   return text[0];
 }
 
+std::optional<DateOrder> read_date_order(Reader& keys) {
+  const std::string text = keys.text("date_order", "auto");
+  if (text == "auto") {
+    return std::nullopt;
+  }
+  if (text != "day-first" && text != "month-first") {
+    throw keys.error("date_order",
+                     R"(expected "day-first", "month-first" or "auto", found )" + in_quotes(text));
+  }
+  return text == "day-first" ? DateOrder::kDayFirst : DateOrder::kMonthFirst;
+}
+
 }  // namespace
 
-MissingMarkers read_missing_markers(Reader& keys) {
+TextEncoding read_text_encoding(Reader& keys) {
+  return {keys.text("encoding", "utf-8"), "data.encoding"};
+}
+
+MissingMarkers read_missing_markers(Reader& keys, std::string_view key) {
   MissingMarkers markers;
-  if (const Value* given = keys.raw("missing"); given != nullptr && *given != Value::of("auto")) {
+  if (const Value* given = keys.raw(key); given != nullptr && *given != Value::of("auto")) {
     markers.given.emplace();
-    for (const Value& value : listed_values(keys, "missing")) {
+    for (const Value& value : listed_values(keys, key)) {
       markers.given->push_back(value.kind == Value::Kind::kString  ? value.string
                                : value.kind == Value::Kind::kFloat ? fmt::format("{}", value.number)
                                                                    : to_json(value, -1));
@@ -81,6 +97,8 @@ TableOptions read_table_format(Reader& keys, const std::string& prefix) {
     format.header = keys.boolean(key);
   }
   format.rows.separator = read_character(keys, prefix + "separator", ",;\t|: ");
+  format.rows.encoding = read_text_encoding(keys);
+  format.strict = keys.boolean("strict", true);
   return format;
 }
 
@@ -90,7 +108,9 @@ FitOptions read_fit_options(Reader& keys) {
                      .columns = read_column_list(keys, "columns"),
                      .drop_columns = read_column_list(keys, "drop_columns"),
                      .text_columns = read_column_list(keys, "text_columns"),
-                     .missing = read_missing_markers(keys)};
+                     .missing = read_missing_markers(keys),
+                     .label_missing = read_missing_markers(keys, "label_missing"),
+                     .date_order = read_date_order(keys)};
   options.table = read_table_format(keys, "");
   options.table.decimal = read_character(keys, "decimal", ".,");
   if (!options.label_column.empty()) {

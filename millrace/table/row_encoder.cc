@@ -90,7 +90,7 @@ std::span<double> RowEncoder::features(const Row& row) {
   return features_;
 }
 
-std::optional<double> RowEncoder::target(const Row& row) {
+std::optional<double> RowEncoder::target(const Row& row, const MissingMarkers& label_missing) {
   if (!label_) {
     const std::size_t column = encoding_.find(ColumnRole::kLabel).value_or(0);
     throw reader_.error(reader_.header().line,
@@ -108,7 +108,7 @@ std::optional<double> RowEncoder::target(const Row& row) {
           internal::find_boolean_class(cell, encoding_.classes)) {
     return static_cast<double>(*number);
   }
-  if (encoding_.missing.matches(cell, true)) {
+  if ((label_missing.given ? label_missing : encoding_.missing).matches(cell, true)) {
     unlabeled_.add(row, *label_);
     return std::nullopt;
   }
@@ -152,14 +152,10 @@ std::vector<std::string> RowEncoder::notes() const {
         path, 0, "categories that no training row has count as missing: " + short_list(unknown)));
   }
   if (unlabeled_.count > 0) {
-    notes.push_back(
-        warning_at(path, unlabeled_.first_line,
-                   fmt::format("skipped {} whose label in {} is missing{}",
-                               counted(unlabeled_.count, "row"), reader_.describe_column(*label_),
-                               unlabeled_.first_text.empty()
-                                   ? ""
-                                   : fmt::format("; if {} is a class, set data.missing = []",
-                                                 in_quotes(unlabeled_.first_text)))));
+    notes.push_back(warning_at(
+        path, unlabeled_.first_line,
+        fmt::format("skipped {} whose label in {} is missing", counted(unlabeled_.count, "row"),
+                    reader_.describe_column(*label_))));
   }
   return notes;
 }

@@ -24,8 +24,9 @@ class RowEncoder {
   std::optional<std::size_t> position(ColumnRole role) const;
   // Not standardized. Valid until the next call.
   std::span<double> features(const Row& row);
-  // The class's number, or the standardized value. Nothing if the label is missing.
-  std::optional<double> target(const Row& row);
+  // The class's number, or the standardized value. Nothing if the label is missing, by
+  // `label_missing` if that is given.
+  std::optional<double> target(const Row& row, const MissingMarkers& label_missing = {});
 
   // The reader's notes, then those on the missing values and unknown categories so far.
   std::vector<std::string> notes() const;

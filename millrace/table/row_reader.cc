@@ -36,8 +36,8 @@ bool is_code_fence(const Row& row) {
   return row.fields.size() == 1 && row.fields[0].starts_with("```");
 }
 
-LineReader open_table(const Source& source) {
-  LineReader lines(source.path, source.bytes);
+LineReader open_table(const Source& source, const TextEncoding& encoding) {
+  LineReader lines(source.path, source.bytes, encoding);
   const FileFormat* format = binary_format(lines.first_bytes(kSignatureBytes));
   if (format == nullptr && !starts_json_lines(lines.peek())) {
     format = structured_text_format(lines.peek());
@@ -66,9 +66,9 @@ std::size_t Row::used_width() const {
 }
 
 RowReader::RowReader(const Source& source, const RowOptions& options)
-    : lines_(open_table(source)), skip_comments_(options.skip_comments) {
+    : lines_(open_table(source, options.encoding)), skip_comments_(options.skip_comments) {
   if (starts_json_lines(lines_.peek())) {
-    json_.emplace(LineReader(source.path, source.bytes), kMaxColumns);
+    json_.emplace(LineReader(source.path, source.bytes, options.encoding), kMaxColumns);
     return;
   }
   separator_ = options.separator ? options.separator : internal::detect_separator(lines_.peek());
@@ -105,8 +105,11 @@ bool RowReader::next(Row& row) {
   }
   while (const std::optional<std::string_view> line = lines_.next()) {
     if (skip_comments_ && internal::is_comment(*line)) {
-      if (has_rows_ || (line->find_first_not_of("#% \t") == 1 &&
-                        line->find(separator_.value_or(',')) != std::string_view::npos)) {
+      const bool is_like_row = line->find_first_not_of("#% \t") == 1 &&
+                               line->find(separator_.value_or(',')) != std::string_view::npos;
+      if (has_rows_ && is_like_row) {
+        comments_like_rows_.add(lines_.line());
+      } else if (has_rows_ || is_like_row) {
         comments_.add(lines_.line());
       }
       continue;
@@ -232,8 +235,8 @@ inline void RowReader::skip_blanks() {
   }
 }
 
-std::string candidate_separators(const Source& source) {
-  return internal::separators_by_frequency(open_table(source).peek());
+std::string candidate_separators(const Source& source, const TextEncoding& encoding) {
+  return internal::separators_by_frequency(open_table(source, encoding).peek());
 }
 
 }  // namespace millrace::table

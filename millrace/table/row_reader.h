@@ -16,7 +16,7 @@
 namespace millrace::table {
 
 struct Source {
-  std::string path;                         // plain or gzip, in any text encoding
+  std::string path;                         // plain or gzip
   std::optional<std::string_view> bytes{};  // read in place of the file; not gzip
 };
 
@@ -31,6 +31,7 @@ struct Row {
 struct RowOptions {
   std::optional<char> separator{};  // ' ' means any run of spaces and tabs; default: detected
   bool skip_comments = false;       // lines that start with # or %
+  TextEncoding encoding{};
 };
 
 struct SkippedRows {
@@ -54,8 +55,10 @@ class RowReader {
   std::optional<char> separator() const { return separator_; }  // nothing: a single column, or JSON
   const std::optional<internal::JsonColumns>& json_columns() const { return json_; }
   const std::string& path() const { return lines_.path(); }
-  // Those that may be data: below the first row, or like `#tag,1,2`.
-  const SkippedRows& doubtful_comments() const { return comments_; }
+  // Plain ones below the first row, and those like `#source,target` above it.
+  const SkippedRows& comments() const { return comments_; }
+  // Those like `#tag,1` below the first row.
+  const SkippedRows& comments_like_rows() const { return comments_like_rows_; }
   const SkippedRows& empty_rows() const { return empty_; }  // such as `,,,`
 
  private:
@@ -72,6 +75,7 @@ class RowReader {
   bool skip_comments_;
   bool has_rows_ = false;
   SkippedRows comments_;
+  SkippedRows comments_like_rows_;
   SkippedRows empty_;
   std::size_t last_width_ = 0;  // of the last row
   std::size_t num_fields_ = 0;  // that have begun in this row
@@ -81,6 +85,6 @@ class RowReader {
 
 // Those of , ; tab and | that the first lines contain, the most frequent first; never empty. A
 // first line `sep=X` settles it. For callers that can tell a wrong separator by its result.
-std::string candidate_separators(const Source& source);
+std::string candidate_separators(const Source& source, const TextEncoding& encoding = {});
 
 }  // namespace millrace::table

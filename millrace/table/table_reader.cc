@@ -20,7 +20,7 @@ namespace {
 RowOptions row_options(const Source& source, const TableOptions& options) {
   RowOptions rows = options.rows;
   if (!options.detect && !rows.separator) {
-    rows.separator = candidate_separators(source).front();
+    rows.separator = candidate_separators(source, rows.encoding).front();
   }
   return rows;
 }
@@ -71,10 +71,10 @@ std::vector<std::string> start_notes(const TableReader& reader, const std::vecto
                                counted(static_cast<int64_t>(start.data - first - 1), "row"),
                                text_of(first + 1))));
   }
-  if (start.header_may_be_data) {
-    notes.push_back(warning_at(
-        path, rows[first].line,
-        fmt::format("{} is read as a header{}", text_of(first), reader.header_advice(false))));
+  // A row that names no existing file is no sample, whatever else it is.
+  if (start.header_may_be_data && !options.data_tests.empty()) {
+    notes.push_back(
+        note_at(path, rows[first].line, fmt::format("{} is read as a header", text_of(first))));
   } else if (!start.header && !options.header && options.has_keys) {
     notes.push_back(
         note_at(path, rows[first].line, "no header found, so this row is data (see data.header)"));
@@ -109,6 +109,7 @@ TableReader::TableReader(const Source& source, TableOptions options)
   const internal::TableStart start =
       is_json ? internal::TableStart{0, 1} : internal::find_table_start(leading_, options_);
   notes_ = start_notes(*this, leading_, start, options_);
+  header_may_be_data_ = start.header_may_be_data && options_.data_tests.empty();
   Row first = leading_[start.header.value_or(start.data)];
   leading_.erase(leading_.begin(), leading_.begin() + static_cast<std::ptrdiff_t>(start.data));
   if (start.header && !is_json && internal::lacks_index_name(first, leading_, options_)) {
@@ -254,15 +255,19 @@ void TableReader::learn_decimal(const Row& row, std::size_t column) {
   if (decimal_ || !parse_any_number(cell)) {
     return;
   }
-
-  decimal_ = options_.fallback_decimal.value_or('.');
-  if (!options_.fallback_decimal && separator() != ',' && cell.find(',') != std::string::npos) {
+  // Where commas separate the columns, a point is the decimal mark by convention.
+  const bool has_comma = cell.find(',') != std::string::npos;
+  const bool is_ambiguous = options_.strict ? has_comma || separator().value_or(',') != ','
+                                            : has_comma && separator() != ',';
+  if (is_ambiguous && !options_.fallback_decimal) {
     throw error(row, column,
-                fmt::format("the comma in {} may be a decimal comma or separate thousands; {}",
-                            in_quotes(cell),
+                fmt::format("the {0} in {1} may be a decimal {0} or separate thousands; {2}",
+                            has_comma ? "comma" : "point", in_quotes(cell),
                             options_.has_keys ? R"(set data.decimal to "," or ".")"
-                                              : "use a decimal point and no thousands separators"));
+                                              : "write it without a thousands separator, or with "
+                                                "a fourth decimal place"));
   }
+  decimal_ = options_.fallback_decimal.value_or('.');
 }
 
 double TableReader::number(const Row& row, std::size_t column) {
@@ -289,19 +294,25 @@ double TableReader::number(const Row& row, std::size_t column) {
 
 std::vector<std::string> TableReader::notes() const {
   std::vector<std::string> notes = notes_;
-  if (const auto& json = rows_.json_columns(); json && !json->nested().empty()) {
-    std::vector<std::string> titles(json->nested().size());
-    std::ranges::transform(json->nested(), titles.begin(), in_quotes);
-    notes.push_back(warning_at(
-        path(), 0,
-        fmt::format("lists and objects count as text: {}; give each feature a key of its own",
-                    short_list(titles))));
+  if (header_may_be_data_) {
+    notes.push_back(
+        doubt(header_.line,
+              fmt::format("cannot tell whether {} is a header or data; {}",
+                          in_quotes(trim(join(header_.fields, " "))),
+                          options_.header_key.empty()
+                              ? "remove it if it is a header, or move it down"
+                              : fmt::format("set {} to true or false", options_.header_key))));
+  }
+  if (const SkippedRows& marked = rows_.comments_like_rows(); marked.count > 0) {
+    notes.push_back(doubt(marked.first_line,
+                          "cannot tell whether this line is a comment or data; put a space after "
+                          "the mark of a comment, or the first value in double quotes"));
   }
   if (const SkippedRows& empty = rows_.empty_rows(); empty.count > 0) {
     notes.push_back(note_at(path(), empty.first_line,
                             fmt::format("skipped {} of empty cells", counted(empty.count, "row"))));
   }
-  for (const SkippedRows& rows : {rows_.doubtful_comments(), skipped_}) {
+  for (const SkippedRows& rows : {rows_.comments(), skipped_}) {
     if (rows.count > 0) {
       notes.push_back(note_at(path(), rows.first_line,
                               fmt::format("skipped {} with a comment or a copy of the header",
@@ -309,6 +320,18 @@ std::vector<std::string> TableReader::notes() const {
     }
   }
   return notes;
+}
+
+std::string TableReader::doubt(int line, const std::string& message) const {
+  if (options_.strict) {
+    throw error(line, message);
+  }
+  return warning_at(path(), line, message);
+}
+
+bool TableReader::holds_lists(std::size_t column) const {
+  const auto& json = rows_.json_columns();
+  return json && std::ranges::binary_search(json->nested(), header_.cell(column));
 }
 
 Error TableReader::error(int line, const std::string& message) const {

@@ -25,6 +25,8 @@ struct TableOptions {
   std::optional<char> fallback_decimal{};  // if the first rows do not tell
   // False: the table starts in the first row, which is a header by default.
   bool detect = true;
+  // Whether what has two readings is an error. False, for runs of earlier releases: see doubt().
+  bool strict = true;
   // Whether messages may refer to the keys data.header, data.decimal and data.missing.
   bool has_keys = false;
   // Whether the header may name only the first columns, as `source,target` above weighted edges.
@@ -61,12 +63,17 @@ class TableReader {
   std::string describe_column(std::size_t column) const;  // "column `age`" or "column 3"
 
   // The cell as a finite number in the range of float32. Throws for anything else, including a
-  // missing value and an ambiguous 1,234.
+  // missing value and an ambiguous 1,234 or 1.234.
   double number(const Row& row, std::size_t column);
   std::optional<char> decimal() const { return decimal_; }  // nothing: no number has shown it yet
 
-  // Lines for the user about the rows skipped so far. Those about doubts start with "warning: ".
+  // Lines for the user about the rows skipped so far. Some start with "warning: ". Throws if the
+  // header may be data; this waits until here so that a caller can first settle it by other means.
   std::vector<std::string> notes() const;
+  // Reports data that has two readings, or would be dropped. `message` names the key that settles
+  // it. Throws, or without TableOptions::strict returns a warning.
+  std::string doubt(int line, const std::string& message) const;
+  bool holds_lists(std::size_t column) const;  // or objects, in JSON Lines
 
   std::string header_advice(bool value) const;  // "; set data.header = true if ...", or empty
 
@@ -85,6 +92,7 @@ class TableReader {
   std::vector<Row> leading_;
   std::size_t num_returned_ = 0;  // of leading_
   Row header_;
+  bool header_may_be_data_ = false;
   std::size_t width_ = 0;
   std::size_t padded_width_ = 0;
   std::optional<char> decimal_;

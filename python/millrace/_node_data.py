@@ -2,7 +2,6 @@
 
 import hashlib
 import tempfile
-import warnings
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -15,7 +14,7 @@ from ._errors import Error, invalid
 
 _REQUIRED = ("edge_index", "x", "y")
 _MASKS = ("train_mask", "val_mask", "test_mask")
-_IGNORED = ("edge_weight", "edge_attr")
+_EDGE_VALUES = ("edge_weight", "edge_attr", "edge_type", "edge_time")
 
 
 def store_graph(graph: object, folder: Path) -> Path:
@@ -86,15 +85,15 @@ def _checked_tensors(graph: object) -> dict[str, Tensor]:
 def _check_names(graph: object) -> None:
     known = _REQUIRED + _MASKS
     for name in graph if isinstance(graph, Mapping) else ():
-        if name not in known + _IGNORED:
+        if name not in known + _EDGE_VALUES:
             raise invalid(f"unknown array; a graph has {', '.join(known)}", name)
     for name in _REQUIRED:
         if _member(graph, name) is None:
             advice = "pass a PyTorch Geometric Data or a dict, with edge_index, x and y"
             raise invalid(f"the {type(graph).__name__} has none; {advice}", name)
-    for name in _IGNORED:
+    for name in _EDGE_VALUES:
         if _member(graph, name) is not None:
-            warnings.warn(f"the graph's {name} is ignored: all edges count alike", stacklevel=2)
+            raise invalid("the graph models use no values of edges; remove it to train without it", name)
 
 
 def _dense(name: str, value: object) -> Tensor:

@@ -34,7 +34,7 @@ TEST(TextFileTest, UnicodeEncodings) {
   EXPECT_EQ(decode_text(utf8, "f"), utf8);
   EXPECT_EQ(decode_text("\xEF\xBB\xBF" + utf8, "f"), utf8);
   for (const bool big_endian : {false, true}) {
-    EXPECT_EQ(decode_text(encoded(utf16, big_endian), "f"), utf8);
+    EXPECT_THAT(decoding_error(encoded(utf16, big_endian)), HasSubstr("f:1: "));
     EXPECT_EQ(decode_text(encoded(u"\uFEFF" + utf16, big_endian), "f"), utf8);
     EXPECT_EQ(decode_text(encoded(U"\uFEFFcaf\u00E9,\u732B\n\U0001F408\n"s, big_endian), "f"),
               utf8);
@@ -46,15 +46,23 @@ TEST(TextFileTest, LineEndsAndJoinedFiles) {
   EXPECT_EQ(decode_text("a\r\nb\rc\n\r\nd\r\r\n\xEF\xBB\xBFg\x1A", "f"), "a\nb\nc\n\nd\ng");
 }
 
-TEST(TextFileTest, Windows1252WhereTheTextIsWestern) {
-  EXPECT_EQ(decode_text("Gr\xF6\xDF"
-                        "e \x96 5 \x80",
-                        "f"),
-            "Gr\xC3\xB6\xC3\x9F"
-            "e \xE2\x80\x93 5 \xE2\x82\xAC");
-  // Windows-1251, GBK, Shift JIS, and UTF-8 mixed with Windows-1252.
-  for (const char* word : {"\xEA\xEE\xF2", "\xB9\xB7", "\x83l\x83R", "caf\xE9 caf\xC3\xA9"}) {
-    EXPECT_THAT(decoding_error("a\r\nb,"s + word), ::testing::ContainsRegex("f:2: .*not UTF-8"));
+std::string decoded(std::string_view bytes, const std::string& encoding) {
+  return TextDecoder("f", {encoding, "key"}).take_lines(bytes, true);
+}
+
+TEST(TextFileTest, OtherEncodingsMustBeNamed) {
+  const std::string bytes =
+      "a\r\n\xA3\xF3"
+      "d\x9F";
+  EXPECT_THAT(decoding_error(bytes), HasSubstr("f:2: byte 0xa3 is not valid in utf-8"));
+  EXPECT_THAT(caught([&] { decoded(bytes, "utf-8"); }).what(), HasSubstr("f:2: key: "));
+  EXPECT_EQ(decoded(bytes, "windows-1250"), "a\n\u0141\u00F3d\u017A");
+  EXPECT_EQ(decoded(bytes, "windows-1252"), "a\n\u00A3\u00F3d\u0178");
+  EXPECT_EQ(decoded("\x83l\x83R", "shift_jis"), "\u30CD\u30B3");
+  EXPECT_EQ(decoded("a", "windows-1258"), "a") << "iconv holds the last letter back";
+  EXPECT_EQ(decoded("\xEF\xBB\xBF\xC3\xA9", "windows-1250"), "\u00E9") << "a mark decides";
+  for (const char* name : {"", "polish", "utf-8//IGNORE"}) {
+    EXPECT_THAT(caught([&] { decoded("a", name); }).what(), HasSubstr("iconv -l")) << name;
   }
 }
 
@@ -64,8 +72,8 @@ TEST(TextFileTest, BinaryFilesAreNamed) {
   EXPECT_THAT(decoding_error("{\\rtf1 text}"), HasSubstr("Rich Text"));
   EXPECT_THAT(decoding_error("first line\nsecond\0"s),
               HasSubstr("f:2: expected text, found binary"));
-  EXPECT_THAT(decoding_error("\xFF\xFEx\0y"s), HasSubstr("UTF-16 but is damaged"));
-  EXPECT_THAT(decoding_error("\xFF\xFE\x3D\xD8x\0"s), HasSubstr("UTF-16 but is damaged"));
+  EXPECT_THAT(decoding_error("\xFF\xFEx\0y"s), HasSubstr("not valid in utf-16le"));
+  EXPECT_THAT(decoding_error("\xFF\xFE\x3D\xD8x\0"s), HasSubstr("not valid in utf-16le"));
 }
 
 }  // namespace

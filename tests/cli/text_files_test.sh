@@ -10,7 +10,6 @@ as_saved() {
     crlf) sed 's/$/\r/' ;;
     cr) tr '\n' '\r' ;;
     utf16) printf '\377\376'; sed 's/$/\r/' | iconv -t UTF-16LE ;;
-    bare-utf16) iconv -t UTF-16BE ;;
   esac
 }
 
@@ -20,7 +19,7 @@ same() {
   shift 2
   cp "$original" "$name"
   "$MILLRACE" "$@" > expected 2> error || complain "$name: $(cat error)"
-  for form in mark crlf cr utf16 bare-utf16; do
+  for form in mark crlf cr utf16; do
     as_saved "$form" < "$original" > "$name"
     "$MILLRACE" "$@" 2> error | cmp -s - expected || complain "$name as $form: $(cat error)"
   done
@@ -34,4 +33,4 @@ same "$data/cluster.toml" cluster.toml "${simulate[@]}"
 same "$data/plan.json" plan.json "${simulate[@]}"
 same "$examples/schedules/1f1b.sched" a.sched schedule --name a.sched --ranks 2 --microbatches 4 --json
 same original.txt graph.txt profile --from graph.txt -o profile.json --json
-finish "text files are read in every encoding"
+finish "text files are read however they were saved"

@@ -17,6 +17,7 @@
 #include "millrace/base/text.h"
 #include "millrace/data/class_notes.h"
 #include "millrace/data/dataset.h"
+#include "tests/base/caught.h"
 
 namespace millrace {
 namespace {
@@ -304,7 +305,7 @@ TEST_F(ImageFolder, AFolderPerClass) {
   write_dot("__MACOSX/9/a.png", 6);
   write(".DS_Store", "x");
   write("9/.DS_Store", "x");
-  write("9/e.webp", "x");
+  write("9/e.txt", "x");
   std::filesystem::create_directory_symlink("..", path_ / "9/deep/loop");
   const DataSplits splits = open();
   Dots all = dots_of(*splits.train);
@@ -313,9 +314,19 @@ TEST_F(ImageFolder, AFolderPerClass) {
   EXPECT_EQ(all, (Dots{{1, 0}, {2, 1}, {3, 1}})) << "names are sorted as text, as in torchvision";
   EXPECT_EQ(splits.train->class_name(0), "10");
   EXPECT_EQ(splits.train->class_name(2), "sub");
-  EXPECT_THAT(splits.notes, ElementsAre(HasSubstr("1 other file is skipped, such as `9/e.webp`")));
+  EXPECT_THAT(splits.notes, ElementsAre(HasSubstr("1 other file is skipped, such as `9/e.txt`")));
   EXPECT_THAT(class_notes(splits),
               ::testing::Contains(AllOf(HasSubstr("empty"), HasSubstr("`sub`"))));
+}
+
+TEST_F(ImageFolder, AnImageOfAnotherFormatIsAnError) {
+  write_dot("cat/a.png", 1);
+  write_dot("dog/b.png", 2);
+  for (const char* name : {"dog/c.bmp", "dog/c.HEIC", "dog/c"}) {
+    write(name, "x");
+    EXPECT_THAT(caught([&] { open(); }).what(), HasSubstr(name));
+    std::filesystem::remove(path_ / name);
+  }
 }
 
 TEST_F(ImageFolder, TrainAndValFoldersAreTheTwoSets) {

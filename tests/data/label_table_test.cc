@@ -94,14 +94,17 @@ TEST(LabelTableTest, SkippedLinesThatMayBeDataAreReported) {
                           "t.csv: label: `label`; image: `file`"));
 }
 
-TEST(LabelTableTest, AMissingLabelIsNoClass) {
-  EXPECT_THAT(labels_of("0.png,dog\n1.png,NA"), ElementsAre("0.png=dog"));
-  EXPECT_THAT(table_of("0.png,dog\n1.png,NA").notes.front(),
-              AllOf(HasSubstr("warning: t.csv:2: skipped 1 row"), HasSubstr("data.missing")));
+TEST(LabelTableTest, AMarkerAmongNamesNeedsAKey) {
+  EXPECT_THAT(labels_of("0.png,3\n1.png,NA"), ElementsAre("0.png=3"));
+  EXPECT_THAT(table_error("0.png,dog\n1.png,NA"),
+              AllOf(HasSubstr("t.csv:2: `NA`"), HasSubstr("data.missing")));
 }
 
-TEST(LabelTableTest, AMarkerThatIsSpelledLikeTheOtherLabelsIsAClass) {
-  EXPECT_THAT(labels_of("0.png,EU\n1.png,NA"), ElementsAre("0.png=EU", "1.png=NA"));
+TEST(LabelTableTest, StoredRunsKeepAMarkerThatIsSpelledLikeTheOtherLabels) {
+  const LabelTableOptions options{
+      .folder = "/data", .is_file = has_image_extension, .strict = false};
+  EXPECT_EQ(read_label_table({"t.csv", "0.png,EU\n1.png,NA"}, options).rows.size(), 2U);
+  EXPECT_EQ(read_label_table({"t.csv", "0.png,dog\n1.png,NA"}, options).rows.size(), 1U);
 }
 
 TEST(LabelTableTest, AmbiguousColumnsNeedAKey) {

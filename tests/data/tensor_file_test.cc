@@ -54,6 +54,7 @@ TEST(TensorFile, RejectsTensorsThatDoNotFit) {
         three.to(at::kFloat), three.view({3, 1})}) {
     EXPECT_THROW(tensor_file_with("train.target", target), Error);
   }
+  EXPECT_THROW(tensor_file_with("train.weight", three), Error);
 }
 
 }  // namespace

@@ -31,12 +31,8 @@ void parse_text_bytes(const std::string& input) {
 }
 
 std::vector<std::string> text_seeds() {
-  return {"\xef\xbb\xbfone\r\ntwo\r",
-          "caf\xc3\xa9 \xf0\x9f\x90\x88\n",
-          "caf\xe9 au lait\n",
-          widened("a\r\nb", 2) + "\x3d\xd8\x08\xdc",
-          widened("plain text", 2).substr(2),
-          widened("a\n", 4)};
+  return {"\xef\xbb\xbfone\r\ntwo\r", "caf\xc3\xa9 \xf0\x9f\x90\x88\n",
+          widened("a\r\nb", 2) + "\x3d\xd8\x08\xdc", widened("a\n", 4)};
 }
 
 std::vector<std::string> csv_seeds() {

@@ -89,16 +89,18 @@ TEST(Dates, TheWholeColumnShowsTheOrderOfDayAndMonth) {
               HasSubstr("cannot tell whether `1/2/2024` starts with the day"));
 }
 
-TEST(Dates, DoubtfulColumnsStayTextWithAWarning) {
-  for (const auto& [cells, warning] : std::vector<std::pair<std::vector<std::string>, std::string>>{
-           {{"1/2/2024", "1/3/2024"}, "order of day and month is unclear"},
-           {{"13/2/2024", "2/13/2024"}, "order of day and month is unclear"},
-           {{"2024-02-01", "soon", "2024-02-01"},
-            ":3: `x` is not read as dates because of `soon`"}}) {
-    const LoadedTable loaded = load_table(table_of_cells(cells));
-    EXPECT_EQ(loaded.roles, "cnL");
-    EXPECT_THAT(loaded.notes, HasSubstr(warning));
+TEST(Dates, AKeyGivesTheOrderThatNoValueShows) {
+  const std::string text = table_of_cells({"1/2/2024", "1/4/2024"});
+  EXPECT_EQ(load_table(text, R"("date_order": "day-first")").encoding.columns[0].fill,
+            kFirstOfFebruary2024 + 30);
+  EXPECT_EQ(load_table(text, R"("date_order": "month-first")").encoding.columns[0].fill,
+            kFirstOfFebruary2024 - 29);
+  for (const char* keys : {"", R"("columns": "x")"}) {
+    EXPECT_THAT(caught([&] { load_table(text, keys); }).what(), HasSubstr("data.date_order"));
   }
+  const std::string stray = table_of_cells({"2024-02-01", "soon", "2024-02-01"});
+  EXPECT_THAT(caught([&] { load_table(stray); }).what(),
+              HasSubstr(":3: column `x`: expected a date, found `soon`"));
 }
 
 TEST(Booleans, AColumnIsOneFeatureInAnySpelling) {
@@ -134,7 +136,7 @@ TEST(Counts, AreARegressionByTheirNameOrTheirTail) {
     for (int row = 1; row <= 3000; ++row) {
       text += fmt::format("0.5,{}\n", value(row));
     }
-    return load_table(text).encoding.is_regression();
+    return load_table(text, R"("strict": false)").encoding.is_regression();
   };
   const auto few = [](int row) { return row % 6; };
   for (const char* name : {"count", "Review Count", "numVisits", "n_visits"}) {
@@ -161,11 +163,12 @@ TEST(Roles, DoNotDependOnTheOrderOfTheRows) {
     for (const int64_t row : order) {
       text += fmt::format("s{},t{},{},{},{}\n", row / 7, row / 4, row / 3, 2 * row, row % 2);
     }
-    const FittedTable fitted = fit_table({"t.csv", text}, {});
+    EXPECT_THAT(caught([&] { load_table(text); }).what(),
+                HasSubstr("`street` has more than 1,000 different values"));
+    const FittedTable fitted = fit_table({"t.csv", text}, {.drop_columns = {"street"}});
     EXPECT_THAT(describe_columns(fitted.encoding),
                 ElementsAre("label: `label`; ID: `user_id`; ignored: `street`, `index`",
                             "858 features: `shop`", "one feature per category: `shop`"));
-    EXPECT_THAT(fitted.notes, ElementsAre(HasSubstr("more than 1,000 different values: `street`")));
   }
 }
 

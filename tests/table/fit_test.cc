@@ -1,3 +1,4 @@
+#include <fmt/format.h>
 #include <gmock/gmock.h>
 
 #include <array>
@@ -19,7 +20,7 @@ TEST(FitTable, OrdinaryFilesGiveTheCleanFilesData) {
         "Trees\nx,y,kind\n1.5,-2,a\n300,4,b\n", "x,y,kind\ncm,kg,\n1.5,-2,a\n300,4,b\n",
         "size,,\nx,y,kind\n1.5,-2,a\n300,4,b\n", ",x,y,kind\n7,1.5,-2,a\n3,300,4,b\n",
         "x y kind\n\"1\" 1.5 -2 a\n\"2\" 300 4 b\n", "# x y kind\n1.5 -2 a\n# more\n300 4 b\n",
-        "0,1,2\n1.5,-2,a\n300,4,b\n", "2019,2020,class\n1.5,-2,a\n300,4,b\n",
+        "0,1,label\n1.5,-2,a\n300,4,b\n", "2019,2020,class\n1.5,-2,a\n300,4,b\n",
         "x,y,kind,id\n1.5,-2,a,8\n300,4,b,5\n", "```csv\nx,y,kind\n1.5,-2,a\n300,4,b\n```\n"}) {
     SCOPED_TRACE(text);
     const LoadedTable loaded = load_table(text);
@@ -51,7 +52,8 @@ TEST(FitTable, KeysChooseColumnsByNameOrPosition) {
 }
 
 TEST(FitTable, KeysOverrideTheDetectedFormat) {
-  EXPECT_EQ(load_table("0,1,2\n5,6,0\n7,8,1\n", R"("label_column": "2")").roles, "nnL");
+  EXPECT_EQ(load_table("0,1,2\n5,6,0\n7,8,1\n", R"("label_column": "2", "header": true)").roles,
+            "nnL");
   EXPECT_THAT(load_table("1,0\n2,1\n3,0\n", R"("header": true)").features, ElementsAre(2, 3));
   EXPECT_THAT(load_table("1,000;a\n2;b\n", R"("decimal": ".")").features, ElementsAre(1000, 2));
   EXPECT_THAT(load_table("1:a\n2:b\n", R"("separator": ":")").features, ElementsAre(1, 2));
@@ -64,24 +66,78 @@ TEST(FitTable, ClassNames) {
   EXPECT_THAT(load_table("x,y\n1,10\n1,9.0\n1,9\n").targets, ElementsAre(1, 0, 0));
 }
 
-TEST(FitTable, AMarkerThatIsSpelledLikeTheOtherLabelsIsAClass) {
-  const std::string regions = "x,y\n1,EU\n2,NA\n3,APAC\n";
-  EXPECT_THAT(load_table(regions).targets, ElementsAre(1, 2, 0));
-  EXPECT_THAT(load_table(regions).notes, HasSubstr("t.csv:3: `NA` in `y` is read as a class"));
+TEST(FitTable, AKeySaysWhetherAMarkerIsAClass) {
+  const std::string regions = "x,y\n1,EU\n2,NA\nNA,APAC\n6,\n";
+  const LoadedTable kept = load_table(regions, R"("label_missing": [])");
+  EXPECT_THAT(kept.targets, ElementsAre(1, 2, 0));
+  EXPECT_THAT(kept.features, ElementsAre(1, 2, 1.5));
   EXPECT_THAT(load_table(regions, R"("missing": ["NA"])").targets, ElementsAre(1, 0));
-  EXPECT_THAT(load_table(regions + "NA,EU\n").targets, ElementsAre(1, 0, 1));
-  EXPECT_THAT(load_table("x,y\n1,walk\n2,null\n").targets, ElementsAre(1, 0));
-  EXPECT_THAT(load_table("x,y\n1,?\n2,!\n").targets, ElementsAre(1, 0));
-  EXPECT_THAT(load_table("x,y\n1,ash\n2,NA\n3,elm\n").targets, ElementsAre(0, 1));
+  EXPECT_THAT(load_table(regions, R"("label_missing": ["NA"])").targets, ElementsAre(1, 0));
+  EXPECT_THAT(load_table("x,y\n1,a\n2,tbd\n3,b\n", R"("label_missing": "tbd")").targets,
+              ElementsAre(0, 1));
+  EXPECT_THAT(load_table("x,y\n1,TRUE\n2,NA\n3,FALSE\n").targets, ElementsAre(1, 0));
+}
+
+// The table, the start of the error, the key that it names, and the roles once that is set.
+TEST(FitTable, AnAmbiguousTableIsRefusedUntilAKeySettlesIt) {
+  const auto rows = [](std::string text, const char* pattern) {
+    for (int row = 1; row <= 9; ++row) {
+      text += fmt::format(fmt::runtime(pattern), row, row % 2, row * 7 % 10) + "\n";
+    }
+    return text;
+  };
+  const std::vector<std::array<std::string, 5>> cases = {
+      {"x;y\n110;a\n5.010;b\n", ":3: column `x`: the point in `5.010`", "decimal", R"(",")", "nL"},
+      {"x\ty\n110\ta\n5.010\tb\n", ":3: column `x`: the point", "decimal", R"(".")", "nL"},
+      {"x,y\n110,a\n\"5,010\",b\n", ":3: column `x`: the comma", "decimal", R"(".")", "nL"},
+      {"x,y\n1,Europe\n2,NA\n3,Asia\n", ":3: `NA` in `y`", "label_missing", "[]", "nL"},
+      {"x,y\n1,0\n1,1\n1,0\n1,1\n1,-\n", ": `-` in `y`", "label_missing", R"("-")", "nL"},
+      {"x,y\n1,a\n2,\xA3\n", ":3: data.encoding: byte 0xa3", "encoding", R"("latin2")", "nL"},
+      {rows("d,x,y\n", "01/0{0}/2015,{2},{1}"), ":2: cannot tell whether the dates", "date_order",
+       R"("day-first")", "dnL"},
+      {rows("d,x,y\n", "Q1 201{0},{2},{1}"), ":2: cannot tell whether `d` is an ID", "id_column",
+       "1", "InL"},
+      {rows("x,d,y\n", "{2},Mar 201{0},{1}"), ":2: `d` may hold amounts", "drop_columns", "2",
+       "n-L"},
+      {rows("x,w,y\n", "{2},{0} kg,{1}"), ":2: `w` may hold amounts", "drop_columns", "2", "n-L"},
+      {"w,y\n2,a\n5more,b\n5more,a\n", ":3: `w` has numbers, and text", "text_columns", "1", "cL"},
+      {rows("id,target,age,smoker\n", "{0},{1},{2},{1}"),
+       ":1: cannot tell whether `target` or `smoker`", "label_column", "2", "ILnn"},
+      {rows("true_label,a,b\n", "{1},{0},{1}"), ":1: cannot tell whether `true_label` or `b`",
+       "label_column", "1", "Lnn"},
+      {rows("label,a,class\n", "{1},{0},{1}"), ":1: cannot tell whether `label` or `class`",
+       "label_column", "3", "nnL"},
+      {rows("y,a,b\n", "{2}.5,{0},{1}"), ":1: cannot tell whether `y` or `b`", "label_column", "1",
+       "Lnn"},
+      {rows("", "{1},{0}.5"), ":1: cannot tell whether column 1 or column 2", "label_column", "1",
+       "Ln"},
+      {rows("x,y\n", "{2},{1}.5"), ":1: cannot tell whether the numbers", "task", "", ""},
+      {"Target,1.5,a\nLidl,2,a\nAldi,3,b\n", ":1: cannot tell whether `Target 1.5 a`", "header",
+       "false", "cnL"}};
+  for (const auto& entry : cases) {
+    SCOPED_TRACE(entry[0]);
+    EXPECT_THAT(caught([&] { load_table(entry[0]); }).what(),
+                AllOf(HasSubstr("t.csv" + entry[1]), HasSubstr("data." + entry[2])));
+    if (!entry[3].empty()) {
+      EXPECT_EQ(load_table(entry[0], fmt::format("\"{}\": {}", entry[2], entry[3])).roles,
+                entry[4]);
+    }
+  }
+  EXPECT_THAT(load_table(cases[0][0], R"("decimal": ",")").features, ElementsAre(110, 5010));
+  EXPECT_THAT(load_table(cases[0][0], R"("strict": false)").features, ElementsAre(110, 5.01));
 }
 
 TEST(FitTable, AHeaderOfNumbersIsNoSample) {
   const std::string rows = "5,0.5,1,7,0\n3,1.5,1,2,1\n";
   const std::string wide = rows + rows + rows + rows;
-  EXPECT_EQ(load_table("2018,2019,2020,2021,2022\n" + wide).targets.size(), 8U);
+  EXPECT_EQ(load_table("2018,2019,2020,2021,2022\n" + wide, R"("header": true)").targets.size(),
+            8U);
   EXPECT_EQ(load_table("8,4,ash,elm,oak\n" + wide, R"("header": true)").targets.size(), 8U);
   const std::string narrow = "5,0.5,0\n3,1.5,1\n4,2.5,2\n";
-  EXPECT_EQ(load_table("0,1,2\n" + narrow + narrow + narrow).targets.size(), 9U);
+  for (const std::string& text :
+       {"2018,2019,2020,2021,2022\n" + wide, "0,1,2\n" + narrow + narrow + narrow}) {
+    EXPECT_THAT(caught([&] { load_table(text); }).what(), HasSubstr("set data.header"));
+  }
 }
 
 TEST(FitTable, ManyWholeNumbersAreClassesOnlyIfTheyRepeatOrLeaveNoGaps) {
@@ -90,7 +146,7 @@ TEST(FitTable, ManyWholeNumbersAreClassesOnlyIfTheyRepeatOrLeaveNoGaps) {
     for (int row = 0; row < 400; ++row) {
       text += "0.5," + std::to_string(row % distinct * spacing) + "\n";
     }
-    return load_table(text).encoding.is_regression();
+    return load_table(text, R"("strict": false)").encoding.is_regression();
   };
   EXPECT_FALSE(is_regression(100, 1));
   EXPECT_FALSE(is_regression(25, 10));
@@ -112,18 +168,12 @@ TEST(FitTable, SkippedRowsAndDoubtfulColumnsAreReported) {
       {"Trees\nx,y\n1,a\n2,b\n", "t.csv:1: skipped 1 title row"},
       {"x,y\ncm,\n1,a\n2,b\n", "warning: t.csv:2: skipped 1 row without numbers below the header"},
       {"x,y\n1,a\nx,y\n2,b\n3,a\n4,b\n", "t.csv:3: skipped 1 row with a comment or a copy"},
-      {"x,y\n1,a\n2,NA\n3,b\n4,\n", "warning: t.csv:3: skipped 2 rows whose label"},
+      {"x,y\n1,0\n2,NA\n3,1\n4,\n", "warning: t.csv:3: skipped 2 rows whose label"},
       {"x,y\n1,a\n,\n2,b\n", "t.csv:3: skipped 1 row of empty cells"},
       {"x,y\n-,\n1,a\n2,b\n", "skipped 1 row without numbers below the header"},
-      {"Target,1.5,a\nLidl,2,a\nAldi,3,b\n", "set data.header = false"},
-      {",1940,1950\n1,5,0\n2,7,1\n3,5,1\n", "is read as a header"},
-      {"class,x,y\nu,1,0.5\nv,1,1.5\n", "`class` is taken as the label"},
-      {"x,label,kind\n1,0,u\n1,1,v\n", "`label` is taken as the label, not the last"},
-      {"x,y\n1,0\n1,1\n1,0\n1,1\n1,-\n", "`-` becomes a class"},
       {"Report,\nsex,label\nf,a\nm,b\n", "t.csv:1: skipped 1 title row"},
-      {"class,y\n1,a\n2,b\n", "`class` is used as a feature"},
+      {"class,label\n1,a\n2,b\n", "`class` is used as a feature"},
       {"day,y\n1,a\n2,b\n3,a\n4,b\n5,a\n", "`day` is used as a feature; if it is an ID"},
-      {"1,0.5\n1,1.5\n2,2.5\n2,3.5\n", "column 1 looks like classes"},
       {"x,sex,y\n1,Male,a\n2,male,b\n", "are separate categories"}};
   for (const auto& [text, note] : cases) {
     EXPECT_THAT(load_table(text).notes, HasSubstr(note));

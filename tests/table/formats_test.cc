@@ -44,8 +44,9 @@ TEST(JsonLines, MistakesNameTheirLine) {
        {R"({"x":3,"y)", "[3,1]", R"({"x":3,"x":1})", R"({"x":3x})", R"({"x":Infinity,"y":1})"}) {
     EXPECT_THAT(caught([&] { load_table(start + line); }).what(), HasSubstr("t.csv:3: ")) << line;
   }
-  EXPECT_THAT(load_table(start + R"({"x":3,"v":[1,2],"y":1})").notes,
-              HasSubstr("lists and objects count as text: `v`"));
+  const std::string nested = start + R"({"x":3,"v":[1,2],"y":1})";
+  EXPECT_THAT(caught([&] { load_table(nested); }).what(), HasSubstr("`v` holds lists"));
+  EXPECT_THAT(load_table(nested, R"("drop_columns": "v")").features, ElementsAre(1, 2, 3));
 }
 
 TEST(OtherFormats, AreNamed) {

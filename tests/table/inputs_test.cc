@@ -57,6 +57,8 @@ TEST(ReadInputs, AShortFileIsReadLikeTheTrainingFile) {
 }
 
 TEST(ReadInputs, RejectsAFileThatDoesNotFit) {
+  EXPECT_THAT(caught([] { inputs_of("x;y\n5.010;2\n", "x,y,label\n1.5,2,a\n3,4,b\n"); }).what(),
+              HasSubstr("new.csv:2: column `x`: the point in `5.010`"));
   EXPECT_THAT(caught([] { inputs_of("weight,sex\n5,m\n"); }).what(),
               HasSubstr("new.csv:1: the header lacks features of the training data: `body mass`"));
   EXPECT_THAT(caught([] { inputs_of("1,2,3,4,5\n"); }).what(),

@@ -35,7 +35,7 @@ inline LoadedTable load_table(const std::string& text, const std::string& keys =
   TableReader reader(source, options.table);
   RowEncoder encoder(reader, fitted.encoding);
   for (Row row; reader.next(row);) {
-    if (const std::optional<double> target = encoder.target(row)) {
+    if (const std::optional<double> target = encoder.target(row, options.label_missing)) {
       const std::span<double> features = encoder.features(row);
       loaded.features.insert(loaded.features.end(), features.begin(), features.end());
       loaded.targets.push_back(*target);

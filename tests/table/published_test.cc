@@ -11,14 +11,16 @@ constexpr int kPublishedRows = 30;
 
 // The rows take the patterns in turn: {0} counts from 1, {1} is a fraction and {2} a long code.
 void expect_layout(const std::string& head, const std::vector<std::string>& patterns,
-                   const std::string& label, const std::string& roles, std::size_t num_classes) {
+                   const std::string& label, const std::string& roles, std::size_t num_classes,
+                   const std::string& id = "") {
   std::string text = head;
   for (int row = 0; row < kPublishedRows; ++row) {
     text += fmt::format(fmt::runtime(patterns[row % patterns.size()] + "\n"), row + 1,
                         row * 7 % 31 + 0.25, 842302 + row * 7919 % 10007);
   }
   SCOPED_TRACE(text);
-  const LoadedTable loaded = load_table(text, fmt::format(R"("label_column": "{}")", label));
+  const LoadedTable loaded =
+      load_table(text, fmt::format(R"("label_column": "{}", "id_column": "{}")", label, id));
   EXPECT_EQ(loaded.roles, roles);
   EXPECT_EQ(std::ssize(loaded.targets), kPublishedRows);
   EXPECT_EQ(loaded.encoding.classes.size(), num_classes);
@@ -36,7 +38,7 @@ TEST(PublishedTables, Iris) {
 
 TEST(PublishedTables, Wine) {
   expect_layout("", {"1,{1},.28,10{0}", "2,{1},.3,5{0}"}, "1", "Lnnn", 2);
-  expect_layout("Class,Alcohol,Proline\n", {"1,{1},10{0}", "2,{1},5{0}"}, "", "Lnn", 2);
+  expect_layout("Class,Alcohol,Proline\n", {"1,{1},10{0}", "2,{1},5{0}"}, "Class", "Lnn", 2);
   expect_layout("\"citric acid\";\"pH\";\"quality\"\n", {"{1};3.5;5", "{1};3;6"}, "", "nnL", 2);
 }
 
@@ -46,7 +48,7 @@ TEST(PublishedTables, Glass) {
 }
 
 TEST(PublishedTables, Housing) {
-  expect_layout("", {" 0.00632  18.00   0  {1}", "11.02731   0.00   1  {1}"}, "", "nnnL", 0);
+  expect_layout("", {" 0.00632  18.00   0  {1}", "11.02731   0.00   1  {1}"}, "-1", "nnnL", 0);
   expect_layout("30,3,,\nCRIM,ZN,CHAS,MEDV\n", {"0.1,18,0,{1}"}, "", "nnnL", 0);
   expect_layout("longitude,bedrooms,value,ocean_proximity\n",
                 {"-{1},129.0,{2}.0,NEAR BAY", "-{1},,{2}.0,<1H OCEAN"}, "value", "nnLc", 0);
@@ -71,8 +73,8 @@ TEST(PublishedTables, Penguins) {
 }
 
 TEST(PublishedTables, BreastCancer) {
-  expect_layout("", {"{2},M,{1},0.1", "{2},B,{1},0.2"}, "2", "ILnn", 2);
-  expect_layout("", {"{2},5,1,2", "{2},8,?,4", "{2},3,10,4"}, "", "InnL", 2);
+  expect_layout("", {"{2},M,{1},0.1", "{2},B,{1},0.2"}, "2", "ILnn", 2, "1");
+  expect_layout("", {"{2},5,1,2", "{2},8,?,4", "{2},3,10,4"}, "", "InnL", 2, "1");
   expect_layout("\"id\",\"diagnosis\",\"radius_mean\",\n", {"{2},M,{1}", "{2},B,{1}"}, "diagnosis",
                 "ILn", 2);
   expect_layout("30,4,malignant,benign\n", {"{1},1,2,3,0", "{1},4,5,6,1"}, "", "nnnnL", 2);

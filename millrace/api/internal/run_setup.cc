@@ -90,8 +90,11 @@ int64_t model_memory_of(const RunSetup& setup, const std::optional<ResumePoint>&
 }
 
 // Whether the checkpoint was made from these samples, with these keys of [data].
-bool has_data_of(const RunIdentity& stored, const RunConfig& config, const Workload& workload) {
-  return std::ranges::none_of(compare_identities(stored, run_identity(config, workload)),
+bool has_data_of(const CheckpointManifest& stored, const RunConfig& config,
+                 const Workload& workload) {
+  RunIdentity identity = run_identity(config, workload);
+  omit_inherited_defaults(stored, identity);
+  return std::ranges::none_of(compare_identities(stored.identity, identity),
                               [](const IdentityDifference& change) {
                                 return change.key.starts_with("data.") && change.key != "data.path";
                               });
@@ -112,7 +115,7 @@ Workload load_resumed_workload(RunConfig config, int64_t model_memory, const Res
     try {
       config.parallel.memory_bytes = model_memory;
       Workload kept = reload_workload(config, parse_json(stored, kPreprocessingKey));
-      if (has_data_of(point.manifest.identity, config, kept)) {
+      if (has_data_of(point.manifest, config, kept)) {
         return kept;
       }
     } catch (const Error& error) {
@@ -204,10 +207,13 @@ PreparedRun set_up_run(RunSetup setup) {
   }
   set_codec_defaults(point ? &point->manifest : nullptr, setup.config.parallel);
   const int64_t model_memory = model_memory_of(setup, point);
-  if (setup.workload == nullptr) {
-    setup.workload =
-        std::make_shared<Workload>(point ? load_resumed_workload(setup.config, model_memory, *point)
-                                         : load_sized_workload(setup.config, model_memory));
+  if (setup.workload == nullptr && point) {
+    load_in_stored_encoding(point->manifest, setup.config, [&] {
+      setup.workload =
+          std::make_shared<Workload>(load_resumed_workload(setup.config, model_memory, *point));
+    });
+  } else if (setup.workload == nullptr) {
+    setup.workload = std::make_shared<Workload>(load_sized_workload(setup.config, model_memory));
   }
   Workload& workload = *setup.workload;
   setup.config.train.dtype = dtype_name(workload.model.dtype());

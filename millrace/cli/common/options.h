@@ -158,7 +158,8 @@ struct ExportArgs {
 };
 
 struct PredictArgs {
-  std::string dir;  // run folder or checkpoint
+  std::string encoding = "utf-8";  // of tables
+  std::string dir;                 // run folder or checkpoint
   std::vector<std::string> files;
   std::string output;  // --out; empty: the outputs are not saved
   bool benchmark = false;

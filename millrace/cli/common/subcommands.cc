@@ -521,6 +521,7 @@ void Subcommands::add_saved_run_commands() {
   predict_command.positional("RUN", predict.dir, "run directory or checkpoint")
       .text("-o,--out,--output", predict.output, "FILE",
             "write the answers to this .csv file, or all outputs to a safetensors file")
+      .text("--encoding", predict.encoding, "NAME", "encoding of tables without a byte order mark")
       .option("FILE", &predict.files, "",
               "a .safetensors file with a batch of the model's inputs, or data like the "
               "run's: a PNG or JPEG image, a text, or rows of a CSV file");

@@ -77,8 +77,16 @@ Tensors checked_inputs(const Predictor& predictor, Tensors inputs, Predictions& 
   return inputs;
 }
 
+// Null unless the file is a table.
+const StreamingPreprocessor* table_reader_of(const Predictor& predictor, const std::string& file) {
+  return predictor.dataset() == nullptr || has_suffix(file, ".safetensors")
+             ? nullptr
+             : dynamic_cast<const StreamingPreprocessor*>(predictor.dataset()->preprocessor());
+}
+
 // Reads `predictions.file`, and sets the number of samples and their IDs.
-Tensors read_inputs(const Predictor& predictor, Predictions& predictions, Warnings& warnings) {
+Tensors read_inputs(const Predictor& predictor, const TextEncoding& encoding,
+                    Predictions& predictions, Warnings& warnings) {
   const std::string& file = predictions.file;
   const Dataset* dataset = predictor.dataset();
   Tensors inputs;
@@ -87,6 +95,11 @@ Tensors read_inputs(const Predictor& predictor, Predictions& predictions, Warnin
     if (dataset != nullptr && !inputs.empty()) {
       inputs[0] = resolve_input_ids(predictor, inputs[0], predictions);
     }
+  } else if (const StreamingPreprocessor* tables = table_reader_of(predictor, file)) {
+    tables->read_parts(file, encoding, std::numeric_limits<int64_t>::max(),
+                       [&](InputSamples samples) {
+                         inputs = inputs_of_samples(std::move(samples), predictions, warnings);
+                       });
   } else if (dataset != nullptr && dataset->preprocessor() != nullptr) {
     inputs = inputs_of_samples(dataset->preprocessor()->read(file), predictions, warnings);
   } else if (dataset != nullptr) {
@@ -124,22 +137,20 @@ int64_t samples_per_part(const Predictor& predictor) {
   return (samples + batch - 1) / batch * batch;
 }
 
-void predict_parts(Predictor& predictor, const std::string& file, Warnings& warnings,
-                   const std::function<void(const Predictions&)>& visit) {
-  const Dataset* dataset = predictor.dataset();
-  const auto* streaming = dynamic_cast<const StreamingPreprocessor*>(
-      dataset != nullptr ? dataset->preprocessor() : nullptr);
+void predict_parts(Predictor& predictor, const std::string& file, const TextEncoding& encoding,
+                   Warnings& warnings, const std::function<void(const Predictions&)>& visit) {
+  const StreamingPreprocessor* streaming = table_reader_of(predictor, file);
   Predictions part{file};
   const auto predict = [&](const Tensors& inputs) {
     part.outputs = predict_file(predictor, inputs, file);
     visit(part);
     part.first += part.samples;
   };
-  if (streaming == nullptr || has_suffix(file, ".safetensors")) {
-    predict(read_inputs(predictor, part, warnings));
+  if (streaming == nullptr) {
+    predict(read_inputs(predictor, encoding, part, warnings));
     return;
   }
-  streaming->read_parts(file, samples_per_part(predictor), [&](InputSamples samples) {
+  streaming->read_parts(file, encoding, samples_per_part(predictor), [&](InputSamples samples) {
     predict(checked_inputs(predictor, inputs_of_samples(std::move(samples), part, warnings), part));
   });
 }
@@ -152,10 +163,11 @@ int run_predict(const PredictArgs& args, Output& output) {
   predictor.check_output(args.output);
   Warnings warnings(output);
   warnings.add(predictor.notes());
+  const TextEncoding encoding{args.encoding, "--encoding"};
   if (args.benchmark) {
     const std::string& file = args.files.front();
     Predictions unused{file};
-    const Tensors inputs = read_inputs(predictor, unused, warnings);
+    const Tensors inputs = read_inputs(predictor, encoding, unused, warnings);
     benchmark_predict([&](const Tensors& batch) { predict_file(predictor, batch, file); }, inputs,
                       args, output);
     return 0;
@@ -166,7 +178,7 @@ int run_predict(const PredictArgs& args, Output& output) {
   PredictionPrinter printer(predictor.dataset(), output,
                             written ? kLinesBesideFile : std::numeric_limits<int64_t>::max());
   for (const std::string& file : args.files) {
-    predict_parts(predictor, file, warnings, [&](const Predictions& part) {
+    predict_parts(predictor, file, encoding, warnings, [&](const Predictions& part) {
       printer.add(part);
       if (written) {
         written->add(part);

@@ -95,7 +95,7 @@ CsvRows read_csv_rows(const table::Source& source, const CsvOptions& options,
   table::RowEncoder encoder(reader, encoding);
   CsvRows rows{internal::RowStore(encoding.num_features(), source.path)};
   for (table::Row row; reader.next(row);) {
-    if (const std::optional<double> target = encoder.target(row)) {
+    if (const std::optional<double> target = encoder.target(row, options.fit.label_missing)) {
       rows.features.add(encoder.features(row));
       rows.targets.push_back(*target);
     }
@@ -174,11 +174,12 @@ class CsvPreprocessor final : public StreamingPreprocessor {
     return samples_of_rows(table::read_inputs(CsvFile(file).source(), encoding_));
   }
 
-  void read_parts(const std::string& file, int64_t part_samples,
+  void read_parts(const std::string& file, const TextEncoding& text_encoding, int64_t part_samples,
                   const std::function<void(InputSamples)>& visit) const override {
     table::read_inputs(
         CsvFile(file).source(), encoding_, part_samples,
-        [&visit](table::InputRows rows) { visit(samples_of_rows(std::move(rows))); });
+        [&visit](table::InputRows rows) { visit(samples_of_rows(std::move(rows))); },
+        text_encoding);
   }
 
   std::optional<DataSplits> load(Reader& keys, uint64_t seed) const override;

@@ -76,6 +76,16 @@ class TensorFileReader {
     return batch;
   }
 
+  void reject_unused_tensors() const {
+    for (const SafetensorsEntry& entry : entries_) {
+      const std::string& name = entry.name;
+      if (name != "train.input" && name != "train.target" && name != "test.input" &&
+          name != "test.target") {
+        fail(name, "only inputs and targets are used; remove the tensor to train without it");
+      }
+    }
+  }
+
   // One more than the largest integer that was read.
   int64_t classes() const { return classes_; }
 
@@ -125,6 +135,9 @@ DataSplits tensor_file(Reader& options, uint64_t /*seed*/) {
   TensorFileReader file(internal::absolute_data_path(path));
   const Batch train = file.samples("train");
   const Batch test = file.samples("test");
+  if (options.boolean("strict", true)) {
+    file.reject_unused_tensors();
+  }
   DataSplits splits;
   splits.train = std::make_unique<TensorFileSplit>(train, file.classes());
   splits.test = std::make_unique<TensorFileSplit>(test, file.classes());

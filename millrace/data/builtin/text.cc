@@ -127,7 +127,7 @@ class Windows final : public Dataset {
   BytePreprocessor preprocessor_;
 };
 
-std::shared_ptr<const internal::MappedFile> open_text(const std::string& path,
+std::shared_ptr<const internal::MappedFile> open_text(const std::string& path, bool strict,
                                                       std::vector<std::string>& notes) {
   std::error_code ignored;
   if (!std::filesystem::exists(path, ignored)) {
@@ -150,9 +150,10 @@ std::shared_ptr<const internal::MappedFile> open_text(const std::string& path,
         "warning: {} is JSON, and the model sees its keys and escapes too; extract the text",
         path));
   }
-  if (start.starts_with("\xFF\xFE") || start.starts_with("\xFE\xFF")) {
-    notes.push_back(fmt::format(
-        "warning: {} is UTF-16, and the model sees its bytes unchanged; save it as UTF-8", path));
+  if (strict && (start.starts_with("\xFF\xFE") || start.starts_with("\xFE\xFF"))) {
+    throw Error(ErrorCode::kBadFile,
+                "the file is UTF-16, but the model reads and writes bytes; save it as UTF-8")
+        .in_file(path, 1);
   }
   return file;
 }
@@ -172,7 +173,7 @@ DataSplits text(Reader& options, uint64_t /*seed*/) {
                         fmt::format("expected a fraction between 0 and 1, found {}", test_share));
   }
   DataSplits splits;
-  const auto bytes = open_text(path, splits.notes);
+  const auto bytes = open_text(path, options.boolean("strict", true), splits.notes);
   const int64_t size = bytes->size();
   const int64_t samples = size == 0 ? 0 : (size - 1) / length;
   if (samples < 2) {

@@ -99,6 +99,16 @@ std::vector<std::string> files_below(const std::filesystem::path& folder,
   return files;
 }
 
+// Notes, annotations and scripts. A file of any other kind may be an image.
+bool is_document(const std::string& name) {
+  const std::string file = std::filesystem::path(name).filename().string();
+  return file == "README" || file == "LICENSE" ||
+         has_extension(file,
+                       {".txt",  ".md",  ".rst",  ".html", ".json",  ".jsonl", ".xml",
+                        ".yaml", ".yml", ".toml", ".ini",  ".csv",   ".tsv",   ".log",
+                        ".db",   ".xmp", ".aae",  ".py",   ".ipynb", ".sh",    ":zone.identifier"});
+}
+
 }  // namespace
 
 std::vector<std::string> subfolders(const std::filesystem::path& folder) {
@@ -106,7 +116,7 @@ std::vector<std::string> subfolders(const std::filesystem::path& folder) {
 }
 
 std::vector<LabeledFile> list_class_folders(const std::filesystem::path& root,
-                                            const std::string& folder,
+                                            const std::string& folder, bool strict,
                                             std::vector<std::string>& notes) {
   const FolderContent top = content_without_runs(root / folder);
   std::vector<LabeledFile> images;
@@ -117,6 +127,12 @@ std::vector<LabeledFile> list_class_folders(const std::filesystem::path& root,
       const std::string path = (class_folder / name).string();
       if (has_image_extension(name)) {
         images.push_back({path, name, label});
+      } else if (strict && !is_document(name)) {
+        throw Error(
+            ErrorCode::kBadFile,
+            "expected an image named .png or .jpg; convert this file and others like it, or "
+            "move them out of the class folders")
+            .in_file((root / path).string());
       } else {
         skipped.push_back(path);
       }

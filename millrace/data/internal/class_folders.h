@@ -14,9 +14,10 @@ std::vector<std::string> subfolders(const std::filesystem::path& folder);
 
 // The PNG and JPEG files at any depth in the subfolders of root/folder, labelled with the
 // subfolder's name. Hidden files are ignored; other files that are left out get a line in `notes`.
-// Symbolic links are followed. Throws Error(kBadFile) for a folder that cannot be read.
+// Symbolic links are followed. Throws Error(kBadFile) for a folder that cannot be read and, if
+// `strict`, for a file in a subfolder that may be an image of another format.
 std::vector<LabeledFile> list_class_folders(const std::filesystem::path& root,
-                                            const std::string& folder,
+                                            const std::string& folder, bool strict,
                                             std::vector<std::string>& notes);
 
 }  // namespace millrace::internal

@@ -87,7 +87,10 @@ class ImageSetFinder {
                       },
                       table::read_column_key(options, "file_column"),
                       table::read_column_key(options, "label_column"),
-                      table::read_missing_markers(options)};
+                      table::read_missing_markers(options),
+                      table::read_text_encoding(options),
+                      options.boolean("strict", true),
+                      numeric_};
     if (path.empty() || !is_folder("")) {
       throw options.error(
           "path", fmt::format("image-folder: expected the folder of the images, found {}",
@@ -200,7 +203,8 @@ class ImageSetFinder {
     for (const std::string& name : subfolders(at(source))) {
       classes_.emplace(name, 0);
     }
-    std::vector<LabeledFile> files = list_class_folders(sets_.folder, source, sets_.notes);
+    std::vector<LabeledFile> files =
+        list_class_folders(sets_.folder, source, table_options_.strict, sets_.notes);
     if (files.empty()) {
       throw options_.error(source.empty() ? "path" : key,
                            fmt::format("expected PNG or JPEG images in a folder per class in {}, "

@@ -26,7 +26,7 @@ struct ImageSets {
 };
 
 // Reads the options `path`, `labels`, `test_labels`, `test_share`, `split`, `file_column`,
-// `label_column`, `missing` and `numeric_labels`. Decodes no image.
+// `label_column`, `missing`, `encoding`, `strict` and `numeric_labels`. Decodes no image.
 ImageSets find_image_sets(Reader& options, uint64_t seed);
 
 }  // namespace millrace::internal

@@ -76,6 +76,8 @@ class LabelTableParser {
   table::TableOptions table_format() const {
     table::TableOptions format;
     format.rows.separator = separator_;
+    format.rows.encoding = options_.encoding;
+    format.strict = options_.strict;
     format.known_names = {"category", options_.file_column, options_.label_column};
     for (const std::string_view name : kFileHeaders) {
       format.data_names.emplace_back(name);
@@ -269,7 +271,7 @@ class LabelTableParser {
                               before->second));
     }
     table_.rows.push_back({*path, name, label});
-    spellings_.add(label, row.line);
+    spellings_.add(label);
   }
 
   std::string title(std::size_t column) const {
@@ -277,24 +279,32 @@ class LabelTableParser {
   }
 
   void skip_unlabeled_rows() {
-    if (!options_.missing.given && spellings_.markers_look_like_classes()) {
-      table_.notes.push_back(spellings_.warning(file_, title(label_column_)));
-      return;
-    }
     const auto is_unlabeled = [this](const LabeledFile& row) {
       return options_.missing.matches(row.label, false);
     };
+    const auto marked = std::ranges::find_if(table_.rows, [&](const LabeledFile& row) {
+      return !row.label.empty() && is_unlabeled(row);
+    });
+    const auto is_name = [&](const LabeledFile& row) {
+      return !is_unlabeled(row) && !table::parse_any_number(row.label);
+    };
+    if (!options_.missing.given && marked != table_.rows.end() &&
+        std::ranges::any_of(table_.rows, is_name)) {
+      table_.notes.push_back(reader_.doubt(
+          lines_.at(marked->name),
+          table::ambiguous_label_message(marked->label, title(label_column_), "data.missing")));
+      if (spellings_.markers_look_like_classes()) {
+        return;
+      }
+    }
     const auto first = std::ranges::find_if(table_.rows, is_unlabeled);
     if (first == table_.rows.end()) {
       return;
     }
     table_.notes.push_back(table::warning_at(
         file_, lines_.at(first->name),
-        fmt::format("skipped {} whose label is missing{}",
-                    counted(std::ranges::count_if(table_.rows, is_unlabeled), "row"),
-                    first->label.empty() ? ""
-                                         : fmt::format("; if {} is a class, set data.missing = []",
-                                                       in_quotes(first->label)))));
+        fmt::format("skipped {} whose label is missing",
+                    counted(std::ranges::count_if(table_.rows, is_unlabeled), "row"))));
     std::erase_if(table_.rows, is_unlabeled);
   }
 
@@ -306,11 +316,12 @@ class LabelTableParser {
     const auto is_fraction = [](const LabeledFile& row) {
       return table::parse_any_number(row.label) && !table::parse_whole_number(row.label);
     };
-    if (2 * std::ranges::count_if(table_.rows, is_fraction) > std::ssize(table_.rows)) {
-      table_.notes.push_back(table::warning_at(
-          file_, header_.line,
-          fmt::format("each number in {} becomes a class; images have no regression",
-                      title(label_column_))));
+    if (options_.numeric_labels &&
+        2 * std::ranges::count_if(table_.rows, is_fraction) > std::ssize(table_.rows)) {
+      table_.notes.push_back(reader_.doubt(
+          header_.line, fmt::format("{} has fractions, but images have no regression; set "
+                                    "data.numeric_labels = false if each number is a class",
+                                    title(label_column_))));
     }
   }
 
@@ -332,8 +343,8 @@ class LabelTableParser {
 }  // namespace
 
 LabelTable read_label_table(const table::Source& source, const LabelTableOptions& options) {
-  std::string separators = table::candidate_separators(source);
-  if (table::RowReader(source).separator() == ' ') {
+  std::string separators = table::candidate_separators(source, options.encoding);
+  if (table::RowReader(source, {.encoding = options.encoding}).separator() == ' ') {
     separators.insert(0, " ");
   } else if (separators.find('\t') == std::string::npos) {  // ' ' would merge empty cells
     separators += ' ';

@@ -18,6 +18,9 @@ struct LabelTableOptions {
   std::string file_column{};                             // a name or position; empty: detected
   std::string label_column{};
   table::MissingMarkers missing{};
+  TextEncoding encoding{};
+  bool strict = true;          // see table::TableOptions
+  bool numeric_labels = true;  // false: the user has said that numbers are class names
 };
 
 struct LabelTable {

@@ -136,6 +136,18 @@ class ArrayFile {
 
   bool has(const char* name) const { return find(name) != entries_.end(); }
 
+  void reject_unused_arrays() const {
+    for (const SafetensorsEntry& entry : entries_) {
+      if (entry.name != "edge_index" && entry.name != "x" && entry.name != "y" &&
+          std::ranges::find(kMaskNames, entry.name) == kMaskNames.end()) {
+        throw array_error(entry.name.c_str(),
+                          fmt::format("the graph models use only edge_index, x, y, {}; remove the "
+                                      "array to train without it",
+                                      fmt::join(kMaskNames, ", ")));
+      }
+    }
+  }
+
   // The next reads are of this array.
   const SafetensorsEntry& open(const char* name) {
     if (!has(name)) {
@@ -255,10 +267,14 @@ LoadedGraph graph_from_arrays(const GraphArrays& arrays, const LoadOptions& opti
   return checked_graph(arrays, std::ssize(arrays.x) / std::ssize(arrays.y), next_row, options);
 }
 
-LoadedGraph read_graph_arrays(const std::string& path, const LoadOptions& options) {
+LoadedGraph read_graph_arrays(const std::string& path, const LoadOptions& options, bool strict) {
   try {
     ArrayFile file(path);
-    return graph_of(file, options);
+    LoadedGraph loaded = graph_of(file, options);
+    if (strict) {
+      file.reject_unused_arrays();
+    }
+    return loaded;
   } catch (Error& error) {
     error.in_file(path);
     throw;

@@ -27,7 +27,9 @@ struct GraphArrays {
 LoadedGraph graph_from_arrays(const GraphArrays& arrays, const LoadOptions& options = {});
 
 // The same from a safetensors file with these names. `x` is F32 or F64, and is read in pieces; the
-// others are of any integer dtype or BOOL. Errors name the file.
-LoadedGraph read_graph_arrays(const std::string& path, const LoadOptions& options = {});
+// others are of any integer dtype or BOOL. If `strict`, any other array is an error. Errors name
+// the file.
+LoadedGraph read_graph_arrays(const std::string& path, const LoadOptions& options = {},
+                              bool strict = true);
 
 }  // namespace millrace::gnn

@@ -38,7 +38,7 @@ struct GraphFiles {
 LoadedGraph read_graph_files(const GraphFiles& files, const LoadOptions& options = {});
 
 // The nodes of a table like those of a split, in its order. Throws as above.
-std::vector<Node> read_node_list(const std::string& path, const NodeIds& ids,
-                                 std::vector<std::string>& notes);
+std::vector<Node> read_node_list(const std::string& path, const TextEncoding& encoding,
+                                 const NodeIds& ids, std::vector<std::string>& notes);
 
 }  // namespace millrace::gnn

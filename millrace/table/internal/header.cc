@@ -116,7 +116,9 @@ class HeaderFinder {
       return {std::nullopt, first};
     }
     const CellCounts counts = in_numeric_columns(rows_[first]);
-    const bool is_certain = counts.numbers == 0 || (is_named && counts.texts > 0) ||
+    const bool ends_in_label = is_label_name(rows_[first].fields.back());
+    const bool is_certain = counts.numbers == 0 ||
+                            (is_named && (counts.texts > 0 || ends_in_label)) ||
                             (is_numbered && (is_named || rows_[first].cell(0).empty()));
     return {first, first + 1, !is_certain};
   }

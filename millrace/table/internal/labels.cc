@@ -45,17 +45,6 @@ bool is_code_name(std::string_view name) {
          folded.ends_with("code") || folded.ends_with("category") || folded.ends_with("type");
 }
 
-// A marker that other columns have too marks missing values.
-bool markers_are_classes(const Survey& survey, const ColumnSurvey& label,
-                         const FitOptions& options) {
-  const auto has_marker = [&](const ColumnSurvey& column) {
-    return column.spellings.first_marker() == label.spellings.first_marker();
-  };
-  return !options.missing.given && options.task != Task::kRegression && label.texts > 0 &&
-         label.spellings.markers_look_like_classes() &&
-         std::ranges::count_if(survey.columns, has_marker) == 1;
-}
-
 }  // namespace
 
 std::string without_zero_fraction(const std::string& text) {
@@ -72,22 +61,20 @@ std::optional<std::size_t> find_boolean_class(const std::string& text,
                                 : std::optional(static_cast<std::size_t>(found - classes.begin()));
 }
 
-LabelFitter::LabelFitter(TableReader& reader, std::size_t column, const Survey& survey,
-                         const FitOptions& options)
+LabelFitter::LabelFitter(TableReader& reader, std::size_t column, ColumnSurvey survey,
+                         const MissingMarkers& missing, const FitOptions& options)
     : reader_(reader),
       column_(column),
-      survey_(survey.columns[column]),
+      survey_(std::move(survey)),
+      missing_(missing),
       options_(options),
       among_numbers_(options.task == Task::kRegression ||
                      (options.task == Task::kAuto && survey_.is_numeric() &&
                       !survey_.has_few_values() && survey_.distinct > 1)),
-      keeps_markers_(markers_are_classes(survey, survey_, options)),
-      num_labeled_rows_(keeps_markers_
-                            ? survey.num_rows
-                            : survey_.num_values() + (among_numbers_ ? 0 : survey_.placeholders)) {}
+      num_labeled_rows_(survey_.num_values() + (among_numbers_ ? 0 : survey_.placeholders)) {}
 
 bool LabelFitter::has_label(const Row& row) const {
-  return keeps_markers_ || !options_.missing.matches(row.cell(column_), among_numbers_);
+  return !missing_.matches(row.cell(column_), among_numbers_);
 }
 
 void LabelFitter::add(const Row& row, bool is_training) {
@@ -105,6 +92,10 @@ void LabelFitter::add(const Row& row, bool is_training) {
   }
 }
 
+bool LabelFitter::has_gaps(int64_t distinct) const {
+  return survey_.highest - survey_.lowest >= static_cast<double>(distinct);
+}
+
 // The name says so, or there are many values and the highest are rare. Classes that are numbered by
 // their frequency have such a tail too, but no gaps.
 bool LabelFitter::holds_counts(const std::map<double, int64_t>& rows_by_value) const {
@@ -113,8 +104,8 @@ bool LabelFitter::holds_counts(const std::map<double, int64_t>& rows_by_value) c
   if (is_count_name(name) && distinct > 2) {
     return true;
   }
-  const bool has_gaps = survey_.highest - survey_.lowest >= static_cast<double>(distinct);
-  if (distinct <= kFewClasses || is_code_name(name) || (is_label_name(name) && !has_gaps)) {
+  if (distinct <= kFewClasses || is_code_name(name) ||
+      (is_label_name(name) && !has_gaps(distinct))) {
     return false;
   }
   const int64_t tail = distinct / 10;
@@ -145,8 +136,8 @@ bool LabelFitter::is_continuous() const {
       rows_by_value[*value] += count;
     }
   }
-  const bool has_gaps = survey_.highest - survey_.lowest > 1.25 * static_cast<double>(distinct);
-  return holds_counts(rows_by_value) || (distinct > kFewClasses && has_gaps && has_rare_value &&
+  const bool is_sparse = survey_.highest - survey_.lowest > 1.25 * static_cast<double>(distinct);
+  return holds_counts(rows_by_value) || (distinct > kFewClasses && is_sparse && has_rare_value &&
                                          (10 * distinct > rows || distinct > 200));
 }
 
@@ -211,27 +202,28 @@ void LabelFitter::finish(Encoding& encoding, std::vector<std::string>& notes) {
     return;
   }
   encoding.classes = sorted_classes();
-  const std::string title = column_title(reader_.header().cell(column_), column_);
-  const auto warn_of_text = [&](int line, const std::string& text) {
-    notes.push_back(warning_at(
-        reader_.path(), line,
-        fmt::format(
-            "{} becomes a class among the numbers in {}; list it in data.missing if it is no label",
-            in_quotes(text), title)));
+  const std::string& name = reader_.header().cell(column_);
+  const std::string title = column_title(name, column_);
+  const auto doubt_of_label = [&](int line, const std::string& text) {
+    notes.push_back(
+        reader_.doubt(line, ambiguous_label_message(text, title, "data.label_missing")));
   };
-  if (keeps_markers_) {
-    notes.push_back(survey_.spellings.warning(reader_.path(), title));
-  } else if (guesses && survey_.has_stray_text()) {
-    warn_of_text(survey_.first_text_line, survey_.first_text);
+  const bool has_names = survey_.texts > 0 && !survey_.is_boolean();
+  const bool has_class_numbers =
+      !survey_.has_fractions && (std::ssize(distinct_) <= kFewClasses || is_code_name(name) ||
+                                 (is_label_name(name) && !has_gaps(std::ssize(encoding.classes))));
+  if (has_names && !missing_.given && !survey_.first_marker.empty()) {
+    doubt_of_label(survey_.first_marker_line, survey_.first_marker);
+  } else if (guesses && survey_.has_stray_text() && !options_.label_missing.given) {
+    doubt_of_label(survey_.first_text_line, survey_.first_text);
   } else if (guesses && survey_.is_numeric() && survey_.placeholders > 0 && !among_numbers_) {
-    warn_of_text(0, encoding.classes.front());
-  } else if (guesses && survey_.is_numeric() &&
-             (survey_.has_fractions || std::ssize(distinct_) > kFewClasses)) {
-    notes.push_back(warning_at(
-        reader_.path(), reader_.header().line,
-        fmt::format(
-            R"(the numbers in {} are read as classes; set data.task to "classification" or "regression")",
-            title)));
+    doubt_of_label(0, encoding.classes.front());
+  } else if (guesses && survey_.is_numeric() && !has_class_numbers) {
+    notes.push_back(reader_.doubt(
+        reader_.header().line,
+        fmt::format("cannot tell whether the numbers in {} are classes; set data.task to "
+                    R"("classification" or "regression")",
+                    title)));
   }
 }
 

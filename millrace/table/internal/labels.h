@@ -23,9 +23,9 @@ std::optional<std::size_t> find_boolean_class(const std::string& text,
 
 class LabelFitter {
  public:
-  // The arguments must outlive this.
-  LabelFitter(TableReader& reader, std::size_t column, const Survey& survey,
-              const FitOptions& options);
+  // `survey` is that of the column, under `missing`. The references must outlive this.
+  LabelFitter(TableReader& reader, std::size_t column, ColumnSurvey survey,
+              const MissingMarkers& missing, const FitOptions& options);
 
   int64_t num_labeled_rows() const { return num_labeled_rows_; }
   bool has_label(const Row& row) const;
@@ -36,6 +36,7 @@ class LabelFitter {
   void finish(Encoding& encoding, std::vector<std::string>& notes);
 
  private:
+  bool has_gaps(int64_t distinct) const;
   bool is_continuous() const;
   bool holds_counts(const std::map<double, int64_t>& rows_by_value) const;
   std::vector<std::string> sorted_classes() const;
@@ -43,10 +44,10 @@ class LabelFitter {
 
   TableReader& reader_;
   std::size_t column_;
-  const ColumnSurvey& survey_;
+  ColumnSurvey survey_;
+  const MissingMarkers& missing_;
   const FitOptions& options_;
   bool among_numbers_;  // whether placeholders are missing labels
-  bool keeps_markers_;  // whether NA and the like are classes
   int64_t num_labeled_rows_;
   std::map<std::string, int64_t> distinct_;            // rows per label, up to the limit of classes
   std::vector<std::pair<int, std::string>> training_;  // line and text, if they may be continuous

@@ -16,6 +16,12 @@ namespace {
 // An index has gaps after rows were filtered.
 constexpr double kLeastShareOfIndex = 0.1;
 
+// Such as `true_label` or `TargetValue`.
+bool mentions_label(const std::string& name) {
+  const std::string folded = folded_name(name);
+  return folded.find("label") != std::string::npos || folded.find("target") != std::string::npos;
+}
+
 class RoleAssigner {
  public:
   RoleAssigner(const TableReader& reader, const Survey& survey, const FitOptions& options,
@@ -37,9 +43,11 @@ class RoleAssigner {
     }
     std::vector<Column> columns;
     for (std::size_t column = 0; column < roles_.size(); ++column) {
+      check_lists(column);
       columns.push_back({name(column), roles_[column] ? *roles_[column] : remaining_role(column)});
       if (columns.back().role == ColumnRole::kDate) {
-        columns.back().date_order = found_[column].dates.order();
+        columns.back().date_order =
+            options_.date_order ? options_.date_order : found_[column].dates.order();
       }
     }
     if (!free_text_.empty()) {
@@ -47,12 +55,6 @@ class RoleAssigner {
           "ignored text whose values rarely repeat: {}; data.text_columns encodes it, and "
           "data.drop_columns drops it without this warning",
           short_list(free_text_)));
-    }
-    if (!too_varied_.empty()) {
-      warn(fmt::format(
-          "ignored text with more than {} different values: {}; data.drop_columns drops it without "
-          "this warning",
-          format_count(kMaxCategories), short_list(too_varied_)));
     }
     return columns;
   }
@@ -62,6 +64,23 @@ class RoleAssigner {
   std::string title(std::size_t column) const { return column_title(name(column), column); }
   void warn(const std::string& text) {
     notes_.push_back(warning_at(reader_.path(), reader_.header().line, text));
+  }
+
+  void doubt(const std::string& text, int line = 0) {
+    const Row& first = reader_.has_header() ? reader_.header() : reader_.leading_rows().at(0);
+    notes_.push_back(reader_.doubt(line > 0 ? line : first.line, text));
+  }
+
+  void check_lists(std::size_t column) {
+    const bool is_settled = keys_[column] == "data.text_columns" ||
+                            keys_[column] == "data.drop_columns" ||
+                            (!roles_[column] && !options_.columns.empty());
+    if (reader_.holds_lists(column) && !is_settled) {
+      doubt(
+          fmt::format("{} holds lists or objects; give each value a key of its own, or name it in "
+                      "data.drop_columns or data.text_columns",
+                      title(column)));
+    }
   }
 
   void set_role(std::size_t column, ColumnRole role, std::string_view key) {
@@ -111,24 +130,41 @@ class RoleAssigner {
                           "no column is left for the label; set data.label_column");
     }
     const std::size_t last = open.back();
-    if (!options_.table.detect || is_label_name(name(last))) {
+    if (!options_.table.detect) {
       return last;
     }
-    for (const std::size_t column : open) {
-      if (is_one_of(name(column), {"label", "labels"})) {
-        if (found_[column].is_numeric() && found_[last].texts > 0 && !is_free_text(last)) {
-          warn_of_label_choice(column);
-        }
-        return column;
-      }
+    const auto where = [&](const auto& is_name) {
+      std::vector<std::size_t> columns = open;
+      std::erase_if(columns, [&](std::size_t c) { return !is_name(name(c)); });
+      return columns;
+    };
+    const std::vector<std::size_t> labels = where([](const std::string& text) {
+      return is_one_of(text, {"label", "labels"});
+    });
+    if (labels.size() == 1 && (labels[0] == last || !is_label_name(name(last)))) {
+      return labels[0];
     }
-    return choose_unnamed_label(open);
+    // `class` and `target` also name features, and `y` beside `x` is a coordinate.
+    const bool has_x =
+        !where([](const std::string& text) { return is_one_of(text, {"x"}); }).empty();
+    std::vector<std::size_t> named = where([has_x](const std::string& text) {
+      return is_label_name(text) || is_one_of(text, {"outcome", "response"}) ||
+             (!has_x && is_one_of(text, {"y"}));
+    });
+    if (named.empty()) {
+      named = where(mentions_label);
+    }
+    if (!named.empty() && named[0] != last) {
+      doubt_of_label(named[0], last);
+    } else if (named.empty()) {
+      check_unnamed_label(open[0], last);
+    }
+    return last;
   }
 
-  void warn_of_label_choice(std::size_t column) {
-    warn(fmt::format(
-        "{} is taken as the label, not the last column; set data.label_column to choose",
-        title(column)));
+  void doubt_of_label(std::size_t other, std::size_t last) {
+    doubt(fmt::format("cannot tell whether {} or {} is the label; set data.label_column",
+                      title(other), title(last)));
   }
 
   bool looks_like_classes(std::size_t column) const {
@@ -140,32 +176,17 @@ class RoleAssigner {
                                    4 * values.distinct <= values.num_values());
   }
 
-  // `class` and `target` also name features, so they yield to a last column of classes, unless they
-  // come first and hold text.
-  std::size_t choose_unnamed_label(const std::vector<std::size_t>& open) {
-    const std::size_t last = open.back();
-    const bool last_has_classes = looks_like_classes(last);
-    const auto named =
-        std::ranges::find_if(open, [this](std::size_t c) { return is_label_name(name(c)); });
-    if (named != open.end() &&
-        (!last_has_classes || (named == open.begin() && found_[*named].texts > 0))) {
-      warn_of_label_choice(*named);
-      return *named;
-    }
+  void check_unnamed_label(std::size_t first, std::size_t last) {
     if (is_free_text(last)) {
-      warn(fmt::format(
-          "{} is taken as the label, but its values rarely repeat; set data.label_column",
-          title(last)));
-    } else if (found_[open[0]].has_few_values() && !last_has_classes) {
-      warn(
-          fmt::format("the last column is taken as the label, but {} looks like classes; set "
-                      "data.label_column to {} or {}",
-                      title(open[0]), open[0] + 1, last + 1));
+      doubt(
+          fmt::format("{} is the last column, but its values rarely repeat; set data.label_column",
+                      title(last)));
+    } else if (found_[first].has_few_values() && !looks_like_classes(last)) {
+      doubt_of_label(first, last);
     } else {
       notes_.push_back(note_at(reader_.path(), 0,
                                "the last column is taken as the label (see data.label_column)"));
     }
-    return last;
   }
 
   bool has_unique_keys(std::size_t column) const {
@@ -177,8 +198,13 @@ class RoleAssigner {
   }
 
   bool is_free_text(std::size_t column) const { return found_[column].is_free_text(); }
+  bool has_dates(std::size_t column) const {
+    return options_.table.detect && found_[column].has_mostly_dates();
+  }
   bool is_date(std::size_t column) const {
-    return options_.table.detect && found_[column].is_date();
+    const ColumnSurvey& values = found_[column];
+    return has_dates(column) && values.dates.num_dates() == values.num_values() &&
+           (options_.date_order || values.dates.is_certain());
   }
 
   // An unnamed first column of long, distinct numbers: record numbers, or perhaps incomes.
@@ -189,7 +215,7 @@ class RoleAssigner {
   }
 
   bool is_id(std::size_t column) const {
-    if (is_date(column)) {
+    if (has_dates(column)) {
       return false;
     }
     if (column == 0 && has_unique_keys(column) && is_free_text(column)) {
@@ -219,6 +245,7 @@ class RoleAssigner {
     std::optional<std::size_t> best;
     for (std::size_t column = 0; column < roles_.size(); ++column) {
       if (!roles_[column] && is_id(column) && (reader_.has_header() || roles_.size() > 2)) {
+        check_guessed_id(column);
         roles_[column] = ColumnRole::kIgnored;
         if (!best || (is_id_name(name(column)) && !is_id_name(name(*best)))) {
           best = column;
@@ -227,14 +254,29 @@ class RoleAssigner {
     }
     if (best && options_.id_column.empty()) {
       roles_[*best] = ColumnRole::kId;
-      if (has_long_codes(*best) || options_.table.header == false) {
-        warn(
-            R"(column 1 is taken as an ID; set data.id_column to 1, or to "none" if it is a feature)");
-      }
     }
   }
 
-  ColumnRole feature_role(std::size_t column) const {
+  // Distinct codes with digits may as well be amounts or months, unless the header says otherwise.
+  void check_guessed_id(std::size_t column) {
+    const ColumnSurvey& values = found_[column];
+    const bool is_named =
+        reader_.has_header() && (is_id_name(name(column)) || is_index_name(name(column)));
+    if (!is_named && (has_long_codes(column) || 2 * values.with_digits > values.num_values())) {
+      std::string message = fmt::format(
+          R"(cannot tell whether {} is an ID or a feature; set data.id_column to {} or "none")",
+          title(column), column + 1);
+      if (values.texts > 0) {
+        message += fmt::format(
+            ". To learn from text such as {}, write it as a number or a date, or tokenize it and "
+            "train from Python",
+            in_quotes(values.first_text));
+      }
+      doubt(message, values.first_text_line);
+    }
+  }
+
+  ColumnRole feature_role(std::size_t column) {
     const ColumnSurvey& values = found_[column];
     if (values.has_stray_text()) {
       throw reader_.error(
@@ -246,6 +288,15 @@ class RoleAssigner {
     }
     if (is_date(column)) {
       return ColumnRole::kDate;
+    }
+    if (has_dates(column)) {
+      doubt_of_dates(column);
+    } else if (options_.table.detect && values.numbers > 0 && values.texts > 0) {
+      doubt(
+          fmt::format("{} has numbers, and text such as {}; list the text in data.missing, or name "
+                      "the column in data.text_columns",
+                      title(column), in_quotes(values.first_text)),
+          values.first_text_line);
     }
     if (options_.table.detect && values.is_boolean()) {
       return ColumnRole::kBoolean;
@@ -272,29 +323,40 @@ class RoleAssigner {
           fmt::format("{} is used as a feature; if it is an ID, name it in data.id_column or "
                       "data.drop_columns",
                       title(column)));
-    } else if (found_[column].numbers > 0 && found_[column].texts > 0) {
-      notes_.push_back(warning_at(
-          reader_.path(), found_[column].first_text_line,
-          fmt::format(
-              "{} is read as categories because of {}; see data.text_columns and data.missing",
-              title(column), in_quotes(found_[column].first_text))));
     }
   }
 
-  // For a column that is not read as dates.
-  void warn_of_dates(std::size_t column) {
+  // For a column of mostly dates that is not read as dates.
+  void doubt_of_dates(std::size_t column) {
     const ColumnSurvey& values = found_[column];
     if (values.dates.num_dates() == values.num_values()) {
-      warn(
-          fmt::format("{} is not read as dates, because the order of day and month is unclear; "
-                      "write them as 2024-01-31",
-                      title(column)));
-    } else if (2 * values.dates.num_dates() > values.num_values()) {
-      notes_.push_back(warning_at(
-          reader_.path(), values.first_undated_line,
-          fmt::format(
-              "{} is not read as dates because of {}; correct it, or list it in data.missing",
-              title(column), in_quotes(values.first_undated))));
+      doubt(
+          fmt::format("cannot tell whether the dates in {}, such as {}, start with the day or the "
+                      R"(month; set data.date_order to "day-first" or "month-first")",
+                      title(column), in_quotes(values.first_text)),
+          values.first_text_line);
+    } else {
+      doubt(
+          fmt::format("{}: expected a date, found {}; correct it, list it in data.missing, or name "
+                      "the column in data.text_columns or data.drop_columns",
+                      reader_.describe_column(column), in_quotes(values.first_undated)),
+          values.first_undated_line);
+    }
+  }
+
+  // For text with too many values to be categories. Only free text is left out without a key.
+  void ignore_text(std::size_t column) {
+    const ColumnSurvey& values = found_[column];
+    if (!is_free_text(column)) {
+      doubt(fmt::format("{} has more than {} different values; name it in data.drop_columns",
+                        title(column), format_count(kMaxCategories)));
+    } else if (2 * values.quantities > values.texts) {
+      doubt(fmt::format("{} may hold amounts or times, such as {}; write them as numbers or as "
+                        "2024-01-31, or name the column in data.drop_columns",
+                        title(column), in_quotes(values.first_text)),
+            values.first_text_line);
+    } else {
+      free_text_.push_back(title(column));
     }
   }
 
@@ -302,17 +364,14 @@ class RoleAssigner {
     if (!options_.columns.empty() || found_[column].num_values() == 0) {
       return ColumnRole::kIgnored;
     }
+    const ColumnSurvey& values = found_[column];
+    const bool is_too_varied =
+        values.texts > 0 && !values.has_stray_text() && values.distinct > kMaxCategories;
     if (is_date(column)) {
       return ColumnRole::kDate;
     }
-    warn_of_dates(column);
-    if (found_[column].texts > 0 && !found_[column].has_stray_text() &&
-        found_[column].distinct > kMaxCategories) {
-      too_varied_.push_back(title(column));
-      return ColumnRole::kIgnored;
-    }
-    if (is_free_text(column)) {
-      free_text_.push_back(title(column));
+    if (is_too_varied || is_free_text(column)) {
+      has_dates(column) ? doubt_of_dates(column) : ignore_text(column);
       return ColumnRole::kIgnored;
     }
     if (options_.table.detect) {
@@ -327,8 +386,7 @@ class RoleAssigner {
   std::vector<std::string>& notes_;
   std::vector<std::optional<ColumnRole>> roles_;
   std::vector<std::string_view> keys_;  // that gave the roles
-  std::vector<std::string> free_text_;  // titles of ignored columns, like the next
-  std::vector<std::string> too_varied_;
+  std::vector<std::string> free_text_;  // titles of ignored columns
 };
 
 }  // namespace

@@ -10,7 +10,8 @@
 
 namespace millrace::table::internal {
 
-// The columns with their names and roles. Every doubtful guess adds a warning to `notes`.
+// The columns with their names and roles. A role that the table leaves open is a
+// TableReader::doubt().
 std::vector<Column> assign_roles(const TableReader& reader, const Survey& survey,
                                  const FitOptions& options, std::vector<std::string>& notes);
 

@@ -1,6 +1,7 @@
 #include "millrace/table/internal/survey.h"
 
 #include <algorithm>
+#include <cctype>
 #include <cmath>
 #include <optional>
 
@@ -17,13 +18,23 @@ void survey_number(double value, ColumnSurvey& column) {
   column.long_numbers += value >= 1e5 ? 1 : 0;
 }
 
+// With anything but a letter, or with the name of a month.
+bool starts_like_quantity(std::string_view cell) {
+  const std::string_view word = cell.substr(0, cell.find_first_of(" -/.,0123456789"));
+  return std::isalpha(static_cast<unsigned char>(cell[0])) == 0 ||
+         parse_date("1 " + std::string(word) + " 2000", DateOrder::kDayFirst);
+}
+
 void survey_text(const std::string& cell, int line, ColumnSurvey& column) {
   if (column.texts++ == 0) {
     column.first_text = cell;
     column.first_text_line = line;
   }
   column.booleans += parse_boolean(cell) ? 1 : 0;
-  column.spellings.add(cell, line);
+  if (cell.find_first_of("0123456789") != std::string::npos) {
+    ++column.with_digits;
+    column.quantities += starts_like_quantity(cell) ? 1 : 0;
+  }
   column.texts_differ = column.texts_differ || cell != column.first_text;
 }
 
@@ -65,8 +76,12 @@ Survey survey_table(TableReader& reader, const MissingMarkers& missing) {
       const std::string& cell = row.fields[position];
       ColumnSurvey& column = survey.columns[position];
       if (missing.matches(cell, true)) {
-        column.placeholders += missing.matches(cell, false) ? 0 : 1;
-        column.spellings.add(cell, row.line);
+        if (!missing.matches(cell, false)) {
+          ++column.placeholders;
+        } else if (!cell.empty() && column.first_marker.empty()) {
+          column.first_marker = cell;
+          column.first_marker_line = row.line;
+        }
         continue;
       }
       std::optional<double> value = parse_number(cell, decimal);

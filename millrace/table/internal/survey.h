@@ -9,7 +9,6 @@
 
 #include "millrace/table/cells.h"
 #include "millrace/table/dates.h"
-#include "millrace/table/label_spellings.h"
 #include "millrace/table/table_reader.h"
 
 namespace millrace::table::internal {
@@ -33,16 +32,17 @@ struct ColumnSurvey {
   DateEvidence dates{};
   int first_undated_line = 0;  // of a value that is no date
   std::string first_undated{};
-  LabelSpellings spellings{};
-  int64_t distinct = 0;  // these two are as DistinctValues gives them
+  int first_marker_line = 0;  // of a missing value that is neither empty nor a placeholder
+  std::string first_marker{};
+  int64_t with_digits = 0;  // among the texts, like the next
+  int64_t quantities = 0;   // such as `12 kg`, `8:30` or `Mar 2015`
+  int64_t distinct = 0;     // these two are as DistinctValues gives them
   bool has_repeats = false;
 
   int64_t num_values() const { return numbers + texts; }
   bool is_numeric() const { return numbers > 0 && texts == 0; }
   bool is_boolean() const { return booleans > 0 && booleans == num_values(); }
-  bool is_date() const {
-    return texts > 0 && dates.num_dates() == num_values() && dates.is_certain();
-  }
+  bool has_mostly_dates() const { return 2 * dates.num_dates() > num_values(); }
   bool is_nearly_unique() const { return num_values() > 1 && 5 * distinct >= 4 * num_values(); }
   bool has_few_values() const {
     return distinct > 1 && distinct <= 20 && 2 * distinct <= num_values();

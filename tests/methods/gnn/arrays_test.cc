@@ -88,6 +88,11 @@ TEST(GraphArrays, AFileGivesTheSameGraphInAnyDtype) {
         .add<int16_t>("train_mask", "I16", "4", arrays.train);
     EXPECT_EQ(file.load().graph->fingerprint, arrays.load().graph->fingerprint);
   }
+  for (const char* name : {"edge_weight", "valid_mask"}) {
+    EXPECT_THAT(
+        rejection_of([&] { StoredArrays(usual).add<float>(name, "F32", "4", arrays.y).load(); }),
+        HasSubstr(fmt::format("{}: the graph models use only", name)));
+  }
 }
 
 TEST(GraphArrays, MistakesInAFileNameIt) {

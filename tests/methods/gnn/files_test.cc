@@ -37,11 +37,9 @@ TEST(GraphFiles, OtherSpellingsGiveTheSameGraph) {
       {"edges.csv", "# from to\r\n0 1\r\n0\t 2\r\n\r\n3  0"},
       {"edges.csv", "\xEF\xBB\xBFMy graph\nsource;target\n0;1\n;\n\"0\";\"2\"\n0;3\n"},
       {"edges.csv", ",a,b\n0,0,1\n1,0,2\n2,0,3\n"},
-      {"edges.csv", "weight,dst,src\n4,0,1\n4,0,2\n4,0,3\n"},
-      {"edges.csv", "0.0e+00,1.0,0.5\n0,2,0.5\n0,3,0.5\n"},
+      {"edges.csv", "0.0e+00,1.0\n0,2\n0,3\n"},
       {"edges.csv", "edge_id,source_id,target_id\n2,0,1\n3,0,2\n4,0,3\n"},
       {"edges.csv", "id,u,v\n2,0,1\n3,0,2\n4,0,3\n"},
-      {"edges.csv", "id,friend,weight\n1,0,4\n2,0,4\n3,0,4\n"},
       {"features.csv", "1\t0.5\n-2\t6\n0\t0\n4\t1,000\n5\t7\n"},
       {"features.csv", "paper_id,a,b\n4,5,7\n0,1,.5\n1,-2,6\n2,0,0\n3,4,1e3\n"},
       {"features.csv", "node,index,a,b\n4,0,5,7\n0,1,1,.5\n1,2,-2,6\n2,3,0,0\n3,4,4,1e3\n"},
@@ -50,9 +48,6 @@ TEST(GraphFiles, OtherSpellingsGiveTheSameGraph) {
       {"labels.csv", "3,\n4,0\n0,0\n1,2\n2,1\n"},
       {"edges.csv", "source,target\n-,-\n0,1\n0,2\n0,3\n"},
       {"train.csv", "Report\n\"\"\n0\n1\n"},
-      {"edges.csv", "id,parent,depth\n1,0,4\n2,0,4\n3,0,4\n"},
-      {"edges.csv", "source,target\n0,1,4\n2,0,4\n3,0,4\n"},
-      {"edges.csv", "source,target\n0,1,4\n0,2,4\n0,3,4\n"},
       {"features.csv", "node,features\n0,1,.5\n1,-2,6\n2,0,0\n3,4,1e3\n4,5,7\n"},
       {"train.csv", ",0\n2,0\n4,1\n"},
       {"features.csv", "1;0,5\n-2;6\n0;0\n4;1000\n5;7\n"},
@@ -74,8 +69,31 @@ TEST(GraphFiles, OtherSpellingsGiveTheSameGraph) {
       {"valid.csv", "node,train_mask,val_mask\n4,0,0\n2,0,1\n0,1,0\n"},
       {"train.csv", "node,is_fraud\n0,0\n1,1\n3,0\n"}};
   for (const auto& [name, content] : spellings) {
-    EXPECT_EQ(read_with(name, content).graph->fingerprint, small_fingerprint()) << content;
+    Tables tables = small_tables();
+    tables["labels.csv"] = "0,0\n1,2\n2,1\n4,0\n";  // for features in any order
+    tables[name] = content;
+    EXPECT_EQ(read_tables(tables).graph->fingerprint, small_fingerprint()) << content;
   }
+}
+
+TEST(GraphFiles, ValuesOfEdgesAreIgnoredOnlyOnRequest) {
+  for (const char* edges :
+       {"weight,dst,src\n4,0,1\n4,0,2\n4,0,3\n", "0,1,0.5\n0,2,0.5\n0,3,0.5\n",
+        "id,friend,weight\n1,0,4\n2,0,4\n3,0,4\n", "id,parent,depth\n1,0,4\n2,0,4\n3,0,4\n",
+        "source,target\n0,1,4\n2,0,4\n3,0,4\n", "source,target\n0,1,4\n0,2,4\n0,3,4\n"}) {
+    SCOPED_TRACE(edges);
+    Tables tables = small_tables();
+    tables["edges.csv"] = edges;
+    EXPECT_THAT(rejection_of([&] { read_tables(tables); }),
+                AllOf(HasSubstr("edges.csv:1: "), HasSubstr("no edge weights")));
+    const GraphFiles keys{.source_column = edges[0] == 'w' ? "src" : "1", .target_column = "2"};
+    EXPECT_EQ(read_tables(tables, keys).graph->fingerprint, small_fingerprint());
+    EXPECT_EQ(read_tables(tables, {.edge_format = {.strict = false}}).graph->fingerprint,
+              small_fingerprint());
+  }
+  Tables tables = ogb_tables();
+  tables["raw/edge-feat.csv"] = "1\n";
+  EXPECT_THAT(rejection_of([&] { read_tables(tables); }), HasSubstr("no edge features"));
 }
 
 TEST(GraphFiles, EveryTableIsInTheFingerprint) {
@@ -89,7 +107,8 @@ TEST(GraphFiles, EveryTableIsInTheFingerprint) {
 }
 
 TEST(GraphFiles, NamedClassesAreSorted) {
-  const LoadedGraph loaded = read_with("labels.csv", "Theory\nNeural Networks\nTheory\n?\nLogic\n");
+  const LoadedGraph loaded =
+      read_with("labels.csv", "Theory\nNeural Networks\nTheory\n\"\"\nLogic\n");
   EXPECT_THAT(loaded.graph->class_names, ElementsAre("Logic", "Neural Networks", "Theory"));
   EXPECT_THAT(loaded.graph->labels, ElementsAre(2, 1, 2, kUnlabelled, 0));
 }
@@ -99,6 +118,7 @@ TEST(GraphFiles, MistakesAreReportedWithFileAndLine) {
       {"edges.csv", "0,1\n\n2,5\n",
        ":3: column 2: there is no node `5`; the nodes are numbered 0 to 4"},
       {"edges.csv", "0,1\n#REF!,1\n", ":2: column 1: there is no node `#REF!`"},
+      {"edges.csv", "0,1\n#tag,1\n", ":2: cannot tell whether this line is a comment"},
       {"edges.csv", "-1,1\n", ":1: column 1: there is no node `-1`"},
       {"edges.csv", "0,1\n2\n", ":2: column 2: expected a node"},
       {"edges.csv", "a,b\n0,1\n2,1.5\n", ":3: column `b`: there is no node `1.5`"},
@@ -113,6 +133,8 @@ TEST(GraphFiles, MistakesAreReportedWithFileAndLine) {
       {"features.csv", "id,a\n1,2\n1,3\n", ":3: column `id`: node `1` is also on line 2"},
       {"features.csv", "a_id,b_id,c\n0,1,7\n1,0,7\n",
        ":1: cannot tell which of `a_id`, `b_id` holds the nodes' IDs; set data.id_column"},
+      {"features.csv", "0,7\n1,7\n2,7\n3,7\n4,7\n", ":1: cannot tell whether the edges refer"},
+      {"labels.csv", "EU\nAS\nNA\nEU\nAS\n", ":3: `NA` in column 1 may be a class"},
       {"features.csv", "", ": expected a row of features"},
       {"labels.csv", "0\n1\n", ": found 2 labels, but the features have 5 rows"},
       {"labels.csv", "0\n1\n0.5\n1\n1\n", ":3: column 1: expected a whole class number"},
@@ -129,7 +151,11 @@ TEST(GraphFiles, MistakesAreReportedWithFileAndLine) {
       {"valid.csv", "0\n0\n1\n0\n", ": found a mask of 4 rows, but the graph has 5 nodes"},
       {"valid.csv", "9\n", ":1: column 1: there is no node `9`"}};
   for (const auto& mistake : mistakes) {
-    EXPECT_THAT(rejection_of([&] { read_with(mistake[0], mistake[1]); }),
+    Tables tables = small_tables();
+    tables[mistake[0]] = mistake[1];
+    // Broken edges may happen to fit the first feature.
+    const GraphFiles keys{.fit = {.id_column = mistake[0] == "edges.csv" ? "none" : ""}};
+    EXPECT_THAT(rejection_of([&] { read_tables(tables, keys); }),
                 HasSubstr(mistake[0] + mistake[2]));
   }
   EXPECT_THAT(rejection_of([] { read_with("train.csv", "3\n"); }),
@@ -139,8 +165,6 @@ TEST(GraphFiles, MistakesAreReportedWithFileAndLine) {
 TEST(GraphFiles, DoubtfulTablesGetANote) {
   EXPECT_THAT(read_with("edges.csv", "").notes, Contains(HasSubstr("has no edges")));
   EXPECT_THAT(read_with("labels.csv", "O,cat\n1,dog\n").notes, Contains(HasSubstr("as a header")));
-  EXPECT_THAT(read_with("features.csv", "0,7\n1,7\n2,7\n3,7\n4,7\n").notes,
-              Contains(HasSubstr("set data.id_column = 1")));
 }
 
 TEST(GraphFiles, NormalizeBinaryFeaturesByDefault) {

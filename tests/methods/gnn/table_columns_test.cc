@@ -163,7 +163,7 @@ TEST(GraphColumns, WithoutDetectionTablesAreReadAsByEarlierReleases) {
   Tables tables = small_tables();
   tables["features.csv"] = "paper_id\ta\n4\t1,000\n3\t0.5\n2\t1\n1\t1\n0\t1\n";
   tables["edges.csv"] = "edge_id,source_id,target_id\n0,1,2\n";
-  const auto graph = read_tables(tables, {.detect = false}).graph;
+  const auto graph = read_tables(tables, {.detect = false, .edge_format = {.strict = false}}).graph;
   EXPECT_THAT(features_of(*graph, {0, 1}), ElementsAre(4, 1, 3, 0.5));
   EXPECT_EQ(rows_of(graph->neighbours), (Rows{{1}, {0}, {}, {}, {}}));
 }

@@ -83,11 +83,6 @@ def test_other_forms_of_the_arrays_give_the_same_file(tmp_path):
     assert store_graph(graph | {"y": 1 - graph["y"]}, tmp_path) != file
 
 
-def test_edge_weights_give_a_warning(tmp_path):
-    with pytest.warns(UserWarning, match="edge_weight is ignored"):
-        store_graph(make_graph() | {"edge_weight": torch.ones(NODES)}, tmp_path)
-
-
 @pytest.mark.parametrize(
     ("name", "value", "message"),
     [
@@ -101,6 +96,8 @@ def test_edge_weights_give_a_warning(tmp_path):
         ("y", torch.zeros(NODES), "-1 for unlabelled nodes"),
         ("train_mask", torch.arange(NODES), "one bool for each"),
         ("test_mask", torch.ones(NODES, 10).bool(), "one bool for each"),
+        ("edge_weight", torch.rand(5), "no values of edges"),
+        ("edge_attr", torch.rand(5, 2), "no values of edges"),
         ("valid_mask", torch.ones(NODES).bool(), "unknown array.*val_mask"),
     ],
 )

@@ -159,6 +159,12 @@ DataSplits images_to_caption(Reader& options, uint64_t seed) {
   if (const int64_t size = options.count("size", 0, 0); size > 0) {
     settings.root.set("size", Value::of(size));
   }
+  const std::string encoding = options.text("encoding", "utf-8");
+  const bool strict = options.boolean("strict", true);
+  if (name == "image-folder") {
+    settings.root.set("encoding", Value::of(encoding));
+    settings.root.set("strict", Value::of(strict));
+  }
   Reader reader(settings);
   DataSplits images = find_dataset(name).make(reader, seed);
   reader.finish();

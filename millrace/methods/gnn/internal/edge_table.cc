@@ -1,4 +1,4 @@
-// A row per edge. Two columns hold its nodes, and the others are ignored.
+// A row per edge. Two columns hold its nodes, and others need the user's consent to be ignored.
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -17,7 +17,6 @@ constexpr const char* kEndKeys = "set data.source_column and data.target_column"
 struct EdgeColumns {
   std::size_t source = 0;
   std::size_t target = 1;
-  bool is_guess = false;  // other columns might hold the nodes
 };
 
 // At least two: without weights and the like, and without the edges' own IDs.
@@ -63,7 +62,7 @@ EdgeColumns detect_ends(const table::TableReader& reader, const GraphFiles& keys
   Columns open = possible_ends(reader);
   if (keys.source_column.empty() && keys.target_column.empty() &&
       std::max(ends.source, ends.target) == reader.width()) {
-    return {open[0], open[1], open.size() > 2};  // `source` alone may say where an edge was found
+    return {open[0], open[1]};  // `source` alone may say where an edge was found
   }
   if (ends.source == ends.target) {
     throw reader.error(first_line(reader),
@@ -106,18 +105,32 @@ EdgeColumns edge_columns(const table::TableReader& reader, const GraphFiles& key
   return reader.has_header() && reader.header().cell(0).empty() ? EdgeColumns{1, 2} : EdgeColumns{};
 }
 
-void describe_ends(const table::TableReader& reader, const EdgeColumns& ends,
-                   std::vector<std::string>& notes) {
+// Any column but an ID may hold weights, features or the actual nodes.
+void describe_ends(const table::TableReader& reader, const GraphFiles& keys,
+                   const EdgeColumns& ends, std::vector<std::string>& notes) {
   if (reader.leading_rows().empty()) {
     notes.push_back(table::warning_at(reader.path(), 0, "the table has no edges"));
+    return;
+  }
+  Columns unused = all_columns(reader);
+  std::erase_if(unused, [&](std::size_t c) {
+    const NodeName name = node_name(reader, c);
+    return c == ends.source || c == ends.target || name == NodeName::kIndex ||
+           name == NodeName::kId ||
+           table::is_one_of(reader.header().cell(c), {"edge", "edgeid", "eid", "linkid"});
+  });
+  const std::string taken =
+      fmt::format("source: {}; target: {}", column_titles(reader, {ends.source}),
+                  column_titles(reader, {ends.target}));
+  if (!unused.empty() && (keys.source_column.empty() || keys.target_column.empty())) {
+    notes.push_back(reader.doubt(
+        first_line(reader),
+        fmt::format(
+            "the graph models use no edge weights or features, such as {}; to train without "
+            "them, {} ({})",
+            column_titles(reader, unused), kEndKeys, taken)));
   } else if (reader.width() > 2) {
-    const std::string taken =
-        fmt::format("source: {}; target: {}; the other columns are ignored",
-                    column_titles(reader, {ends.source}), column_titles(reader, {ends.target}));
-    notes.push_back(ends.is_guess
-                        ? table::warning_at(reader.path(), first_line(reader),
-                                            fmt::format("{}; to choose, {}", taken, kEndKeys))
-                        : table::note_at(reader.path(), 0, taken));
+    notes.push_back(table::note_at(reader.path(), 0, taken + "; the other columns are ignored"));
   }
 }
 
@@ -151,7 +164,7 @@ std::vector<std::string> ids_in_edges(const GraphTables& tables, int64_t max_row
 int64_t read_edge_table(const GraphTables& tables, GraphParts& parts) {
   NodeTable edges(tables.edges, tables.edge_format, parts.ids, &tables.keys);
   const EdgeColumns ends = edge_columns(edges.reader(), tables.keys);
-  describe_ends(edges.reader(), ends, parts.notes);
+  describe_ends(edges.reader(), tables.keys, ends, parts.notes);
   int64_t num_rows = 0;
   for (table::Row row; edges.next(row); ++num_rows) {
     const std::optional<Node> source = edges.node(row, ends.source);
@@ -162,9 +175,9 @@ int64_t read_edge_table(const GraphTables& tables, GraphParts& parts) {
   edges.finish(parts.notes);
   if (tables.features.empty() && !tables.edge_format.header &&
       first_edge_may_be_header(edges.reader(), parts)) {
-    parts.notes.push_back(table::warning_at(
-        tables.edges, first_line(edges.reader()),
-        "this row is read as an edge; set data.edge_header = true if it is a header"));
+    parts.notes.push_back(edges.reader().doubt(first_line(edges.reader()),
+                                               "cannot tell whether this row is a header or an "
+                                               "edge; set data.edge_header to true or false"));
   }
   return num_rows;
 }

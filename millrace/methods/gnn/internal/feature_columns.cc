@@ -9,7 +9,6 @@
 
 #include "millrace/methods/gnn/internal/graph_tables.h"
 #include "millrace/methods/gnn/internal/label_columns.h"
-#include "millrace/table/messages.h"
 
 namespace millrace::gnn::internal {
 namespace {
@@ -43,10 +42,9 @@ bool has_feature_header(const table::TableReader& reader, bool detects,
   const auto is_count = [](const std::string& cell) { return table::parse_whole_number(cell) > 1; };
   const bool is_header =
       detects && reader.has_header() && std::ranges::none_of(below.fields, is_count);
-  notes.push_back(table::warning_at(
-      reader.path(), first_line(reader),
-      is_header ? "this row is read as a header; set data.header = false if it is a node"
-                : "this row is read as a node; set data.header = true if it numbers the columns"));
+  notes.push_back(reader.doubt(first_line(reader),
+                               "cannot tell whether this row numbers the columns or is a node; set "
+                               "data.header to true or false"));
   return is_header;
 }
 
@@ -113,14 +111,11 @@ class IdColumnFinder {
       const bool has_the_ids = num_ids_ > 2 && other.matches + 1 >= num_ids_;
       if ((!is_id || best.name == NodeName::kIndex) &&
           (has_the_ids || other.name > NodeName::kIndex)) {
-        notes.push_back(table::warning_at(
-            reader_.path(), first_line(reader_),
-            fmt::format("{} is {}; if the edges refer to its values, set data.id_column = {}",
-                        reader_.describe_column(other.column),
-                        other.name == NodeName::kNone && options.columns.empty()
-                            ? "read as a feature"
-                            : "ignored",
-                        other.column + 1)));
+        notes.push_back(
+            reader_.doubt(first_line(reader_),
+                          fmt::format("cannot tell whether the edges refer to the values of {}; "
+                                      "set data.id_column to {}, another column or \"none\"",
+                                      reader_.describe_column(other.column), other.column + 1)));
       }
     }
   }

@@ -117,8 +117,8 @@ void use_linqs_layout(GraphTables& tables) {
   }
 }
 
-bool has_only_ids_and_labels(const std::string& path) {
-  const table::TableReader reader({path}, graph_format());
+bool has_only_ids_and_labels(const std::string& path, const TextEncoding& encoding) {
+  const table::TableReader reader({path}, graph_format({.rows = {.encoding = encoding}}));
   return reader.width() == 2 && is_class_name(reader.header().cell(1)) &&
          (node_name(reader, 0) != NodeName::kNone ||
           table::equals_any_case(reader.header().cell(0), {"name"}));
@@ -196,6 +196,12 @@ GraphTables find_graph_tables(const GraphFiles& files) {
                      graph_format(files.edge_format)};
   tables.edge_format.known_names.push_back(files.source_column);
   tables.edge_format.known_names.push_back(files.target_column);
+  if (const auto values = find_table(fs::path(tables.edges).parent_path(), {"edge-feat"});
+      values && files.edge_format.strict) {
+    throw Error(ErrorCode::kBadFile,
+                "the graph models use no edge features; move this file away to train without them")
+        .in_file(*values);
+  }
   if (tables.features.empty()) {
     tables.features = sibling_file(tables.edges, ".content");
   }
@@ -224,7 +230,8 @@ GraphTables find_graph_tables(const GraphFiles& files) {
                     folder.string()));
   }
   if (tables.features.empty() ||
-      (tables.features == tables.labels && has_only_ids_and_labels(tables.labels))) {
+      (tables.features == tables.labels &&
+       has_only_ids_and_labels(tables.labels, files.fit.table.rows.encoding))) {
     use_edge_list_alone(tables);
   } else if (files.detect && has_suffix(name_without_gz(tables.features).string(), ".content")) {
     use_linqs_layout(tables);

@@ -4,8 +4,6 @@
 
 #include <algorithm>
 
-#include "millrace/table/messages.h"
-
 namespace millrace::gnn::internal {
 namespace {
 
@@ -62,10 +60,10 @@ std::optional<std::size_t> named_label_column(const table::TableReader& reader,
   best = columns_called(reader, {"label", "labels", "class", "category", "target", "y"});
   const std::size_t column = (best.empty() ? named : best).back();
   if (named.size() > 1) {
-    notes.push_back(table::warning_at(
-        reader.path(), reader.header().line,
-        fmt::format("of {}, {} is taken as the label; set data.label_column to choose",
-                    column_titles(reader, named), column_titles(reader, {column}))));
+    notes.push_back(
+        reader.doubt(reader.header().line,
+                     fmt::format("cannot tell which of {} holds the label; set data.label_column",
+                                 column_titles(reader, named))));
   }
   return column;
 }

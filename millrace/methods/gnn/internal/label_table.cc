@@ -52,6 +52,12 @@ class LabelReader {
       number_by_value();
     } else {
       parts.class_names = number_by_name();
+      if (!first_marker_.empty() && !missing_labels().given) {
+        parts.notes.push_back(table_.reader().doubt(
+            first_marker_line_, table::ambiguous_label_message(
+                                    first_marker_, column_titles(table_.reader(), {columns_.label}),
+                                    "data.label_missing")));
+      }
     }
     for (const Spelling* spelling : of_node_) {
       parts.labels.push_back(spelling != nullptr ? spelling->label : kUnlabelled);
@@ -73,9 +79,9 @@ class LabelReader {
   std::string description() const {
     const table::TableReader& reader = table_.reader();
     if (!columns_.node && ids_.are_node_numbers() && !std::ranges::is_sorted(rows_.nodes)) {
-      return table::warning_at(reader.path(), 0,
-                               "the labels are taken for nodes 0, 1, 2, ..., but the features are "
-                               "in another order; add a column `node`");
+      return reader.doubt(first_line(reader),
+                          "cannot tell whether the labels are those of nodes 0, 1, 2, ... or "
+                          "follow the rows of the features; add a column `node`");
     }
     return table::note_at(
         reader.path(), 0,
@@ -85,11 +91,15 @@ class LabelReader {
                                               : "rows as in the features"));
   }
 
+  const table::MissingMarkers& missing_labels() const {
+    return keys_.fit.label_missing.given ? keys_.fit.label_missing : keys_.fit.missing;
+  }
+
   bool is_missing_label(const std::string& text) const {
-    const bool is_usual =
-        !keys_.fit.missing.given &&
-        table::equals_any_case(text, {"", "nan", "na", "n/a", "#n/a", "null", "?"});
-    return is_usual || (keys_.detect && keys_.fit.missing.matches(text, false)) ||
+    const table::MissingMarkers& markers = missing_labels();
+    const bool is_usual = !markers.given && table::equals_any_case(text, {"", "nan", "na", "n/a",
+                                                                          "#n/a", "null", "?"});
+    return is_usual || (keys_.detect && markers.matches(text, false)) ||
            table::parse_whole_number(text).value_or(0) < 0;
   }
 
@@ -97,6 +107,10 @@ class LabelReader {
   const Spelling* add_label(const table::Row& row) {
     const std::string& text = row.cell(columns_.label);
     if (is_missing_label(text)) {
+      if (first_marker_.empty() && !table::parse_whole_number(text)) {
+        first_marker_ = text;
+        first_marker_line_ = row.line;
+      }
       return nullptr;
     }
     if (text.find('\n') != std::string::npos) {
@@ -201,6 +215,8 @@ class LabelReader {
   LabelColumns columns_;
   std::map<std::string, Spelling> spellings_;
   std::vector<const Spelling*> of_node_;
+  std::string first_marker_;  // a missing label that is neither empty nor a number
+  int first_marker_line_ = 0;
 };
 
 }  // namespace

@@ -40,8 +40,8 @@ std::size_t listed_column(const NodeTable& list, bool is_given, std::vector<std:
   return column;
 }
 
-NodeTable open_node_list(const std::string& path, const NodeIds& ids, const GraphFiles* keys) {
-  table::TableOptions format = keys != nullptr ? keys->split_format : table::TableOptions();
+NodeTable open_node_list(const std::string& path, const NodeIds& ids, table::TableOptions format,
+                         const GraphFiles* keys) {
   format.known_names = {ids.column_name(),
                         "train",
                         "valid",
@@ -168,7 +168,7 @@ void read_set_table(const std::string& path, const GraphFiles& keys, const Featu
     }
     parts.sets[node] = set;
   };
-  NodeTable list = open_node_list(path, parts.ids, &keys);
+  NodeTable list = open_node_list(path, parts.ids, keys.split_format, &keys);
   if (const std::optional<std::size_t> mask = mask_column(list.reader(), set)) {
     visit_masked_nodes(list, *mask, rows, parts, add);
   } else {
@@ -181,10 +181,11 @@ void read_set_table(const std::string& path, const GraphFiles& keys, const Featu
 
 }  // namespace internal
 
-std::vector<Node> read_node_list(const std::string& path, const NodeIds& ids,
-                                 std::vector<std::string>& notes) {
+std::vector<Node> read_node_list(const std::string& path, const TextEncoding& encoding,
+                                 const NodeIds& ids, std::vector<std::string>& notes) {
   std::vector<Node> nodes;
-  internal::NodeTable list = internal::open_node_list(path, ids, nullptr);
+  internal::NodeTable list =
+      internal::open_node_list(path, ids, {.rows = {.encoding = encoding}}, nullptr);
   internal::visit_listed_nodes(list, false, notes,
                                [&](Node node, int /*line*/) { nodes.push_back(node); });
   if (nodes.empty()) {

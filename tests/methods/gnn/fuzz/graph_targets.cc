@@ -41,10 +41,9 @@ void parse_graph_tables(const std::string& input) {
 }
 
 std::vector<std::string> graph_table_seeds() {
-  return {
-      "1,0\n0,1\n1,1\n\f0\nnan\n1\n\f0,1\n2,1\n\f0\n\f2\n\f3\n",
-      "name,age,sex\nann,3,f\nbob,NA,m\n\fann x\nbob y\n\fid,from,to\n0,ann,bob\n\fbob\n",
-      "node;a;b\n1;0,5;2\n0;-1e3;\"4\"\n\fid,label\n0,cat\n1,\"big dog\"\n\f# edges\n0 1 0.5\n"};
+  return {"1,0\n0,1\n1,1\n\f0\nnan\n1\n\f0,1\n2,1\n\f0\n\f2\n\f3\n",
+          "name,age,sex\nann,3,f\nbob,NA,m\n\fann x\nbob y\n\fid,from,to\n0,ann,bob\n\fbob\n",
+          "node;a;b\n1;0,5;2\n0;-1e3;\"4\"\n\fid,label\n0,cat\n1,\"big dog\"\n\f# edges\n0 1\n"};
 }
 
 void parse_graph_arrays(const std::string& input) {

@@ -10,6 +10,7 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/data/streaming_preprocessor.h"
 #include "millrace/methods/gnn/files.h"
 
 namespace millrace {
@@ -34,7 +35,7 @@ KeptNodes kept_nodes(const gnn::Graph& graph, const std::function<bool(gnn::Node
 }
 
 // Reads the nodes to predict.
-class NodeListReader final : public Preprocessor {
+class NodeListReader final : public StreamingPreprocessor {
  public:
   NodeListReader(gnn::NodeIds ids, gnn::GraphEncoding encoding)
       : ids_(std::move(ids)), encoding_(std::move(encoding)) {}
@@ -42,9 +43,18 @@ class NodeListReader final : public Preprocessor {
   const gnn::NodeIds& ids() const { return ids_; }
   Value describe() const override { return describe_graph_encoding(encoding_); }
 
-  InputSamples read(const std::string& file) const override {
+  InputSamples read(const std::string& file) const override { return read_nodes(file, {}); }
+
+  // In one part, because each part would cost a pass over the whole graph.
+  void read_parts(const std::string& file, const TextEncoding& encoding, int64_t /*part_samples*/,
+                  const std::function<void(InputSamples)>& visit) const override {
+    visit(read_nodes(file, encoding));
+  }
+
+ private:
+  InputSamples read_nodes(const std::string& file, const TextEncoding& encoding) const {
     InputSamples samples;
-    const std::vector<gnn::Node> nodes = gnn::read_node_list(file, ids_, samples.notes);
+    const std::vector<gnn::Node> nodes = gnn::read_node_list(file, encoding, ids_, samples.notes);
     samples.input = at::empty({std::ssize(nodes)}, at::kLong);
     std::ranges::copy(nodes, samples.input.data_ptr<int64_t>());
     samples.id_name = "node";
@@ -54,7 +64,6 @@ class NodeListReader final : public Preprocessor {
     return samples;
   }
 
- private:
   gnn::NodeIds ids_;
   gnn::GraphEncoding encoding_;
 };

@@ -80,7 +80,7 @@ DataSplits load_graph_files(Reader& options, uint64_t seed, const gnn::GraphEnco
                         "a .safetensors file holds the whole graph; remove data.features, "
                         "data.labels and data.split");
   }
-  return graph_splits(gnn::read_graph_arrays(files.path, load));
+  return graph_splits(gnn::read_graph_arrays(files.path, load, files.edge_format.strict));
 }
 
 // Only the datasets that load() returns know the nodes, and can read a list of them.
