@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# What planner `auto` chooses for two workers beside everything else that they can run: is it the fastest?
+# What planner `auto` chooses for two workers beside other synchronous layouts: is it the fastest?
 #
 #   bench/auto_choice.sh [MODEL...]         models of: mlp resnet18 vgg11 (default: all)
 #
 # Each configuration trains STEPS steps (default 16) REPEATS times (default 3), one after the other through
 # all of them, on one profile of the model. Prints each one's median step as predicted and as measured, and the
 # least that it would have taken had nothing else used the machine (`millrace replay`), sorted by the last, then
-# how far auto's choice is from the fastest by both. Steps are of equal samples; without a flush or with delayed
-# gradients they are not the same training. MILLRACE names the program (default: build/release/bin/millrace).
+# how far auto's choice is from the fastest by both. Under batch norm, several microbatches would change the
+# result, so pipelines get one. MILLRACE names the program (default: build/release/bin/millrace).
 set -euo pipefail
 cd "$(dirname "$0")/.."
 millrace=${MILLRACE:-build/release/bin/millrace}
@@ -29,18 +29,17 @@ config() {  # MODEL: its run but for the choice
   printf '[parallel]\nworkers = 2\n'
 }
 
-# name|settings of [parallel]; what is not named has its default.
-choices=('auto|plan=auto' 'one worker|plan=one microbatches=1')
-for rule in bsp pipe-sgd gradient-flow; do
-  choices+=("data parallel, $rule|plan=data-parallel schedule=1f1b rule=$rule microbatches=1")
-done
-for schedule in gpipe 1f1b zb-h1 zb-v; do
-  for microbatches in 2 4 8; do
-    choices+=("2 workers, $schedule, $microbatches|plan=pipedream replicas=1 schedule=$schedule microbatches=$microbatches")
+# Sets `choices` to name|settings of [parallel]; what is not named has its default.
+list_choices() {  # MODEL
+  local counts=(1) schedule microbatches
+  [[ $1 != mlp ]] || counts=(2 4 8)
+  choices=('auto|plan=auto' 'one worker|plan=one microbatches=1' 'data parallel|plan=data-parallel microbatches=1')
+  for schedule in gpipe 1f1b zb-h1 zb-v; do
+    for microbatches in "${counts[@]}"; do
+      choices+=("2 workers, $schedule, $microbatches|plan=pipedream replicas=1 schedule=$schedule microbatches=$microbatches")
+    done
   done
-done
-choices+=('2 workers, pipedream|plan=pipedream replicas=1 schedule=pipedream microbatches=1')
-choices+=('2 workers, pipedream-2bw, 4|plan=pipedream replicas=1 schedule=pipedream-2bw microbatches=4')
+}
 
 number() { grep -o "\"$2\": [^,}]*" "$1" | head -1 | sed 's/.*: //'; }
 middle() { sort -g | awk '{ v[NR] = $1 } END { print v[int((NR + 1) / 2)] }'; }
@@ -61,7 +60,7 @@ run() {  # MODEL INDEX [options]
   echo "$(number "$work/run/prediction.json" step_s) $(number "$work/run/trace.json" step_s)" \
     "$(number "$work/run/replay.json" undisturbed_step_s)" >> "$pairs"
   if [[ $2 == 0 ]]; then
-    for key in planner schedule rule microbatches recompute; do
+    for key in planner schedule microbatches recompute; do
       sed -n "s/^  \"$key\": \(.*\),/$key \1/p" "$work/run/plan.json"
     done | paste -sd ' ' > "$work/$1.choice"
   fi
@@ -69,6 +68,7 @@ run() {  # MODEL INDEX [options]
 
 for model in "${models[@]}"; do
   config "$model" > "$work/$model.toml"
+  list_choices "$model"
   fresh=(--fresh)
   for ((i = 0; i < repeats; ++i)); do
     for index in "${!choices[@]}"; do

@@ -31,7 +31,7 @@ LAYOUTS: dict[str, dict[str, Any]] = {
     "two-stages": {"plan": "equal-layers", "stages": 2, "microbatches": 2, "shard": "zero-1"},
 }
 SIMULATED_PLANS = {
-    "auto": ["--planner=auto", "--schedule=1f1b", "--rule=bsp"],
+    "auto": ["--planner=auto", "--schedule=1f1b"],
     "zero-3": ["--planner=data-parallel", "--schedule=1f1b", "--shard=zero-3", "--recompute=layer"],
 }
 

@@ -6,7 +6,11 @@ from .harness import Context, Criterion, Experiment, Outcome, Paired, Settings, 
 
 BLOCKS = 12
 SERIAL: Settings = {"model.branches": 1, "parallel.workers": 1, "parallel.threads": 2}
-DATA_PARALLEL: Settings = {"model.branches": 1, "parallel.plan": "data-parallel"}
+DATA_PARALLEL: Settings = {
+    "model.branches": 1,
+    "parallel.plan": "data-parallel",
+    "train.batch_norm": "per_replica",  # as under DDP, so that only gradients cross the link
+}
 
 
 def accuracy_without_coarse_network(run: Training, samples: int) -> float:

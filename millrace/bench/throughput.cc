@@ -34,6 +34,7 @@ RunConfig config_of(const std::string& model, int workers, const std::string& pl
                     const std::string& schedule, int stages, int64_t batch) {
   RunConfig config = bench_config(model, workers, planner, schedule, stages);
   config.train.batch = batch;
+  config.train.batch_norm = "per_replica";  // as in the paper's baseline
   return config;
 }
 

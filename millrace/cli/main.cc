@@ -12,6 +12,7 @@
 #include "millrace/cli/method_command.h"
 #include "millrace/config/load.h"
 #include "millrace/launch/child.h"
+#include "millrace/launch/environment.h"
 #include "millrace/launch/host_scripts.h"
 #include "millrace/launch/launch.h"
 #include "millrace/launch/run_script.h"
@@ -88,9 +89,11 @@ int become_torch_program(int argc, char** argv) {
 
 int run(const Options& options, int argc, char** argv) {
   if (options.command == Command::kRun) {
+    millrace::erase_variable_values(argc, argv);
     return millrace::cli::run_script_command(options, find_torch_program());
   }
   if (const auto plan = millrace::cli::processes_to_start(options)) {
+    millrace::erase_variable_values(argc, argv);
     return launch_command_line(*plan, find_torch_program(), argc, argv);
   }
   if (needs_torch(options)) {

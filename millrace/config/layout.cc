@@ -151,6 +151,22 @@ std::string fit_sequence_to_calls(ParallelKeys& keys, const LayoutRequest& reque
   return "";
 }
 
+// Gives all stages equally many replicas if batch norm needs that. Returns a note if it does.
+std::string fit_replicas_to_calls(ParallelKeys& keys, const ModelLimits& model) {
+  const std::vector<Value> listed = keys.stage_replicas();
+  const auto has_most = [&keys](const Value& count) {
+    return count.integer == keys.most_replicas(1);
+  };
+  if (!model.mixes_samples || keys.count("microbatches", 1) > 1 ||
+      std::ranges::all_of(listed, has_most)) {
+    return "";
+  }
+  const int64_t replicas = std::ranges::min(listed, {}, &Value::integer).integer;
+  keys.set("stages", std::ssize(listed));
+  keys.set("replicas", replicas);
+  return "all stages get equally many replicas, so that batch norm can share its statistics";
+}
+
 // Changes `keys` to a layout that these calls can have. Returns a note if the user asked for more.
 std::string fit_to_calls(ParallelKeys& keys, const LayoutRequest& request,
                          const ModelLimits& model) {
@@ -208,6 +224,7 @@ ChosenLayout layout_of_cpu_calls(LayoutRequest request, const ModelLimits& model
   ParallelKeys keys{request.parallel};
   const std::string of_sequence = fit_sequence_to_calls(keys, request, model);
   const std::string of_batch = fit_to_calls(keys, request, model);
+  const std::string of_replicas = fit_replicas_to_calls(keys, model);
   const std::string schedule = keys.text("schedule", schedule_of_calls(model));
   if (has_other_processes(request)) {  // the planner would give all cores to this one
     keys.set_default("workers", call_workers(request));
@@ -226,7 +243,10 @@ ChosenLayout layout_of_cpu_calls(LayoutRequest request, const ModelLimits& model
       !recompute.empty() && model.whole_batch.empty()) {
     keys.set("recompute", recompute);
   }
-  return {keys.table, chosen.batch, of_sequence.empty() ? of_batch : of_sequence};
+  return {keys.table, chosen.batch,
+          !of_sequence.empty() ? of_sequence
+          : !of_batch.empty()  ? of_batch
+                               : of_replicas};
 }
 
 // The module keeps its weights on one GPU, where further workers would only take turns.

@@ -52,6 +52,18 @@ std::vector<std::string> forwarded_variables(const std::vector<std::string>& cho
   });
 }
 
+void erase_variable_values(int argc, char** argv) {
+  constexpr std::string_view kJoined = "--env=";
+  for (int i = 1; i < argc; ++i) {
+    const std::string_view argument = argv[i];
+    const bool is_joined = argument.starts_with(kJoined);
+    if (is_joined || std::string_view(argv[i - 1]) == "--env") {
+      const std::size_t end = argument.find('=', is_joined ? kJoined.size() : 0);
+      std::fill(argv[i] + std::min(end, argument.size()), argv[i] + argument.size(), '\0');
+    }
+  }
+}
+
 std::string find_in_path(const std::string& program) {
   if (program.find('/') != std::string::npos) {
     return program;

@@ -10,6 +10,9 @@ namespace millrace {
 // The Python of the package whose `millrace` command started this program.
 inline constexpr const char* kInterpreterVariable = "MILLRACE_INTERPRETER";
 
+// With a number from 0 appended: an argument of --env, for the supervisor of `millrace run`.
+inline constexpr const char* kEnvArgumentVariable = "MILLRACE_ENV_";
+
 // Our environment with some variables of its own ("NAME=value"), and without a board of another
 // launcher.
 std::vector<std::string> environment_with(const std::vector<std::string>& variables);
@@ -20,6 +23,10 @@ std::vector<std::string> forwarded_variables(const std::vector<std::string>& cho
 
 // NAME of "NAME=value".
 std::string_view variable_name(std::string_view variable);
+
+// Turns each `--env NAME=VALUE` of main()'s arguments into `--env NAME`, once they are parsed. The
+// process list shows that memory, and the launcher passes it on to other hosts.
+void erase_variable_values(int argc, char** argv);
 
 // The path of a program by PATH; one with a slash is a path. Throws Error(kUnsupported) that says
 // what to install.

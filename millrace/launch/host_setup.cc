@@ -108,13 +108,13 @@ class HostSetup {
   }
 
   void run(const Words& words) {
-    Words with_variables = forwarded_variables(plan_.variables);
-    with_variables.insert(with_variables.begin(), "env");
-    with_variables.insert(with_variables.end(), words.begin(), words.end());
+    const bool is_sending = step_ == Step::kSending;  // then the input is the file
+    const Pipe variables = variables_input(forwarded_variables(plan_.variables));
     command_ = std::make_unique<CapturedCommand>(
-        remote_shell_argv(plan_.remote_shell, process_.host,
-                          "exec " + shell_command(with_variables)),
-        Words(), file_.get());
+        remote_shell_argv(
+            plan_.remote_shell, process_.host,
+            "exec " + shell_command(is_sending ? words : with_input_variables(words))),
+        Words(), is_sending ? file_.get() : variables.read.get());
     progress_s_ = monotonic_s();
   }
 

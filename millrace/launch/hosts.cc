@@ -16,6 +16,7 @@
 #include "millrace/base/shell.h"
 #include "millrace/base/text.h"
 #include "millrace/base/text_file.h"
+#include "millrace/launch/remote_shell.h"
 
 namespace millrace {
 namespace {
@@ -29,8 +30,6 @@ constexpr int kMaxTotalSlots = 1 << 20;  // the limit of parallel.workers
 constexpr const char* kWatch =
     R"(report() { echo "millrace-remote $1" >&2; (echo "millrace-remote $1") 2>/dev/null; }
 report started
-read -r MILLRACE_SECRET
-export MILLRACE_SECRET
 exec 3<&0
 "$@" </dev/null 3<&- &
 program=$!
@@ -300,10 +299,11 @@ bool RemoteReport::take(std::string_view& line) {
   return line.empty();
 }
 
-std::string remote_command(const std::string& folder, const std::vector<std::string>& variables,
-                           const std::string& program, const std::vector<std::string>& arguments) {
-  return fmt::format("cd {} && exec env {} {} {}", shell_quoted(folder), shell_command(variables),
-                     shell_command({"sh", "-c", kWatch, "sh", program}), shell_command(arguments));
+std::string remote_command(const std::string& folder, const std::string& program,
+                           const std::vector<std::string>& arguments) {
+  return fmt::format("cd {} && exec {} {}", shell_quoted(folder),
+                     shell_command(with_input_variables({"sh", "-c", kWatch, "sh", program})),
+                     shell_command(arguments));
 }
 
 }  // namespace millrace

@@ -49,9 +49,8 @@ struct RemoteReport {
 // What the remote shell runs: the program, in `folder`, under a small shell that reads its standard
 // input, sends the program each signal named there (a line "TERM"), and kills it when the input
 // closes, so that nothing outlives the connection. Returns with the program's status, 128 plus the
-// signal for one that was killed. The input's first line is the job's secret, which a command line
-// would show to other users.
-std::string remote_command(const std::string& folder, const std::vector<std::string>& variables,
-                           const std::string& program, const std::vector<std::string>& arguments);
+// signal for one that was killed. The input starts with variables_input() of remote_shell.h.
+std::string remote_command(const std::string& folder, const std::string& program,
+                           const std::vector<std::string>& arguments);
 
 }  // namespace millrace

@@ -53,8 +53,8 @@ std::string chosen_variable(const std::string& argument, const GetVariable& get)
   }
   if (name == kSecretVariable) {
     throw wrong(
-        fmt::format("--env would show {} in the process list; remove it, because Millrace gives "
-                    "its processes a new secret",
+        fmt::format("--env cannot pass {}; remove it, because Millrace gives its processes a new "
+                    "secret",
                     name));
   }
   if (name != argument) {

@@ -1,5 +1,6 @@
 #include "millrace/launch/remote_shell.h"
 
+#include <fcntl.h>
 #include <fmt/format.h>
 #include <unistd.h>
 
@@ -10,6 +11,52 @@
 #include "millrace/launch/environment.h"
 
 namespace millrace {
+namespace {
+
+// Starts each line of variables_input(). A line with nothing else ends them.
+constexpr std::string_view kVariableMark = "millrace-variable";
+
+// These commands are built into the shell. The dot protects a value's last newlines.
+constexpr const char* kReadVariables =
+    R"sh(while IFS=' ' read -r millrace_line millrace_line && [ -n "$millrace_line" ]; do
+  millrace_line=$(printf '%b.' "$millrace_line")
+  export "${millrace_line%.}"
+done
+exec "$@")sh";
+
+}  // namespace
+
+std::vector<std::string> with_input_variables(const std::vector<std::string>& command) {
+  std::vector<std::string> words = {"sh", "-c", kReadVariables, "sh"};
+  words.insert(words.end(), command.begin(), command.end());
+  return words;
+}
+
+Pipe variables_input(const std::vector<std::string>& variables) {
+  std::string text;
+  for (const std::string& variable : variables) {
+    text += fmt::format("{} ", kVariableMark);
+    for (const char letter : variable) {
+      const auto byte = static_cast<unsigned char>(letter);
+      const bool is_plain = byte > ' ' && byte <= '~' && byte != '\\';
+      text += is_plain ? std::string(1, letter) : fmt::format("\\0{:03o}", byte);
+    }
+    text += '\n';
+  }
+  text += fmt::format("{}\n", kVariableMark);
+  Pipe pipe = make_pipe();
+  set_nonblocking(pipe.write);
+  constexpr std::size_t kLeastPipeBytes = 1 << 16;
+  ::fcntl(pipe.write.get(), F_SETPIPE_SZ, static_cast<int>(text.size() + kLeastPipeBytes));
+  if (::write(pipe.write.get(), text.data(), text.size()) != std::ssize(text)) {
+    throw Error(ErrorCode::kInvalidArgument,
+                "the variables for other hosts do not fit in a pipe; pass fewer or shorter ones "
+                "with --env");
+  }
+  return pipe;
+}
+
+bool is_echoed_variable(std::string_view line) { return line.starts_with(kVariableMark); }
 
 std::vector<std::string> remote_shell_argv(const std::string& shell, const std::string& host,
                                            const std::string& command) {
@@ -53,13 +100,13 @@ CapturedCommand::CapturedCommand(const std::vector<std::string>& argv,
                                 .input_fd = input_fd,
                                 .output_fd = output.write.get(),
                                 .error_fd = output.write.get()});
-  child_.lines.emplace_back(std::move(output.read), STDERR_FILENO, "",
-                            [this](std::string_view& line) {
-                              if (std::string text = trim(line); !text.empty()) {
-                                lines_.push_back(std::move(text));
-                              }
-                              return true;
-                            });
+  child_.lines.emplace_back(
+      std::move(output.read), STDERR_FILENO, "", [this](std::string_view& line) {
+        if (std::string text = trim(line); !text.empty() && !is_echoed_variable(text)) {
+          lines_.push_back(std::move(text));
+        }
+        return true;
+      });
 }
 
 bool CapturedCommand::has_ended() {

@@ -4,6 +4,7 @@
 
 #include <optional>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "millrace/base/error.h"
@@ -14,6 +15,14 @@ namespace millrace {
 // `shell` is "ssh" or the value of MILLRACE_SSH. `command` is for the host's shell.
 std::vector<std::string> remote_shell_argv(const std::string& shell, const std::string& host,
                                            const std::string& command);
+
+// Variables ("NAME=value") reach another host on standard input, because its command lines and ours
+// are visible to other users. with_input_variables() returns a command that reads them, and then
+// executes `command` with the rest of its input. variables_input() returns that input.
+std::vector<std::string> with_input_variables(const std::vector<std::string>& command);
+Pipe variables_input(const std::vector<std::string>& variables);
+// Whether a line of output is such input, which a remote shell with a terminal echoes.
+bool is_echoed_variable(std::string_view line);
 
 // Names the remedy for `last_line`, which the shell has printed. If it is still running, the login
 // has taken longer than `waited_s`.

@@ -82,12 +82,16 @@ int start_supervisor(const ScriptLaunch& launch, int restarts, pid_t script,
   request.set("restarts", Value::of(restarts));
   request.set("may_restart", Value::of(launch.max_restarts > 0));
   request.set("file", Value::of(options.hosts));
-  request.set("env", value_list(options.env));
   set_if_given(request, "processes", options.processes);
+  std::vector<std::string> variables;  // other users can read the request, but not these
+  for (const std::string& argument : options.env) {
+    variables.push_back(fmt::format("{}{}={}", kEnvArgumentVariable, variables.size(), argument));
+  }
+  request.set("variables", Value::of(std::ssize(variables)));
   Pipe answer = make_pipe();
   const pid_t pid = start_child({.program = launch.torch_program,
                                  .argv = {"millrace", kSupervisorCommand, to_json(request, -1)},
-                                 .environment = environment_with({}),
+                                 .environment = environment_with(variables),
                                  .output_fd = answer.write.get()});
   answer.write.close();
   std::string line;

@@ -79,32 +79,27 @@ LaunchedChild start_process(const ProcessRequest& request, JobBoard& board) {
   std::vector<std::string> variables = request.variables;
   variables.push_back(request.shares_board ? assignment(kBoardVariable, board.fd())
                                            : assignment(kBoardLinesVariable, 1));
+  variables.push_back(assignment(kSecretVariable, request.secret));
   ChildRequest started;
   Pipe commands;
   if (remote) {
     started.program = find_in_path(request.remote_shell);
     started.argv =
         remote_shell_argv(request.remote_shell, request.host,
-                          remote_command(request.folder, variables, request.program,
+                          remote_command(request.folder, request.program,
                                          {request.argv.begin() + 1, request.argv.end()}));
     started.environment = environment_with({});
-    commands = make_pipe();
-    set_nonblocking(commands.write);
-    const std::string line = request.secret + "\n";
-    const ssize_t written = ::write(commands.write.get(), line.data(), line.size());
-    MILLRACE_CHECK(written == std::ssize(line));  // the pipe is empty
+    commands = variables_input(variables);
     started.input_fd = commands.read.get();
   } else {
     started.program = request.program;
     started.argv = request.argv;
-    variables.push_back(assignment(kSecretVariable, request.secret));
     started.environment = environment_with(variables);
     started.inherited_fd = request.shares_board ? board.fd() : -1;
   }
-  const auto takes_line = [&board, report = child.report.get(), process, secret = request.secret,
+  const auto takes_line = [&board, report = child.report.get(), process,
                            hides_line = request.hides_line](std::string_view& line) {
-    // A remote shell with a terminal echoes its input.
-    return line.starts_with(secret) || report->take(line) ||
+    return is_echoed_variable(line) || report->take(line) ||
            take_board_line(line, board, process) || (hides_line && hides_line(line));
   };
   std::vector<Descriptor> theirs;
@@ -190,13 +185,13 @@ LaunchedChild ProcessStarter::start_mpirun() const {
   mpirun.as_root = ::geteuid() == 0;
   mpirun.program = plan_.program;
   mpirun.arguments = {plan_.argv.begin() + 1, plan_.argv.end()};
-  mpirun.variables = remote_variables_;
-  std::vector<std::string> variables = attempt_variables_;
+  std::vector<std::string> variables = remote_variables_;
+  variables.insert(variables.end(), attempt_variables_.begin(), attempt_variables_.end());
   variables.push_back(assignment(kJobVariable, job_id_));
   if (places_.empty()) {  // local processes inherit mpirun's environment
     variables.push_back(
         fmt::format("{}=/proc/{}/fd/{}", kBoardPathVariable, ::getpid(), board_.fd()));
-  } else {
+  } else {  // mpirun takes the values from its environment
     for (const std::string& variable : variables) {
       mpirun.variables.emplace_back(variable_name(variable));
     }

@@ -20,14 +20,10 @@
 namespace millrace {
 namespace {
 
-// Returns why a planner may not choose the plan's rule: it only chooses what `verify` can check.
-std::optional<std::string> why_rule_is_unverifiable(const Plan& plan, const std::string& codec) {
-  const bool flush = has_flush(*find_schedule(plan.schedule).builtin);
-  const bool bounded_error = codec == "none" || plan.rule == "gradient-flow";
-  if (plan.rule == "bsp" || (flush && plan.split_parts == 1 && bounded_error)) {
-    return std::nullopt;
-  }
-  return "verify has no reference for this rule in this run";
+bool has_equal_replicas(const Plan& plan) {
+  return std::ranges::all_of(plan.stages, [&plan](const PlanStage& stage) {
+    return plan.replicas_of(stage) == plan.max_replicas();
+  });
 }
 
 // Returns the question for a placement, which chooses the open keys under any planner.
@@ -226,6 +222,9 @@ class RunPlanner {
     }
     PlanRequest whole = whole_request();
     Plan plan = chooses_run() ? choose_run(request) : choose_stages(request);
+    if (limits_.mixes_samples && request.replicas.empty() && !has_equal_replicas(plan)) {
+      plan = with_equal_replicas(request);
+    }
     apply_keys(keys(), limits_, plan);
     if (parts == 1) {
       return plan;
@@ -234,6 +233,21 @@ class RunPlanner {
     whole.groups = &plan;
     const bool has_layer_splits = traits.splits_layers && deals() && keys().split == "tensor";
     return has_layer_splits ? find_planner(keys().plan).make(whole) : plan;
+  }
+
+  // Returns stages whose replicas can share the statistics of batch norm. They come from the
+  // default planner, because not every other accepts a number of replicas.
+  Plan with_equal_replicas(PlanRequest request) {
+    const int ranks = std::max(1, request.workers / request.stages.value_or(1));
+    request.replicas = {
+        static_cast<int>(std::clamp<int64_t>(profile_.samples_per_microbatch / 2, 1, ranks))};
+    const std::string planner = ParallelConfig().plan;
+    if (keys().plan != planner) {
+      add_important_note(fmt::format(
+          "planner {} replaces {}, whose unequal replicas cannot share batch norm's statistics",
+          planner, keys().plan));
+    }
+    return make_run_plan(planner, request);
   }
 
   // Whether the schedule takes any stages and replicas, instead of placing them itself.
@@ -255,15 +269,9 @@ class RunPlanner {
     return make_run_plan(keys().plan, request);
   }
 
-  // Asks a planner that also chooses the open ones of schedule, rule, microbatches, recompute and
-  // shard.
+  // Asks a planner that also chooses the open ones of schedule, microbatches, recompute and shard.
   Plan choose_run(PlanRequest& request) {
-    request.refuses = [this](const Plan& part) {
-      const Plan plan = on_groups(part);
-      const std::optional<std::string> reason =
-          is_open("rule") ? why_rule_is_unverifiable(plan, keys().codec) : std::nullopt;
-      return reason ? reason : why_not(plan);
-    };
+    request.refuses = [this](const Plan& part) { return why_not(on_groups(part)); };
     if (limits_.on_detail) {
       request.ranked = [this](const RankedPlan& ranked) {
         const Plan& plan = ranked.plan;
@@ -275,15 +283,7 @@ class RunPlanner {
       };
     }
     Plan plan = make_plan(keys().plan, request);
-    // Without a flush, the notes say how the planner's own choice changes the results.
-    const bool is_important =
-        !request.schedule && !has_flush(*find_schedule(plan.schedule).builtin);
-    for (const std::string& note : plan.notes) {
-      chosen_.notes.push_back(note);
-      if (is_important) {
-        chosen_.important_notes.push_back(note);
-      }
-    }
+    chosen_.notes.insert(chosen_.notes.end(), plan.notes.begin(), plan.notes.end());
     adopt_choices(plan, limits_, chosen_.keys);
     return plan;
   }
@@ -295,7 +295,7 @@ class RunPlanner {
     PlanRequest request = whole_request();
     request.refuses = limits_.refuses;
     const PlannerTraits planner = planner_traits(keys().plan);
-    if (is_open("microbatches") && (planner.chooses_run || !limits_.mixes_samples)) {
+    if (is_open("microbatches")) {
       request.microbatches.reset();
     }
     if (is_open("recompute")) {

@@ -42,7 +42,7 @@ struct PlanLimits {
   std::vector<std::string> open_keys{};  // those that planning may choose
 
   // The model.
-  bool mixes_samples = false;  // so memory alone does not change the microbatches
+  bool mixes_samples = false;  // so that all stages need equally many replicas
   bool allows_tensor_parallel = false;
   int encoder_layers = 0;
   // Empty or without a result if no layer can divide its sequences.

@@ -1,8 +1,10 @@
 #include "millrace/runtime/batch_norm_group.h"
 
 #include <algorithm>
+#include <string_view>
 #include <utility>
 
+#include "millrace/model/exec/graph_layer.h"
 #include "millrace/model/ops/sync_batch_norm.h"
 
 namespace millrace {
@@ -12,8 +14,17 @@ constexpr uint8_t kBatchNormMessage = 122;
 
 }  // namespace
 
+bool can_share_statistics(const Model& model) {
+  const auto can_share = [](const LayerPtr& layer) {
+    return !layer->mixes_samples() || std::string_view(layer->kind()) == "batch_norm2d" ||
+           dynamic_cast<const GraphLayer*>(layer.get()) != nullptr;
+  };
+  return model.mixes_samples() &&
+         (model.converted != nullptr || std::ranges::all_of(model.layers, can_share));
+}
+
 bool synchronizes_batch_norm(const Model& model, const LoweredSchedule& schedule,
-                             const std::string& rule) {
+                             const std::string& rule, const std::string& batch_norm) {
   const auto runs_one_microbatch = [&schedule](const ActionList& actions) {
     std::set<int64_t> parts;
     for (const Action& action : actions) {
@@ -24,8 +35,8 @@ bool synchronizes_batch_norm(const Model& model, const LoweredSchedule& schedule
     }
     return parts.size() <= 1;
   };
-  return model.converted != nullptr && model.mixes_samples() && rule == "bsp" && schedule.flush &&
-         schedule.microbatches_per_step > 1 &&
+  return can_share_statistics(model) && batch_norm != "per_replica" && rule == "bsp" &&
+         schedule.flush && schedule.microbatches_per_step > 1 &&
          std::ranges::all_of(schedule.ranks, runs_one_microbatch);
 }
 

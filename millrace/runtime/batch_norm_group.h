@@ -17,10 +17,13 @@
 
 namespace millrace {
 
-// Whether replicas share their statistics: those of a converted model under bsp with a flush, if
-// each runs one microbatch per step. `normalizes_parts` in the Python package must agree.
+// Whether the model has batch norm, and no other layer that mixes samples, as a user's class may.
+bool can_share_statistics(const Model& model);
+
+// Whether replicas share their statistics: under bsp with a flush, if each runs one microbatch per
+// step. `batch_norm` is the key of [train]. `normalizes_parts` in the Python package must agree.
 bool synchronizes_batch_norm(const Model& model, const LoweredSchedule& schedule,
-                             const std::string& rule);
+                             const std::string& rule, const std::string& batch_norm = "");
 
 class BatchNormGroup {
  public:

@@ -69,13 +69,14 @@ HeldStage::HeldStage(const WorkerSetup& worker, const StageSetup& setup, Communi
       gradient(shards(setup, Shard::kZero2) ? at::Tensor() : stage.new_flat()),
       gradient_views(gradient.defined() ? stage.views(gradient) : WeightViews()),
       buffers(stage.new_buffers()) {
-  if (worker.train.batch_norm == "deferred") {
+  // A converted model has accumulators only after defer_batch_norm(), and then needs them.
+  if (worker.train.batch_norm == "deferred" || worker.model->converted != nullptr) {
     accumulators = stage.new_accumulators();
   }
   if (setup.make_halo) {
     halo = setup.make_halo(stage, communicator);
   }
-  if (worker.model->converted != nullptr && worker.model->mixes_samples()) {
+  if (worker.model->mixes_samples() && worker.train.batch_norm != "per_replica") {
     batch_norm_rounds = BatchNormRounds::make(communicator, setup.replicas);
   }
   if (setup.replicas.size() > 1 && !buffers.empty()) {

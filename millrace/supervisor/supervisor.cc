@@ -16,6 +16,7 @@
 #include "millrace/base/value_list.h"
 #include "millrace/core/timeout.h"
 #include "millrace/launch/child.h"
+#include "millrace/launch/environment.h"
 #include "millrace/launch/job_status.h"
 #include "millrace/launch/local_socket.h"
 #include "millrace/launch/signals.h"
@@ -43,8 +44,10 @@ LaunchOptions launch_options_of(Reader& request) {
   if (request.has("processes")) {
     options.processes = static_cast<int>(request.integer("processes"));
   }
-  if (request.has("env")) {
-    options.env = request.texts("env");
+  for (int64_t i = 0; i < request.integer("variables", 0); ++i) {
+    const char* argument = std::getenv(fmt::format("{}{}", kEnvArgumentVariable, i).c_str());
+    MILLRACE_CHECK(argument != nullptr);
+    options.env.emplace_back(argument);
   }
   return options;
 }

@@ -138,11 +138,11 @@ def normalizes_parts(plan: PlanFile) -> bool:
 
 
 def describe_batch_norm(training: Conversion, plan: Plan) -> str | None:
-    """Returns a warning if the plan divides the batch of a batch norm."""
+    """Returns a warning if the user's keys divide the batch of a batch norm."""
     if has_batch_norm(training.manifest) and normalizes_parts(plan._file):
         return (
-            "this layout divides the batch, so batch norm uses the statistics of each part; one microbatch "
-            "per replica in every stage, under rule bsp, matches PyTorch"
+            "your keys divide the batch, so batch norm uses the statistics of each part; to match PyTorch, "
+            "leave microbatches, microbatch_size, rule and batch_norm unset"
         )
     return None
 

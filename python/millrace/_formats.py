@@ -55,6 +55,7 @@ class TrainTable(TypedDict, total=False):
     clip_norm: float
     device: str
     init_weights: str
+    batch_norm: str
 
 
 class RunConfig(TypedDict, total=False):

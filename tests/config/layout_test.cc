@@ -67,6 +67,8 @@ TEST(ChooseLayout, CallsGetTheNearestLayoutThatTheyCanHave) {
   EXPECT_EQ(shallow.note, "it has too few layers for 4 stages");
   expect_keys(chosen(R"("workers": 8)", three_layers(6, true)),
               fixed + R"(, "workers": 3, "stages": 1, "replicas": 3, "microbatches": 1)");
+  expect_keys(chosen(R"("replicas": [3, 2])", three_layers(6, true)),
+              fixed + R"(, "workers": 4, "stages": 2, "replicas": 2, "microbatches": 1)");
   expect_keys(chosen(R"("replicas": 2, "microbatch_size": 2)", three_layers(9)),
               fixed + R"(, "workers": 2, "replicas": 2, "microbatches": 3)");
   EXPECT_THROW(chosen(R"("microbatch_size": 0)", three_layers(9)), Error);

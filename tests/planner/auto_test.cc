@@ -9,8 +9,6 @@
 #include "millrace/base/document.h"
 #include "millrace/core/run_config.h"
 #include "millrace/planner/automatic/candidates.h"
-#include "millrace/rule/rule.h"
-#include "millrace/schedule/policy.h"
 #include "millrace/schedule/registry.h"
 #include "tests/base/caught.h"
 #include "tests/planner/planner_testing.h"
@@ -70,11 +68,12 @@ TEST(Auto, IsAsFastAsTheFastestCandidateWithoutPruning) {
     for (std::size_t k = 1; k < ranking.size(); ++k) {
       EXPECT_LE(static_cast<float>(ranking[k - 1].step_s), static_cast<float>(ranking[k].step_s));
       EXPECT_FALSE(ranking[k].reason.empty());
+      EXPECT_EQ(ranking[k].plan.rule, "bsp");
     }
   }
 }
 
-TEST(Auto, ComparesEveryScheduleThatKeepsWeightsTogether) {
+TEST(Auto, ComparesEveryScheduleWithAFlush) {
   std::mt19937_64 random(32);
   const Profile profile = random_profile(random, 16);
   const Cluster cluster = testing::flat(4, 1e9);
@@ -83,8 +82,8 @@ TEST(Auto, ComparesEveryScheduleThatKeepsWeightsTogether) {
     seen.insert(candidate.plan.schedule);
   }
   for (const ScheduleEntry& entry : schedules()) {
-    const bool together = find_policy(entry.builtin->policies().front()).backward_as_forward;
-    EXPECT_EQ(seen.count(entry.name) == 1, together && !entry.builtin->only_by_name) << entry.name;
+    EXPECT_EQ(seen.contains(entry.name), has_flush(*entry.builtin) && !entry.builtin->only_by_name)
+        << entry.name;
   }
 }
 
@@ -137,11 +136,10 @@ TEST(Auto, ACallersRefusalIsHeeded) {
   const Cluster cluster = testing::flat(2, 1e9);
   PlanRequest request{profile, cluster, 2, {}, {}, false};
   request.refuses = [](const Plan& plan) -> std::optional<std::string> {
-    return has_flush(*find_schedule(plan.schedule).builtin) ? std::nullopt
-                                                            : std::optional<std::string>("flush");
+    return plan.schedule == "gpipe" ? std::nullopt : std::optional<std::string>("not gpipe");
   };
   for (const RankedPlan& ranked : ranking_of(request)) {
-    EXPECT_TRUE(has_flush(*find_schedule(ranked.plan.schedule).builtin)) << ranked.plan.schedule;
+    EXPECT_EQ(ranked.plan.schedule, "gpipe");
   }
 }
 

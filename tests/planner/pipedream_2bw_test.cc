@@ -153,6 +153,7 @@ Choice best_of_family(const Instance& instance, std::optional<int> stages,
 Choice planned(const Instance& instance, std::optional<int> stages, std::optional<int> microbatches,
                Plan* made = nullptr) {
   PlanRequest request{instance.profile, instance.cluster, instance.workers, stages, {}, false};
+  request.schedule = "pipedream-2bw";
   request.microbatches = microbatches;
   try {
     const Plan plan = make_plan("pipedream-2bw", request);
@@ -263,8 +264,9 @@ TEST(PipeDream2bw, RefusesWhatItsFamilyLacks) {
   const Profile profile = testing::chain(std::vector<testing::Layer>(4));
   const Cluster cluster = free_cluster(4);
   PlanRequest request{profile, cluster, 4, {}, {}, false};
-  request.schedule = "1f1b";
-  EXPECT_NE(caught([&] { make_plan("pipedream-2bw", request); }).message().find("1f1b"),
+  EXPECT_EQ(make_plan("pipedream-2bw", request).schedule, "1f1b");  // stale weights need a name
+  request.schedule = "gpipe";
+  EXPECT_NE(caught([&] { make_plan("pipedream-2bw", request); }).message().find("gpipe"),
             std::string::npos);
   request.schedule.reset();
   request.replicas = {2, 1};

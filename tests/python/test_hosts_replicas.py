@@ -222,7 +222,8 @@ def test_a_replica_sees_a_write_to_a_frozen_weight_and_gets_no_other_again(fleet
     assert_same_on_four(script, {"replicas": 4})
 
 
-def test_replicas_share_their_batch_norm_statistics():
+@pytest.mark.parametrize(("replicas", "computing"), [(4, 4), ([3, 1], 1)], ids=str)
+def test_batch_norm_has_the_statistics_of_the_whole_batch(replicas, computing):
     def script(wrap):
         blocks = [
             nn.Sequential(nn.Conv2d(3, 3, 3, padding=1), nn.BatchNorm2d(3), nn.ReLU()) for _ in range(2)
@@ -237,8 +238,8 @@ def test_replicas_share_their_batch_norm_statistics():
             optimizer.step()
             optimizer.zero_grad()
 
-    (explanation,) = assert_same_on_four(script, {"replicas": 4})
-    assert explanation.replicas == 4
+    (explanation,) = assert_same_on_four(script, {"replicas": replicas})
+    assert explanation.replicas == computing
 
 
 def test_a_codec_changes_only_the_gradients():

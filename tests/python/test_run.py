@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from launching import fake_ssh, finish, start  # noqa: F401
+from launching import fake_ssh, finish, start, write_program  # noqa: F401
 
 import millrace
 from millrace import _hosts, _installation
@@ -129,6 +129,33 @@ def test_start_names_the_hosts_and_stop_ends_their_workers():
     hosts.stop()
     assert not Path(f"/proc/{supervisor}").exists()
     assert not Path(f"/proc/{ssh}").exists()
+
+
+@pytest.mark.parametrize("command", ["run", "train"])
+def test_values_of_variables_are_in_no_command_line(command):
+    value = b"private" + bytes(range(1, 256)) * 100 + b" \\0101\\c%s\n\n"
+    # The other host's `sh` records the variables, and the command lines of itself and its ancestors.
+    write_program(
+        "bin/sh",
+        f"#!/bin/sh\nout={Path.cwd()} pid=$$\n"
+        '[ -z "$GIVEN" ] || printf %s "$NAMED$GIVEN" > "$out/values"\n'
+        f'while [ "$pid" -gt 1 ] && [ "$pid" != {os.getpid()} ]; do\n'
+        '  cat "/proc/$pid/cmdline" >> "$out/commands"\n'
+        '  pid=$(sed -n "s/^PPid:\\t//p" "/proc/$pid/status")\n'
+        'done\nexec /bin/sh "$@"\n',
+    )
+    Path("good.sh").write_text(f"unset NAMED; PATH={Path.cwd()}/bin:$PATH")
+    Path("hosts.txt").write_text("localhost\nssh://good\n")
+    Path("empty.py").touch()
+    Path("run.toml").write_text(
+        '[model]\nname = "mlp"\nwidth = 4\n[data]\nname = "synthetic"\n[train]\nmax_steps = 1\n'
+    )
+    words = ["--hosts", "hosts.txt", "--env", "NAMED", "--env", b"GIVEN=" + value]
+    file = "empty.py" if command == "run" else "run.toml"
+    status, _, err = finish(start(command, *words, file, NAMED=os.fsdecode(value)))
+    assert status == 0, err
+    assert Path("values").read_bytes() == 2 * value
+    assert b"private" not in Path("commands").read_bytes() + Path("ssh.log").read_bytes()
 
 
 def test_start_raises_one_line():

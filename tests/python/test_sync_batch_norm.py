@@ -107,9 +107,14 @@ def assert_trainer_matches(**options):
 
 
 @layouts(
-    [{"replicas": 3, "recompute": "stage"}, {"replicas": 2, "shard": "zero-3"}],
+    [
+        {"replicas": 3, "recompute": "stage"},
+        {"replicas": 2, "shard": "zero-3"},
+        {"workers": 3, "stages": 2},  # the paper's formula would give one stage two replicas
+    ],
     [
         None,
+        {"workers": 3, "plan": "pipedream-released"},
         {"replicas": 2, "bucket_bytes": 64},
         {"replicas": 2, "recompute": "layer"},
         {"stages": 2, "replicas": 2, "schedule": "zb-h1", "shard": "zero-2"},
@@ -160,7 +165,28 @@ def test_a_large_mean_costs_the_variance_no_digits():
     millrace.release(model)
 
 
-@layouts([{"replicas": 2, "rule": "easgd"}], [{"replicas": [2, 1]}, {"replicas": 2, "microbatches": 2}])
+def test_unequal_replicas_do_not_normalize_parts_unasked():
+    with pytest.warns(UserWarning, match="equally many replicas"):
+        (ran,) = assert_same_script(script, {"replicas": [3, 2]})
+    assert (ran.stages, ran.replicas) == (2, 2)
+    model, options = norms(), {"loss": F.cross_entropy, "parallel": {"replicas": [2, 1]}}
+    with (
+        millrace.Trainer(model, sgd(model), **options) as trainer,
+        pytest.raises(millrace.Error, match="per_replica"),
+    ):
+        trainer.step(batch(8))
+
+
+def test_statistics_per_replica_are_those_of_each_part():
+    model, expected, (tokens, labels) = norms(), norms(), batch(8)
+    options = {"loss": F.cross_entropy, "parallel": REPLICAS, "train": {"batch_norm": "per_replica"}}
+    with millrace.Trainer(model, sgd(model), **options) as trainer:
+        outputs = torch.cat([expected(part) for part in tokens.chunk(2)])
+        assert trainer.step((tokens, labels)) == pytest.approx(F.cross_entropy(outputs, labels).item(), 1e-9)
+        assert trainer.verify(batch(8)).equal
+
+
+@layouts([{"replicas": 2, "rule": "easgd"}], [{"replicas": [2, 1], "microbatches": 2}])
 def test_other_layouts_say_that_they_normalize_parts(parallel):
     model = norms()
     with millrace.Trainer(model, sgd(model), loss=F.cross_entropy, parallel=parallel) as trainer:

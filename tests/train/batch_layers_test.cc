@@ -70,7 +70,8 @@ TEST(BatchLayers, EveryLayoutEqualsTheOracleCutAlike) {
                      .plan = plan_of(model, stages, replicas, "1f1b", microbatches),
                      .policy = "",
                      .train = config});
-    WholeBatchOracle oracle(model, config, replicas * microbatches);
+    // Replicas with one microbatch each share their statistics.
+    WholeBatchOracle oracle(model, config, microbatches == 1 ? 1 : replicas * microbatches);
     std::vector<at::Tensor> weights;
     std::vector<std::string> names;
     for (const NamedTensor& tensor : session.state().gather()) {
@@ -102,7 +103,8 @@ TEST(BatchLayers, EveryLayoutEqualsTheOracleCutAlike) {
 TEST(BatchLayers, ReplicasAverageTheirBuffersBySamples) {
   const Model model = small_image_model();
   const testing::TensorData data = small_images(7);
-  const TrainConfig config = config_of(7, 0.05);
+  TrainConfig config = config_of(7, 0.05);
+  config.batch_norm = "per_replica";
   const SampleOrder order(7, 7, 1);
   // The larger replica's buffers and the smaller one's, from runs of one worker on their samples.
   const std::vector<int64_t> epoch = order.epoch(0);

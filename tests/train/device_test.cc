@@ -280,7 +280,10 @@ TEST(ComputeDevice, ImageLayersAgree) {
         expect_equal({model, data, plan_of(model, {10}, 1, "gpipe", 2), config}, 1e-10, batch_norm);
     EXPECT_EQ(traffic.to_device, kSteps * 8 * ((2 * 8 * 8 + 3) * kScalarBytes + kDropoutKeyBytes));
     EXPECT_EQ(traffic.to_host, kSteps * (2 + num_parameter_tensors(model)) * kScalarBytes);
-    expect_equal({model, data, plan_of(model, {5, 5}, 2, "1f1b", 2), config}, 1e-10, batch_norm);
+    for (const int microbatches : {1, 2}) {  // with one, the replicas share their statistics
+      expect_equal({model, data, plan_of(model, {5, 5}, 2, "1f1b", microbatches), config}, 1e-10,
+                   batch_norm);
+    }
   }
 }
 

@@ -34,7 +34,7 @@ def resnet(context: Context, replicas: int, steps: int) -> Tables:
         "model": {"name": "resnet18", "width": 8},
         "data": {"name": "synthetic", "samples": steps * batch, "test_samples": batch},
         "parallel": _layout(replicas),
-        "train": {"batch": batch, "lr": 0.001},
+        "train": {"batch": batch, "lr": 0.001, "batch_norm": "per_replica"},  # as under the other rules
     }
 
 

@@ -14,6 +14,7 @@
 #include "millrace/comm/world_collectives.h"
 #include "millrace/config/process_workers.h"
 #include "millrace/report/run_folder.h"
+#include "millrace/schedule/registry.h"
 #include "millrace/train/between_processes.h"
 #include "millrace/train/prepare/hooks.h"
 #include "millrace/train/prepare/model_memory.h"
@@ -80,6 +81,46 @@ std::optional<Plan> resumed_plan(const ResumePoint& point, const PrepareOptions&
   }
   text = broadcast(options.world, text, kPatienceS);
   return text.empty() ? std::nullopt : std::optional(plan_from(parse_json(text, kPlanFile)));
+}
+
+// An earlier release's planners could choose stale weights, a rule, and microbatches under batch
+// norm. A run keeps those choices. Its identity lacks the keys that its planner chose.
+void keep_earlier_choices(const ResumePoint& point, RunSetup& setup) {
+  const std::optional<Plan>& plan = setup.options.resumed;
+  ParallelConfig& parallel = setup.config.parallel;
+  const auto was_chosen = [&](const std::string& key) {
+    const auto& stated = point.manifest.identity.values;
+    return parallel.leaves(key) && stated.contains("parallel.plan") &&
+           !stated.contains("parallel." + key);
+  };
+  if (plan && was_chosen("schedule") && !has_flush(*find_schedule(plan->schedule).builtin)) {
+    parallel.schedule = plan->schedule;
+    std::erase(parallel.free, "schedule");
+  }
+  if (plan && was_chosen("rule") && plan->rule != parallel.rule) {
+    parallel.rule = plan->rule;
+    std::erase(parallel.free, "rule");
+  }
+  if (plan && was_chosen("microbatches") && setup.workload->model.mixes_samples()) {
+    parallel.microbatches = plan->microbatches;
+  }
+}
+
+// In the identity of a run whose replicas share the statistics of batch norm under every plan.
+constexpr const char* kSharesStatisticsKey = "run.shares_statistics";
+
+// Whether the checkpoint's replicas each had their own statistics, without a key that says so. An
+// earlier release shared them only among equal replicas of a converted model.
+bool had_statistics_per_replica(const ResumePoint& point, const RunSetup& setup) {
+  const Model& model = setup.workload->model;
+  const std::optional<Plan>& plan = setup.options.resumed;
+  if (!model.mixes_samples() || point.manifest.identity.values.contains(kSharesStatisticsKey) ||
+      !plan || plan->microbatches > 1 || setup.config.parallel.microbatches > 1) {
+    return false;
+  }
+  return std::ranges::any_of(plan->stages, [&](const PlanStage& stage) {
+    return plan->replicas_of(stage) != (model.converted == nullptr ? 1 : plan->max_replicas());
+  });
 }
 
 // Collective. A resumed run keeps the batch size, step size and preconditioner that it began with.
@@ -250,6 +291,16 @@ PreparedRun set_up_run(RunSetup setup) {
         "it has no fingerprint()");
   }
   keep_stored_plan(setup, identity);
+  if (point) {
+    keep_earlier_choices(*point, setup);
+  }
+  if (point && had_statistics_per_replica(*point, setup)) {
+    setup.config.train.batch_norm = "per_replica";
+    setup.options.callback.on_note(
+        "this run began with batch_norm = \"per_replica\", and keeps it");
+  } else if (workload.model.mixes_samples() && setup.config.train.batch_norm != "per_replica") {
+    identity.values[kSharesStatisticsKey] = "true";
+  }
 
   setup.options.callback = callback;
   ResolvedRun run = prepare(setup.config, setup.options, setup.workload);

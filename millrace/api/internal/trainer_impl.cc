@@ -297,6 +297,7 @@ RunConfig Trainer::Impl::for_same_workers(RunConfig config) {
                                  "and the same number of workers"));
   }
   config.train.init_weights.clear();
+  config.train.batch_norm = run().config.train.batch_norm;  // may be a checkpoint's
   if (!config.parallel.boundary_ratio &&
       config.parallel.boundary_codec == config_.parallel.boundary_codec) {
     config.parallel.boundary_ratio = run().config.parallel.boundary_ratio;  // may be a checkpoint's

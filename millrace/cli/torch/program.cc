@@ -12,6 +12,7 @@
 #include "millrace/cli/commands.h"
 #include "millrace/cli/common/options.h"
 #include "millrace/cli/torch/commands.h"
+#include "millrace/launch/environment.h"
 #include "millrace/launch/host_scripts.h"
 #include "millrace/launch/run_script.h"
 #include "millrace/launch/worker_processes.h"
@@ -73,6 +74,7 @@ int run_program(int argc, char** argv) {
   if (exit_status) {
     return *exit_status;
   }
+  erase_variable_values(argc, argv);
   return guarded(options.json, [&] {
     if (options.command == cli::Command::kRun) {
       return cli::run_script_command(options, kThisProgram);

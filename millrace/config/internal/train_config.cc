@@ -209,8 +209,8 @@ TrainConfig train_from(Reader& reader, const TrainConfig& defaults) {
   run_config_hooks(&ConfigHooks::read_train, reader, config);
   config.device = read_device(reader, config.device);
   config.seed = static_cast<uint64_t>(reader.count("seed", 0, 1));
-  config.batch_norm =
-      choice(reader, "batch_norm", {"per_microbatch", "deferred"}, config.batch_norm);
+  config.batch_norm = choice(reader, "batch_norm", {"per_microbatch", "deferred", "per_replica"},
+                             config.batch_norm);
   config.loading = choice(reader, "loading", {"parallel", "inline"}, config.loading);
   config.eval_every_epochs = reader.count("eval_every_epochs", 0, config.eval_every_epochs);
   config.checkpoint_every_epochs =

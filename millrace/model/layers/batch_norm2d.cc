@@ -1,4 +1,6 @@
+#include <ATen/ops/batch_norm_update_stats.h>
 #include <ATen/ops/empty.h>
+#include <ATen/ops/from_blob.h>
 #include <ATen/ops/native_batch_norm.h>
 #include <ATen/ops/native_batch_norm_backward.h>
 #include <ATen/ops/stack.h>
@@ -9,10 +11,12 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/device/copies.h"
 #include "millrace/model/internal/norm_kernels.h"
 #include "millrace/model/ir/operator_table.h"
 #include "millrace/model/layers.h"
 #include "millrace/model/layers/builtin_layer.h"
+#include "millrace/model/ops/sync_batch_norm.h"
 
 namespace millrace {
 namespace {
@@ -40,8 +44,8 @@ NormShape norm_shape_of(const at::Tensor& image) {
   return {image.size(0), image.size(1), image.size(2) * image.size(3)};
 }
 
-void check_values(const std::string& layer, const NormShape& shape) {
-  if (shape.values() == 1) {
+void check_values(const std::string& layer, double count) {
+  if (count == 1) {
     throw Error(
         ErrorCode::kInvalidArgument,
         fmt::format(
@@ -150,13 +154,40 @@ void commit_moments(at::TensorList accumulators, at::TensorList buffers) {
   }
 }
 
+// Replaces the mean and the biased variance, which are float64 on the host, by those of all
+// replicas. Returns their number of values per channel.
+double share_moments(const at::Tensor& input, const at::Tensor& mean, const at::Tensor& variance) {
+  const auto [of_all, squares, count] = moments_over_replicas(input, mean, variance);
+  mean.copy_(of_all);
+  variance.copy_(squares.div(count));
+  return *count.data_ptr<double>();
+}
+
+Tensors shared_batch_norm_on_device(const KernelCall& call, const at::Tensor& input) {
+  const auto [own_mean, own_variance] = at::batch_norm_update_stats(input, {}, {}, 0);
+  const auto [mean_on_host, squares, counts] = moments_over_replicas(input, own_mean, own_variance);
+  const double count = *counts.data_ptr<double>();
+  check_values(call.layer, count);
+  const at::Tensor moments =
+      on_device(at::stack({mean_on_host, squares.div(count)}), input.device());
+  note_moments_on_device(call.context, count, moments[0], moments[1]);
+  const at::Tensor mean = moments[0].type_as(own_mean);
+  const at::Tensor variance = moments[1].type_as(own_mean);
+  return {std::get<0>(at::native_batch_norm(input, call.tensor(1), call.tensor(2), mean, variance,
+                                            /*training=*/false, kMomentum, kEpsilon)),
+          at::stack({mean, variance.add(kEpsilon).rsqrt_()})};
+}
+
 // On devices by libtorch's own kernels.
 Tensors batch_norm_on_device(const KernelCall& call, const at::Tensor& input) {
   const LayerContext& context = call.context;
+  if (context.training && has_sync_batch_norm_guard()) {
+    return shared_batch_norm_on_device(call, input);
+  }
   at::Tensor running_mean;
   at::Tensor running_var;
   if (context.training) {
-    check_values(call.layer, norm_shape_of(input));
+    check_values(call.layer, static_cast<double>(norm_shape_of(input).values()));
   } else {
     running_mean = context.buffers[0];
     running_var = context.buffers[1];
@@ -189,9 +220,14 @@ Tensors batch_norm_kernel(const KernelCall& call) {
     using T = decltype(zero);
     if (context.training && shape.values() > 0) {
       Channels variance(static_cast<std::size_t>(shape.channels));
-      check_values(call.layer, shape);
       internal::channel_moments(shape, input.data_ptr<T>(), mean, variance.data());
-      note_moments(context, static_cast<double>(shape.values()), mean, variance);
+      const double count =
+          has_sync_batch_norm_guard()
+              ? share_moments(input, statistics[0],
+                              at::from_blob(variance.data(), {shape.channels}, at::kDouble))
+              : static_cast<double>(shape.values());
+      check_values(call.layer, count);
+      note_moments(context, count, mean, variance);
       invert(variance, inverse);
     } else {
       const Channels running_mean = to_channels<T>(context.buffers[0]);
@@ -210,10 +246,15 @@ Tensors batch_norm_kernel(const KernelCall& call) {
 }
 
 Tensors batch_norm_backward_on_device(const KernelCall& call) {
-  const at::Tensor& statistics = call.tensor(2);
+  const BatchNormBackward pass{call.tensor(0), call.tensor(1), call.tensor(3), call.tensor(2)[0],
+                               call.tensor(2)[1]};
+  const bool is_shared = has_sync_batch_norm_guard();
   auto [back, weight_gradient, bias_gradient] = at::native_batch_norm_backward(
-      call.tensor(0), call.tensor(1), call.tensor(3), {}, {}, statistics.select(0, 0),
-      statistics.select(0, 1), /*train=*/true, kEpsilon, {call.needs_output(0), true, true});
+      pass.gradient, pass.input, pass.weight, {}, {}, pass.mean, pass.inverse, /*train=*/true,
+      kEpsilon, {call.needs_output(0) && !is_shared, true, true});
+  if (call.needs_output(0) && is_shared) {
+    back = input_gradient_over_replicas(pass, weight_gradient, bias_gradient);
+  }
   return {std::move(back), at::stack({bias_gradient, weight_gradient})};
 }
 
@@ -243,14 +284,20 @@ Tensors batch_norm_backward_kernel(const KernelCall& call) {
       return;
     }
     // dx = w / s * (g - mean(g) - xhat * mean(g xhat)), xhat = (x - mean) / s
-    const auto count = static_cast<double>(std::max<int64_t>(1, shape.values()));
+    auto count = static_cast<double>(std::max<int64_t>(1, shape.values()));
+    at::Tensor totals = sums;  // the returned ones stay this replica's
+    if (has_sync_batch_norm_guard()) {
+      const auto [of_weight, of_bias, counts] = gradients_over_replicas(input, sums[1], sums[0]);
+      totals = at::stack({of_bias, of_weight});
+      count = *counts.data_ptr<double>();
+    }
     Channels of_grad = to_channels<T>(call.tensor(3));
     Channels of_in(of_grad.size());
     Channels rest(of_grad.size());
     for (std::size_t c = 0; c < of_grad.size(); ++c) {
       of_grad[c] *= inverse[c];
-      of_in[c] = -of_grad[c] * inverse[c] * product[c] / count;
-      rest[c] = -of_grad[c] * sum[c] / count;
+      of_in[c] = -of_grad[c] * inverse[c] * row(totals, 1)[c] / count;
+      rest[c] = -of_grad[c] * row(totals, 0)[c] / count;
     }
     back = at::empty(input.sizes(), input.options());
     internal::combine_channels(shape, grad.data_ptr<T>(), input.data_ptr<T>(),

@@ -74,15 +74,11 @@ at::Tensor affine_by_channel(const at::Tensor& input, const at::Tensor& mean,
                                            /*momentum=*/0, /*eps=*/1));
 }
 
-// The output, the mean, the inverse standard deviation and the unbiased variance. Replicas exchange
-// moments about their own means, so a large mean costs no digits.
+// The output, the mean, the inverse standard deviation and the unbiased variance.
 Tensors normalize_over_replicas(const KernelCall& call, double epsilon) {
   const at::Tensor input = in_math_dtype(call.tensor(0));
   const auto [own_mean, own_variance] = local_moments(call, input);
-  const auto [means, variances, counts] = gather_channels(input, own_mean, own_variance);
-  const at::Tensor count = counts.sum(0);
-  const at::Tensor mean = means.mul(counts).sum(0).div_(count);
-  const at::Tensor squares = means.sub(mean).square_().add_(variances).mul_(counts).sum(0);
+  const auto [mean, squares, count] = moments_over_replicas(input, own_mean, own_variance);
   const at::Tensor inverse = beside_input(input, squares.div(count).add_(epsilon).rsqrt_());
   const at::Tensor weight = internal::tensor_or_undefined(call.arguments[1]);
   const at::Tensor output =
@@ -139,17 +135,9 @@ Tensors sync_batch_norm_backward_kernel(const KernelCall& call) {
   auto [of_input, of_weight, of_bias] = at::native_batch_norm_backward(
       gradient, input, gain, {}, {}, mean, inverse, true, epsilon, {false, true, true});
   if (wanted[0]) {
-    const auto [products, sums, counts] = gather_channels(input, of_weight, of_bias);
-    const at::Tensor divisor = counts.sum(0).neg_();
-    const at::Tensor scale = inverse.mul(gain);
-    const auto term = [&](const at::Tensor& of_replicas) {
-      return beside_input(input, of_replicas.sum(0).div_(divisor)).mul_(scale);
-    };
-    std::vector<int64_t> by_channel(input.dim(), 1);
-    by_channel[1] = -1;
-    of_input = affine_by_channel(input, mean, term(products).mul_(inverse), term(sums))
-                   .addcmul_(gradient, scale.view(by_channel))
-                   .type_as(call.tensor(1));
+    of_input =
+        input_gradient_over_replicas({gradient, input, gain, mean, inverse}, of_weight, of_bias)
+            .type_as(call.tensor(1));
   }
   const at::Tensor& like = weight.defined() ? weight : call.tensor(1);
   return {of_input, of_weight.type_as(like), of_bias.type_as(like)};
@@ -179,10 +167,44 @@ SyncBatchNormGuard::SyncBatchNormGuard(AllGather all_gather) {
 
 SyncBatchNormGuard::~SyncBatchNormGuard() { gather_from_replicas = nullptr; }
 
+bool has_sync_batch_norm_guard() { return gather_from_replicas != nullptr; }
+
 bool batch_norm_spans_replicas(const at::Tensor& input) {
   return gather_from_replicas && input.dim() > 1 && input.size(0) > 1 && input.numel() > 0;
 }
 
 Tensors gather_batch_norm_sums(const at::Tensor& own) { return gather_from_replicas(own); }
+
+// Replicas exchange moments about their own means, so a large mean costs no digits.
+std::array<at::Tensor, 3> moments_over_replicas(const at::Tensor& input, const at::Tensor& mean,
+                                                const at::Tensor& variance) {
+  const auto [means, variances, counts] = gather_channels(input, mean, variance);
+  const at::Tensor count = counts.sum(0);
+  const at::Tensor of_all = means.mul(counts).sum(0).div_(count);
+  return {of_all, means.sub(of_all).square_().add_(variances).mul_(counts).sum(0), count};
+}
+
+std::array<at::Tensor, 3> gradients_over_replicas(const at::Tensor& input,
+                                                  const at::Tensor& of_weight,
+                                                  const at::Tensor& of_bias) {
+  const auto [products, sums, counts] = gather_channels(input, of_weight, of_bias);
+  return {products.sum(0), sums.sum(0), counts.sum(0)};
+}
+
+at::Tensor input_gradient_over_replicas(const BatchNormBackward& pass, const at::Tensor& of_weight,
+                                        const at::Tensor& of_bias) {
+  const at::Tensor input = in_math_dtype(pass.input);
+  const auto [product, sum, count] = gradients_over_replicas(input, of_weight, of_bias);
+  const at::Tensor divisor = count.neg();
+  const at::Tensor scale = pass.inverse.mul(pass.weight);
+  const auto term = [&](const at::Tensor& total) {
+    return beside_input(input, total.div(divisor)).mul_(scale);
+  };
+  std::vector<int64_t> by_channel(input.dim(), 1);
+  by_channel[1] = -1;
+  return affine_by_channel(input, pass.mean, term(product).mul_(pass.inverse), term(sum))
+      .addcmul_(in_math_dtype(pass.gradient), scale.view(by_channel))
+      .type_as(pass.input);
+}
 
 }  // namespace millrace

@@ -16,7 +16,6 @@
 #include "millrace/planner/memory/trial.h"
 #include "millrace/planner/pipedream/cuts.h"
 #include "millrace/planner/placed.h"
-#include "millrace/schedule/policy.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/sim/frozen_memory.h"
 
@@ -224,8 +223,7 @@ class Collector {
     }
     std::vector<ScheduleEntry> offered;
     for (const ScheduleEntry& entry : schedules()) {
-      if (!entry.builtin->only_by_name &&
-          find_policy(entry.builtin->policies().front()).backward_as_forward) {
+      if (!entry.builtin->only_by_name && has_flush(*entry.builtin)) {
         offered.push_back(entry);
       }
     }

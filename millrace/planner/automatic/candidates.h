@@ -25,8 +25,8 @@ struct Candidates {
   std::vector<std::string> left_out;  // planners that were not asked, and why
 };
 
-// Stages by every planner that keeps the request's restrictions, under every schedule whose
-// backward reads the weights of its forward, in 1, 2, 4, ... microbatches and as many as the
+// Stages by every planner that keeps the request's restrictions, under the request's schedule or
+// else every one with a flush, in 1, 2, 4, ... microbatches and as many as the
 // pipeline is deep, and twice that; and stages by planner `pipedream` put on the places of
 // schedules that hold several a rank or run in copies. Some planners are also asked for fewer
 // machines. Planners that take long are left out where layers and workers are many. The result does

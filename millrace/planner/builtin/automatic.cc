@@ -1,14 +1,12 @@
-// Planner auto: compares whole configurations - stages by several planners, schedule, exchange
-// rule, microbatches, recompute, sharding - and ranks them by simulated time. Our own; what the
-// request fixes stays fixed.
+// Planner auto: compares whole configurations - stages by several planners, schedule, microbatches,
+// recompute, sharding - and ranks them by simulated time. Our own; what the request fixes stays
+// fixed. A schedule without a flush, or another rule than bsp, comes only from the request.
 //
 // Exact only among what it compares. A candidate whose bound is above the tenth best so far, or
 // whose weights alone do not fit, is not simulated. If memory rules out a candidate that may be the
-// fastest, memory/search.h adds the fastest plan that fits. Exchange rules are tried on the best
-// plans with replicas: those that keep replicas equal and apply every gradient at once. Work is
-// counted in simulated actions and never by a clock, so that all processes of a run come to one
-// answer. Among plans of equal time the simpler one stands first: fewer workers, stages and
-// microbatches, a flush, no recompute, rule bsp.
+// fastest, memory/search.h adds the fastest plan that fits. Work is counted in simulated actions
+// and never by a clock, so that all processes of a run come to one answer. Among plans of equal
+// time the simpler one stands first: fewer workers, stages and microbatches, and no recompute.
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -25,8 +23,6 @@
 #include "millrace/planner/memory/search.h"
 #include "millrace/planner/memory/shortage.h"
 #include "millrace/planner/planner.h"
-#include "millrace/rule/rule.h"
-#include "millrace/schedule/registry.h"
 
 namespace millrace::builtin_planners {
 namespace {
@@ -34,8 +30,6 @@ namespace {
 constexpr std::size_t kBest = 10;
 // Some seconds of simulation.
 constexpr double kMostActions = 1e6;
-// Likewise of exchange rules: a rule that overlaps acts layer by layer.
-constexpr double kMostRuleActions = 4e6;
 // Layouts of the candidates from which the search for memory starts.
 constexpr std::size_t kMemorySeeds = 4;
 
@@ -47,8 +41,7 @@ struct Judged {
     const Plan& plan = ranked.plan;
     // Seconds to 24 bits: what differs by rounding is equal.
     return std::tuple(static_cast<float>(ranked.step_s), plan.num_used_ranks(), plan.num_stages(),
-                      !has_flush(*find_schedule(plan.schedule).builtin), plan.microbatches,
-                      plan.recompute, plan.shard, plan.rule != "bsp", order);
+                      plan.microbatches, plan.recompute, plan.shard, order);
   }
 };
 
@@ -77,7 +70,6 @@ class Auto {
     if (best_.empty() ? too_large_ + unseen_ > 0 : too_large_s_ < best_.front().ranked.step_s) {
       search_memory(candidates.all);
     }
-    try_rules();
     if (best_.empty()) {
       refuse();
     }
@@ -97,18 +89,6 @@ class Auto {
             "their time, {} too large for a device's memory, {} rejected{}",
             plan.planner, simulated_, candidates.all.size() + extra_, slower_, too_large_, refused_,
             unseen_ > 0 ? fmt::format(", {} skipped as too large to simulate", unseen_) : ""));
-    if (!request_.schedule && !has_flush(*find_schedule(plan.schedule).builtin)) {
-      plan.notes.push_back(
-          fmt::format("schedule {} has no pipeline flush, so it trains with stale weights; choose "
-                      "a schedule with a flush to match single-process training",
-                      plan.schedule));
-      if (plan.max_replicas() > 1) {
-        plan.notes.push_back(
-            fmt::format("a stage with r replicas updates once every r minibatches; the largest r "
-                        "in this plan is {}",
-                        plan.max_replicas()));
-      }
-    }
     return plan;
   }
 
@@ -255,32 +235,6 @@ class Auto {
         "device; ranks used: {}",
         busiest, 100 * busy, 100 * (1 - simulation.bubble_fraction), format_bytes(bytes),
         format_bytes(largest_device_bytes()), plan.num_used_ranks());
-  }
-
-  void try_rules() {
-    if (request_.rule) {
-      return;
-    }
-    std::vector<Plan> replicated;
-    for (const Judged& judged : best_) {
-      if (judged.ranked.plan.max_replicas() > 1 && judged.ranked.plan.shard == Shard::kNothing) {
-        replicated.push_back(judged.ranked.plan);
-      }
-    }
-    double actions_left = kMostRuleActions;
-    for (Plan& plan : replicated) {
-      for (const RuleEntry& rule : rules()) {
-        // With local optimizer steps, a rule equals bsp only under plain SGD.
-        if (rule.name == plan.rule || !rule.traits.equal_replicas || rule.traits.own_steps ||
-            rule.staleness != "0") {
-          continue;
-        }
-        plan.rule = rule.name;
-        ++extra_;
-        const std::size_t passes = rule.traits.overlaps ? request_.profile.layers.size() : 1;
-        judge(plan, simulated_actions(plan) * static_cast<double>(passes), actions_left);
-      }
-    }
   }
 
   [[noreturn]] void refuse() const {

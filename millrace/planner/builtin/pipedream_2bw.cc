@@ -1,6 +1,7 @@
 // PipeDream-2BW's planner: how deep the pipeline, how wide every stage, how many microbatches and
 // whether activations are computed again, so that a minibatch is fast and every device's memory is
-// kept. For schedule pipedream-2bw, with two weight versions.
+// kept. For schedule pipedream-2bw, with two weight versions, if the request names it. Otherwise
+// for 1f1b, the paper's PipeDream-Flush.
 //
 // Source: "Memory-Efficient Pipeline-Parallel DNN Training" (Narayanan et al., ICML'21), section
 // 3.3: a search over d w devices, where model blocks are divided equally. The formula of time and
@@ -21,18 +22,17 @@
 namespace millrace::builtin_planners {
 namespace {
 
-constexpr const char* kSchedule = "pipedream-2bw";
-
 Error invalid(std::string message) { return {ErrorCode::kInvalidArgument, std::move(message)}; }
 
 }  // namespace
 
 Plan pipedream_2bw(const PlanRequest& request) {
-  if (request.schedule && *request.schedule != kSchedule) {
+  const std::string schedule = request.schedule.value_or("1f1b");
+  if (schedule != "1f1b" && schedule != "pipedream-2bw") {
     throw invalid(
-        fmt::format("planner `pipedream-2bw` plans for schedule {0}, found schedule {1}; "
-                    "leave the schedule out, or use planner `pipedream` for {1}",
-                    kSchedule, *request.schedule));
+        fmt::format("planner `pipedream-2bw` plans for schedules pipedream-2bw and 1f1b, found "
+                    "{0}; use one of those, or planner `pipedream` for {0}",
+                    schedule));
   }
   if (request.recompute == Recompute::kLayer) {
     throw invalid(
@@ -76,7 +76,7 @@ Plan pipedream_2bw(const PlanRequest& request) {
   }
   Plan plan = internal::plan_of_runs(request.profile, best->ends,
                                      std::vector<int>(best->ends.size(), best->width));
-  plan.schedule = kSchedule;
+  plan.schedule = schedule;
   plan.microbatches = best->microbatches;
   plan.recompute = best->recompute ? Recompute::kStage : Recompute::kNothing;
   plan.objective_s = best->minibatch_s;

@@ -21,7 +21,8 @@ Worker::Training::Training(Worker& worker, const TrainSegment& segment)
       by_index_(static_cast<std::size_t>(segment.schedule->lowered.num_stages)) {
   const std::vector<int> layerwise = layerwise_stages(segment.schedule->lowered);
   const bool synchronizes =
-      synchronizes_batch_norm(*worker.setup_.model, segment.schedule->lowered, worker.setup_.rule);
+      synchronizes_batch_norm(*worker.setup_.model, segment.schedule->lowered, worker.setup_.rule,
+                              worker.setup_.train.batch_norm);
   for (const std::unique_ptr<HeldStage>& held : worker.stages_) {
     if (held->sharded != nullptr) {
       held->sharded->begin_segment(std::ranges::binary_search(layerwise, held->index) &&

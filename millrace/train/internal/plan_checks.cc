@@ -13,6 +13,7 @@
 #include "millrace/model/layer_splits.h"
 #include "millrace/model/split.h"
 #include "millrace/optim/optimizer.h"
+#include "millrace/runtime/batch_norm_group.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/train/internal/plan_limits.h"
 #include "millrace/train/internal/session_checks.h"
@@ -87,6 +88,11 @@ void restrict_layout(ResolvedRun& job, const World* world, const PlanLimits& lim
     config.replicas = {1};
     job.add_important_note("no stage gets replicas, because the batch cannot be divided: " +
                            layout.whole_batch);
+  }
+  if (needs_whole_statistics(job) && !can_share_statistics(job.model()) &&
+      config.replicas.empty() && config.workers > 1 && !one_stage) {
+    config.replicas = {1};
+    job.add_important_note("no stage gets replicas, because a layer mixes the samples of a batch");
   }
   for (const int replicas : config.replicas) {
     layout.replicas = std::max(layout.replicas, replicas);

@@ -8,10 +8,12 @@
 #include <vector>
 
 #include "millrace/collective/boundary_codec.h"
+#include "millrace/config/parse.h"
 #include "millrace/core/optimizer_keys.h"
 #include "millrace/model/layer_splits.h"
 #include "millrace/model/split.h"
 #include "millrace/optim/optimizer.h"
+#include "millrace/runtime/batch_norm_group.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/train/internal/run_checks.h"
 #include "millrace/train/internal/session_checks.h"
@@ -32,6 +34,28 @@ AllReduceSeconds all_reduce_s(const std::shared_ptr<const Reductions>& reduction
   };
 }
 
+// Throws if the plan's replicas would normalize parts of the batch, although no key asks for that.
+void check_statistics(const ResolvedRun& job, const Plan& plan) {
+  if (!needs_whole_statistics(job) || plan.microbatches > 1 || plan.max_replicas() == 1 ||
+      !has_flush(*find_schedule(plan.schedule).builtin)) {
+    return;
+  }
+  const bool can_share = can_share_statistics(job.model());
+  const auto has_most = [&plan](const PlanStage& stage) {
+    return plan.replicas_of(stage) == plan.max_replicas();
+  };
+  if (!can_share || !std::ranges::all_of(plan.stages, has_most)) {
+    throw Error(ErrorCode::kUnsupported,
+                fmt::format("{}, or set train.batch_norm = \"per_replica\" to normalize parts of "
+                            "the batch",
+                            can_share ? "batch norm cannot share its statistics among unequally "
+                                        "replicated stages; give them equally many replicas"
+                                      : "a layer mixes samples, and cannot share its statistics "
+                                        "among replicas; set replicas = 1"))
+        .at_key("parallel.replicas");
+  }
+}
+
 // Returns why this configuration cannot run the plan, or nothing.
 std::optional<std::string> why_job_cannot_run(const ResolvedRun& job, const World* world,
                                               const Plan& plan) {
@@ -47,6 +71,7 @@ std::optional<std::string> why_job_cannot_run(const ResolvedRun& job, const Worl
   }
   try {
     check_constraints(features_of(job, world, plan));
+    check_statistics(job, plan);
     check_mixed_degrees(job.model(), plan);
     const ScheduleConfig shape = schedule_config(plan);
     if (job.config.parallel.chunks && std::max(shape.chunks, 1) != *job.config.parallel.chunks) {
@@ -61,6 +86,27 @@ std::optional<std::string> why_job_cannot_run(const ResolvedRun& job, const Worl
 }
 
 }  // namespace
+
+bool needs_whole_statistics(const ResolvedRun& job) {
+  const ParallelConfig& parallel = job.config.parallel;
+  return job.model().mixes_samples() && job.config.train.batch_norm != "per_replica" &&
+         parallel.microbatches == 1 && parallel.rule == "bsp" &&
+         has_flush(*find_schedule(parallel.schedule).builtin);
+}
+
+std::vector<std::string> keys_left_to_planning(const ResolvedRun& job) {
+  const ParallelConfig& parallel = job.config.parallel;
+  std::vector<std::string> keys = open_keys(parallel);
+  // The number of microbatches changes batch norm's result, so a key must ask for several.
+  const bool asks_for_parts =
+      parallel.microbatch_size ||
+      (planner_traits(parallel.plan).chooses_run &&
+       why_refused(find_schedule(parallel.schedule), {.num_ranks = 2, .num_microbatches = 1}));
+  if (job.model().mixes_samples() && !asks_for_parts) {
+    std::erase(keys, "microbatches");
+  }
+  return keys;
+}
 
 Features features_of(const ResolvedRun& job, const World* world, const Plan& plan) {
   return run_features(job.config, layout_of(job.model(), world, &plan), plan);
@@ -113,11 +159,12 @@ PlanSimulation simulation_of(const ResolvedRun& job, const World* world) {
 
 PlanLimits model_limits(const ResolvedRun& job, const World* world) {
   PlanLimits limits;
-  limits.mixes_samples = job.model().mixes_samples();
+  limits.mixes_samples = needs_whole_statistics(job);
   limits.encoder_layers = job.model().size_weights.encoder_layers;
   limits.sequence_splits = [&job](int parts) { return sequence_splits(job.model(), parts); };
   limits.check = [&job, world](const Plan& plan) {
     check_constraints(features_of(job, world, plan));
+    check_statistics(job, plan);
   };
   limits.refuses = [&job, world](const Plan& plan) { return why_job_cannot_run(job, world, plan); };
   limits.rule_options = [&job](const std::string& rule) {

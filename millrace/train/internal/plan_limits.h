@@ -2,6 +2,8 @@
 #pragma once
 
 #include <optional>
+#include <string>
+#include <vector>
 
 #include "millrace/comm/world.h"
 #include "millrace/core/constraints.h"
@@ -9,6 +11,11 @@
 #include "millrace/train/prepare.h"
 
 namespace millrace::internal {
+
+// Whether the model has batch norm, and no key lets it normalize parts of the batch.
+bool needs_whole_statistics(const ResolvedRun& job);
+// Returns the open keys whose choice leaves the job's result as it is.
+std::vector<std::string> keys_left_to_planning(const ResolvedRun& job);
 
 // Returns the limits that need no measurement. They refer to the job. In all functions, `world` is
 // null for one process.

@@ -45,7 +45,7 @@ Planning::Planning(ResolvedRun& job, World* world, ProfileOf profile_of, TellNot
 
 void Planning::keep(const Plan& plan) {
   keeps_plan_ = true;
-  limits_.open_keys = open_keys(parallel());
+  limits_.open_keys = keys_left_to_planning(job_);
   limits_.stages = job_.plan = plan;
   limits_.changes = StageChanges::kNone;
   adopt_choices(plan, limits_, job_.config.parallel);
@@ -56,7 +56,7 @@ void Planning::check() {
     check_plan(job_.plan, job_.model().layer_names(), job_.model().edges());
     return;  // the rest was checked when the plan was made
   }
-  limits_.open_keys = open_keys(parallel());
+  limits_.open_keys = keys_left_to_planning(job_);
   check_before_planning(job_, world_, limits_, note_);
 }
 

@@ -36,8 +36,9 @@ VerifiedRun::VerifiedRun(const ResolvedRun& resolved, const Schedule& its_schedu
 }
 
 bool VerifiedRun::shares_batch_statistics() const {
-  return job.model().converted != nullptr &&
-         synchronizes_batch_norm(job.model(), lower(schedule, job.plan, 1), job.plan.rule);
+  return job.model().mixes_samples() &&
+         synchronizes_batch_norm(job.model(), lower(schedule, job.plan, 1), job.plan.rule,
+                                 job.config.train.batch_norm);
 }
 
 int VerifiedRun::num_replicas(int stage) const {

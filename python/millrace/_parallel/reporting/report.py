@@ -184,8 +184,8 @@ class Report:
         path, note = ("", "") if is_block else (path, plan.note)
         if graphs.mixes_samples and plan.normalizes_parts:
             note = (
-                "this layout divides the batch, so batch norm uses each part's statistics and the results "
-                "differ from PyTorch's; equal replicas with one microbatch each keep them"
+                "your keys divide the batch, so batch norm uses each part's statistics; to match PyTorch, "
+                "leave microbatches and microbatch_size unset"
             )
         self.warn_once(path, note)
 

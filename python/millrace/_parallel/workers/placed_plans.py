@@ -216,7 +216,13 @@ class PlacedPlans:
     def _scheduled(self, costs: LayerCosts, of_call: dict[str, Any]) -> tuple[SitePlan, dict[str, Any]]:
         """Plans a call for weights that stay where they are. Returns its keys too."""
         placement, keys = self._placement, of_call | {"plan": without_layout(self._keys.keys)["plan"]}
-        if placement.reviewed is not None and self._is_reviewed(costs):
+        groups = self._groups_of(costs.weights)
+        # Unequally replicated stages cannot share the statistics of batch norm, so only the owners compute.
+        is_whole = costs.mixes_samples and of_call.get("microbatches") == 1
+        if only_owners := is_whole and len(set(map(len, groups))) > 1:
+            owners = map(self._owner_rank, costs.weights, groups)
+            groups = [(self._fleet.live_sites[rank],) for rank in owners]
+        if placement.reviewed is not None and self._is_reviewed(costs) and not only_owners:
             keys = (
                 self._keys.beside(of_call)
                 if names_layout(placement.reviewed.keys) or self._keys.file
@@ -224,10 +230,7 @@ class PlacedPlans:
             )
             stages = placement.reviewed.plan.fields if self._keys.file else placement.reviewed.plan.stages()
         else:
-            groups, flags = (
-                self._groups_of(costs.weights),
-                placement.weights.streamed.of_layers(costs.weights),
-            )
+            flags = placement.weights.streamed.of_layers(costs.weights)
             stages = placement.planner.stages(costs.names, groups, flags)
             stages["weight_owners"] = list(map(self._owner_rank, costs.weights, groups))
         taken = placement.ledger.taken_beside(each for layer in costs.weights for each in layer)

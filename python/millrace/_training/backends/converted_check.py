@@ -22,6 +22,7 @@ from ..._convert.module.state import substituted
 from ..._convert.weights import quantization
 from ..._convert.weights.weights import FileWeights
 from ..._devices import device_of
+from ..._formats import PlanFile
 from ..._verify import TOLERANCES, Verification
 from .backend import RunContext
 
@@ -53,7 +54,7 @@ class Verifier:
             _native.Trainer.try_step, tensors, self.updates.groups(step)
         )
         seed = self.config["train"].get("seed", 1)
-        normalized = part_sizes if normalizes_parts({**plan, "rule": "bsp"}) else [sum(part_sizes)]
+        normalized = part_sizes if self._normalizes_parts(plan) else [sum(part_sizes)]
         with self._module_with(state) as current:
             slack = self._codec_error(current, tensors, part_sizes, seed, step) if self._encodes() else {}
             keys = {entry["name"]: entry["state_names"] for entry in self.training.manifest["tensors"]}
@@ -180,6 +181,10 @@ class Verifier:
                 optimizer.step()
         return weights
 
+    def _normalizes_parts(self, plan: PlanFile) -> bool:
+        is_per_replica = self.config["train"].get("batch_norm") == "per_replica"
+        return is_per_replica or normalizes_parts({**plan, "rule": "bsp"})
+
     def _encodes(self) -> bool:
         replicated = any(len(stage["ranks"]) > 1 for stage in self.plan["stages"])
         return (
@@ -245,7 +250,7 @@ class Verifier:
             )
         if parallel.get("assignment") == "balanced":
             result.not_covered.append("assignment balanced: this step kept the order and the padding")
-        is_divided = num_parts > 1 and normalizes_parts({**plan, "rule": "bsp"})
+        is_divided = num_parts > 1 and self._normalizes_parts(plan)
         if is_divided and has_batch_norm(manifest):
             result.not_covered.append(
                 f"batch norm over the whole batch: both sides normalize each of its {num_parts} parts"
