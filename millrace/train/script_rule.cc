@@ -12,7 +12,7 @@
 namespace millrace {
 
 ScriptRule::ScriptRule(const WorldPlace& place, const RunConfig& config, const at::Tensor& weights,
-                       std::vector<WeightMatrix> matrices)
+                       std::vector<WeightMatrix> matrices, KeptTensors saved)
     : membership_(place),
       gradient_(at::zeros_like(weights)),
       current_(weights.clone()),
@@ -41,6 +41,8 @@ ScriptRule::ScriptRule(const WorldPlace& place, const RunConfig& config, const a
   communicator_ = world.communicator(place.process);
   try {
     exchange_.emplace(setup, *communicator_);
+    LoadingMemory memory(std::move(saved));
+    exchange_->keep(current_, memory);
     exchange_->begin(current_);
   } catch (...) {
     world.abort(error_of(std::current_exception()));
@@ -93,9 +95,16 @@ void ScriptRule::await_script_step(const at::Tensor& current, at::Tensor& target
   delta_only ? at::sub_out(target, weights_, current) : target.copy_(weights_);
 }
 
-void ScriptRule::start_update(double lr) {
+KeptTensors ScriptRule::save() {
+  MILLRACE_CHECK(wait(0) == State::kDone && exchange_, "the rule is not between updates");
+  SavingMemory memory;
+  exchange_->keep(current_, memory);
+  return memory.take();
+}
+
+void ScriptRule::start_update(int64_t step, double lr) {
   const auto processes = static_cast<double>(communicator_->world_size());
-  start([this, update = Update{steps_++, processes, 1, lr}] {
+  start([this, update = Update{step, processes, 1, lr}] {
     rule_gradient_.copy_(gradient_);
     const StageTensors tensors{rule_gradient_, current_, target_};
     Transfer transfer;

@@ -20,6 +20,7 @@
 #include "millrace/core/run_config.h"
 #include "millrace/exchange/background.h"
 #include "millrace/exchange/exchange.h"
+#include "millrace/exchange/kept_memory.h"
 #include "millrace/train/membership.h"
 
 namespace millrace {
@@ -32,10 +33,11 @@ class ScriptRule {
     kDone,       // weights() has the result
   };
 
-  // Joins the other processes, whose `weights` are equal. `config` has the rule, its options, the
-  // codec and the timeout. Throws what Membership::join() and Exchange throw.
+  // Joins the other processes. `config` has the rule, its options, the codec and the timeout.
+  // `saved` is what save() gave. If it is empty, `weights` must be equal in all processes. Throws
+  // what Membership::join(), Exchange and LoadingMemory throw.
   ScriptRule(const WorldPlace& place, const RunConfig& config, const at::Tensor& weights,
-             std::vector<WeightMatrix> matrices);
+             std::vector<WeightMatrix> matrices, KeptTensors saved);
   // Ends the others' waits, unless it has finished.
   ~ScriptRule();
   ScriptRule(const ScriptRule&) = delete;
@@ -49,7 +51,11 @@ class ScriptRule {
   // it has the weights to go on with.
   const at::Tensor& weights() const { return weights_; }
 
-  void start_update(double lr);
+  // Copies the rule's state between updates, and so within its one segment. The other processes
+  // need not call it.
+  KeptTensors save();
+
+  void start_update(int64_t step, double lr);
   // Takes in what is on its way, and agrees with the others on one model. The rule wants no step.
   void start_finish();
   void give_step();
@@ -70,7 +76,6 @@ class ScriptRule {
   at::Tensor weights_;
   at::Tensor rule_gradient_;  // these two are the rule's own
   at::Tensor target_;
-  int64_t steps_ = 0;
   std::mutex mutex_;
   std::condition_variable changed_;
   State state_ = State::kDone;  // these four are guarded by mutex_

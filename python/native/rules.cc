@@ -20,7 +20,7 @@ using MatrixRows = std::vector<std::tuple<int64_t, int64_t, int64_t>>;
 // The processes meet at process 0's `address`, beside whatever their launcher has set up.
 std::unique_ptr<ScriptRule> join_rule(const LocalPlace& local, const std::string& address,
                                       const std::string& config, const py::handle& weights,
-                                      const MatrixRows& rows) {
+                                      const MatrixRows& rows, const py::dict& saved) {
   WorldPlace place = world_place(local);
   place.store_host = address;
   place.started_by = find_launcher(std::getenv).started_by;
@@ -29,8 +29,12 @@ std::unique_ptr<ScriptRule> join_rule(const LocalPlace& local, const std::string
     matrices.push_back(std::make_from_tuple<WeightMatrix>(row));
   }
   const at::Tensor initial = shared_tensor(weights);
+  KeptTensors kept;
+  for (const auto& [name, tensor] : saved) {
+    kept[name.cast<std::string>()] = shared_tensor(tensor);
+  }
   const py::gil_scoped_release released;
-  return std::make_unique<ScriptRule>(place, config_from_json(config), initial, matrices);
+  return std::make_unique<ScriptRule>(place, config_from_json(config), initial, matrices, kept);
 }
 
 }  // namespace
@@ -46,14 +50,18 @@ void bind_rules(py::module_& module) {
       .def("gradient", &ScriptRule::gradient)
       .def("current", &ScriptRule::current)
       .def("weights", &ScriptRule::weights)
+      .def("save", &ScriptRule::save, without_gil)
       .def("start_update", &ScriptRule::start_update)
       .def("start_finish", &ScriptRule::start_finish)
       .def("give_step", &ScriptRule::give_step)
       .def("wait", &ScriptRule::wait, without_gil);
   module.def("rule_applies_sgd",
              [](const std::string& config) { return rule_applies_sgd(config_from_json(config)); });
-  module.def("rule_makes_own_steps",
-             [](const std::string& rule) { return find_rule(rule).traits.own_steps; });
+  py::class_<RuleTraits>(module, "RuleTraits")
+      .def(py::init([](const std::string& rule) { return find_rule(rule).traits; }))
+      .def_readonly("equal_replicas", &RuleTraits::equal_replicas)
+      .def_readonly("ordered", &RuleTraits::ordered)
+      .def_readonly("own_steps", &RuleTraits::own_steps);
 }
 
 }  // namespace millrace

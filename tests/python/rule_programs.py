@@ -3,7 +3,9 @@
 Every process also computes all replicas by the rule's definition, in plain PyTorch, and compares.
 """
 
+import contextlib
 import copy
+import io
 import itertools
 import os
 
@@ -193,11 +195,152 @@ def check_that_no_rule_is_ignored(rules):
         assert torch.equal(weights, of_first) and weights.isfinite().all(), rule
 
 
+def through_file(value):
+    torch.save(value, file := io.BytesIO())
+    return torch.load(io.BytesIO(file.getvalue()))
+
+
+def train(rule, options, steps, checkpoint=None, loads_first=False, layers=(0, 2)):
+    """Returns the agreed weights, and the checkpoints from just before and after `release`."""
+    model = new_model()
+    optimizer = torch.optim.AdamW([each for index in layers for each in model[index].parameters()], 0.01)
+    parts = (model, optimizer)
+    if not loads_first:
+        parallelized(model, rule, options)
+    for part, state in zip(parts, checkpoint or (), strict=False):
+        part.load_state_dict(copy.deepcopy(state))
+    if loads_first:
+        parallelized(model, rule, options)
+    for step in steps:
+        backward(model, step, RANK)
+        optimizer.step()
+    before = through_file([part.state_dict() for part in parts])
+    millrace.release(model)
+    after = through_file([part.state_dict() for part in parts])
+    return parameters_to_vector(model.parameters()).detach(), before, after
+
+
+def check_resumption(rule, options, layers=(0, 2)):
+    """It stops within a round. With one layer, the optimizer's step leaves the update open."""
+    expected, _, _ = train(rule, options, range(STEPS), layers=layers)
+    _, before, after = train(rule, options, range(3), layers=layers)
+    for checkpoint, loads_first in ((before, True), (after, False)):
+        found, _, _ = train(rule, options, range(3, STEPS), checkpoint, loads_first, layers)
+        assert torch.equal(found, expected), (rule, loads_first)
+
+
+def check_other_checkpoints():
+    """Process 0's alone, one without the rule's state, one of other options, and one that some lack."""
+    options = {"tau": 2}
+    _, _, saved = train("diloco", options, range(2))
+    dist.broadcast_object_list(saved)
+    replicas = Replicas()
+    for step in range(4):
+        for rank, other in enumerate(replicas.models):
+            backward(other, step, rank)
+        diloco(replicas, step)
+        for optimizer in replicas.optimizers if step == 1 else ():
+            optimizer.load_state_dict(copy.deepcopy(replicas.optimizers[0].state_dict()))
+    with pytest.warns(match="copy of process 0") if RANK else contextlib.nullcontext():
+        torch.testing.assert_close(train("diloco", options, range(2, 4), saved)[0], replicas.shared)
+    bare = copy.deepcopy(saved)
+    del bare[1]["param_groups"][0]["millrace_rule_0"]
+    with pytest.warns(match="starts anew"):
+        found, _, _ = train("diloco", {"tau": 1}, range(2), saved)
+    assert torch.equal(found, train("diloco", {"tau": 1}, range(2), bare)[0])
+    with pytest.raises(millrace.Error, match="only some have loaded"):
+        train("diloco", options, range(1), bare if RANK else saved)
+
+
+def check_rollback():
+    model = parallelized(new_model(), "diloco", {"tau": 2})
+    parts, results = (model, optimizer := torch.optim.AdamW(model.parameters(), 0.01)), []
+    for step in (0, 1, 2, 3, 4, 3, 4):
+        backward(model, step, RANK)
+        optimizer.step()
+        if step == 2:
+            saved = through_file([part.state_dict() for part in parts])
+        if step == 4:
+            results.append(parameters_to_vector(model.parameters()))
+            for part, state in zip(parts, copy.deepcopy(saved), strict=True):
+                part.load_state_dict(state)
+    millrace.release(model)
+    assert torch.equal(*results)
+
+
+def check_unused_weights(rule, options, delay):
+    """Process 0 alone uses the last layer, in every other step. Weight decay would move it in the others."""
+
+    def loss(model, step, rank):
+        hidden = model[0](torch.full((1, 16), step + rank + 1.0))
+        return (hidden if rank or step % 2 else model[2](hidden)).sin().sum()
+
+    model, plain, queue = parallelized(new_model(), rule, options), new_model(), [[None] * 4] * delay
+    optimizers = [torch.optim.AdamW(each.parameters(), 0.01, weight_decay=1) for each in (model, plain)]
+    for step in range(4):
+        loss(model, step, RANK).backward()
+        mean = sum(loss(plain, step, rank) for rank in range(PROCESSES)) / PROCESSES
+        queue.append(torch.autograd.grad(mean, list(plain.parameters()), allow_unused=True))
+        for weight, gradient in zip(plain.parameters(), queue.pop(0), strict=True):
+            weight.grad = gradient
+        for optimizer in optimizers:
+            optimizer.step()
+            optimizer.zero_grad()
+        assert_equal(model, parameters_to_vector(plain.parameters()))
+    millrace.release(model)
+
+
+def check_frozen_weights():
+    """The outer momentum moves no frozen layer. Layers that take turns still get their averages."""
+    model = parallelized(new_model(), "diloco", {"tau": 2})
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    for step in range(STEPS):
+        if step == 2:
+            frozen = model[0].requires_grad_(False).weight.clone()
+        backward(model, step, RANK)
+        optimizer.step()
+    millrace.release(model)
+    assert torch.equal(model[0].weight, frozen)
+    model, replicas = parallelized(new_model(), "local-sgd", {"tau": 2}), Replicas()
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    for step in range(5):
+        for rank, each in [(RANK, model), *enumerate(replicas.models)]:
+            each[0].requires_grad_(step % 2 == 0)
+            backward(each, step, rank)
+        optimizer.step()
+        averaged_every(2)(replicas, step)
+    assert_equal(model, replicas.weights()[RANK])
+    millrace.release(model)
+
+
+# Rules with a state whose results do not depend on the order of arrival.
+RESUMED = [
+    ("diloco", {"tau": 2}),
+    ("diloco", {"tau": 3}, [0]),
+    ("local-sgd", {"tau": 2}),
+    ("pipe-sgd", {"width": 3}),
+    ("powersgd", {"rank": 1}),
+    ("daso", {"skip": 3}),
+    ("decentralized", {"topology": "exponential"}),
+    ("swap", {"tau": 2}),
+    ("server-sync", {}),
+    ("slim", {"period": 2}),
+]
+
+
 if __name__ == "__main__":
     dist.init_process_group("gloo")
     for case in CASES:
         check_rule(*case)
     check_other_loops()
+    with nn.modules.module.register_module_forward_pre_hook(lambda *_: None):  # saves the conversions
+        for case in RESUMED if os.environ.get("MILLRACE_FULL") == "1" else RESUMED[:2]:
+            check_resumption(*case)
+        check_rollback()
+        for case in (("powersgd", {"warmup": 9}, 0), ("gradient-flow", {}, 0), ("pipe-sgd", {}, 1)):
+            check_unused_weights(*case)
+        check_frozen_weights()
+        check_other_checkpoints()
     others = {name: {} for name in ("cdd", "daso", "swap", "server-async", "downpour", "dssp", "slim")}
     check_that_no_rule_is_ignored(others | {"gosgd": {"probability": 0.5}, "powersgd": {"rank": 1}})
     with pytest.raises(millrace.Error, match=r"needs millrace\.Trainer"):

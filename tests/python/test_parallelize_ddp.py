@@ -9,6 +9,7 @@ import pickle
 import subprocess
 import sys
 import tempfile
+import types
 import warnings
 import weakref
 from concurrent.futures import ThreadPoolExecutor
@@ -88,6 +89,16 @@ def no_default_group():
         if RANK == 1:
             assert_averages(model, squares, ranks=[1])
     assert not dist.is_initialized()
+
+
+@scenario(WITHOUT_GROUP)
+def sync_batch_norm_never_uses_local_statistics():
+    model = parallelize(mlp(nn.BatchNorm1d(6)))
+    model(batch())
+    nn.SyncBatchNorm.convert_sync_batchnorm(model)
+    with pytest.raises(millrace.Error, match="SyncBatchNorm needs GPUs"):
+        model(batch())
+    assert_close(model.eval()(batch()), copy.deepcopy(model)(batch()))
 
 
 @scenario(WITHOUT_GROUP)
@@ -266,6 +277,55 @@ def calls_of_submodules():
         assert_equal_in_both(each.grad for each in model.parameters())
     assert_equal_in_both(model.buffers())
     assert_averages(parallelize(nn.Linear(4, 2).double()), lambda each, rank: each.forward(batch(rank)).sum())
+
+
+@scenario(WITH_GROUP)
+def submodules_of_module_keep_their_gradients():
+    def is_averaged(output):
+        model.zero_grad()
+        output.square().sum().backward()
+        dist.all_reduce(total := model[0].bias.grad.clone())
+        return torch.allclose(total, 2 * model[0].bias.grad)
+
+    with in_python():
+        model = parallelize(mlp())
+        first, holder = model.module[0], types.SimpleNamespace(parts=list(model.module.children()))
+        direct = model[0]
+        assert first is direct and not is_averaged(first.forward(batch()))
+        assert is_averaged(model[0](batch()))
+        assert not is_averaged(first(batch()))
+        assert is_averaged(direct(batch()))
+        assert not is_averaged((lambda: holder.parts[0](batch()))())
+        assert not is_averaged((lambda part: part(batch()))(first))
+        assert is_averaged(next(part(batch()) for _ in "1" for part in model))
+        assert is_averaged(getattr(model, str(0))(batch()))
+        assert is_averaged(model(batch()))
+
+
+@scenario(WITH_GROUP)
+def large_buffers():
+    def script(wrap):
+        torch.manual_seed(RANK)
+        inner = Net(quantizer)
+        for name in ("codes", "table"):
+            inner.register_buffer(name, randn(1 << 15, 6))
+        model, outputs = wrap(inner), []
+        for step in range(3):
+            inner.table.data[0] += (RANK + 1) * (step == 1)
+            outputs.append(model.train()(randn(6, 4)))
+            outputs[-1].sum().backward()
+            with torch.no_grad():
+                outputs.append(model.eval()(batch(0)))
+        return outputs, inner.state_dict()
+
+    def quantizer(self, x):
+        hidden = self.a(x)
+        if self.training:
+            self.codes.data.lerp_(hidden.detach().mean(0), 0.5)
+        return self.b(hidden - self.codes[0]) + self.c(hidden + self.table[0])
+
+    with in_python():
+        assert_close(script(parallelize), script(DistributedDataParallel))
 
 
 @scenario(WITH_GROUP)

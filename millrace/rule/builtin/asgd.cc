@@ -28,7 +28,7 @@ class Asgd final : public DeltaRule {
   }
 
   void keep(Port& port, RuleMemory& memory) override {
-    ServerRule::keep(port, memory);
+    DeltaRule::keep(port, memory);
     memory.number("updates", num_updates_);
   }
 

@@ -28,6 +28,7 @@
 #include <cstddef>
 #include <optional>
 
+#include "millrace/base/error.h"
 #include "millrace/rule/arithmetic.h"
 #include "millrace/rule/host_copy.h"
 #include "millrace/rule/internal/daso_intervals.h"
@@ -68,10 +69,10 @@ class Daso final : public Rule {
       across_group_ = port.make_group(across_);
       counts_ = &make_host_vector(port, 1);
       losses_ = &make_host_vector(port, 2);
+    }
+    if (sum_ == nullptr) {
       sum_ = &port.make_vector(port.num_elements());
     }
-    num_updates_ = 0;
-    since_sent_ = 0;
     co_return;
   }
 
@@ -110,6 +111,8 @@ class Daso final : public Rule {
     if (under_way_) {
       co_await merge(port);
     }
+    num_updates_ = 0;
+    since_sent_ = 0;
   }
 
   Task settle(Port& port, Vector& result) override {
@@ -117,7 +120,7 @@ class Daso final : public Rule {
     co_await port.all_reduce(result);
   }
 
-  void keep(Port& /*port*/, RuleMemory& memory) override {
+  void keep(Port& port, RuleMemory& memory) override {
     schedule_.keep(memory);
     memory.number("turn", turn_);
     memory.number("node differs", node_differs_);
@@ -125,15 +128,43 @@ class Daso final : public Rule {
     memory.number("loss sum", loss_sum_);
     memory.number("loss samples", loss_samples_);
     memory.number("losses", num_losses_);
+    memory.number("updates", num_updates_);
+    memory.number("updates since sent", since_sent_);
+    keep_sum(port, memory);
   }
 
  private:
   struct UnderWay {
     int turn = 0;
-    int64_t reduction = 0;  // where this member takes part
+    std::optional<int64_t> reduction{};  // where this member takes part, until it is awaited
     int64_t wait = 0;
     int64_t num_updates = 0;  // since its start
   };
+
+  // Within a segment this waits for the sum under way, and keeps it unmerged.
+  void keep_sum(Port& port, RuleMemory& memory) {
+    bool has_sum = under_way_.has_value();
+    memory.number("has sum", has_sum);
+    if (!has_sum) {
+      return;
+    }
+    UnderWay sum = under_way_.value_or(UnderWay{});
+    Task arrival = await_sum(port, sum);
+    arrival.start();
+    MILLRACE_CHECK(arrival.done());
+    memory.vector("sum", sum_, port.num_elements(), port);
+    memory.number("turn of sum", sum.turn);
+    memory.number("wait of sum", sum.wait);
+    memory.number("updates of sum", sum.num_updates);
+    under_way_ = sum;
+  }
+
+  static Task await_sum(Port& port, UnderWay& sum) {
+    if (sum.reduction) {
+      co_await port.reduced(*sum.reduction);
+      sum.reduction.reset();
+    }
+  }
 
   void find_places(Port& port) {
     std::vector<std::vector<int>> nodes;
@@ -258,11 +289,9 @@ class Daso final : public Rule {
   }
 
   Task merge(Port& port) {
-    const UnderWay sum = *under_way_;
+    UnderWay sum = *under_way_;
     under_way_.reset();
-    if (place_ == sum.turn) {
-      co_await port.reduced(sum.reduction);
-    }
+    co_await await_sum(port, sum);
     co_await tell_node(port, sum.turn);
     const double own = sum.num_updates == 0 ? 1 : 2 * static_cast<double>(sum.num_updates);
     const double all = own + static_cast<double>(across_.size());

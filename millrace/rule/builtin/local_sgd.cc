@@ -29,6 +29,12 @@ class LocalSgd final : public Rule {
 
   Task finish(Port& port) override { co_await average(port); }
 
+  void keep(Port& /*port*/, RuleMemory& memory) override {
+    memory.number("own samples", own_samples_);
+    memory.number("samples", samples_);
+    memory.number("updates", num_updates_);
+  }
+
  private:
   Task average(Port& port) {
     // Without samples nobody has moved since the last average, and all know it.

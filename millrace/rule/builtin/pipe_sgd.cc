@@ -13,8 +13,12 @@
 // Source: Li et al., "Pipe-SGD: A Decentralized Pipelined SGD Framework for Distributed Deep Net
 // Training", arXiv:1811.03619, algorithm 1. The drain is ours: without it the last gradients are
 // lost. A codec in the ring is the reduction's, not the rule's.
+#include <algorithm>
 #include <cstddef>
+#include <optional>
+#include <string>
 
+#include "millrace/base/error.h"
 #include "millrace/rule/arithmetic.h"
 #include "millrace/rule/rule.h"
 
@@ -32,8 +36,6 @@ class PipeSgd final : public Rule {
         slot.sum = &port.make_vector(port.num_elements());
       }
     }
-    num_started_ = 0;
-    num_applied_ = 0;
     co_return;
   }
 
@@ -58,20 +60,42 @@ class PipeSgd final : public Rule {
     }
   }
 
-  void keep(Port& /*port*/, RuleMemory& memory) override { memory.number("updates", num_updates_); }
+  // Within a segment this waits for the sums in flight, and keeps them unapplied.
+  void keep(Port& port, RuleMemory& memory) override {
+    memory.number("updates", num_updates_);
+    std::size_t in_flight = num_started_ - num_applied_;
+    memory.number("sums in flight", in_flight);
+    in_flight = std::min(in_flight, slots_.size() - 1);
+    num_started_ = num_applied_ + in_flight;
+    for (std::size_t i = 0; i < in_flight; ++i) {
+      Slot& slot = slot_of(num_applied_ + i);
+      Task arrival = await_sum(port, slot);
+      arrival.start();
+      MILLRACE_CHECK(arrival.done());
+      memory.vector("sum " + std::to_string(i), slot.sum, port.num_elements(), port);
+      memory.number("samples of sum " + std::to_string(i), slot.samples);
+    }
+  }
 
  private:
   struct Slot {
     Vector* sum = nullptr;
     double samples = 0;
-    int64_t reduction = 0;
+    std::optional<int64_t> reduction;  // until it has been awaited
   };
 
   Slot& slot_of(std::size_t number) { return slots_[number % slots_.size()]; }
 
+  static Task await_sum(Port& port, Slot& slot) {
+    if (slot.reduction) {
+      co_await port.reduced(*slot.reduction);
+      slot.reduction.reset();
+    }
+  }
+
   Task apply_next(Port& port) {
     Slot& slot = slot_of(num_applied_);
-    co_await port.reduced(slot.reduction);
+    co_await await_sum(port, slot);
     if (slot.samples > 0) {
       port.apply(*slot.sum, slot.samples);
     } else {
@@ -83,7 +107,7 @@ class PipeSgd final : public Rule {
   const int64_t warmup_;
   int64_t num_updates_ = 0;  // of all segments
   std::vector<Slot> slots_;
-  // Sums of this segment.
+  // Counts of sums; equal between segments.
   std::size_t num_started_ = 0;
   std::size_t num_applied_ = 0;
 };

@@ -29,6 +29,7 @@
 #include <algorithm>
 #include <cmath>
 #include <memory>
+#include <mutex>
 #include <span>
 #include <string>
 #include <string_view>
@@ -204,6 +205,7 @@ class Slim final : public Rule {
           }
         }
         running = pushed;
+        const std::lock_guard lock(mutex_);
         if (!pushed.empty() && ++num_rounds_ % options.refresh == 0) {
           Keys core = most_significant(port, *center_, last_, options.weight, layout_.num_core);
           answer_with(port, pushed, core);
@@ -217,6 +219,7 @@ class Slim final : public Rule {
     }
 
     void keep(Port& port, RuleMemory& memory) {
+      const std::lock_guard lock(mutex_);
       memory.vector("server", center_, port.num_elements(), port);
       memory.vector("server's last deltas", last_, port.num_elements(), port);
       keep_keys(memory, "server's core", core_);
@@ -225,6 +228,7 @@ class Slim final : public Rule {
 
    private:
     void open(Port& port, const Options& options) {
+      const std::lock_guard lock(mutex_);
       layout_ = layout_of(options, port);
       const bool starts = center_ == nullptr;  // else from what was kept
       if (starts) {
@@ -292,6 +296,8 @@ class Slim final : public Rule {
       }
     }
 
+    // For keep() within a segment. Merges need none: they follow a push of member 0, which waits.
+    std::mutex mutex_;
     Layout layout_;
     Vector* center_ = nullptr;
     Vector* last_ = nullptr;     // delta received of each element

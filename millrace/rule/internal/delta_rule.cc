@@ -7,7 +7,9 @@ namespace millrace {
 Task DeltaRule::begin(Port& port) {
   if (gathered_ == nullptr) {
     gathered_ = &port.make_vector(port.num_elements());
-    latest_ = most_ > 1 ? &port.make_vector(port.num_elements()) : nullptr;
+  }
+  if (latest_ == nullptr && most_ > 1) {
+    latest_ = &port.make_vector(port.num_elements());
   }
   Task rest = ServerRule::begin(port);
   co_await rest;
@@ -19,6 +21,14 @@ Task DeltaRule::finish(Port& port) {
   }
   Task rest = ServerRule::finish(port);
   co_await rest;
+}
+
+void DeltaRule::keep(Port& port, RuleMemory& memory) {
+  ServerRule::keep(port, memory);
+  memory.number("gathered updates", num_gathered_);
+  if (gathered_any()) {
+    memory.vector("gathered", gathered_, port.num_elements(), port);
+  }
 }
 
 void DeltaRule::give_gathered(Port& port, int what) {

@@ -18,6 +18,7 @@ class DeltaRule : public FirstCome<ServerRule> {
   Task begin(Port& port) override;
   // Pushes what is left, so that the server has all deltas after every segment.
   Task finish(Port& port) override;
+  void keep(Port& port, RuleMemory& memory) override;
 
  protected:
   // One update of the replica's own, none where it has no samples: gathers its delta, which stays

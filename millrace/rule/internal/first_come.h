@@ -21,6 +21,7 @@ class FirstCome : public Base {
         --num_present;
         on_goodbye(port, message.from);
       } else {
+        const std::lock_guard lock(this->shared_mutex());
         on_request(port, message);
       }
     }

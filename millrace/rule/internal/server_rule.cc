@@ -36,6 +36,7 @@ void ServerRule::give_request(Port& port, int what, Vector& vector, double numbe
 }
 
 void ServerRule::open(Port& port) {
+  const std::lock_guard lock(shared_mutex_);
   const bool starts = shared_ == nullptr;  // else it goes on, here or from what was kept
   if (starts) {
     shared_ = &port.make_vector(port.num_elements());
@@ -50,6 +51,7 @@ void ServerRule::open(Port& port) {
 
 void ServerRule::keep(Port& port, RuleMemory& memory) {
   if (port.member() == 0) {
+    const std::lock_guard lock(shared_mutex_);
     memory.vector("server", shared_, port.num_elements(), port);
   }
 }

@@ -9,6 +9,8 @@
 // here members know their own.
 #pragma once
 
+#include <mutex>
+
 #include "millrace/rule/rule.h"
 
 namespace millrace {
@@ -45,8 +47,11 @@ class ServerRule : public Rule {
 
   // Makes the server's vectors, at the first segment from the weights.
   void open(Port& port);
+  // Hold it to change shared() while member 0 may call keep().
+  std::mutex& shared_mutex() { return shared_mutex_; }
 
  private:
+  std::mutex shared_mutex_;
   Vector* reply_ = nullptr;
   Vector* shared_ = nullptr;
   Vector* incoming_ = nullptr;

@@ -6,7 +6,7 @@ import hmac
 import os
 import secrets
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -101,6 +101,17 @@ class Group:
         tensor = torch.tensor(values, dtype=torch.int64, device="cpu")
         dist.all_reduce(tensor, dist.ReduceOp.MAX, self.gloo)
         return tensor.tolist()
+
+    def start_maximum(self, values: Sequence[int]) -> Callable[[], list[int]]:
+        """Starts ``maximum`` in the background. Returns a function that waits for its result."""
+        tensor = torch.tensor(values, dtype=torch.int64, device="cpu")
+        work = dist.all_reduce(tensor, dist.ReduceOp.MAX, self.gloo, async_op=True)
+
+        def wait() -> list[int]:
+            work.wait()
+            return tensor.tolist()
+
+        return wait
 
     def of_first(self, values: list[int]) -> list[int]:
         """Returns process 0's values, none of which is negative. Raises unless all have equally many GPUs."""

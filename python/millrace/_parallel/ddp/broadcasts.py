@@ -1,6 +1,7 @@
 """Gives every process the parameters and buffers of one of them, at the points where DDP does."""
 
 import contextlib
+import itertools
 from collections.abc import Container, Iterator
 
 import torch
@@ -11,7 +12,7 @@ from ..._errors import invalid
 from ..._quantized import QuantizedTensor, codes_of
 from ..world import Group
 
-_KEPT_BYTES = 1 << 20  # enough for statistics; larger buffers are tables, queues or quantized weights
+_SMALL_BYTES = 1 << 20  # larger buffers are mostly constant tables, so they are sent only after a change
 
 
 class Broadcasts:
@@ -27,6 +28,7 @@ class Broadcasts:
         self._is_owed = True  # the next training call broadcasts; calls that evaluate do not change this
         self._is_in_step = False  # between a synchronized training call and its backward pass
         self._kept: list[tuple[Tensor, Tensor, Tensor]] = []  # a buffer, its value then, and the source's
+        self._large: dict[int, Tensor] = {}  # process 0's large buffers at the last broadcast, by position
         self._known = WeakIdKeyDictionary()  # parameters that have been broadcast
         if any(map(nn.parameter.is_lazy, [*model.parameters(), *model.buffers()])):
             raise invalid("lazy parameters cannot be broadcast; call the model once first")
@@ -71,11 +73,13 @@ class Broadcasts:
             self._pay(model, overwrites=False)
 
     def after_reduction(self, model: nn.Module) -> None:
-        small = [buffer for buffer in self._buffers(model) if buffer.nbytes <= _KEPT_BYTES]
-        received = [buffer.detach().clone() for buffer in small]
-        self._group.broadcast(received, 0)
+        pairs = self._receive(model)
         if self._group.rank:
-            self._kept = [(own, own.detach().clone(), new) for own, new in zip(small, received, strict=True)]
+            self._kept = [
+                (own, own.detach().clone(), new)
+                for own, new in pairs
+                if own.nbytes <= _SMALL_BYTES or not torch.equal(own, new)
+            ]
         self._is_owed, self._is_in_step = True, False
 
     def take_kept(self) -> None:
@@ -86,12 +90,35 @@ class Broadcasts:
         self._kept = []
 
     def _pay(self, model: nn.Module, overwrites: bool) -> None:
-        """Takes part in the owed broadcast. Large buffers have no other, so they are always overwritten."""
+        """Takes part in the owed broadcast."""
+        for own, new in self._receive(model, in_place=overwrites):
+            if overwrites and self._group.rank and own is not new:
+                own.data.copy_(new)
+
+    def _receive(self, model: nn.Module, in_place: bool = False) -> list[tuple[Tensor, Tensor]]:
+        """Returns each buffer with process 0's value, collectively. ``in_place`` overwrites small ones."""
         buffers = self._buffers(model)
-        self._group.broadcast(
-            [each if overwrites or each.nbytes > _KEPT_BYTES else each.detach().clone() for each in buffers],
-            0,
-        )
+        large = {index: each for index, each in enumerate(buffers) if each.nbytes > _SMALL_BYTES}
+        flags = [not self._is_sent(self._large.get(index), each) for index, each in large.items()]
+        changed = set(itertools.compress(large, self._group.maximum(flags) if large else ()))
+        self._large = {index: self._large[index] for index in large.keys() - changed}
+        sent = {
+            index: each if in_place and index not in large else each.detach().clone()
+            for index, each in enumerate(buffers)
+            if index not in self._large
+        }
+        self._group.broadcast(list(sent.values()), 0)
+        self._large |= {index: sent[index] for index in changed}
+        values = sent | self._large
+        return [(each, values[index]) for index, each in enumerate(buffers)]
+
+    def _is_sent(self, last: Tensor | None, buffer: Tensor) -> bool:
+        """Whether the last broadcast still serves for this buffer, as far as this process can tell."""
+        if last is None or last.shape != buffer.shape:
+            return False
+        if (last.dtype, last.device) != (buffer.dtype, buffer.device):
+            return False
+        return self._group.rank > 0 or torch.equal(last, buffer)
 
     def _send_checked(self, tensors: list[Tensor], source: int) -> None:
         self._group.check_equal(enumerate(map(codes_of, tensors)), "parameters or buffers")

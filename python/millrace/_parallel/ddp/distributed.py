@@ -23,12 +23,13 @@ from torch.utils.weak import WeakIdKeyDictionary
 from ... import _torch
 from ..._convert.module import state
 from ..._devices import device_of
-from ..._errors import Error, warn
+from ..._errors import Error, invalid, warn
 from .. import world
 from ..layout import Layout
 from .broadcasts import Broadcasts
 from .reduction import Reduction
 from .rule import RuleExchange, rule_config
+from .saved_rule import trained_checksums
 from .unwrapped import Unwrapped, Unwrapping
 
 
@@ -41,12 +42,6 @@ def connect(model: Module, layout: Layout) -> "Replica | None":
     if not world.size():
         world.warn_if_unconnected()
         return None
-    has_sync_norm = any(isinstance(module, torch.nn.SyncBatchNorm) for module in model.modules())
-    if world.size() > 1 and has_sync_norm and device_of(model).type == "cpu" and not layout.gpus:
-        warn(
-            "millrace: on the CPU, SyncBatchNorm cannot span the processes of a launcher; run the script "
-            "once with processes=N, whose replicas share their batch norm statistics"
-        )
     group = world.Group(len(layout.gpus))
     layout.agree = group.of_first if len(layout.gpus) > 1 else None
     layout.share_cores(group.core_ids)
@@ -66,9 +61,10 @@ class Replica:
         self._model: Callable[[], Any] = weakref.ref(model)
         self._attributes, self._group = vars(model), group
         ignored = frozenset(getattr(model, _torch.DDP_IGNORED, ()))
+        replaced = trained_checksums(model) if rule and group.rank else {}
         self._broadcasts = Broadcasts(model, group, ignored)
         self._reduction = Reduction(group, ignored)
-        self._rule = None if rule is None else RuleExchange(model, group, rule, ignored)
+        self._rule = None if rule is None else RuleExchange(model, group, rule, ignored, replaced)
         self._unwrapping = Unwrapping(model)
         self._lock = threading.RLock()  # each GPU has its own autograd thread
         self._hooks: Any = WeakIdKeyDictionary()
@@ -77,6 +73,7 @@ class Replica:
         self._is_expected = False
         # The script does not go through the model's call, so every backward pass counts.
         self._calls_parts = True
+        self._has_seen_call = False  # one that a backward pass may follow
         # The last call was synchronized. Several backward passes may each reach a part of its parameters.
         self._follows_call = False
         self._has_local_repeat = False
@@ -123,6 +120,7 @@ class Replica:
         ``is_in_function``: an ``autograd.Function`` makes it, as a reentrant checkpoint does.
         """
         model, has_gradients = self._model(), torch.is_grad_enabled()
+        self._check_sync_batch_norm(module)
         if self._rule is not None:
             self._before_call_under_rule(self._rule, model)
             yield
@@ -131,7 +129,7 @@ class Replica:
         if self._is_wrapped or model is None or _torch.are_functorch_transforms_active():
             yield
             return
-        is_unwrapped = self._unwrapping.is_unwrapped_call(of_submodule=module is not model)
+        is_unwrapped = self._unwrapping.is_unwrapped_call(module)
         synchronizes = has_gradients and not is_unwrapped and bool(model.require_backward_grad_sync)
         if is_in_backward():  # an activation checkpoint repeats it
             self._is_expected |= synchronizes and module is model and not self._reduction.is_running
@@ -148,15 +146,26 @@ class Replica:
             self._calls_parts = synchronizes and module is not model
             self._follows_call = synchronizes
         self._calls_parts |= is_in_function and not is_unwrapped
+        self._has_seen_call |= has_gradients or is_in_function
+
+    def _check_sync_batch_norm(self, module: Module) -> None:
+        """Raises where PyTorch would use local statistics. With a default group, it shares them or raises."""
+        if self._group.size == 1 or torch.distributed.is_initialized():
+            return
+        if any(isinstance(each, torch.nn.SyncBatchNorm) and each.training for each in module.modules()):
+            raise invalid(
+                "SyncBatchNorm needs GPUs and torch.distributed.init_process_group, as with DDP; on the "
+                "CPU, run the script once with processes=N, whose replicas share their statistics"
+            )
 
     def _before_call_under_rule(self, rule: RuleExchange, model: Module | None) -> None:
         if (wrapper := _torch.active_ddp_module(DistributedDataParallel)) is not None:
             # A library's DDP would average the gradients too.
             wrapper.require_backward_grad_sync = False  # type: ignore[assignment]
         if model is not None and torch.is_grad_enabled() and not is_in_backward():
-            rule.before_call()
             if self._broadcasts.new_parameters(model):
                 self._broadcasts.send_new_parameters(model, 0)
+            rule.before_call()
 
     def _broadcasting(
         self, model: Module, module: Module, synchronizes: bool
@@ -207,7 +216,8 @@ class Replica:
             if not self._reduction.is_running:
                 is_on = model.require_backward_grad_sync
                 is_left = self._follows_call and self._reduction.has_missed(parameter)
-                if self._is_expected or is_left or (self._calls_parts and is_on):
+                is_unwrapped = not self._has_seen_call and self._unwrapping.has_given(parameter)
+                if self._is_expected or is_left or (self._calls_parts and is_on and not is_unwrapped):
                     self._start_reduction(model)
                 elif self._follows_call and is_on and not self._has_local_repeat:
                     self._has_local_repeat = True
@@ -222,9 +232,12 @@ class Replica:
             )
 
     def _start_reduction(self, model: Module) -> None:
+        if not self._has_seen_call:
+            self._check_sync_batch_norm(model)
         if self._is_expected:
             self._reduction.forget_reached()
         self._is_expected = self._has_local_repeat = False
+        self._has_seen_call = True
         if not _torch.is_joining(model):
             self._broadcasts.before_reduction(model)
         elif not self._has_told_joined:

@@ -6,13 +6,15 @@ import threading
 import types
 import weakref
 from collections.abc import Callable
+from typing import Any
 
+from torch import Tensor
 from torch.nn import Module
+from torch.utils.weak import WeakIdKeyDictionary
 
 from ..._convert.module import state
 from ..._errors import script_frame
-
-_Line = tuple[types.CodeType, int]
+from .call_site import ITERATOR_METHODS, comes_from_model
 
 
 class _ProxyThread(threading.local):
@@ -26,7 +28,7 @@ class Unwrapping:
         self._model: Callable[[], Module | None] = weakref.ref(model)
         self._class, self._attributes = type(model), vars(model)
         self._thread = _ProxyThread()
-        self._lines: set[_Line] = set()  # where the script takes a submodule from the proxy
+        self._given: Any = WeakIdKeyDictionary()  # the submodules that the script has got from the proxy
 
     def model(self) -> Module:
         """Returns the model, or a plain module with its attributes if the script kept only the proxy."""
@@ -37,11 +39,22 @@ class Unwrapping:
         self._class = type(model)
         return model
 
-    def is_unwrapped_call(self, of_submodule: bool) -> bool:
-        """Whether a call came through the proxy. ``model.module.encoder(x)`` is known by its source line."""
-        return self._thread.is_inside or (
-            of_submodule and bool(self._lines) and _script_line() in self._lines
-        )
+    def is_unwrapped_call(self, module: Module) -> bool:
+        """Whether a call came through the proxy.
+
+        The proxy gives the submodules themselves, as DDP does. Their calls count as its own from then on,
+        except where the calling code gets them from the model, which DDP does not allow.
+        """
+        if self._thread.is_inside or (sites := self._given.get(module)) is None:
+            return self._thread.is_inside
+        frame, _ = script_frame()
+        if (site := (frame.f_code, frame.f_lasti)) not in sites:
+            sites[site] = not comes_from_model(frame, module, self.model())
+        return bool(sites[site])
+
+    def has_given(self, parameter: Tensor) -> bool:
+        """Whether the script has got the parameter's module from the proxy."""
+        return any(each is parameter for module in self._given for each in module.parameters(recurse=False))
 
     def attribute(self, name: str, proxy: "Unwrapped") -> object:
         model = self.model()
@@ -54,13 +67,16 @@ class Unwrapping:
         def unwrapped(owner: Module, /, *args: object, **kwargs: object) -> object:
             with state.patched(self._thread, "is_inside", True):
                 result = function(owner, *args, **kwargs)
+            if name in ITERATOR_METHODS:
+                self._noted(owner)
             return proxy if result is owner else self._noted(result)
 
         return types.MethodType(unwrapped, model)
 
     def _noted(self, value: object) -> object:
-        if isinstance(value, Module):
-            self._lines.add(_script_line())
+        for module in value.modules() if isinstance(value, Module) and value not in self._given else ():
+            if module is not self._model():
+                self._given.setdefault(module, {})  # for each place in the code, whether it is unwrapped
         return value
 
 
@@ -87,8 +103,3 @@ class Unwrapped:
 
 for _name in ("call", "getitem", "setitem", "delitem", "iter", "len", "repr", "setattr", "delattr", "dir"):
     setattr(Unwrapped, f"__{_name}__", functools.partialmethod(Unwrapped._forward, f"__{_name}__"))
-
-
-def _script_line() -> _Line:
-    frame, _ = script_frame()
-    return frame.f_code, frame.f_lineno

@@ -34,7 +34,7 @@ from .recomputation import Choice, Choices, Role, is_in_function
 _AS_IT_IS = object()  # stands for the result of a call that is left to PyTorch
 _RULE_NOTE = (
     "each process has its own weights, and rule {} exchanges them in optimizer.step; millrace.release(model) "
-    "gives all the agreed weights, and a resumed run starts the rule anew"
+    "gives all the agreed weights, and the optimizer's state dict has the rule's state"
 )
 
 
