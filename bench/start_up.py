@@ -1,15 +1,16 @@
 #!/usr/bin/env python3
-"""Measures how much later a script gets its first loss with `parallelize`, in its first run and its second.
+"""Measures how much later a script ends its third step with `parallelize`, in its first run and its second.
 
 usage: bench/start_up.py [--workloads NAME...] [--rounds N] [--json FILE]
 
 Each run is a new process that has imported PyTorch and the model's library. It is timed from the line, which
-imports Millrace, to the end of the first step. A first run has no conversion in its cache, but the machine's
+imports Millrace, to the end of the third step. A first run has no conversion in its cache, but the machine's
 choice of product kernels. `lora-N` is a narrow Llama of N layers with adapters.
 """
 
 import argparse
 import importlib
+import itertools
 import json
 import multiprocessing
 import os
@@ -23,6 +24,7 @@ from pathlib import Path
 from speed.machine import describe_machine
 from speed.workloads import SWEEP, WORKLOADS, Workload
 
+STEPS = 3
 SIDES = ("pytorch_s", "first_run_s", "second_run_s")
 NARROW = {"hidden_size": 128, "num_attention_heads": 4, "intermediate_size": 512, "vocab_size": 1000}
 CHOICES = WORKLOADS | {
@@ -36,24 +38,26 @@ CHOICES = WORKLOADS | {
 }
 
 
-def first_step_s(workload: Workload, cache: Path | None) -> float:
-    """Trains one step, with Millrace if it has a ``cache``."""
+def first_steps_s(workload: Workload, cache: Path | None) -> float:
+    """Trains three steps, with Millrace if it has a ``cache``."""
     from speed.tasks import make_task, trained_parameters
 
     task = make_task(workload)
-    batch, optimizer = task.batches()[0], task.optimizer(trained_parameters(task), fused=True)
+    batches, optimizer = task.batches(), task.optimizer(trained_parameters(task), fused=True)
     start = time.perf_counter()
     if cache is not None:
         os.environ["MILLRACE_CACHE"] = str(cache)
         importlib.import_module("millrace").parallelize(task.model, verbose=False)
-    task(*batch).backward()
-    optimizer.step()
+    for batch in itertools.islice(itertools.cycle(batches), STEPS):
+        task(*batch).backward()
+        optimizer.step()
+        optimizer.zero_grad()
     return round(time.perf_counter() - start, 3)
 
 
 def in_new_process(workload: Workload, cache: Path | None) -> float:
     with multiprocessing.get_context("fork").Pool(1) as pool:
-        return pool.apply(first_step_s, (workload, cache))
+        return pool.apply(first_steps_s, (workload, cache))
 
 
 def main() -> None:

@@ -28,7 +28,7 @@ def start_up() -> str:
         return {column: f"{each:.1f}" for column, each in seconds.items()}
 
     runs = {"First run": cells("first_run_s"), "Second run": cells("second_run_s")}
-    return table("", runs, "Seconds beyond PyTorch's first step", pad=False)
+    return table("", runs, "Seconds beyond PyTorch's first three steps", pad=False)
 
 
 def quickstart_time() -> str:

@@ -14,6 +14,7 @@ namespace millrace {
 
 namespace py = pybind11;
 
+void bind_call_observer(py::module_& module);
 void bind_calls(py::module_& module);
 void bind_devices(py::module_& module);
 void bind_hosts(py::module_& module);

@@ -129,6 +129,7 @@ PYBIND11_MODULE(_native, module) {
   });
   millrace::bind_layout(module);
   millrace::bind_cache_folder(module);
+  millrace::bind_call_observer(module);
   millrace::bind_calls(module);
   millrace::bind_devices(module);
   millrace::bind_hosts(module);

@@ -2,7 +2,6 @@
 
 import os
 import random
-import sys
 import warnings
 
 import frozen_model
@@ -18,9 +17,11 @@ from training import train_eagerly
 import millrace
 from millrace._convert.calls import checks
 from millrace._convert.check import repeats
+from millrace._convert.module.guards import Guards
 
 pytestmark = pytest.mark.usefixtures("isolated")
 FIRST = 4
+FACTOR = 1.0
 FULL = os.environ.get("MILLRACE_FULL") == "1"
 PIPELINE = {"stages": 2, "microbatches": 2}
 
@@ -33,18 +34,19 @@ def early(monkeypatch):
 
 @pytest.fixture
 def hidden(monkeypatch):
-    """A setting that no guard follows."""
-    monkeypatch.setattr(sys, "hidden_factor", 1.0, raising=False)
-    return lambda value: monkeypatch.setattr(sys, "hidden_factor", value)
+    """Changes a setting while the guards see nothing."""
+    monkeypatch.setattr(Guards, "changes", lambda self: iter(()))
+    return lambda value: monkeypatch.setitem(globals(), "FACTOR", value)
 
 
 def scaled(self, x):
-    return self.b(self.a(x).tanh() * sys.hidden_factor)
+    return self.b(self.a(x).tanh() * FACTOR)
 
 
-def test_a_change_that_no_guard_sees_ends_in_python(early, hidden):
+def test_a_change_that_no_guard_sees_ends_in_python(early, hidden, tmp_path):
     model, x = millrace.parallelize(Net(scaled), parallel=STAGES, verbose=False), randn(8, 4)
     before = model(x)
+    cached = list(tmp_path.glob("cache/conversions/*-*.json"))
     hidden(2.0)
     with pytest.warns(UserWarning, match="from now on, and earlier results may be wrong") as caught:
         found = [model(x) for _ in range(FIRST + 1)]
@@ -52,6 +54,7 @@ def test_a_change_that_no_guard_sees_ends_in_python(early, hidden):
     torch.testing.assert_close(found[0], before)
     torch.testing.assert_close(found[-3:], [scaled(model, x)] * 3)
     assert "on a later batch" in str(millrace.explain(model))
+    assert cached and not any(file.exists() for file in cached)
 
 
 def test_it_raises_if_python_is_forbidden(early, hidden):

@@ -33,6 +33,7 @@ from .module.batch import Loss, Signature
 from .module.device_view import DeviceView
 from .module.guards import Guards
 from .passes import manifest, pipeline, shares
+from .passes.rows.known import bias_tables
 from .passes.sequence import add_sequence_graphs
 from .rejection import reporting_bad_batch, without_advice
 from .weights.weights import Weights
@@ -53,6 +54,7 @@ class Conversion:
     guards: Guards = field(repr=False)
     _signature: Signature
     _trace: Trace = field(repr=False)
+    _key: str  # in the cache
     _from_device: bool = False
     _attempt: Attempt | None = None  # of a model that will run on a GPU
     _device: torch.device | None = None  # see convert_training
@@ -216,6 +218,7 @@ def repeat_check(
         state.substituted(model, {} if weights.in_files else {n: training.tensors[n] for n in changing}),
         effects.undone(task.roots),
         driver.converting(),
+        driver.deleting_on_mismatch(conversion._key),
     ):
         task.trained = set(parameter_layers(training.manifest))
         held = state.named_tensors(model)
@@ -342,16 +345,18 @@ def _convert(
 def _from_trace(task: Task, training: Conversion | None, split_from: float, trace: Trace) -> Conversion:
     like = training and [training.manifest["layers"], training.manifest["tensors"]]
     splits = any(size >= split_from for symbol, size in trace.hints.items() if symbol != "B")
-    key = cache.key(
-        task, trace, [task.purpose, manifest.state_names(task.model, trace.tensors), like, splits]
-    )
+    names = manifest.state_names(task.model, trace.tensors)
+    key = cache.key(task, trace, [task.purpose, names, like, splits, bias_tables(trace)])
 
     def build() -> Manifest:
         layers = training.manifest["layers"] if training else []
         with _after_effects(task, trace) if trace.effects else contextlib.nullcontext():
             return task.weights.checking(lambda: _build(task, trace, layers, splits))
 
-    result = driver.checked_once(key, build, may_reuse=not trace.effects)
+    def check(stored: Manifest) -> None:
+        task.weights.checking(lambda: _check_stored(task, trace, stored))
+
+    result = driver.cached(key, build, check)
     for effect in dict.fromkeys(each.message.removeprefix("cannot convert ") for each in trace.effects):
         warn(f"millrace: the converted model leaves out a side effect of {effect}")
     result = task.weights.with_formats(result)
@@ -362,7 +367,7 @@ def _from_trace(task: Task, training: Conversion | None, split_from: float, trac
     trace.tensors = trace.tensors | copies  # or the trace would keep the GPU's weights alive
     native = _native.Model(json.dumps(result), tensors)
     return Conversion(
-        result, tensors, native, task.weights, trace.watched, task.signature, trace, task.from_device
+        result, tensors, native, task.weights, trace.watched, task.signature, trace, key, task.from_device
     )
 
 
@@ -406,6 +411,14 @@ def _build(task: Task, trace: Trace, like: Sequence[LayerEntry], splits_sequence
     if task.training:
         return driver.divided_if_correct(functools.partial(shares.for_training, trace), checked)
     return checked((shares.for_evaluation if task.purpose == "evaluate" else shares.for_prediction)(trace))
+
+
+def _check_stored(task: Task, trace: Trace, stored: Manifest) -> None:
+    """Compares an earlier run's graphs with the module. Branches that no trace has taken may differ now."""
+    stored["guards"] = []
+    checker = _checker(task, trace, stored)
+    checker.check_whole()
+    stored["guards"] = manifest.guards(trace.guards, set(_needless_guards(trace, checker)))
 
 
 def _needless_guards(trace: Trace, checker: Checker) -> Iterator[sizes.Expr]:

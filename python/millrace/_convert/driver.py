@@ -1,7 +1,7 @@
 """Drives a conversion, for ``parallelize``, ``Trainer`` and ``convert`` alike.
 
 It tries each view of the model's devices, then open and fixed sizes, then a divided and a whole batch. It
-caches what has passed its checks. The callers say how to trace, and what to build from a trace.
+caches what it builds, and checks that in every run. The callers say how to trace, and what to build.
 """
 
 import contextlib
@@ -111,9 +111,22 @@ def divided_if_correct(
     return checked(divide(reason))
 
 
-def checked_once(key: str, check: Callable[[], Any], may_reuse: bool = True) -> Any:
-    """Returns the cached result for this key, or else calls ``check`` and caches its result."""
-    result = cache.load(key) if may_reuse else None
-    if result is None:
-        cache.store(key, result := check())
+@contextlib.contextmanager
+def deleting_on_mismatch(trace_key: str) -> Iterator[None]:
+    """Deletes all that the cache holds for a trace if a comparison fails."""
+    try:
+        yield
+    except Mismatch:
+        cache.delete(trace_key)
+        raise
+
+
+def cached(name: str, build: Callable[[], Any], check: Callable[[Any], None]) -> Any:
+    """Returns the cache's entry if it passes ``check``. Otherwise ``build`` makes and checks a new one."""
+    if (stored := cache.load(name)) is not None:
+        with contextlib.suppress(Mismatch):
+            check(stored)
+            return stored
+        cache.delete(name)
+    cache.store(name, result := build())
     return result

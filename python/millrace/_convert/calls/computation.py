@@ -3,6 +3,7 @@
 import functools
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 from torch import Tensor
 
@@ -14,6 +15,7 @@ from ..ir.model_format import Header
 from ..ir.trace import Trace
 from ..module import state
 from ..passes import pipeline, shares
+from ..passes.rows.known import bias_tables
 from ..passes.sequence import add_sequence_graphs
 from . import checks
 from .graphs import CallGraphs, PassThrough, build
@@ -49,12 +51,11 @@ class Computation:
         numbers = {
             value: index for index, value in enumerate(v for node in trace.nodes for v in node.results)
         }
-        key = cache.digest(
-            [self.key, [(numbers[value], value in seeded) for value in outputs], splits_sequence]
-        )
+        with_tensors = replace(trace, tensors=dict(tensors))
+        wanted = [(numbers[value], value in seeded) for value in outputs]
+        name = cache.entry_of(self.key, [wanted, splits_sequence, bias_tables(with_tensors)])
 
         def checked(program: shares.MicrobatchProgram) -> dict[str, object]:
-            with_tensors = replace(trace, tensors=dict(tensors))
             layers = pipeline.layers_of(with_tensors, program)
             built = build(trace, self.header, self.trained, outputs, seeded, program, layers)
             checks.check_graphs(built, example, tensors, self.trained, seeded)
@@ -64,10 +65,13 @@ class Computation:
 
         def divided() -> dict[str, object]:
             divide = functools.partial((self.division or shares.OutputShares(trace)).program, outputs)
-            with driver.rejecting(), driver.converting(), state.quiet():
-                return driver.divided_if_correct(divide, checked, self.why_undivided, lambda _: "the model")
+            return driver.divided_if_correct(divide, checked, self.why_undivided, lambda _: "the model")
 
-        result = CallGraphs(trace, outputs, **driver.checked_once(key, divided))
+        def check(entry: dict[str, Any]) -> None:
+            checks.check_graphs(CallGraphs(trace, outputs, **entry), example, tensors, self.trained, seeded)
+
+        with driver.rejecting(), driver.converting(), state.quiet():
+            result = CallGraphs(trace, outputs, **driver.cached(name, divided, check))
         self.division = None
         result.manifest["example"] = trace.sizes_of(example)
         return result

@@ -27,7 +27,7 @@ from ..module.guards import Guards
 from ..module.targets import target_of
 from ..passes import manifest, shares
 from . import checks
-from .arguments import BatchDim, graph_inputs
+from .arguments import graph_inputs
 from .computation import Computation
 from .tracing import CallTask, Structure
 
@@ -42,7 +42,7 @@ class CallConversion:
     """A checked trace, and the places in the module that it reads and writes. It keeps no module alive."""
 
     def __init__(
-        self, task: CallTask, trace: Trace, why_undivided: str, division: shares.OutputShares | None
+        self, task: CallTask, trace: Trace, why_undivided: str, division: shares.OutputShares
     ) -> None:
         model = task.model
         self.attempt: Attempt | None = None  # of a module that is on devices
@@ -69,12 +69,8 @@ class CallConversion:
         key = cache.key(
             task, trace, [task.training, task.batch_dims, flags, [v.name for v in trace.differentiated]]
         )
-
-        def check() -> dict[str, object]:
+        with driver.deleting_on_mismatch(key):
             checks.check_trace(task, trace)
-            return {}
-
-        driver.checked_once(key, check)
         trained = [name for name in trace.sources if name in task.trained]
         checkpoints = self.structure.checkpoints or bool(task.around and task.around.checkpoints)
         self.computation = Computation(
@@ -88,7 +84,8 @@ class CallConversion:
         self, model: torch.nn.Module, tensors: list[Tensor], objects: list[object], at: dict[str, int]
     ) -> None:
         """Compares the trace with the module on a later call's arguments. Raises ``Mismatch``."""
-        with driver.converting(), self.attempt.on_host(model) if self.attempt else contextlib.nullcontext():
+        on_host = self.attempt.on_host(model) if self.attempt else contextlib.nullcontext()
+        with driver.deleting_on_mismatch(self.computation.key), driver.converting(), on_host:
             self._compare(model, tensors, objects, at)
 
     def check_on_devices(
@@ -144,7 +141,7 @@ class CallConversion:
     def finish(self, original: Callable[[Tensor], Tensor]) -> None:
         """Fixes the guards once the module holds its own tensors again. ``original`` undoes a host copy."""
         self._places |= {name: ({name: original(each)}, name) for name, each in self._constants.items()}
-        self._constants, self.structure.reads = {}, None
+        self._constants = {}
         self._decided = {name: example_of(self.tensor(name)).clone() for name in self.structure.decided}
         self.trace.watched.freeze()
 
@@ -186,20 +183,13 @@ class CallConversion:
 
     def symbols(self, tensors: Sequence[Tensor]) -> dict[str, int] | None:
         """Returns the sizes of a call of this form, if the trace holds for them."""
-        return symbols_of(self.trace, self.batch_dims, tensors)
-
-
-def symbols_of(
-    trace: Trace, batch_dims: Sequence[BatchDim | None], tensors: Sequence[Tensor]
-) -> dict[str, int] | None:
-    """Returns the values of the trace's symbols for these tensors, if it holds for them."""
-    found: dict[str, int] = {}
-    for value, tensor, dim in zip(trace.inputs[1:], tensors, batch_dims, strict=True):
-        shape = list(tensor.shape) if dim is None else dim.shape_in_graph(tensor.shape)
-        if shape is None:
-            return None
-        for expected, size in zip(value.shape, shape, strict=True):
-            if size != (found.setdefault(expected, size) if isinstance(expected, str) else expected):
+        found: dict[str, int] = {}
+        for value, tensor, dim in zip(self.trace.inputs[1:], tensors, self.batch_dims, strict=True):
+            shape = list(tensor.shape) if dim is None else dim.shape_in_graph(tensor.shape)
+            if shape is None:
                 return None
-    found.setdefault("B", 1)
-    return found if sizes.holds(trace.guards, found) else None
+            for expected, size in zip(value.shape, shape, strict=True):
+                if size != (found.setdefault(expected, size) if isinstance(expected, str) else expected):
+                    return None
+        found.setdefault("B", 1)
+        return found if sizes.holds(self.trace.guards, found) else None

@@ -13,7 +13,7 @@ from torch import Tensor
 from ... import _torch
 from ..._errors import Error
 from .. import driver
-from ..capture import budget, dimensions
+from ..capture import dimensions
 from ..capture.packages import package_of
 from ..capture.tracer import TraceError
 from ..check.check import Mismatch
@@ -26,9 +26,8 @@ from ..passes import shares
 from ..rejection import rejecting_failures, unsupported
 from . import arguments
 from .arguments import BatchDim, graph_inputs
-from .conversion import ONE_SAMPLE, UNDIVIDED, AsPlaced, CallConversion, symbols_of
+from .conversion import ONE_SAMPLE, UNDIVIDED, AsPlaced, CallConversion
 from .integer_arguments import IntegerArguments
-from .stored import StoredTrace, StoredTraces
 from .tracing import Attribute, CallTask, Surroundings
 
 _MAX_GUESSES = 4  # of the batch dimensions, for each candidate of the batch size
@@ -188,28 +187,9 @@ class _Search:
         self._undivided: CallConversion | None = None  # the first that is correct
         self._dependence = ""  # why the samples of the first trace depend on each other
         self.flattened: tuple[list[Tensor], list[object]] = [], []  # the call's tensors and objects
-        self._candidates: dict[CallConversion, StoredTrace] = {}
 
     def run(self) -> CallConversion:
-        """Returns the conversion that an earlier run has stored, or searches for one and stores it."""
-        carried = list(_tensor_attributes(self._model))
-        if self._around or not self._is_for_cpu:
-            return self._search(carried)
-        task = self._task(carried)
-        # A first conversion serves all sizes for which it holds. Later ones are made for their sizes.
-        shapes = [tensor.shape for tensor in (*self._earlier, *task.tensors)] if self._earlier else []
-        call = [task.form, carried, task.integers.values, self._sized, shapes, task.casts, task.training]
-        store = StoredTraces(self._model, [*call, self._must_divide, budget.scale()])
-        if (stored := store.load()) is not None:
-            task = self._task(stored.carried)
-            if symbols_of(stored.trace, stored.batch_dims, task.tensors) is not None:
-                task = replace(self._with_dims(task, stored.batch_dims), unread=stored.unread)
-                self.watched = stored.trace.watched
-                with contextlib.suppress(Mismatch):
-                    return CallConversion(task, stored.trace, stored.why_undivided, None)
-        conversion = self._search(carried)
-        store.store(self._candidates[conversion])
-        return conversion
+        return self._search(list(_tensor_attributes(self._model)))
 
     def _task(self, carried: list[Attribute]) -> CallTask:
         """Describes the call with these carried attributes, as if it had no samples."""
@@ -280,22 +260,12 @@ class _Search:
         division = shares.OutputShares(trace)
         reason = division.program(trace.outputs, reason).why_undivided
         if not reason:
-            return self._checked(task, trace, reason, division)
+            return CallConversion(task, trace, reason, division)
         if self._undivided or (self._must_divide and has_samples):
             self._dependence = self._dependence or reason
         else:
-            self._undivided = self._checked(task, trace, reason, division)
+            self._undivided = CallConversion(task, trace, reason, division)
         return None
-
-    def _checked(
-        self, task: CallTask, trace: Trace, why_undivided: str, division: shares.OutputShares
-    ) -> CallConversion:
-        candidate = StoredTrace(
-            replace(trace), task.batch_dims, task.carried, set(task.unread), why_undivided
-        )
-        conversion = CallConversion(task, trace, why_undivided, division)
-        self._candidates[conversion] = candidate
-        return conversion
 
     def _note_failure(self, error: TraceError | Mismatch, retries: bool) -> None:
         self._failures.append(error.rejection)

@@ -20,7 +20,7 @@ from ..capture.fake_results import SYMBOLIC
 from ..capture.integers import stand_ins_for
 from ..capture.recorder import Recorder
 from ..capture.tracer import Traceable, Tracer
-from ..capture.watcher import Read, Watcher
+from ..capture.watcher import Watcher
 from ..ir import sizes
 from ..ir.graph import Value, aten
 from ..ir.sizes import Expr, Shape
@@ -72,7 +72,6 @@ class Structure:
     use: objects.ObjectUse
     orders: dict[Value, list[int]]  # of the dimensions in memory, for outputs that are not contiguous
     casts: autocast.Settings
-    reads: list[Read] | None  # until the trace is stored: they refer to the module
     rebound: set[str] = field(default_factory=set)  # buffers that are assigned, not written into
 
 
@@ -322,7 +321,6 @@ class _TracedCall:
             use,
             self._orders,
             task.casts,
-            done.reads,
         )
 
     def _example_size(self, size: int) -> int:

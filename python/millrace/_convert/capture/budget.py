@@ -34,12 +34,8 @@ def limited(factor: float | None) -> Iterator[None]:
         _scale.reset(token)
 
 
-def scale() -> float | None:
-    return _scale.get()
-
-
 def enforced(tracer: Tracer) -> contextlib.AbstractContextManager[object]:
-    factor = scale()
+    factor = _scale.get()
     return contextlib.nullcontext() if factor is None else _Counter(tracer, factor)
 
 

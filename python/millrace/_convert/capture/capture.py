@@ -20,24 +20,20 @@ from . import budget
 from .changes import Setting
 from .leftovers import Leftovers
 from .tracer import Traceable, Tracer
-from .watcher import Read, Watcher, distinct
+from .watcher import Watcher
 
 _RETURN_IT = "return the new value, or assign it to an attribute"
 
 
 @dataclass
 class ForwardPass:
-    """The outcome of ``run``. ``assigned`` lists the attributes of the task's modules that it has set.
-
-    ``reads`` is None if repeating them would not find all that the pass has read.
-    """
+    """The outcome of ``run``. ``assigned`` lists the attributes of the task's modules that it has set."""
 
     output: object
     assigned: list[tuple[Module, str]]
     settings: list[Setting]
     checkpoints: bool
     label_of: Callable[[object], str | None]
-    reads: list[Read] | None
 
 
 def capture(
@@ -85,10 +81,8 @@ def run(
     effects.raise_first()
     changed += filter(None, map(watcher.label_of, tracer.written_constants()))
     report_changes(tracer, changed)
-    is_known = not watcher.further_roots and all(map(watcher.label_of, tracer.outside_constants()))
-    reads = distinct(watcher.reads) if is_known else None
     assigned = list(watcher.assigned.values())
-    return ForwardPass(output, assigned, settings, checkpoints.is_set(), watcher.label_of, reads)
+    return ForwardPass(output, assigned, settings, checkpoints.is_set(), watcher.label_of)
 
 
 def report_changes(tracer: Tracer, labels: Sequence[str]) -> None:

@@ -7,6 +7,7 @@ import io
 import itertools
 import logging
 import random
+import types
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -19,6 +20,7 @@ from ..._errors import Error
 from ..module import state, threads
 from ..module.guards import Guards
 from ..rejection import is_installed, unsupported
+from .compiled_functions import looks_outside, name_of
 from .recorder import Recorder
 from .watcher import Watcher
 
@@ -43,8 +45,12 @@ class Effects:
         if self.found and not self._tolerated:
             raise self.found[0]
 
-    def _add_here(self, reason: str, advice: str = _OUTSIDE) -> None:
+    def add_here(self, reason: str, advice: str = _OUTSIDE) -> None:
         self.add(self._recorder.reject(reason, advice))
+
+    def add_outside_call(self, builtin: object) -> None:
+        reason = f"it calls {name_of(builtin)}, which may use a file, the clock or other outside state"
+        self.add_here(reason, "do that outside the model, and pass the value")
 
     @contextlib.contextmanager
     def watching(self, model: Module) -> Iterator[None]:
@@ -54,12 +60,12 @@ class Effects:
         def seed(original: Callable[..., object], *args: object, **kwargs: object) -> object:
             reason = "it sets PyTorch's generator and draws from it"
             seedings.append(self._recorder.reject(reason, "keep those numbers in a buffer"))
-            self._add_here("it sets PyTorch's generator")
+            self.add_here("it sets PyTorch's generator")
             return original(*args, **kwargs)
 
         before = _registered(model)
         with contextlib.ExitStack() as stack:
-            stack.enter_context(_redirecting_output(self._add_here))
+            stack.enter_context(_redirecting_output(self.add_here))
             for owner, name in itertools.product((torch, torch.random), ("manual_seed", "set_rng_state")):
                 stack.enter_context(
                     threads.replaced(owner, name, functools.partial(seed, getattr(owner, name)))
@@ -75,14 +81,14 @@ class Effects:
     def check_function(self, func: object, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
         tensor: Any = Tensor
         if func in (Tensor.retain_grad, tensor.grad.__get__, tensor.grad.__set__):
-            self._add_here("it uses a tensor's grad")
+            self.add_here("it uses a tensor's grad")
         sets_flag = func in (Tensor.requires_grad_, tensor.requires_grad.__set__)
         if sets_flag and isinstance(args[0], torch.nn.Parameter):
             wanted = args[1] if len(args) > 1 else kwargs.get("requires_grad", True)
             if wanted != args[0].requires_grad:
-                self._add_here("it changes requires_grad of a parameter")
+                self.add_here("it changes requires_grad of a parameter")
         if kwargs.get("generator") is not None:
-            self._add_here("it draws from a generator of its own", "use PyTorch's global one")
+            self.add_here("it draws from a generator of its own", "use PyTorch's global one")
 
     def check_reachable(self, label: str, value: object) -> None:
         """Reports a file, iterator or generator. Call it before the model uses one, which is irreversible."""
@@ -92,6 +98,9 @@ class Effects:
         elif isinstance(value, Iterator) or (is_generator and not isinstance(value, Module)):
             reason = f"{label} is an iterator or a random generator"
             self.add(unsupported("", reason, "pass its values as tensors"))
+        elif isinstance(value, functools.partial):  # its call of a compiled function cannot be observed
+            if isinstance(value.func, types.BuiltinFunctionType) and looks_outside(value.func):
+                self.add_outside_call(value.func)
 
 
 @contextlib.contextmanager

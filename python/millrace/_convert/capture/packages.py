@@ -7,8 +7,14 @@ from collections.abc import Mapping
 
 from ..rejection import is_installed
 
-# Their global variables are registries and caches, which no script changes between steps.
+# Their code is too large to follow by its names, so only the functions that run are guarded.
 _LIBRARIES = {*sys.stdlib_module_names, "accelerate", "millrace", "numpy", "peft", "torch", "transformers"}
+
+WRAPPERS = (
+    *(types.MethodType, staticmethod, classmethod, property),
+    *(functools.partial, functools.partialmethod, functools.cached_property),
+)
+WRAPPED = ("__func__", "__self__", "fget", "func", "args", "keywords")  # their attributes
 
 
 def package_of(thing: object) -> str:
@@ -25,6 +31,25 @@ def is_library(scope: Mapping[str, object]) -> bool:
 
 def is_package(scope: Mapping[str, object]) -> bool:
     return is_installed(scope.get("__file__"))
+
+
+def is_users_scope(scope: Mapping[str, object]) -> bool:
+    return not is_library(scope) and not is_package(scope)
+
+
+def is_users(value: object) -> bool:
+    """Whether it is, or wraps, a function, class or module of the user's, or an object of such a class."""
+    kind = type(value)
+    if issubclass(kind, WRAPPERS):
+        return any(is_users(getattr(value, part, None)) for part in WRAPPED)
+    if isinstance(value, types.FunctionType):
+        return is_users_scope(value.__globals__) or is_users(vars(value).get("__wrapped__"))
+    if issubclass(kind, types.ModuleType):
+        return "__file__" in vars(value) and is_users_scope(vars(value))
+    if kind.__module__ == "functools":
+        return is_users(getattr(value, "__wrapped__", None))
+    module = sys.modules.get((value if issubclass(kind, type) else kind).__module__)
+    return module is not None and is_users_scope(vars(module))
 
 
 def absolute_name(name: str, scope: Mapping[str, object]) -> str:

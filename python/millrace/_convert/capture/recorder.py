@@ -121,7 +121,6 @@ class Recorder(_torch.TorchDispatchMode):
         self.checks = ValueChecks(self.emit)
         self.overwritten: list[Value] = []  # through ``data``
         self.written: list[Value] = []  # the values that any write has replaced
-        self.literals: set[int] = set()  # the ids of the tensors that the pass has made of Python's numbers
         self._adopt = adopt
         self._decide = decide
         self._slots: dict[int, Slot] = {}
@@ -405,8 +404,6 @@ class Recorder(_torch.TorchDispatchMode):
         outputs = [None if fake is None else self._describe(fake) for fake in fakes]
         recorded = map_leaves(args, self._argument)
         parent = self._slot(args[0]) if op.is_view else None
-        if op is aten.lift_fresh.default:
-            self.literals.add(id(args[0]))
         if operator_name(op) in _RESHAPES and op is not aten.view.dtype:
             op, recorded = aten.reshape.default, [recorded[0], self._result_shape(result)]
         if _is_whole_view(op, recorded, outputs[0]):

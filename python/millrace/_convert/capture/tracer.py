@@ -35,6 +35,7 @@ from .fake_results import SYMBOLIC
 from .float32_regions import Regions
 from .recorder import Recorder
 from .reuse import BlockReuse, CopiedResults
+from .running import RunningCode
 from .symbolic import KEEP_ALL_ELEMENTS, Symbols
 from .watcher import Watcher
 
@@ -184,6 +185,7 @@ class Tracer:
                 self._scopes(paths),
                 reuse.intercepting() if self.task.reuses_blocks and not regions else contextlib.nullcontext(),
                 watcher,
+                RunningCode(watcher, self.watched, self.effects).observed(),
                 recorder,
                 calls,
                 state.patched(recorder.symbols, "in_model_code", True),
@@ -251,10 +253,6 @@ class Tracer:
     def written_constants(self) -> list[Tensor]:
         """Returns the tensors outside the model's state into which the pass has written."""
         return [tensor for tensor in self._constants if self.recorder.value(tensor).node]
-
-    def outside_constants(self) -> list[Tensor]:
-        """Returns the tensors outside the model's state that the pass has read, and has not made itself."""
-        return [each for each in self._constants if id(each) not in self.recorder.literals]
 
     def _constant(self, tensor: Tensor) -> tuple[str, Tensor]:
         """Names a tensor that is not the model's. Also returns what the trace keeps of it."""

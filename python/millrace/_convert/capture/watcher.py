@@ -7,7 +7,6 @@ import enum
 import functools
 import gc
 import operator
-import os
 import sys
 import threading
 import types
@@ -21,13 +20,12 @@ from torch.nn import Module
 
 from ... import _torch
 from ..module import state
-from ..module.guards import CONTAINERS, MISSING, Guards, Holder, is_array, items_of
-from .bytecode import Names, names_in
+from ..module.guards import CONTAINERS, IMMUTABLE_TYPE, MISSING, Guards, Holder, is_array, items_of
+from .bytecode import Names, names_in, nested_code
 from .changes import Changes, data_names
 from .holders import Attributes, Cell, Computed, Memory, Namespace
-from .packages import absolute_name, is_library, is_package, package_of
+from .packages import WRAPPED, WRAPPERS, absolute_name, is_library, is_package, is_users, package_of
 
-IMMUTABLE_TYPE = 1 << 8
 # The standard library's holders of settings. Its other objects are constant, or change only their caches.
 _NAMESPACES = {
     "argparse",
@@ -42,6 +40,7 @@ _NAMESPACES = {
 _READS_ALL = {"__dict__", "attrgetter", "eval", "globals", "vars"}  # names through which any other is read
 _BY_NAME = {"getattr", "hasattr"}
 _MAX_PACKAGE_ITEMS = 64  # a package's larger containers are registries
+_CACHED_FUNCTION = type(functools.cache(len))
 _DICT_VIEWS = (types.MappingProxyType, *map(type, ({0: 0}.keys(), {0: 0}.values(), {0: 0}.items())))
 
 
@@ -61,8 +60,7 @@ class Watcher:
     """Guards what the model reads, and saves it in ``changes``, by intercepting attribute access.
 
     An object is watched from the moment that it is read, so this follows references to any depth.
-    ``assigned`` holds the attributes that were assigned in the roots' own modules. Repeating the ``reads``
-    gives the same guards without running the model, unless there are ``further_roots``.
+    ``assigned`` holds the attributes that were assigned in the roots' own modules.
     """
 
     def __init__(
@@ -83,15 +81,15 @@ class Watcher:
         self.assigned: dict[tuple[int, str], tuple[Module, str]] = {}
         self.assignments = 0
         self.reads: list[Read] = []
-        self.further_roots = 0
         self._own = {each for root in roots.values() if isinstance(root, Module) for each in root.modules()}
         self.changes = Changes()
         self.tests_for_int = False  # some code may ask `type(x) is int`, which no stand-in can answer
         self._imports: set[str] = set()
+        self._cached_functions: list[tuple[str, object]] = []
         self._is_reading_all = False
         self._guards, self._roots = guards, roots
-        self.watched: list[object] = []  # all that the model may have reached, in the order of finding
-        self._watched: dict[int, tuple[str, int]] = {}  # the label and index of each, by its id
+        self._watched: dict[int, tuple[str, object]] = {}  # all that the model may have reached, by id
+        self._codes: set[int] = outer._codes if outer else set()  # the ids of the watched functions' code
         self._check = check
         # Reads of these cannot be intercepted, so every attribute name in the user's code is guarded.
         self._namespaces: list[tuple[str, Namespace, bool]] = []
@@ -121,12 +119,35 @@ class Watcher:
     def __exit__(self, *exception: object) -> None:
         self._thread = None
         self._follow_imports()  # those that the pass has made for the first time
+        for label, function in self._cached_functions:  # after `cache_clear`, a result may differ
+            for results in (each for each in gc.get_referents(function) if type(each) is dict):
+                for key in results:
+                    self._guards.add(f"a cached result of {label}", results, key)
         self._patches.close()
 
     def add(self, label: str, root: object) -> None:
-        """Watches code that the model reaches through PyTorch's dispatcher."""
-        self.further_roots += 1
+        """Watches a value that the model reaches through a library or through PyTorch's dispatcher."""
         self._unobserved(self._watch, label, root)
+
+    def add_variable(self, label: str, holder: Namespace, name: str) -> None:
+        """Guards and watches a library's variable that the user's code names."""
+        self._unobserved(self._read_names, [name], [(label, holder, True)])
+
+    def add_running(self, frame: types.FrameType) -> bool:
+        """Watches a function that is about to run. Returns False if its closure cannot be found."""
+        code = frame.f_code
+        if id(code) not in self._codes and code.co_argcount:  # such as an operator or a property
+            owner = frame.f_locals[code.co_varnames[0]]
+            kind = owner if issubclass(type(owner), type) else type(owner)
+            self._unobserved(self._read_class, f"{kind.__name__}.{code.co_name}", kind, code.co_name)
+        if id(code) not in self._codes and {*code.co_freevars} <= {"__class__"}:
+            cells = tuple(types.CellType() for _ in code.co_freevars)
+            self.add(code.co_qualname, types.FunctionType(code, frame.f_globals, closure=cells))
+        return id(code) in self._codes
+
+    @property
+    def is_paused(self) -> bool:
+        return self._thread is None
 
     def paused(self) -> contextlib.AbstractContextManager[None]:
         """Lets the converter read the model's attributes without guarding them."""
@@ -135,14 +156,6 @@ class Watcher:
     def repeat(self, read: Read) -> None:
         """Guards what this read would. Call it while ``paused``."""
         (self._note_name if read.is_by_name else self._read_attribute)(read.owner, read.name)
-
-    def number_of(self, thing: object) -> int | None:
-        """Returns the object's index in ``watched``."""
-        return self._watched[id(thing)][1] if id(thing) in self._watched else None
-
-    def intercepts(self, thing: object) -> bool:
-        """Whether each read of this object's attributes is seen."""
-        return id(thing) in self._watched and (type(thing) in self._classes or isinstance(thing, Module))
 
     def _unobserved(self, work: Callable[..., None], *args: object) -> None:
         thread, self._thread = self._thread, None
@@ -222,10 +235,11 @@ class Watcher:
         self._watch(label, holder.get(name, None))
 
     def _watch(self, label: str, value: Any) -> None:
-        if id(value) in self._watched or isinstance(value, int | float | str | enum.Enum | Watcher | None):
+        if id(value) in self._watched or isinstance(value, int | float | str | Watcher | None):
             return
-        self._watched[id(value)] = (label, len(self.watched))
-        self.watched.append(value)
+        if isinstance(value, enum.Enum) and not is_users(value):
+            return
+        self._watched[id(value)] = (label, value)
         if not self._in_package:
             self._check(label, value)
         if isinstance(value, Module):
@@ -237,9 +251,13 @@ class Watcher:
                     self._watch(f"{label}.{name}", item)
         elif isinstance(value, types.FunctionType):
             self._watch_function(value)
-        elif isinstance(value, types.MethodType | staticmethod | classmethod | property | functools.partial):
-            for part in ("__func__", "__self__", "fget", "func", "args", "keywords"):
+        elif isinstance(value, WRAPPERS):
+            for part in WRAPPED:
                 self._watch(label, getattr(value, part, None))
+        elif isinstance(value, _CACHED_FUNCTION):
+            if is_users(value):
+                self._watch(label, value.__wrapped__)
+                self._cached_functions.append((label, value))
         elif isinstance(value, types.BuiltinMethodType | types.MethodWrapperType):
             if isinstance(value.__self__, CONTAINERS) and not self._in_package:  # such as a dict's get
                 self._guards.add(label, Computed(functools.partial(getattr, value)), "__self__")
@@ -315,6 +333,7 @@ class Watcher:
         code, scope = function.__code__, function.__globals__
         if is_library(scope):
             return
+        self._codes.update(map(id, nested_code(code)))
         names, parts = names_in(code), Computed(functools.partial(getattr, function))
         self.tests_for_int |= {"type", "int"} <= {*names.variables}
         with state.patched(self, "_in_package", is_package(scope) and not self._is_block):
@@ -337,7 +356,7 @@ class Watcher:
         self._read_names(new, list(self._namespaces))
 
     def _follow_indirect_reads(self, names: Names, scope: dict[str, object]) -> None:
-        """Follows a function's imports, computed attribute names and environment variables."""
+        """Follows a function's imports and computed attribute names."""
         used = {*names.variables, *names.attributes}
         if names.stored:
             self.changes.keep_names("the global variables", scope)
@@ -345,8 +364,6 @@ class Watcher:
         if used & {"__import__", "import_module", "modules"}:
             self._imports.update(names.texts)
         self._follow_imports()
-        for name in names.texts if used & {"environ", "getenv"} else ():
-            self._guards.add(f"the environment variable {name}", os.environ, name)
         for name in used & {"stdout", "stderr"} if "sys" in used else ():
             self._check(f"sys.{name}", getattr(sys, f"__{name}__"))
         for name in _BY_NAME.intersection(names.variables) - scope.keys():

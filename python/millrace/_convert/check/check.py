@@ -274,6 +274,19 @@ class Checker:
 
     def check(self, program: MicrobatchProgram, layers: Sequence[Layer]) -> None:
         """Compares each layer and the whole, preferably at new sizes. Raises ``Mismatch``."""
+        wanted, expected = self._choose_sizes()
+        inputs, parts = self._batch(wanted), self._parts(wanted["B"])
+        if self._task.training:
+            self._check_layers(program, layers, inputs, wanted, parts[0])
+        self._check_whole(inputs, parts, expected)
+
+    def check_whole(self) -> None:
+        """Compares only the whole model, for graphs whose layers an earlier run has compared."""
+        wanted, expected = self._choose_sizes()
+        self._check_whole(self._batch(wanted), self._parts(wanted["B"]), expected)
+
+    def _choose_sizes(self) -> tuple[dict[str, int], Outcome]:
+        """Returns the sizes to compare at, and the reference's result there."""
 
         def is_informative(result: Outcome) -> bool:
             loss = result.outputs[0]
@@ -282,10 +295,8 @@ class Checker:
         wanted, expected = first_usable(
             self._trials, lambda at: self._reference(self._batch(at), self._parts(at["B"]), 0), is_informative
         )
-        inputs, parts, self._trials = self._batch(wanted), self._parts(wanted["B"]), [wanted]
-        if self._task.training:
-            self._check_layers(program, layers, inputs, wanted, parts[0])
-        self._check_whole(inputs, parts, expected)
+        self._trials = [wanted]
+        return wanted, expected
 
     def repeat(self, wanted: Mapping[str, int]) -> None:
         """Compares the whole model at these sizes. Raises ``Mismatch``."""

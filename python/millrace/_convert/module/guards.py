@@ -17,6 +17,7 @@ from .elsewhere import plain_type
 from .targets import placed_targets, target_of
 
 MISSING = object()
+IMMUTABLE_TYPE = 1 << 8  # a flag of classes
 
 _Test = Callable[[Any], bool]
 CONTAINERS = (list, tuple, dict, set, frozenset, deque)
@@ -147,12 +148,6 @@ class Guards:
     def discard_all(self, holder: Holder) -> list[str]:
         """Stops guarding a holder, and returns the names that were read in it."""
         return [self._places.pop(key)[2] for key in list(self._places) if key[0] == id(holder)]
-
-    def values(self) -> Iterator[object]:
-        """Yields the name and the present value of each guarded place, and each registry."""
-        for _, holder, name in self._places.values():
-            yield from (name, holder.get(name, MISSING))
-        yield from (registry for _, registry in self._registries.values())
 
     def freeze(self) -> None:
         """Takes the present values as those that later ones are compared with."""

@@ -14,7 +14,7 @@ from ..._convert.calls.computation import Computation
 from ..._convert.calls.graphs import CallGraphs
 from ..._convert.capture import extensions
 from ..._convert.check.repeats import Repeats, find_mismatch
-from ..._convert.driver import converting
+from ..._convert.driver import converting, deleting_on_mismatch
 from ..._convert.ir import half
 from ..._convert.ir.graph import Value, carries_gradient, dependents, needed
 from ..._convert.module.elsewhere import with_examples
@@ -193,7 +193,7 @@ class Variant:
 
         def compare() -> None:
             trained = self.computation.trained
-            with converting():
+            with deleting_on_mismatch(self.computation.key), converting():
                 check_graphs(graphs, with_examples(inputs), with_examples(tensors), trained, self.seeded, at)
 
         if at := self._repeats.count_call(symbols, lambda: device_among(tensors.values()).type == "cpu"):

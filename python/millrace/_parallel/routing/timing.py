@@ -89,7 +89,7 @@ def workers_are_faster(module: Module, invocation: Invocation) -> bool:
     machine: list[object] = [_native.share_of_cores([]), torch.get_num_threads(), _native.uses_fixed_costs()]
     if (device := device_of(module)).type == "cuda":
         machine.append(torch.cuda.get_device_name(device))
-    key = cache.digest([variant.computation.key, variant.is_block, invocation.flops.bit_length(), machine])
+    key = cache.entry_of(variant.computation.key, [variant.is_block, invocation.flops.bit_length(), machine])
     if (stored := cache.load(key)) is None:
         try:
             stored = {"speedup": _speedup(module, invocation)}

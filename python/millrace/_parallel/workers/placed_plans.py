@@ -15,7 +15,6 @@ from torch import Tensor
 from ... import _native
 from ..._convert import cache
 from ..._convert.calls.graphs import CallGraphs
-from ..._convert.driver import checked_once
 from ..._convert.ir import half
 from ..._convert.ir.model_format import Manifest, graphs_of, tensors_read
 from ..._convert.module.elsewhere import with_examples
@@ -366,7 +365,9 @@ class PlacedPlans:
             speed = round(math.log2(self._fleet.home.flops_per_s))
             settings = [samples, self._threads, config, speed, sorted(_native.pass_switches()[0])]
             key = cache.digest([cache.converter_digest(), native, [each.shape for each in example], settings])
-            profile, ties = checked_once(key, measure)
+            if (stored := cache.load(key)) is None:
+                cache.store(key, stored := measure())
+            profile, ties = stored
         else:
             profile, ties = measure()
         if home.type == "cpu" and not self._profiles:  # later, the optimizer's state would count too

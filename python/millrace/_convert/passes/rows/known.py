@@ -25,10 +25,7 @@ class Known:
         weights = set(trace.weight_values)
         buffers = [value for name, value in trace.sources.items() if name in trace.updates]
         self._unknown = {trace.key, *weights, *buffers, *trace.differentiated}
-        tables = {node.args[0] for node in nodes if node.name == "embedding"} & weights
-        self._biases = {
-            v for name, v in trace.sources.items() if v in tables and _is_bias(trace.tensors.get(name))
-        }
+        self._biases = {trace.sources[name] for name in bias_tables(trace)}
         self._nodes: list[Node] = []
         self._first: dict[str, Node] = {}
         self._canonical: dict[Value, Value] = {}
@@ -106,6 +103,12 @@ class Known:
             for side in sides
         ]
         return self.emit(aten.where.self, dtype, _broadcast(condition, *parts), condition, *parts)
+
+
+def bias_tables(trace: Trace) -> list[str]:
+    """Names the embedding tables that cannot mask a key. No other values of tensors decide the graphs."""
+    tables = {node.args[0] for node in trace.nodes if node.name == "embedding"} & set(trace.weight_values)
+    return [name for name, v in trace.sources.items() if v in tables and _is_bias(trace.tensors.get(name))]
 
 
 def _is_bias(table: torch.Tensor | None) -> bool:
