@@ -22,7 +22,7 @@ from typing import IO, NamedTuple
 import torch
 from torch import Tensor
 
-from . import _native
+from . import _exports, _native, _torch
 from ._cache_folder import cache_folder, spare_folders, warn_if_in_memory, warn_of_spare_folder
 from ._errors import Error
 
@@ -30,6 +30,9 @@ LEAST_BYTES = 64 << 10  # a smaller tensor is not worth a mapping
 _LEAST_FILE_BYTES = 8 << 20
 _CHUNK_BYTES = 8 << 20
 _SPARE_COPIES = 16  # the disk must keep room for checkpoints
+
+
+_own_files = set[str]()  # the names in /proc/self/maps of those that only Millrace writes
 
 
 class InFile(NamedTuple):
@@ -166,8 +169,14 @@ def _new_file_anywhere(folder: Path, size: int) -> IO[bytes]:
         raise
 
 
+def note_own_file(descriptor_path: Path) -> None:
+    """Declares that no one else writes into shared mappings of this file."""
+    _own_files.add(str(descriptor_path.readlink()))
+
+
 def _map(path: Path, size: int, is_shared: bool) -> Tensor:
     """Maps the file's bytes. ``multiprocessing`` would try to send a whole mapping by its closed file."""
+    note_own_file(path)
     whole = torch.from_file(str(path), shared=is_shared, size=size, dtype=torch.uint8, device="cpu")
     return whole.new_empty(0).set_(whole.untyped_storage()[:size])
 
@@ -200,8 +209,8 @@ def is_in_file(tensor: Tensor) -> bool:
 
 def in_files(tensors: Sequence[Tensor]) -> list[bool]:
     """``is_in_file`` for many tensors at once."""
-    borrowed = {str(id(each)): each for each in tensors if not each.untyped_storage().resizable()}
-    backed = borrowed.keys() - in_foreign_memory(borrowed)
+    named = {str(id(each)): each for each in tensors}
+    backed = {name for name, place in _places_of_borrowed(named).items() if place is not None}
     return [str(id(each)) in backed for each in tensors]
 
 
@@ -239,32 +248,69 @@ def copies_in_file(
     return None
 
 
+class PlaceInFile(NamedTuple):
+    file: str
+    offset: int
+    is_shared: bool  # the mapping is writable, and others' writes show in it
+
+
+def _is_open_to_others(place: PlaceInFile | None) -> bool:
+    return place is not None and place.is_shared and place.file not in _own_files
+
+
 def in_foreign_memory(tensors: Mapping[str, Tensor]) -> list[str]:
-    """Returns the names of tensors whose memory another library, such as NumPy, can write unnoticed."""
+    """Returns the names of tensors whose memory another library or process may be able to write unnoticed."""
+    places = _places_of_borrowed(tensors)
+    borrowed = {name for name, place in places.items() if place is None or _is_open_to_others(place)}
+    return [name for name, each in tensors.items() if name in borrowed or _exports.is_exported(each)]
+
+
+def shared_storages(tensors: Sequence[Tensor]) -> set[int]:
+    """Returns the ids of the storages that an array or another process shares. These must not move."""
+    named = {str(index): each for index, each in enumerate(tensors)}
+    mapped = [named[name] for name, place in _places_of_borrowed(named).items() if _is_open_to_others(place)]
+    return set(map(_torch.storage_id, (*mapped, *filter(_exports.is_exported, tensors))))
+
+
+def watch_sharing(model: torch.nn.Module) -> None:
+    """Finds the arrays that share the model's memory now, and lets later ones be found."""
+    _exports.note_later_exports()
+    named = (*model.named_parameters(), *model.named_buffers())
+    own = {name: each for name, each in named if _exports.has_own_memory(each)}
+    has_other_users = any(_exports.has_aliases(each) or _torch.use_count(each) > 1 for each in own.values())
+    if has_other_users or None in _places_of_borrowed(own).values():
+        _exports.note_earlier_exports(list(own.values()))
+
+
+def _places_of_borrowed(tensors: Mapping[str, Tensor]) -> dict[str, PlaceInFile | None]:
+    """Locates the tensors whose memory PyTorch did not allocate, or has lent to NumPy."""
     borrowed = {name: each for name, each in tensors.items() if not each.untyped_storage().resizable()}
-    anonymous = _outside_files(tuple(each.const_data_ptr() for each in borrowed.values()))
-    return [name for name, is_anonymous in zip(borrowed, anonymous, strict=True) if is_anonymous]
+    memory = tuple([(each.const_data_ptr(), _torch.storage_id(each)) for each in borrowed.values()])
+    return dict(zip(borrowed, _known_places(memory), strict=True))
 
 
 @functools.lru_cache(maxsize=16)
-def _outside_files(addresses: tuple[int, ...]) -> list[bool]:
-    return [place is None for place in places_in_files(addresses)]
+def _known_places(memory: tuple[tuple[int, int], ...]) -> list[PlaceInFile | None]:
+    """Takes each address with its storage's id, because a later mapping may get the same address."""
+    return places_in_files([address for address, _ in memory]) if memory else []
 
 
-def places_in_files(addresses: Sequence[int]) -> list[tuple[str, int] | None]:
+def places_in_files(addresses: Sequence[int]) -> list[PlaceInFile | None]:
     """Returns the file and the offset that each address maps, or None if no file backs it."""
     lines = (
         line.split(maxsplit=5) for line in os.fsdecode(Path("/proc/self/maps").read_bytes()).splitlines()
     )
     mappings = [
-        (int(begin, 16), int(end, 16), int(fields[2], 16), fields[-1])
+        (int(begin, 16), int(end, 16), int(fields[2], 16), fields[-1], fields[1][1::2] == "ws")
         for fields in lines
         if fields[4] != "0"
         for begin, end in [fields[0].split("-")]
     ]
 
-    def place(address: int) -> tuple[str, int] | None:
-        begin, end, offset, file = mappings[bisect.bisect(mappings, address, key=lambda each: each[0]) - 1]
-        return (file, offset + address - begin) if begin <= address < end else None
+    def place(address: int) -> PlaceInFile | None:
+        begin, end, offset, file, is_shared = mappings[
+            bisect.bisect(mappings, address, key=lambda each: each[0]) - 1
+        ]
+        return PlaceInFile(file, offset + address - begin, is_shared) if begin <= address < end else None
 
     return list(map(place, addresses))

@@ -3,6 +3,7 @@
 import copy
 import pickle
 
+import numpy
 import pytest
 import safetensors.torch
 import torch
@@ -141,12 +142,77 @@ def test_a_write_through_an_earlier_array_is_survived():
     torch.testing.assert_close(second + 0, expected)
 
 
-@needs_hook
-def test_a_write_to_a_mapped_file_is_reported(tmp_path):
+def test_a_write_to_a_shared_file_is_survived(tmp_path):
+    def script(wrap):
+        model, batch = tagger()
+        path = str(tmp_path / "bias")
+        own, other = (torch.from_file(path, True, 6, dtype=torch.float64) for _ in range(2))
+        model.a.bias.data = own.zero_()
+        logits = wrap(model)(*batch)[1]
+        other += 1
+        yield logits
+
+    assert_same_script(script, REPLICAS)
+
+
+EXPORTS = {
+    "numpy": lambda weight: weight.numpy(),
+    "dlpack": lambda weight: numpy.from_dlpack(weight[1:]),
+    "tensor": torch.from_dlpack,
+}
+
+
+@pytest.mark.parametrize("processes", [1, 2])
+def test_a_write_through_exported_memory_is_survived(processes, monkeypatch):
+    def script(wrap):
+        model, batch = tagger()
+        weights = [each.detach() for each in (model.a.weight, model.a.bias, model.b.weight)]
+        earlier = [export(each) for export, each in zip(EXPORTS.values(), weights, strict=True)]
+        wrap(model)
+        exports = [*EXPORTS.values(), lambda weight: torch.from_dlpack(torch.to_dlpack(weight))]
+        for export in [None, *exports]:
+            arrays = [export(model.b.bias.detach())] if export else earlier
+            logits = model(*batch)[1]
+            for each in arrays:
+                each[-1] += 1
+            del arrays, each
+            yield logits.abs()
+
+    monkeypatch.setattr(deferred.Deferral, "choose", choose_logits)
+    assert_same_script(script, processes=processes)
+
+
+def choose_logits(self, *_):
+    """Defers them also after they have been read."""
+    return (self._computation.trace.outputs[1],)
+
+
+def test_an_output_outlasts_the_return_of_the_weights_from_shared_memory():
     model, batch = tagger()
-    own, other = (torch.from_file(str(tmp_path / "bias"), True, 6, dtype=torch.float64) for _ in range(2))
-    model.a.bias.data = own
-    logits = millrace.parallelize(model, parallel=REPLICAS, train=STRICT)(*batch)[1]
-    other += 1
-    with pytest.raises(millrace.Error, match=r"a\.bias. was changed outside PyTorch"):
-        logits.sum()
+    expected = model(*batch)[1]
+    logits = millrace.parallelize(model, parallel=REPLICAS, train=STRICT, processes=2)(*batch)[1]
+    millrace.release(model)
+    model.a.weight.zero_()
+    assert isinstance(logits, DeferredTensor)
+    torch.testing.assert_close(logits + 0, expected)
+
+
+def test_views_of_an_output_are_deferred_with_it():
+    def with_views(self, x, labels):
+        loss, logits, _ = tag(self, x, labels)
+        return loss, logits, logits[:, 1], *logits.unbind(2)
+
+    kinds = []
+
+    def script(wrap):
+        model, batch = tagger()
+        model.function = with_views
+        loss, logits, *views = wrap(model)(*batch)
+        kinds[:] = {type(each) for each in (logits, *views)}
+        descend(model, loss)
+        logits /= 2
+        views[0].add_(1)
+        yield from (logits, views[0], views[0].stride())
+
+    assert_same_script(script, REPLICAS)
+    assert kinds == [DeferredTensor]

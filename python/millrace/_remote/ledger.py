@@ -10,9 +10,9 @@ from torch.nn import Module
 
 from .. import _torch
 from .._errors import warn
+from .._exports import plain_tensors
 from .._mapped import is_in_file
 from .._wording import byte_count
-from . import moves
 from .fleet import Fleet, Site
 from .handle import site_of
 from .placed_weights import PlacedWeights
@@ -48,7 +48,7 @@ class Ledger:
         """Counts as free what the weights occupied when the fleet was measured, since plans include them."""
         fleet = self._fleet
         if fleet not in _measured_beside:
-            weights = (each for each in moves.plain_tensors() if type(each) is torch.nn.Parameter)
+            weights = (each for each in plain_tensors() if type(each) is torch.nn.Parameter)
             _measured_beside[fleet] = set(map(id, weights))
         for each in weights_of(model):
             if id(each) in _measured_beside[fleet] and type(each) is torch.nn.Parameter:
@@ -97,7 +97,7 @@ class Ledger:
         home, placed = self._fleet.home, set(map(id, self.all_placed()))
         foreign = {
             _torch.storage_id(each): size_of(each)
-            for each in moves.plain_tensors()
+            for each in plain_tensors()
             if type(each) is torch.nn.Parameter and id(each) not in placed
             if each.device == home.device and _torch.has_storage(each)
         }

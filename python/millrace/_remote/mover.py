@@ -63,7 +63,7 @@ class Mover:
         if unmoved and not self._pinned:
             warn(
                 "millrace: some weights stay in the script's memory and are copied in every call, "
-                "because a larger tensor or a NumPy array shares that memory"
+                "because a larger tensor, an array or another process shares that memory"
             )
         self._pinned.update(map(_torch.storage_id, unmoved))
 

@@ -9,16 +9,15 @@ import torch
 from torch import Tensor
 
 from .. import _torch
+from .._exports import has_aliases, plain_tensors
 from .._indirect import assign_data, swap_contents, with_role_of
-from .._mapped import in_file, in_foreign_memory
+from .._mapped import in_file, shared_storages
 from .._quantized import codes_of
 from .fleet import Fleet, Site
 from .handle import DTYPE_NAMES, Handle, View, bytes_of, site_of
 from .operators import accumulators
 from .storage import RemoteStorage, fetch, upload
 from .tensor import RemoteTensor, fetched
-
-_USES_WITHOUT_ALIAS = 2  # of a storage: by its tensor and by its Python object
 
 
 class Move(NamedTuple):
@@ -36,7 +35,7 @@ def can_move(tensor: Tensor) -> bool:
 
 
 def move(fleet: Fleet, moves: Sequence[Move]) -> list[Tensor]:
-    """Returns the tensors that cannot leave the script, because a larger tensor or an array shares them.
+    """Returns the tensors that cannot leave the script, because something else shares their memory.
 
     Nothing is sent yet. A handle that comes to the script becomes an ordinary tensor.
     """
@@ -50,7 +49,7 @@ def move(fleet: Fleet, moves: Sequence[Move]) -> list[Tensor]:
                 (local if site.link is None else leaving).append(Move(tensor, site))
         move_to_devices([(tensor, site.device) for tensor, site in local if tensor.device != site.device])
         tensors = [tensor for tensor, _ in leaving]
-        exported, aliases = _exported_storages(tensors), _aliases(tensors)
+        exported, aliases = shared_storages(tensors), aliases_by_storage(tensors)
         return [
             tensor
             for tensor, site in leaving
@@ -87,34 +86,14 @@ def _move_handle(handle: Handle, site: Site) -> None:
         become(handle, handle.current())
 
 
-def _has_aliases(tensor: Tensor) -> bool:
-    return _torch.storage_use_count(tensor.untyped_storage()) > _USES_WITHOUT_ALIAS
-
-
-def _exported_storages(tensors: Sequence[Tensor]) -> set[int]:
-    """Finds the storages that NumPy arrays share. An array's base is an alias that no container refers to."""
-    shared = {str(_torch.storage_id(each)): each for each in tensors if _has_aliases(each)}
-    suspects = set(map(int, in_foreign_memory(shared)))
-    if not suspects:
-        return set()
-    contained = set(map(id, gc.get_referents(*gc.get_objects())))
-    bases = (each for each in plain_tensors() if id(each) not in contained and _torch.has_storage(each))
-    return suspects.intersection(map(_torch.storage_id, bases))
-
-
-def _aliases(tensors: Sequence[Tensor]) -> dict[int, list[Tensor]]:
+def aliases_by_storage(tensors: Sequence[Tensor]) -> dict[int, list[Tensor]]:
     """Finds all plain tensors in the storages of these. It searches only if a storage has other users."""
     found = defaultdict(list)
     wanted = set(map(_torch.storage_id, tensors))
-    for each in plain_tensors() if any(map(_has_aliases, tensors)) else tensors:
+    for each in plain_tensors() if any(map(has_aliases, tensors)) else tensors:
         if _torch.has_storage(each) and _torch.storage_id(each) in wanted:
             found[_torch.storage_id(each)].append(each)
     return found
-
-
-def plain_tensors() -> list[Tensor]:
-    """Returns all that this process has."""
-    return [each for each in gc.get_objects() if type(each) in (Tensor, torch.nn.Parameter)]
 
 
 def _leave(fleet: Fleet, tensor: Tensor, site: Site, aliases: dict[int, list[Tensor]]) -> bool:

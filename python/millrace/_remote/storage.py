@@ -146,24 +146,25 @@ class RemoteStorage:
         if self.example is not None:
             self.example = values
 
+    def own_values(self) -> Tensor:
+        """Returns ``values`` in memory that no clone shares, for code that tells tensors apart by address."""
+        values = self.values()
+        if self.is_copy_shared:
+            self.copy, self.is_copy_shared = _mapped.in_file(values, may_share=False).to(values.device), False
+        return self.values()
+
     def lend(self) -> Tensor:
         """Returns the current bytes for code that bypasses the dispatcher, and may write them."""
-        values = self.values()
-        if not self.lent_checksum and (self.number or self.is_copy_shared):
+        values = self.own_values()
+        if not self.lent_checksum and self.number:
             self.lent_checksum = _native.checksum(values.cpu())
         return values
 
     def take_back(self) -> None:
         """Adopts what has been written since ``lend``. Call it before a worker reads the storage."""
         before, self.lent_checksum = self.lent_checksum, ""
-        if not before or self.copy is None or _native.checksum(self.copy.cpu()) == before:
-            return
-        if self.is_copy_shared:
-            raise RuntimeError(
-                "a worker's tensor was written through data_ptr() or untyped_storage() while a copy of it "
-                "shared that memory, so the copy has changed too; use an operator such as copy_()"
-            )
-        self.replace(self.copy)
+        if before and self.copy is not None and _native.checksum(self.copy.cpu()) != before:
+            self.replace(self.copy)
 
     def clone(self) -> "RemoteStorage":
         """Returns a storage at the same site, which shares the script's copy if there is one."""

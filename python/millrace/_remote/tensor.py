@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 
 from .. import _torch
+from .._convert.module.layouts import is_expanded, with_strides
 from . import operators
 from .handle import Handle, View
 from .operands import current_values
@@ -31,7 +32,7 @@ class RemoteTensor(Handle):
 
     def local_tensor(self) -> Tensor:
         with self.held.fleet.lock, torch.inference_mode(False):
-            return self.current()
+            return View.of(self).on(self.held.own_values())
 
     def lend(self) -> Tensor:
         """The memory is the tensor's until the next operator or call that reads it on its worker."""
@@ -64,7 +65,8 @@ class RemoteTensor(Handle):
 class _Fetch(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, handle: Tensor) -> Tensor:
-        return current_values([handle])[0].to(handle.device, copy=True)
+        values = current_values([handle])[0].to(handle.device)
+        return values.clone() if is_expanded(handle) else with_strides(values, handle.stride())
 
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> Tensor:

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from ..module.elsewhere import plain_type
+from ..module.layouts import layout_of
 from ..rejection import unsupported
 
 Form = tuple[object, ...]
@@ -120,7 +121,8 @@ def flatten(
                 )
         index = _number(part, tensors)
         # Code treats a size of 1 specially, as squeeze() and broadcasting do.
-        return Tensor, index, part.dtype, part.requires_grad, tuple([size == 1 for size in part.shape])
+        ones = tuple([size == 1 for size in part.shape])
+        return Tensor, index, part.dtype, part.requires_grad, ones, layout_of(part)
     if kind is int and integers is not None:
         integers.append(part)
         return numbers.Integral, len(integers) - 1
@@ -181,14 +183,6 @@ def unflatten(
 def is_plain(tensor: Tensor) -> bool:
     is_dense = not tensor.is_meta and tensor.layout == torch.strided and not tensor.is_nested
     return is_dense and (plain_type(tensor) in (Tensor, torch.nn.Parameter) or isinstance(tensor, StandIn))
-
-
-def memory_order(tensor: Tensor, size: Callable[[int], int] = int) -> list[int]:
-    """Returns the order of the dimensions in memory; [] for the usual one, or an expanded tensor."""
-    strides = list(map(size, tensor.stride()))
-    order = sorted(range(tensor.dim()), key=lambda dim: -strides[dim])
-    longer = [dim for dim in order if size(tensor.shape[dim]) > 1]
-    return [] if longer == sorted(longer) or 0 in strides else order
 
 
 def identities(part: object, of_tensor: Callable[[Tensor], object]) -> object:

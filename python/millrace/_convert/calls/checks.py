@@ -17,14 +17,16 @@ from ..check.check import Mismatch
 from ..check.layer_runner import LayerRunner
 from ..check.outcome import Outcome
 from ..ir import half
-from ..ir.graph import Value
+from ..ir.graph import Value, carries_gradient, dependents
 from ..ir.model_format import can_divide, parameter_layers
 from ..ir.trace import Trace
 from ..module import host, stand_ins, state
 from ..module.elsewhere import example_of, with_examples
+from ..module.layouts import EXPANDED
 from ..passes import shares
 from .graphs import CallGraphs, join_input_gradients
-from .tracing import CallTask, run_eagerly
+from .tracing import CallTask, computed_values, eager_results
+from .views import Leaf, ResultMemory
 
 Values = dict[Value, Tensor]
 
@@ -164,10 +166,16 @@ def _check_trace(
     sketched: bool,
 ) -> None:
     model, structure = task.model, trace.structure
+    memory: ResultMemory = structure.memory
+    views = [view.node for view in memory.views if view.root.kind == "output"]
+    trace = replace(trace, nodes=[*trace.nodes, *views])
     flags = zip(trace.outputs, structure.differentiable, strict=True)
-    seeded = [value for value, flag in flags if flag and with_gradients]
+    seeded = dependents(views, [value for value, flag in flags if flag and with_gradients], carries_gradient)
     updates = trace.updates
-    outputs = [v for v in dict.fromkeys([*trace.outputs, *updates.values()]) if v not in structure.violations]
+    computed = (leaf for leaf in structure.leaves if memory.root_of(leaf).kind == "output")
+    outputs = list(
+        dict.fromkeys([*(memory.value_of(leaf, trace.outputs) for leaf in computed), *updates.values()])
+    )
     example, tensors = host.to_host(task.example), _on_host(trace, with_examples(trace.tensors))
     expected = _Reference(
         trace,
@@ -187,12 +195,13 @@ def _check_trace(
     ]
     given = reference.given_values(trace, inputs, trace.tensors, 0)
 
-    def run_module() -> Outcome:
-        arguments, _ = task.place(inputs)
+    def run_module() -> tuple[Outcome, str]:
+        arguments, placed = task.place(inputs)
         with eager.MillraceDraws(trace.batch_dims, given[trace.key]):
-            actual = run_eagerly(model, arguments, task.objects, trace)
-        actual = {value: model.get_buffer(name) for name, value in updates.items()} | actual
-        return expected.with_gradients(actual, given)
+            found = eager_results(model, arguments, task.objects, trace)
+        actual = {value: model.get_buffer(name) for name, value in updates.items()}
+        difference = "" if on_devices else _match_memory(task, trace, expected.symbols, placed, found)
+        return expected.with_gradients(actual | computed_values(trace, found), given), difference
 
     with (
         host.users_default_device(),
@@ -207,10 +216,58 @@ def _check_trace(
     ):
         state.copy_buffers(model)
         try:
-            result = run_module()
+            result, difference = run_module()
         except Exception as error:
             raise Mismatch("", f"on a few samples it raises {type(error).__name__}: {error}") from error
     expected.compare(result, lambda name: "gradients", check.DEVICE_FACTOR if on_devices else 1)
+    if difference:
+        raise Mismatch("", difference)
+
+
+def _match_memory(
+    task: CallTask,
+    trace: Trace,
+    symbols: Mapping[str, int],
+    inputs: Sequence[Tensor],
+    found: Sequence[tuple[Leaf, Tensor]],
+) -> str:
+    """Gives the outputs the memory order of the module's results. Says how those would still differ."""
+    memory: ResultMemory = trace.structure.memory
+    # The module has got other strides for an expanded input.
+    has_strides = all(spacing != EXPANDED for layout in task.layouts for _, spacing in layout)
+    for leaf, part in found if has_strides else ():
+        root, whole = memory.root_of(leaf), part if leaf.kind == "output" else _torch.view_base(part)
+        if root.kind == "output" and whole is not None:
+            value = trace.outputs[root.key]
+            is_root = whole.shape == tuple(value.shape_at(symbols))
+            if is_root and not _has_strides(whole, memory.strides_at(value, symbols)):
+                memory.adopt_order(value, whole)
+    built = {Leaf("input", index): _on_meta(t.shape, t.stride(), t) for index, t in enumerate(inputs)}
+    pairs = list(zip(built.values(), inputs, strict=True))
+    for index, value in enumerate(trace.outputs):
+        if value in memory.strides:
+            strides = memory.strides_at(value, symbols)
+            built[Leaf("output", index)] = _on_meta(value.shape_at(symbols), strides, value)
+    for index, view in enumerate(memory.views):
+        if view.base in built:
+            built[Leaf("view", index)] = view.take(built[view.base], symbols)
+    pairs += [(built[leaf], part) for leaf, part in found if leaf in built and part.numel()]
+    storages = {(_torch.storage_id(own), _torch.storage_id(part)) for own, part in pairs}
+    if any(len(set(side)) < len(storages) for side in zip(*storages, strict=True)):
+        return "its results share memory in a way that the trace does not show"
+    for leaf, part in found if has_strides else ():
+        if leaf.kind == "view" and leaf in built and not _has_strides(part, built[leaf].stride()):
+            return f"a result has the strides {part.stride()}, and {built[leaf].stride()} in the trace"
+    return ""
+
+
+def _has_strides(tensor: Tensor, strides: Sequence[int]) -> bool:
+    found = zip(tensor.shape, tensor.stride(), strides, strict=True)
+    return not tensor.numel() or all(size == 1 or own == other for size, own, other in found)
+
+
+def _on_meta(shape: Sequence[int], strides: Sequence[int], like: Tensor | Value) -> Tensor:
+    return torch.empty_strided(shape, strides, dtype=like.dtype, device="meta")
 
 
 def _nothing(_: object) -> Any:

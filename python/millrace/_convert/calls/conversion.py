@@ -153,9 +153,12 @@ class CallConversion:
         """Updates buffers as the module does."""
         rebound = self.structure.rebound
         copy_all((self.tensor(name).data, value) for name, value in buffers.items() if name not in rebound)
-        for name in buffers.keys() & rebound:
+        self.assign({name: buffers[name].detach() for name in buffers.keys() & rebound})
+
+    def assign(self, buffers: dict[str, Tensor]) -> None:
+        for name, tensor in buffers.items():
             holder, key = self._places[name]
-            holder[key] = buffers[name].detach()
+            holder[key] = tensor
 
     def forget_module(self) -> None:
         """Drops all references to the module, whose outputs' graphs may lead here in a cycle."""

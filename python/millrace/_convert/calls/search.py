@@ -22,6 +22,7 @@ from ..ir import sizes
 from ..ir.trace import Trace
 from ..module import host, state
 from ..module.guards import Guards, effective_hooks
+from ..module.layouts import layout_of
 from ..passes import shares
 from ..rejection import rejecting_failures, unsupported
 from . import arguments
@@ -212,7 +213,7 @@ class _Search:
             unread=set(range(len(integers.values))) - set(self._sized),
             around=self._around,
             batch_dims=[None] * len(tensors),
-            orders=list(map(arguments.memory_order, tensors)) if self._around else [],
+            layouts=list(map(layout_of, tensors)),
             records_gradients=self._records_gradients,
             fuses_scans=self._is_for_cpu,
         )

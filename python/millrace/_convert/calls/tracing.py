@@ -6,7 +6,7 @@ assigns to attributes is a further result.
 
 import contextlib
 import inspect
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -18,18 +18,19 @@ from ..capture import capture, library_scans
 from ..capture.changes import Setting
 from ..capture.fake_results import SYMBOLIC
 from ..capture.integers import stand_ins_for
-from ..capture.recorder import Recorder
+from ..capture.recorder import Recorder, Slot
 from ..capture.tracer import Traceable, Tracer
 from ..capture.watcher import Watcher
-from ..ir import sizes
 from ..ir.graph import Value, aten
 from ..ir.sizes import Expr, Shape
 from ..ir.trace import Trace
 from ..module import autocast, threads
 from ..module.guards import CONTAINERS, Guards
+from ..module.layouts import MemoryLayout, strides_for, with_strides, without_overlap
 from ..rejection import unsupported
 from . import arguments, objects, results
 from .integer_arguments import IntegerArguments
+from .views import Leaf, ResultFinder, ResultMemory
 
 _ARGUMENT = "an argument"
 
@@ -37,15 +38,6 @@ Attribute = tuple[str, str]
 """A submodule's path, and a name."""
 Given = tuple[tuple[object, ...], dict[str, object], tuple[object, ...]]
 """The positional and keyword arguments of a call, and the values of its carried attributes."""
-
-
-class Leaf(NamedTuple):
-    """A part of a result. ``kind`` is ``output``, ``input``, ``argument`` or ``number`` with an index,
-    ``tensor`` with a name, or ``object`` with the object.
-    """
-
-    kind: str
-    key: Any
 
 
 class Surroundings(NamedTuple):
@@ -63,6 +55,8 @@ class Structure:
     leaves: list[Leaf]
     assigned: list[Attribute]
     differentiable: list[bool]  # per output
+    memory: ResultMemory
+    shared_buffers: dict[str, Leaf]  # assigned ones that share memory with a result or an earlier tensor
     carried: list[Attribute]  # of those given, the ones that were read
     decided: list[str]  # tensors whose values Python has read
     settings: list[Setting]
@@ -70,9 +64,11 @@ class Structure:
     checkpoints: bool
     chunk_sizes: set[int]
     use: objects.ObjectUse
-    orders: dict[Value, list[int]]  # of the dimensions in memory, for outputs that are not contiguous
     casts: autocast.Settings
     rebound: set[str] = field(default_factory=set)  # buffers that are assigned, not written into
+
+    def substitute(self, names: Mapping[str, Expr]) -> None:
+        self.memory.substitute(names)
 
 
 @dataclass(kw_only=True)
@@ -91,7 +87,7 @@ class CallTask(Traceable):
     integers: IntegerArguments
     around: Surroundings | None
     batch_dims: Sequence[arguments.BatchDim | None]
-    orders: list[list[int]]  # of the tensors' dimensions in memory; for a block only
+    layouts: list[MemoryLayout]  # of the tensors
     records_gradients: bool
     fuses_scans: bool  # not for a GPU, where the library may have kernels
     casts: autocast.Settings = field(default_factory=autocast.of_script)
@@ -130,9 +126,10 @@ class CallTask(Traceable):
         """Sets the carried attributes. Returns them with the arguments, and the tensors of both."""
         pairs = zip(inputs[1:], self.batch_dims, strict=True)
         tensors = [dim.from_graph(tensor) if dim else tensor for tensor, dim in pairs]
-        for index, order in enumerate(self.orders):  # they decide the results' own
-            if order:
-                tensors[index] = tensors[index].permute(order).contiguous().movedim(sorted(order), order)
+        for index, layout in enumerate(self.layouts):
+            if layout:  # the copy adds no node to a trace; the samples of a check differ even if expanded
+                strides = strides_for(tensors[index].shape, layout if is_traced else without_overlap(layout))
+                tensors[index] = with_strides(tensors[index], strides)
         integers = self.integers.read_from(tensors)
         integers = stand_ins_for(integers, self.unread) if is_traced else integers
         given = arguments.unflatten(self.form, tensors, self.objects, integers)
@@ -164,7 +161,7 @@ class CallTask(Traceable):
             raise unsupported("", "it computes no tensor", "parallelize the module that does")
         trace = tracer.result(outputs, structure, updates)
         trace.weights |= self.trained | dict(self.model.named_parameters()).keys()
-        trace.tensors |= {name: tracer.tensors[name] for name in structure.decided}
+        trace.tensors |= {name: tracer.tensors[name] for name in (*structure.decided, *call.shared)}
         trace.numbers = call.numbers
         pairs = zip(trace.inputs[1:], self.tensors, strict=True)
         trace.differentiated = [value for value, tensor in pairs if tensor.requires_grad and self.training]
@@ -179,7 +176,21 @@ def _forward(model: torch.nn.Module, given: Given, casts: autocast.Settings) -> 
 def run_eagerly(
     model: torch.nn.Module, given: Given, roots: Sequence[object], trace: Trace
 ) -> dict[Value, Tensor]:
-    """Computes the trace's outputs with the ``isolated`` module. ``roots`` are its object arguments."""
+    """Computes the results with the ``isolated`` module. ``roots`` are its object arguments."""
+    return computed_values(trace, eager_results(model, given, roots, trace))
+
+
+def computed_values(trace: Trace, found: Sequence[tuple[Leaf, Tensor]]) -> dict[Value, Tensor]:
+    """Returns the results that are outputs of the trace, or views of those."""
+    memory: ResultMemory = trace.structure.memory
+    own = ((leaf, part) for leaf, part in found if memory.root_of(leaf).kind == "output")
+    return {memory.value_of(leaf, trace.outputs): part for leaf, part in own}
+
+
+def eager_results(
+    model: torch.nn.Module, given: Given, roots: Sequence[object], trace: Trace
+) -> list[tuple[Leaf, Tensor]]:
+    """Runs the ``isolated`` module, and returns each tensor of its result with the trace's leaf for it."""
     structure: Structure = trace.structure
     reachable, things = objects.Reachable(roots), structure.use.match(roots) or []
     try:
@@ -192,9 +203,8 @@ def run_eagerly(
     known = {id(leaf.key) for leaf in structure.leaves if leaf.kind == "object"} | {*map(id, things)}
     result = (output, assigned, structure.use.written(things, changes))
     _, parts = results.take_apart(result, lambda part: id(part) in known)
-    leaves = [leaf for leaf in structure.leaves if leaf.kind in ("output", "input", "tensor")]
-    found = zip(leaves, [part for part in parts if isinstance(part, Tensor)], strict=True)
-    return {trace.outputs[leaf.key]: part for leaf, part in found if leaf.kind == "output"}
+    leaves = [leaf for leaf in structure.leaves if leaf.kind in ("output", "view", "input", "tensor")]
+    return list(zip(leaves, [part for part in parts if isinstance(part, Tensor)], strict=True))
 
 
 @contextlib.contextmanager
@@ -212,16 +222,6 @@ def _rejecting_nested_tensors(recorder: Recorder) -> Iterator[None]:
         yield
 
 
-def _has_aliases(outputs: Iterable[Value]) -> bool:
-    """Whether they share memory with each other, an argument or a weight. The caller may write into one."""
-    bases = []
-    for value in (value for value in outputs if value.dtype.is_floating_point):
-        while value.node and value.node.op.is_view:
-            value = value.node.args[0]
-        bases.append(value)
-    return len({base for base in bases if base.node}) < len(bases)
-
-
 class _TracedCall:
     """Binds the arguments of one trace, and describes its results."""
 
@@ -229,7 +229,7 @@ class _TracedCall:
         self.task, self._tracer, self.recorder = task, tracer, tracer.recorder
         self._objects = objects.Reachable(task.objects)
         self._context = objects.Reachable(task.around.context if task.around else ())
-        self._orders: dict[Value, list[int]] = {}
+        self.shared: list[str] = []  # the constants that results are views of
         self.numbers: list[Expr] = []
 
     def computed(self, value: Value) -> Value:
@@ -299,11 +299,9 @@ class _TracedCall:
 
         template, parts = results.take_apart(result, existed)
         tracer.reject_lost_gradients([part for part in parts if isinstance(part, Tensor)])
-        outputs, leaves = self._leaves(parts, tensors, known)
-        if task.around and _has_aliases(outputs):
-            raise unsupported(
-                "", "it returns a view of an argument, a weight or another result", "return a copy"
-            )
+        finder = ResultFinder(recorder, self._existing(tensors, done.label_of))
+        leaves, shared_buffers = self._leaves(parts, known, finder)
+        outputs = {value: flag and task.training for value, flag in finder.outputs.items()}
         violations = [check.violations for check in tracer.recorder.checks.made]
         outputs |= dict.fromkeys(violations, False)
         flags = list(outputs.values())
@@ -312,6 +310,8 @@ class _TracedCall:
             leaves,
             assigned,
             flags,
+            finder.memory,
+            shared_buffers,
             carried,
             list(tracer.decided),
             done.settings,
@@ -319,35 +319,40 @@ class _TracedCall:
             done.checkpoints,
             recorder.symbols.chunk_sizes,
             use,
-            self._orders,
             task.casts,
         )
 
-    def _example_size(self, size: int) -> int:
-        return int(sizes.evaluate(self.recorder.symbols.expr(size), self._tracer.hints))
+    def _existing(
+        self, tensors: list[Tensor], label_of: Callable[[object], str | None]
+    ) -> Callable[[Slot], Leaf | None]:
+        """Makes a function that finds the leaf of an argument, or of a tensor that the module can reach."""
+        own = (item for item in self._tracer.tensors.items() if not item[0].startswith("constant."))
+        known = {id(tensor): Leaf("tensor", name) for name, tensor in own}
+        known |= {id(tensor): Leaf("input", index) for index, tensor in enumerate(tensors)}
+
+        def existing(slot: Slot) -> Leaf | None:
+            is_constant = slot.fake is not slot.tensor and slot.value.name.startswith("tensor.constant.")
+            if is_constant and id(slot.tensor) not in self._objects.tensors and label_of(slot.tensor):
+                self.shared.append(name := slot.value.name.removeprefix("tensor."))
+                return Leaf("tensor", name)
+            return known.get(id(slot.tensor))
+
+        return existing
 
     def _leaves(
-        self, parts: list[object], tensors: list[Tensor], known: dict[int, Leaf]
-    ) -> tuple[dict[Value, bool], list[Leaf]]:
-        """Returns the outputs, with whether each needs a gradient, and a ``Leaf`` for each part."""
-        model = self.task.model
-        known = known | {
-            id(t): Leaf("tensor", name) for name, t in (*model.named_parameters(), *model.named_buffers())
-        }
-        known |= {id(tensor): Leaf("input", index) for index, tensor in enumerate(tensors)}
-        outputs: dict[Value, bool] = {}
+        self, parts: list[object], known: dict[int, Leaf], finder: ResultFinder
+    ) -> tuple[list[Leaf], dict[str, Leaf]]:
+        """Returns a ``Leaf`` for each part, and for the assigned buffers that share their memory."""
+        before = self._tracer.tensors
+        buffers = {name: new for name, new in self.task.model.named_buffers() if new is not before.get(name)}
+        tensors = [part for part in parts if isinstance(part, Tensor) and id(part) not in known]
+        known = known | finder.find(tensors, list(buffers.values()))
         for part in parts:
-            if id(part) in known:
-                continue
-            if isinstance(part, Tensor):
+            if isinstance(part, Tensor) and known[id(part)].kind in ("output", "view"):
                 if part.requires_grad and part.is_leaf == self.task.training:
                     raise unsupported("", "it turns on the gradient of a result", "do that outside the model")
-                value = self.computed(self.recorder.value(part))
-                outputs.setdefault(value, part.requires_grad and self.task.training)
-                if order := arguments.memory_order(part, self._example_size):
-                    self._orders[value] = order
-                known[id(part)] = Leaf("output", list(outputs).index(value))
-            elif isinstance(part, SYMBOLIC):
+            elif isinstance(part, SYMBOLIC) and id(part) not in known:
                 known[id(part)] = Leaf("number", len(self.numbers))
                 self.numbers.append(self.recorder.symbols.expr(part))
-        return outputs, [known.get(id(part), Leaf("object", part)) for part in parts]
+        shared = {name: known[id(new)] for name, new in buffers.items() if id(new) in known}
+        return [known.get(id(part), Leaf("object", part)) for part in parts], shared

@@ -198,6 +198,8 @@ def _rename(result: Trace, names: Mapping[str, Expr]) -> None:
     for value in result.inputs:
         value.shape = tuple(sizes.substitute(size, names) for size in value.shape)
     result.numbers = [sizes.substitute(number, names) for number in result.numbers]
+    if substitute := getattr(result.structure, "substitute", None):  # a call's structure holds sizes too
+        substitute(names)
     for node in result.draws:
         dim = sizes.batch_dim(node.results[0].shape)
         node.set("batch_dim", -1 if dim is None else dim)

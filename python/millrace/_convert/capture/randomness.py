@@ -69,6 +69,9 @@ def draw(op: _torch.OpOverload, args: Sequence[Any], kwargs: dict[str, object], 
     result = _discrete(name, named, uniform) if is_discrete(op) else _continuous(name, args, named, uniform)
     if "out" in named:
         return aten.mul.out(result, True, out=named["out"])
+    if name.endswith("_like"):  # it has the strides of its model
+        like = aten.empty_like(args[0], dtype=result.dtype, memory_format=named.get("memory_format"))
+        return like.copy_(result)
     return args[0].copy_(result) if _torch.schema(op).is_mutable else result
 
 

@@ -14,6 +14,7 @@ from torch import Tensor
 from ... import _torch
 from ..._quantized import QuantizedTensor, encoding_of
 from .elsewhere import plain_type
+from .layouts import layout_of
 from .targets import placed_targets, target_of
 
 MISSING = object()
@@ -111,7 +112,8 @@ class _WeightTests:
 
 def _types_of(weights: list[Any]) -> object:
     targets = list(map(target_of, weights)) if placed_targets else None
-    return list(map(operator.attrgetter("shape", "dtype", "requires_grad", "device"), weights)), targets
+    kinds = list(map(operator.attrgetter("shape", "dtype", "requires_grad", "device"), weights))
+    return kinds, [each.stride() for each in weights if each.layout == torch.strided], targets
 
 
 def _failing(entries: Iterable[_Entry]) -> Iterator[str]:
@@ -274,6 +276,7 @@ def _type_of(tensor: Tensor) -> tuple[object, ...]:
         target_of(tensor),
         plain_type(tensor),
         encoding_of(tensor),
+        tensor.layout == torch.strided and layout_of(tensor),
     )
 
 

@@ -185,7 +185,7 @@ def open_safetensors(path: str, with_fp8: bool = False) -> dict[str, InSafetenso
     places = _mapped.places_in_files([each.const_data_ptr() for each in tensors.values()])
     stored = {}
     for (key, values), place in zip(tensors.items(), places, strict=True):
-        file, offset = place or (path, 0)  # an empty tensor is in no file
+        file, offset = place[:2] if place else (path, 0)  # an empty tensor is in no file
         mapping = mapping_of(path if is_one_file else file)
         stored[key] = InSafetensors(key, values, mapping, offset, _mapped.InFile(path, key))
     return stored

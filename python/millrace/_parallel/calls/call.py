@@ -10,6 +10,7 @@ from torch import Tensor
 
 from ... import _torch
 from ..._convert.calls.graphs import CallResult
+from ..._convert.calls.views import Leaf
 from ..._convert.check import reference
 from ..._convert.ir import half, sizes
 from ..._convert.ir.graph import Value
@@ -29,7 +30,7 @@ from ..workers.accumulation import Accumulation, SummedCall
 from ..workers.base import PendingCall
 from ..workers.placed_calls import GradientSum, PlacedCall
 from . import nodes
-from .deferred import DeferredTensor, Forward, plain_operators
+from .deferred import DeferredTensor, Forward, plain_operators, take_view
 from .variant import PlannedProgram, Variant, is_fatal
 
 if TYPE_CHECKING:  # a run on one host does not load it
@@ -139,6 +140,15 @@ class ConvertedCall:
         if variant.differentiable:
             values |= nodes.connect(self, values)
         return values
+
+    def views_of(self, value: Value, output: Tensor) -> Values:
+        """Takes the results that are views of this output."""
+        views = self.variant.views
+        taken = {Leaf("output", self._trace.outputs.index(value)): output} if views else {}
+        for index, view in enumerate(views):
+            if view.base in taken:
+                taken[Leaf("view", index)] = take_view(view, taken[view.base], self._symbols)
+        return {views[leaf.key].value: tensor for leaf, tensor in taken.items() if leaf.kind == "view"}
 
     def _outputs(self, deferred: tuple[Value, ...]) -> Values:
         """Runs the forward passes, and the backward passes too if the loss's gradient is predictable."""

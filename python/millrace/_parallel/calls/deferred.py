@@ -18,10 +18,11 @@ from ..._convert.calls.arguments import StandIn
 from ..._convert.calls.computation import Computation
 from ..._convert.calls.conversion import ONE_SAMPLE
 from ..._convert.calls.graphs import bytes_at
+from ..._convert.calls.views import ResultView
 from ..._convert.check.repeats import activation_bytes
 from ..._convert.ir import sizes
 from ..._convert.ir.graph import Value
-from ..._convert.module import autocast
+from ..._convert.module import autocast, state
 from ..._errors import Error, warn
 from ..._indirect import IndirectTensor
 from ..._mapped import in_foreign_memory
@@ -198,27 +199,52 @@ def plain_operators() -> Iterator[None]:
         yield
 
 
+def take_view(view: ResultView, base: Tensor, symbols: Mapping[str, int]) -> Tensor:
+    """Takes one of a call's results from its base. The view of a deferred tensor is deferred too."""
+    is_deferred = isinstance(base, DeferredTensor)
+    with state.patched(base, "defers_views", True) if is_deferred else contextlib.nullcontext():
+        return view.take(base, symbols)
+
+
 class DeferredTensor(IndirectTensor, StandIn):
     """Has the shape, strides and dtype of ``like``, on the CPU. Operators on it return ordinary tensors.
 
-    ``compute`` returns its values, on any device and in any dtype.
+    ``compute`` returns its values, on any device and in any dtype. For a view it returns the view itself.
     """
 
     _source: Tensor | Callable[[], Tensor]
-    own_attributes, keeps_local_tensor = ("_source",), True
+    _like: Tensor
+    _has_base = defers_views = False
+    own_attributes, keeps_local_tensor = ("_source", "_like", "_has_base", "defers_views"), True
 
     def __new__(cls, like: Tensor, compute: Callable[[], Tensor]) -> "DeferredTensor":
-        tensor = cls.without_memory(like.shape, like.stride(), dtype=like.dtype, device=torch.device("cpu"))
-        tensor._source = compute
+        layout = like.stride(), like.storage_offset()
+        tensor = cls.without_memory(like.shape, *layout, dtype=like.dtype, device=torch.device("cpu"))
+        tensor._source, tensor._like = compute, like
         return tensor
 
     def computed(self) -> Tensor:
         if not isinstance(source := self._source, Tensor):
-            with plain_operators():  # the result may be a view of a weight or of another output
-                values = source()
-                own = torch.empty_strided(self.shape, self.stride(), dtype=self.dtype, device="cpu")
-                source = self._source = own.copy_(values)
+            with plain_operators():
+                source = source()
+                if not self._has_base:  # the values may lie in a weight or in another output
+                    own = torch.empty_strided(self.shape, self.stride(), dtype=self.dtype, device="cpu")
+                    source = own.copy_(source)
+                self._source = source
         return source
+
+    def _deferred_view(self, take: Callable[[Tensor], Any]) -> Any:
+        def view(like: Tensor, compute: Callable[[], Tensor]) -> DeferredTensor:
+            tensor = DeferredTensor(like, compute)
+            tensor._has_base = True
+            return tensor
+
+        def piece(index: int) -> Callable[[], Tensor]:
+            return lambda: take(self.computed())[index]
+
+        if isinstance(found := take(self._like), Tensor):
+            return view(found, lambda: take(self.computed()))
+        return [view(like, piece(index)) for index, like in enumerate(found)]
 
     def local_tensor(self) -> Tensor:
         return self.computed()
@@ -231,6 +257,8 @@ class DeferredTensor(IndirectTensor, StandIn):
 
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        if func.is_view and getattr(args[0], "defers_views", False):
+            return args[0]._deferred_view(lambda base: func(base, *args[1:], **(kwargs or {})))
         plain, kwargs = _torch.tree_map_only(cls, cls.computed, (args, kwargs or {}))
         result = func(*plain, **kwargs)
         if torch.Tag.inplace_view in func.tags and isinstance(args[0], cls):  # such as squeeze_

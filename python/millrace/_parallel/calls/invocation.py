@@ -1,6 +1,6 @@
 """The module's side of a converted call: what it reads from the module, writes to it, and returns."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -9,12 +9,14 @@ from torch import Tensor
 
 from ..._convert.calls import arguments, results
 from ..._convert.calls.conversion import CallConversion
+from ..._convert.calls.views import Leaf
 from ..._convert.conversion_cache import OTHER_ARGUMENTS, OTHER_SIZE
 from ..._convert.ir import sizes
+from ..._convert.module.layouts import with_strides
 from ..._errors import invalid
 from ..._quantized import codes_of
 from .call import ConvertedCall, Values
-from .deferred import DeferredTensor
+from .deferred import DeferredTensor, take_view
 from .variant import Variant
 
 Args = tuple[object, ...]
@@ -49,29 +51,52 @@ class Invocation:
     def run(self) -> tuple[object, ConvertedCall]:
         """Runs the call on the workers, and returns its result. A failure leaves the module unchanged."""
         conversion, structure = self.conversion, self.conversion.structure
+        memory, replaced = structure.memory, {name: conversion.tensor(name) for name in structure.rebound}
 
         def finish(values: Values) -> Values:
             if any(values[value] for value in structure.violations):
                 raise invalid("a check of its values fails")
+            for value in memory.strides.keys() & values.keys():
+                values[value] = laid_out(values[value], memory.strides_at(value, self.symbols))
             conversion.store({name: values[value] for name, value in conversion.trace.updates.items()})
-            return {value: in_order(tensor, structure.orders.get(value)) for value, tensor in values.items()}
+            return {value: values[value] for value in conversion.trace.outputs}
 
         call = ConvertedCall(self.variant, self.inputs(), self.tensors(), self.symbols, self.draw_seed())
         values = call.run(finish)
-        return self.result([values[value] for value in conversion.trace.outputs]), call
+        return self.result([values[value] for value in conversion.trace.outputs], values, replaced), call
 
-    def result(self, outputs: Sequence[Tensor]) -> object:
-        """Builds the module's result, and repeats its assignments to its own and its arguments' fields."""
+    def result(
+        self,
+        outputs: Sequence[Tensor],
+        taken: Values | None = None,
+        replaced: Mapping[str, Tensor] | None = None,
+    ) -> object:
+        """Builds the module's result, and repeats its assignments to its own and its arguments' fields.
+
+        ``taken`` holds the views that exist, and ``replaced`` the earlier tensors of assigned buffers.
+        """
         conversion, structure = self.conversion, self.conversion.structure
+        views: list[Tensor] = []
         readers: dict[str, Any] = {
             "output": outputs.__getitem__,
+            "view": views.__getitem__,
             "input": self.given.__getitem__,
             "argument": self.things.__getitem__,
             "number": lambda index: sizes.evaluate(conversion.trace.numbers[index], self.symbols),
-            "tensor": conversion.tensor,
+            "tensor": lambda name: (replaced or {}).get(name, conversion.tensor(name)),
             "object": lambda thing: thing,
         }
-        leaves = [readers[kind](key) for kind, key in structure.leaves]
+
+        def read(leaf: Leaf) -> Any:
+            return readers[leaf.kind](leaf.key)
+
+        for view in structure.memory.views:
+            known = taken.get(view.value) if taken else None
+            views.append(take_view(view, read(view.base), self.symbols) if known is None else known)
+        leaves = list(map(read, structure.leaves))
+        for name, leaf in structure.shared_buffers.items():
+            buffer = read(leaf)
+            conversion.assign({name: buffer.computed() if isinstance(buffer, DeferredTensor) else buffer})
         output, assigned, written = results.put_together(structure.template, leaves)
         for holder, name, setting in structure.settings:
             holder[name] = setting
@@ -97,12 +122,11 @@ def match(conversion: CallConversion, variant: Variant, args: Args, kwargs: Kwar
     return conversion.change() or Invocation(conversion, variant, tensors, objects, things, symbols)
 
 
-def in_order(tensor: Tensor, order: list[int] | None) -> Tensor:
-    """Returns the tensor with its dimensions in this memory order, which a later ``view`` may rely on."""
-    if not order:
+def laid_out(tensor: Tensor, strides: tuple[int, ...]) -> Tensor:
+    """Returns an output with these strides, on which a later ``view`` or ``randn_like`` depends."""
+    if tensor.stride() == strides:
         return tensor
     if isinstance(tensor, DeferredTensor):
-        return DeferredTensor(
-            torch.empty_permuted(tensor.shape, order, dtype=tensor.dtype, device="meta"), tensor.computed
-        )
-    return torch.empty_permuted(tensor.shape, order, dtype=tensor.dtype, device=tensor.device).copy_(tensor)
+        like = torch.empty_strided(tensor.shape, strides, dtype=tensor.dtype, device="meta")
+        return DeferredTensor(like, tensor.computed)
+    return with_strides(tensor, strides)

@@ -32,11 +32,12 @@ class Differentiable(Protocol):
     def add_to_pending(self, seeds: _Values, keeps_graph: bool, accumulates: Callable[[], bool]) -> bool: ...
     def backward(self, seeds: _Values, keeps_graph: bool) -> _Values: ...
     def repeat_in_python(self, seeds: _Values, stops: Sequence[Value], reason: str) -> _Values: ...
+    def views_of(self, value: Value, output: Tensor) -> _Values: ...
     def free(self, *unreachable: Value) -> None: ...
 
 
 def connect(call: Differentiable, values: _Values) -> _Values:
-    """Returns the differentiable outputs, connected to autograd's graph."""
+    """Returns the differentiable outputs, connected to autograd's graph, and any views that it has taken."""
     variant, leaves = call.variant, list(call.leaves.values())
     outputs = [values[value] for value in variant.differentiable]
     if len(outputs) == 1:
@@ -50,6 +51,8 @@ def connect(call: Differentiable, values: _Values) -> _Values:
         arguments = (call, value, values[value], observers)
         connected[value] = _OutputNode.apply(arguments, ports[value], *earlier, *(leaves if earlier else ()))
         observers[value] = _observer(connected[value])
+        connected |= (views := call.views_of(value, connected[value]))
+        observers |= {each: _observer(view) for each, view in views.items() if view.requires_grad}
     return connected
 
 

@@ -12,6 +12,7 @@ from ... import _native
 from ..._convert.calls.checks import check_graphs
 from ..._convert.calls.computation import Computation
 from ..._convert.calls.graphs import CallGraphs
+from ..._convert.calls.views import ResultView
 from ..._convert.capture import extensions
 from ..._convert.check.repeats import Repeats, find_mismatch
 from ..._convert.driver import converting, deleting_on_mismatch
@@ -115,7 +116,7 @@ class Variant:
     """Keeps the programs of a conversion: one for each set of outputs that get a gradient, or are ``seeded``.
 
     Only the backward pass shows which those are, so a call expects what the last one had. ``leaves`` are the
-    inputs and tensors that may get a gradient, and ``upstream`` the outputs that each output depends on.
+    inputs and tensors that may get a gradient, and ``upstream`` the results that each output depends on.
     """
 
     def __init__(self, runtime: Runtime, path: str, computation: Computation, is_block: bool) -> None:
@@ -137,8 +138,10 @@ class Variant:
         self._reach = {value: reach[value] for value, flag in flags if flag and value in reach}
         self.differentiable = list(self._reach)
         self.leaves = self.reached(sources, self.differentiable)
+        self.views: list[ResultView] = trace.structure.memory.views if trace.structure else []
+        results = [*self.differentiable, *(view.value for view in self.views if view.value in reach)]
         self.upstream = {
-            value: [other for other in self.reached(self.differentiable, [value]) if other is not value]
+            value: [other for other in self.reached(results, [value]) if other is not value]
             for value in self.differentiable
         }
         self.seeded = frozenset(self._likely_seeded())
@@ -163,7 +166,7 @@ class Variant:
             if node.name in _AVERAGING and node.results[0] in averaged:
                 averaged.update(node.inputs)
         for terms in self.upstream[first[0]] if first else ():
-            if terms.shape and terms in averaged:
+            if terms.shape and terms in averaged and terms in self._reach:
                 nodes = needed(trace.nodes, first, {terms}.__contains__)
                 if all(node.name in _AVERAGING for node in nodes if node.results[0] in self._bits):
                     return [terms]

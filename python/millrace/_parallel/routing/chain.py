@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from ... import _torch
-from ..._convert.calls.arguments import BatchDim, memory_order
+from ..._convert.calls.arguments import BatchDim
 from ..._convert.calls.chains import Output, Source, Wiring, tensor_name
 from ..._convert.check import reference
 from ..._convert.ir.graph import Value
@@ -20,7 +20,7 @@ from ..._devices import device_among, moved
 from ..._errors import Error
 from ..._remote.handle import Handle
 from ..calls.call import ConvertedCall, Values
-from ..calls.invocation import Invocation, in_order
+from ..calls.invocation import Invocation, laid_out
 from ..calls.placeholders import Detour, DetourNode, Placeholder, forbid_own_gradient
 from ..calls.variant import Runtime, Variant, is_fatal
 from .recomputation import is_in_function
@@ -92,6 +92,8 @@ class Chain:
         structure = conversion.structure
         if structure.violations or structure.rebound or variant.why_undivided or variant.runs_at_once:
             return None
+        if structure.memory.views:  # a placeholder has no memory to view
+            return None
         if not self.is_waiting:
             self._mode = _autograd_mode()
             self._keys = (
@@ -136,9 +138,9 @@ class Chain:
         outputs: dict[Value, Placeholder] = {}
         device = device_among(leaves.values())  # that of the block's weights, if it has any
         for index, value in enumerate(invocation.conversion.trace.outputs):
-            order = invocation.conversion.structure.orders.get(value) or range(len(value.shape))
+            strides = invocation.conversion.structure.memory.strides_at(value, invocation.symbols)
             shape, place = value.shape_at(invocation.symbols), Output(len(self._blocks), index)
-            like = torch.empty_permuted(shape, list(order), dtype=value.dtype, device="meta")
+            like = torch.empty_strided(shape, strides, dtype=value.dtype, device="meta")
             outputs[value] = Placeholder(like, device, place, self.run)
             self._placeholders[place] = weakref.ref(outputs[value])
         detour, earlier = self._detour
@@ -192,8 +194,8 @@ class Chain:
             for name, value in given.variant.computation.trace.updates.items():
                 updates[name] = values[value].detach()
             for value, placeholder in zip(outputs, alive.values(), strict=True):
-                order = memory_order(placeholder)
-                values[value] = placeholder.become(in_order(values[value].to(placeholder.device), order))
+                found = laid_out(values[value].to(placeholder.device), placeholder.stride())
+                values[value] = placeholder.become(found)
             return values
 
         self._run_call(given, finish)

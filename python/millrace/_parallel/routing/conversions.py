@@ -35,7 +35,6 @@ _FEW_CORES = 2  # one worker with a thread on each is about as fast as replicas
 class _Form:
     mode: tuple[object, ...]  # the module's class and the gradient mode, then other settings
     arguments: arguments.Form
-    orders: list[list[int]]  # the memory order of each tensor's dimensions, if this is a block
     # Each conversion decides which of these it accepts.
     integers: list[int] = field(compare=False)
     shapes: list[torch.Size] = field(compare=False)
@@ -267,8 +266,7 @@ def _form_of(module: Module, args: Args, kwargs: Kwargs, around: Surroundings | 
     try:
         tensors, integers = list[torch.Tensor](), list[int]()
         form = arguments.flatten((args, kwargs), tensors, [] if around else None, integers)
-        orders = list(map(arguments.memory_order, tensors)) if around else []
-        return _Form(mode, form, orders, integers, [each.shape for each in tensors])
+        return _Form(mode, form, integers, [each.shape for each in tensors])
     except Error as error:
         # Without gradients, such a call of the model is a step of generation, which is too small to divide.
         opens = around is not None or torch.is_grad_enabled()

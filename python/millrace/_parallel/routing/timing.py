@@ -138,7 +138,9 @@ def _speedup(module: Module, invocation: Invocation) -> float:
             leaves = [t for t in (*given, *tensors.values()) if t.requires_grad and t.is_leaf]
             start = idle_time(device)
             outputs = forward(replace(call, given=given))
-            if leaves and (roots := [outputs[value] for value in variant.seeded]):
+            # In Python the model may return only views of a seeded output.
+            seeded = variant.seeded if variant.seeded <= outputs.keys() else outputs
+            if leaves and (roots := [outputs[value] for value in seeded if outputs[value].requires_grad]):
                 torch.autograd.grad(roots, leaves, list(map(torch.ones_like, roots)), allow_unused=True)
             return idle_time(device) - start
 

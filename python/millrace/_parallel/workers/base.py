@@ -14,6 +14,7 @@ from ..._convert.calls.computation import Computation
 from ..._convert.calls.conversion import AsPlaced
 from ..._convert.calls.graphs import CallGraphs, CallResult
 from ..._errors import Error, invalid, is_process_loss, warn
+from ..._mapped import watch_sharing
 from ..._script_memory import OptimizerNeeds, OptimizerWatch
 from ..layout import CallPlan, Layout
 from ..reporting.timeline import Lane
@@ -51,6 +52,7 @@ class Workers:
                 "ada-top-k adapts to the links between hosts or GPUs; give hosts or devices, or use top-k",
                 "parallel.boundary_codec",
             )
+        watch_sharing(model)
         self.lock = threading.RLock()
         self.is_closed = False
         self._layout, self._pid = layout, os.getpid()

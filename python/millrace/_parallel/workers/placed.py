@@ -2,6 +2,7 @@
 
 import contextlib
 import weakref
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
@@ -17,6 +18,7 @@ from ..._convert.calls.conversion import AsPlaced
 from ..._convert.calls.graphs import CallGraphs
 from ..._convert.capture import row_kernels
 from ..._convert.ir.model_format import graphs_of
+from ..._convert.module.layouts import is_expanded
 from ..._devices import device_among, returned
 from ..._errors import Error
 from ..._hosts import in_phase
@@ -234,11 +236,16 @@ class PlacedWorkers(Workers):
         return len(sites) > 1 or not path[-1:].isdigit()
 
     def ordinary(self, output: _R, given: Sequence[Tensor]) -> _R:
-        def is_result(leaf: object) -> bool:
-            return isinstance(leaf, Handle) and not leaf.held.is_weight
-
-        has_handles = any(map(is_result, _torch.tree_leaves(output)))
-        output = _torch.tree_map_only(is_result, fetched, output) if has_handles else output
+        handles = {id(each): each for each in _torch.tree_leaves(output) if isinstance(each, Handle)}
+        uses = Counter(each.held for each in (*handles.values(), *given) if isinstance(each, Handle))
+        # Those that share their memory stay handles, because copies of them would not.
+        results = {
+            key: fetched(each)
+            for key, each in handles.items()
+            if uses[each.held] == 1 and not each.held.is_weight and not is_expanded(each)
+        }
+        if results:
+            output = _torch.tree_map_only(Handle, lambda each: results.get(id(each), each), output)
         return returned(output, device_among(given)) if self._fleet.gpus and given else output
 
     def repeating(self, work: Callable[[], _R]) -> _R:

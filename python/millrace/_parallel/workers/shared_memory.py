@@ -6,16 +6,19 @@ import mmap
 import os
 import traceback
 import weakref
-from collections import Counter
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from ..._convert.calls.arguments import is_plain
+from ... import _mapped, _torch
+from ..._exports import has_own_memory
+from ..._indirect import swap_contents
 from ..._quantized import codes_of
-from ..._remote.handle import Ref, View
+from ..._remote.handle import Ref, View, bytes_of
 from ..._remote.link import Command
+from ..._remote.moves import aliases_by_storage
 
 _ALIGNMENT = 64
 _MFD_CLOEXEC = 1
@@ -45,6 +48,7 @@ class Segment:
         self.number = 0
         self._descriptor = _create_memory_file()
         self._memory: Any = b""
+        _mapped.note_own_file(_mapped.path_of_descriptor(self._descriptor))
         weakref.finalize(self, os.close, self._descriptor)
 
     def map_command(self, copies: bool = False) -> Command:
@@ -66,55 +70,87 @@ class Segment:
         return torch.frombuffer(self._memory, dtype=dtype, count=count, offset=offset).view(shape)
 
 
+def _plain_parameters(model: torch.nn.Module | None) -> list[Tensor]:
+    held = () if model is None else map(codes_of, model.parameters())
+    return [each for each in held if has_own_memory(each) and each.numel()]
+
+
+def _movable_aliases(weights: Sequence[Tensor]) -> list[list[Tensor]]:
+    """Returns all tensors of each storage of these weights, unless one of its users could not follow it."""
+    shared = _mapped.shared_storages(weights)
+    return [
+        group
+        for storage, group in aliases_by_storage(weights).items()
+        if storage not in shared and not any(each.is_conj() or each.is_neg() for each in group)
+    ]
+
+
+def _leaving_bytes(aliases: Sequence[Tensor]) -> Tensor:
+    """Returns their storage's bytes. It announces a write, as deferred outputs would not see later ones."""
+    aliases[0].data_ptr()
+    return bytes_of(aliases[0])
+
+
+def _rebind(aliases: Sequence[Tensor], memory: Tensor) -> None:
+    """Puts the tensors of one storage into these bytes."""
+    for each in aliases:
+        with torch.inference_mode(each.is_inference()):
+            new = each.new_empty(0).set_(
+                memory.untyped_storage(), each.storage_offset(), each.shape, each.stride()
+            )
+            if type(each) is Tensor and not each.requires_grad and _torch.use_count(each) > 1:
+                swap_contents(each, new)  # C++ code that holds the tensor relies on its storage
+            else:
+                each.data = new
+
+
 class SharedWeights:
-    """Moves a model's parameters into one segment. Any that the script replaces later travel as copies."""
+    """Moves a model's parameters into one segment, together with their aliases.
+
+    Those that an array or another process shares travel as copies, like any that the script replaces later.
+    """
 
     def __init__(self, model: torch.nn.Module) -> None:
         self.segment = Segment()
-        held = map(codes_of, model.parameters())
-        dense = [p for p in held if is_plain(p) and p.is_cpu and p.is_contiguous() and p.numel()]
-        owners = Counter(parameter.data_ptr() for parameter in dense)
-        moved = [parameter for parameter in dense if owners[parameter.data_ptr()] == 1]
-        self.segment.reserve(sum(_aligned(parameter.nbytes) for parameter in moved))
+        dense = [each for each in _plain_parameters(model) if each.is_contiguous()]
+        groups = _movable_aliases(dense)
+        self.segment.reserve(sum(_aligned(group[0].untyped_storage().nbytes()) for group in groups))
         self.offsets: dict[int, int] = {}  # by address
         offset = 0
-        for parameter in moved:
-            parameter.data = self.segment.tensor(offset, parameter.dtype, parameter.shape).copy_(
-                parameter.data
-            )
-            self.offsets[parameter.data_ptr()] = offset
-            offset += _aligned(parameter.nbytes)
+        for group in groups:
+            with torch.inference_mode(False):
+                old = _leaving_bytes(group)
+                memory = self.segment.tensor(offset, torch.uint8, old.shape).copy_(old)
+            _rebind(group, memory)
+            self.offsets |= {_address(each): offset + View.of(each).begin for each in group}
+            offset += _aligned(len(memory))
         self._model = weakref.ref(model)
         _in_use.add(self)
 
     def parameters(self) -> list[Tensor]:
         """Those that are still in the segment."""
-        model = self._model()
-        found = filter(is_plain, () if model is None else map(codes_of, model.parameters()))
-        return [parameter for parameter in found if _address(parameter) in self.offsets]
+        return [each for each in _plain_parameters(self._model()) if _address(each) in self.offsets]
 
     def move_back(self) -> None:
-        for parameter in self.parameters():
-            parameter.data = parameter.data.clone()
+        for group in _movable_aliases(self.parameters()):
+            _rebind(group, _leaving_bytes(group).clone())
 
 
 _in_use = weakref.WeakSet[SharedWeights]()
-_for_child: list[tuple[Tensor, Tensor]] = []
+_for_child: list[tuple[list[Tensor], Tensor]] = []
 
 
 def _copy_before_fork() -> None:
     """A forked child must have weights of its own. A data loader's workers are spared the copy."""
     callers = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None))
     if _in_use and torch.utils.data.DataLoader.__module__ not in callers:
-        _for_child.extend(
-            (each, each.detach().clone()) for weights in _in_use for each in weights.parameters()
-        )
+        groups = aliases_by_storage([each for weights in _in_use for each in weights.parameters()])
+        _for_child.extend((group, _leaving_bytes(group).clone()) for group in groups.values())
 
 
 def _use_copies() -> None:
     while _for_child:
-        parameter, copy = _for_child.pop()
-        parameter.data = copy
+        _rebind(*_for_child.pop())
 
 
 os.register_at_fork(before=_copy_before_fork, after_in_parent=_for_child.clear, after_in_child=_use_copies)

@@ -1,0 +1,135 @@
+"""Finds the tensors whose memory an array of NumPy, or of another library, shares.
+
+PyTorch does not see a write through such an array, and the array would not follow the tensor to other memory.
+Nothing records these exports, so this module searches for the earlier ones, and wraps the functions that make
+new ones.
+"""
+
+import functools
+import gc
+import inspect
+import sys
+import traceback
+import types
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+import numpy
+import torch
+from torch import Tensor
+
+from . import _torch
+
+_holders: dict[int, set[int]] = {}  # by a storage's id, the ids of the living objects that share it
+
+
+def is_exported(tensor: Tensor) -> bool:
+    return bool(_holders) and _torch.storage_id(tensor) in _holders
+
+
+def has_own_memory(tensor: object) -> bool:
+    """Whether it is an ordinary, dense tensor in the memory of this host."""
+    if not isinstance(tensor, Tensor) or type(tensor) not in (Tensor, torch.nn.Parameter):
+        return False
+    return tensor.is_cpu and _torch.has_storage(tensor) and not tensor.is_nested
+
+
+def plain_tensors() -> list[Tensor]:
+    """Returns all that this process has."""
+    return [each for each in gc.get_objects() if type(each) in (Tensor, torch.nn.Parameter)]
+
+
+def has_aliases(tensor: Tensor) -> bool:
+    """Whether its storage has other users than the tensor and the storage's Python object."""
+    return _torch.storage_use_count(tensor.untyped_storage()) > 2
+
+
+def _note(holder: object, tensor: Tensor) -> None:
+    """Marks the tensor's storage as exported for as long as ``holder`` lives."""
+    storage = _torch.storage_id(tensor)
+    if id(holder) not in (known := _holders.setdefault(storage, set())):
+        known.add(id(holder))
+        weakref.finalize(holder, _forget, storage, id(holder)).atexit = False
+
+
+def _forget(storage: int, holder: int) -> None:
+    known = _holders.get(storage, set())
+    known.discard(holder)
+    if not known:
+        _holders.pop(storage, None)
+
+
+@functools.cache
+def note_later_exports() -> None:
+    to_numpy, to_dlpack = Tensor.numpy, torch.to_dlpack  # type: ignore[attr-defined]
+
+    @functools.wraps(to_numpy)
+    def noting_numpy(self: Tensor, *, force: bool = False) -> Any:
+        array = to_numpy(self, force=force)
+        if has_own_memory(base := getattr(array, "base", None)):
+            _note(array, base)  # type: ignore[arg-type]
+        return array
+
+    Tensor.numpy = noting_numpy  # type: ignore[assignment, method-assign]
+    Tensor.__dlpack__ = _noting_dlpack(Tensor.__dlpack__)  # type: ignore[method-assign]
+    noting = _noting_dlpack(to_dlpack)
+    for module in list(sys.modules.values()):  # scripts import this function by its name
+        if type(module) is types.ModuleType and vars(module).get("to_dlpack") is to_dlpack:
+            vars(module)["to_dlpack"] = noting
+
+
+def _noting_dlpack(export: Callable[..., object]) -> Callable[..., object]:
+    @functools.wraps(export)
+    def noting(tensor: Tensor, *args: object, **kwargs: object) -> object:
+        caller = sys._getframe().f_back  # the native module takes its own arguments this way
+        if caller and not caller.f_globals.get("__name__", "").startswith("millrace."):
+            with _torch.DisableTorchFunction():
+                if has_own_memory(tensor) and not _torch.count_dispatch_modes():
+                    tensor = tensor.detach().requires_grad_(tensor.requires_grad)  # lives with the capsule
+                    _note(tensor, tensor)
+        return export(tensor, *args, **kwargs)
+
+    return noting
+
+
+def note_earlier_exports(tensors: Sequence[Tensor]) -> None:
+    """Searches for the arrays, and the tensors with other storages, that lie in the memory of these."""
+    begins = numpy.array([each.const_data_ptr() for each in tensors])
+    ends = begins + [each.nbytes for each in tensors]
+
+    def note_overlapping(holder: object, begin: int, size: int) -> None:
+        for index in numpy.flatnonzero((begins < begin + size) & (begin < ends)).tolist():
+            if (storage := tensors[index].untyped_storage()) is not holder:
+                _note(holder, tensors[index])
+                # The holder may outlive the storage, whose id is then used again.
+                weakref.finalize(storage, _forget, _torch.storage_address(storage), id(holder))
+
+    for array in _arrays():
+        while isinstance(array.base, numpy.ndarray):
+            array = array.base
+        note_overlapping(array, array.__array_interface__["data"][0], array.nbytes)
+    for other in filter(has_own_memory, plain_tensors()):
+        note_overlapping(other.untyped_storage(), other.const_data_ptr(), other.nbytes)
+
+
+def _local_values(frame: types.FrameType) -> list[object]:
+    """Before Python 3.13, reading them leaves a copy in the frame, which would keep deleted values alive."""
+    variables = frame.f_locals
+    values = list(variables.values())
+    is_copy = type(variables) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED
+    if is_copy and sys.getrefcount(variables) == 3:  # held by the frame, this variable and the argument
+        variables.clear()
+    return values
+
+
+def _arrays() -> Iterator[Any]:
+    """The garbage collector lists neither arrays, nor local variables, nor containers of only arrays."""
+    found = gc.get_referents(*gc.get_objects())
+    found += [each for frame, _ in traceback.walk_stack(None) for each in _local_values(frame)]
+    while found:
+        yield from (each for each in found if issubclass(type(each), numpy.ndarray))
+        unlisted = {
+            id(each): each for each in found if type(each) in (dict, tuple) and not gc.is_tracked(each)
+        }
+        found = gc.get_referents(*unlisted.values())
