@@ -31,7 +31,7 @@ model = AutoModelForCausalLM.from_pretrained(MODEL)
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
 settings = {"batch": args.batch, "clip_norm": 1.0, "max_steps": args.steps}
 
-with millrace.Trainer(model, optimizer, live=True, train=settings) as trainer:
+with millrace.Trainer(model, optimizer, train=settings) as trainer:
     before = trainer.evaluate(test_set, batch_size=args.batch)
     trainer.fit(train_set, epochs=args.epochs, batch_size=args.batch)
     after = trainer.evaluate(test_set, batch_size=args.batch)

@@ -48,7 +48,7 @@ train_loader = DataLoader(recordings[held_out:], args.batch, shuffle=True, colla
 test_loader = DataLoader(recordings[:held_out], args.batch, collate_fn=collate)
 model = AutoModelForSpeechSeq2Seq.from_pretrained(MODEL).train()
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5)
-with millrace.Trainer(model, optimizer, live=True, train={"max_steps": args.steps}) as trainer:
+with millrace.Trainer(model, optimizer, train={"max_steps": args.steps}) as trainer:
     trainer.plan(next(iter(train_loader)))
     before = trainer.evaluate(test_loader)
     trainer.fit(train_loader, epochs=args.epochs)

@@ -231,8 +231,10 @@ std::vector<IdentityDifference> check_resume(const CheckpointManifest& checkpoin
     const bool known = (before != "unset" && after != "unset") || key == "model.quantize";
     // The rest of the epoch would repeat some nodes and leave out others.
     const bool reorders_epoch = key == "graph.ordering" && checkpoint.step_in_epoch > 0;
-    if (known &&
-        (prevents_resume(key) || reorders_epoch || (other_data && key.starts_with("data.")))) {
+    // A caller with a stream may have changed them during the run, and compares them itself.
+    const bool other_constants = key == "graph.frozen_weights" && num_samples.has_value();
+    if (known && (prevents_resume(key) || reorders_epoch || other_constants ||
+                  (other_data && key.starts_with("data.")))) {
       differences.compare(key, before, after);
     }
   }

@@ -78,6 +78,7 @@ class Listener:
         # By kind of event. They run before the callbacks, which miss an event for which one returns True.
         self.handlers: dict[str, Callable[[Event], bool | None]] = {}
         self.around_callbacks: Callable[[str], AbstractContextManager[object]] = contextlib.nullcontext
+        self.around_notes: Callable[[], AbstractContextManager[object]] = contextlib.nullcontext
         self.on_update: Callable[[dict[str, Tensor], float], None] = lambda gradients, loss: None
         self.on_external_step: Callable[[float], Any] = lambda lr_scale: None
         self.external_state: Callable[[], dict[str, Tensor]] = dict
@@ -135,8 +136,8 @@ class Listener:
 
     def call_back(self, kind: str, event: Event) -> None:
         if functions := self._functions(kind):
-            around = self.around_callbacks if kind in _BETWEEN_STEPS else contextlib.nullcontext
-            with around(kind), self.keeping_errors(may_hang=True):
+            around = self.around_callbacks(kind) if kind in _BETWEEN_STEPS else self.around_notes()
+            with around, self.keeping_errors(may_hang=True):
                 for index, function in enumerate(functions):
                     self.call_once(kind, functools.partial(function, event), index)
 

@@ -165,22 +165,42 @@ class OptimizerReader:
         """The names in checkpoints of the state that the workers may keep."""
         return [f"{name}/{kept}" for name in self._trained for kept in self._keys(name)]
 
-    def get_state(self, state_name: str) -> Tensor | None:
+    def used_state_names(self) -> list[str]:
+        """Those of ``state_names`` that a step with the present settings creates."""
+        options = {"velocity": "momentum", "grad_avg": "centered"}
+        return [
+            f"{name}/{kept}"
+            for (_, group), parameters in zip(self.groups(), self.parameters, strict=False)
+            for name in filter(self._trained.__contains__, parameters)
+            for kept in self._keys(name)
+            if kept not in options or group.get(options[kept])
+        ]
+
+    def place_of(self, state_name: str) -> tuple[torch.optim.Optimizer, Tensor, str]:
+        """Returns the optimizer, the parameter and the key of a state tensor."""
         name, _, kept = state_name.rpartition("/")
-        value = self.owners[name].state.get(self._trained[name], {}).get(self._keys(name)[kept])
+        return self.owners[name], self._trained[name], self._keys(name)[kept]
+
+    def get_state(self, state_name: str) -> Tensor | None:
+        optimizer, parameter, key = self.place_of(state_name)
+        value = optimizer.state.get(parameter, {}).get(key)
         return None if value is None else torch.as_tensor(value)
 
     def set_state(self, state_name: str, value: Tensor) -> None:
         name, _, kept = state_name.rpartition("/")
-        if name in self._trained and (key := self._keys(name).get(kept)):
-            state = self.owners[name].state[self._trained[name]]
-            state[key] = torch.tensor(float(value)) if key == "step" else value
-            parameter, defaults = self._trained[name], self.owners[name].defaults
+        if name in self._trained and kept in self._keys(name):
+            optimizer, parameter, key = self.place_of(state_name)
+            optimizer.state[parameter][key] = self.as_state(state_name, value)
+
+    def as_state(self, state_name: str, value: Tensor) -> Tensor:
+        """Gives one of the workers' tensors the dtype and the device that PyTorch's optimizer would."""
+        optimizer, parameter, key = self.place_of(state_name)
+        if key == "step":
+            value = torch.tensor(float(value))
             # PyTorch counts steps on the host, unless the update is fused or may be captured.
-            if not parameter.is_meta and (
-                key != "step" or defaults.get("fused") or defaults.get("capturable")
-            ):
-                state[key] = state[key].to(parameter.device)
+            if not (optimizer.defaults.get("fused") or optimizer.defaults.get("capturable")):
+                return value
+        return value if parameter.is_meta else value.to(parameter.device)
 
     def count_steps(self, steps: int) -> None:
         """Sets the count of steps that PyTorch's RMSprop needs and the workers do not keep."""

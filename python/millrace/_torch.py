@@ -80,8 +80,6 @@ module_hooks: Callable[[Module], tuple[Hooks, ...]] = attrgetter(*MODULE_HOOKS)
 forward_pre_hooks: Callable[[Module], Hooks] = attrgetter("_forward_pre_hooks")
 forward_hooks: Callable[[Module], Hooks] = attrgetter(FORWARD_HOOKS)
 backward_hooks: Callable[[Module], tuple[Hooks, ...]] = attrgetter("_backward_pre_hooks", "_backward_hooks")
-save_hooks: Callable[[Module], Hooks] = attrgetter("_state_dict_pre_hooks")
-load_hooks: Callable[[Module], Hooks] = attrgetter(LOAD_HOOKS)
 init_flat_weights: Callable[[torch.nn.RNNBase], Callable[[], None]] = attrgetter("_init_flat_weights")
 register_load_hook: Callable[..., Any] = Module._register_load_state_dict_pre_hook
 BatchNorm, DropoutNd = torch.nn.modules.batchnorm._BatchNorm, torch.nn.modules.dropout._DropoutNd
@@ -94,7 +92,7 @@ PARAMETRIZE_CACHE, PARAMETRIZE_CACHE_DEPTH = "_cache", "_cache_enabled"
 DYNAMO = "torch._dynamo"  # the module, which is loaded only if the script compiles
 
 # Optimizers, schedulers and data loaders.
-OPTIMIZER_SAVE_HOOKS, STEP_WAS_CALLED = "_optimizer_state_dict_pre_hooks", "_opt_called"
+STEP_WAS_CALLED = "_opt_called"
 WRAPPED_BY_SCHEDULER, SCHEDULERS, LOADER_ITERATOR = "_wrapped_by_lr_sched", "_schedulers", "_iterator"
 
 # The dispatcher and its modes.

@@ -63,9 +63,9 @@ class Trainer:
         model: The module. A model wholly in ``eval()`` trains in training mode; submodules in ``eval()``
             inside a model in ``train()`` stay so.
         optimizer: Any optimizer, or a list with disjoint parameters. The workers run ``SGD``, ``Adam``,
-            ``AdamW``, ``RMSprop`` and ``Muon``. Any other runs its own ``step``, which implies ``live``.
-        live: The model and the optimizer are current between calls and in callbacks, and may be changed
-            there. Otherwise the trainer has its own copy of the weights, which ``close`` writes back.
+            ``AdamW``, ``RMSprop`` and ``Muon``. Any other runs its own ``step``.
+        live: Updates the model after every call and before every callback, instead of on its first use.
+            Under a launcher, that replaces calling ``gather`` after every step.
         loss: ``loss(output, target)``, a mean over the global batch. ``None``: the model returns the loss,
             alone, as ``.loss`` or ``["loss"]``, or first in a tuple.
         weights: For a model on the meta device: a safetensors file, an index of shards, a folder with
@@ -87,8 +87,9 @@ class Trainer:
             world instead, and every process makes the same calls. Default: one per GPU with
             ``train={"device": "cuda"}``, else 1.
         batches: What the processes of a launcher pass. ``"global"``: the same data, unless it has a
-            ``DistributedSampler``. ``"local"``: each its own shard, to ``plan``, ``step``, ``fit`` and
-            ``evaluate``. ``"process-0"``: global data, which only process 0 reads after the first batch.
+            ``DistributedSampler``; other differences raise. ``"local"``: each its own shard, to ``plan``,
+            ``step``, ``fit`` and ``evaluate``. ``"process-0"``: global data, which only process 0 reads after
+            the first batch.
         run_dir: The folder for metrics, checkpoints and the report. Default: ``runs/NAME``, after the model's
             class. A loop of ``step`` calls logs its metrics, and saves on closing, only if this is given.
         resume: A run folder or checkpoint to continue from. ``"auto"``: the latest checkpoint in
@@ -298,9 +299,12 @@ class Trainer:
                 test = self._batches(test_data, *test_batching(train_data, test_data, batch_size, collate_fn))
             fit = self._fit = Fit(run, self._recovery, train, test, options)
             try:
-                return fit.run(self._last_fit)
+                done = fit.run(self._last_fit)
             finally:
                 self._fit, self._last_fit = None, fit if fit.has_read else self._last_fit
+            if run.engine.launched:  # one process could not read the weights alone
+                run.gather(optimizer=False)
+            return done
 
     def stop(self) -> None:
         """From a callback: ends ``fit`` after the current step. It saves a checkpoint and returns."""
@@ -372,6 +376,16 @@ class Trainer:
                 run.load_resumed_weights()
             return current_state(run) if run.started else copy_of_module(run.model, run.weights)
 
+    def gather(self) -> None:
+        """Gives the model and the optimizer their current values now, instead of on first use.
+
+        Under a launcher, call it in every process before using the weights between steps, or the
+        optimizer's state.
+        """
+        with self._calling("gather") as run:
+            if run.started and (lack := run.gather(optimizer=True)):
+                raise Error(lack, code="unsupported")
+
     def export_weights(self, folder: str | os.PathLike[str], *, max_shard_bytes: int = 5 * 10**9) -> None:
         """Writes the current weights as safetensors shards with an index, a few tensors at a time.
 
@@ -399,7 +413,7 @@ class Trainer:
         return self.run_dir
 
     def close(self) -> None:
-        """Writes weights and state back to the model and the optimizer; ends threads and processes.
+        """Leaves the trained state in the model and the optimizer, and ends threads and processes.
 
         With ``weights``, tensors on the meta device and the optimizer stay as they are.
         """
@@ -439,4 +453,7 @@ class Trainer:
             data = whole
             reading = dataclasses.replace(reading, mode="global") if reading.mode == "local" else reading
         default_size = train.get("batch") and max(1, train["batch"] // reading.shards)
-        return Batches(data, size, collate_fn, default_size, seed, drop_last, reading)
+        batches = Batches(data, size, collate_fn, default_size, seed, drop_last, reading)
+        if not batches.is_list:
+            batches.around_reads = self._run.link.guarded
+        return batches

@@ -11,7 +11,6 @@ import re
 import statistics
 import subprocess
 import sys
-import warnings
 from pathlib import Path
 
 import pytest
@@ -142,31 +141,28 @@ def collated_traffic():
     assert_trained_on(model, expected, F.cross_entropy, batches)
 
 
-@contextlib.contextmanager
-def warns_of_unread_data(expected=True):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        yield
-    assert sum("left out" in str(each.message) for each in caught) == (expected and RANK == 0)
+def refuses_the_data():
+    return pytest.raises(millrace.Error, match=r'batches="local"|another process stopped')
 
 
 def unequal_copies():
-    """Process 0's batch counts where another process collates it differently, or cannot."""
+    """Process 0's batch counts where another process cannot collate it. A different one raises."""
     inputs, target = points(32)
 
     def shifting(indices):
-        return inputs[indices] + RANK * (16 in indices), target[indices]
+        return inputs[indices] + RANK * (17 in indices), target[indices]
 
     def failing(indices):
-        if RANK == 1 and 8 in indices:
+        if RANK == 1 and 9 in indices:
             raise OSError("not on this host")
         return inputs[indices], target[indices]
 
     model = mlp()
-    with warns_of_unread_data(), trainer_of(model) as trainer:
-        for collate in (shifting, failing):
-            trainer.fit(DataLoader(range(32), 8, collate_fn=collate), epochs=2)
-    assert_trained_on(model, mlp(), F.cross_entropy, [*DataLoader(TensorDataset(inputs, target), 8)] * 4)
+    with trainer_of(model) as trainer:
+        trainer.fit(DataLoader(range(32), 8, collate_fn=failing), epochs=2)
+        assert_trained_on(model, mlp(), F.cross_entropy, [*DataLoader(TensorDataset(inputs, target), 8)] * 2)
+        with refuses_the_data():
+            trainer.fit(DataLoader(range(32), 8, collate_fn=shifting), epochs=2)
 
 
 def padded(shards):
@@ -220,9 +216,11 @@ def shuffled_order():
 
 
 def differing_data():
-    model = mlp()
-    with warns_of_unread_data(), trainer_of(model) as trainer:
-        trainer.fit(DataLoader(TensorDataset(*points(20, seed=RANK)), 8))
+    model, loader = mlp(), DataLoader(TensorDataset(*points(20, seed=RANK)), 8)
+    with refuses_the_data(), trainer_of(mlp()) as trainer:
+        trainer.fit(loader)
+    with trainer_of(model, batches="process-0") as trainer:
+        trainer.fit(loader)
     assert_trained_on(model, mlp(), F.cross_entropy, DataLoader(TensorDataset(*points(20)), 8))
 
 
@@ -281,10 +279,7 @@ def copies_across_conversions_and_a_resume():
 
     options = {"run_dir": "copied", "resume": "auto", "callbacks": [stop]}
     for model in (Scaled(), Scaled()):
-        with (
-            warns_of_unread_data(False),
-            trainer_of(model, parallel=PIPELINES, **options) as trainer,
-        ):
+        with trainer_of(model, parallel=PIPELINES, **options) as trainer:
             trainer.fit(loader(), epochs=2)
     expected, batches = Scaled(), loader()
     assert_trained_on(model, expected, F.cross_entropy, [*batches, *batches])
@@ -394,22 +389,47 @@ class EveryNth(torch.utils.data.Sampler):
 
 
 def divided_data():
-    """A sampler that names its rank is trained whole. Other divided data gets a warning."""
+    """A sampler that names its rank is trained whole. Other divided data is refused."""
     data = TensorDataset(*points(16))
     whole, own = list(DataLoader(data, 4)), list(DataLoader(data, 2, sampler=EveryNth(16)))
     model = mlp()
-    with warns_of_unread_data(False), trainer_of(model) as trainer:
+    sampled = DataLoader(data, 2, sampler=list(EveryNth(16)))
+    with trainer_of(model) as trainer:
         trainer.fit(iter(whole), whole)
+        for use in (trainer.fit, trainer.evaluate):
+            for other in (own, iter(own), sampled, whole[: 2 + RANK], [whole[0], own[1]]):
+                with refuses_the_data():
+                    use(other)
+        with refuses_the_data():
+            trainer.evaluate(own, metrics={"again": F.cross_entropy})
+        seed_all(RANK)
+        trainer.evaluate(DataLoader(data, 4, sampler=WeightedRandomSampler(range(1, 17), 16)))
         trainer.fit(DataLoader(data, 4 // SIZE, sampler=EveryNth(16)))
-    assert_trained_on(model, mlp(), F.cross_entropy, whole * 2)
-    for use in (
-        lambda trainer: trainer.fit(iter(own)),
-        lambda trainer: trainer.fit(DataLoader(data, 2, sampler=list(EveryNth(16)))),
-        lambda trainer: trainer.evaluate(own),
-        lambda trainer: trainer.evaluate(own, metrics={"again": F.cross_entropy}),
-    ):
-        with warns_of_unread_data(), trainer_of(mlp()) as trainer:
-            use(trainer)
+        trainer.fit(iter(whole))
+    assert_trained_on(model, mlp(), F.cross_entropy, whole * 3)
+
+
+def reads_of_the_model():
+    """A read that needs the other processes raises, and names the call."""
+    model, expected, batches = mlp(), mlp(), [points(8, seed) for seed in range(3)]
+    own, optimizer = sgd(model), sgd(expected)
+    with millrace.Trainer(model, own, loss=F.cross_entropy, parallel=PIPELINES, verbose=False) as trainer:
+        trainer.step(batches[0])
+        if RANK == 0:
+            with pytest.raises(millrace.Error, match=r"trainer\.gather\(\) in every process"):
+                model.state_dict()
+        trainer.gather()
+        assert_trained_on(model, mlp(), F.cross_entropy, batches[:1])
+        trainer.step(batches[1])
+        model.load_state_dict(expected.state_dict())
+        own.state.clear()
+        trainer.fit(batches)
+        train_eagerly(expected, optimizer, F.cross_entropy, batches)
+        assert_same_weights(model, expected)
+        views = model.state_dict()
+        trainer.step(batches[0])
+        train_eagerly(expected, optimizer, F.cross_entropy, batches[:1])
+        torch.testing.assert_close(views, expected.state_dict())
 
 
 def calls_of_one_process():

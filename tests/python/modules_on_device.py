@@ -51,8 +51,7 @@ def check_trainer(live):
             theirs.step()
         assert trainer.verify(ours.batch)
         assert_same([trainer.predict(ours.batch[0])], [theirs.model(theirs.batch[0])])
-        if live:
-            assert_same(ours.model.parameters(), theirs.model.parameters())
+        assert_same(ours.model.parameters(), theirs.model.parameters())
     ours.step()  # with the momentum that the trainer has written back
     theirs.step()
     assert_same(ours.model.parameters(), theirs.model.parameters())

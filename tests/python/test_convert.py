@@ -357,11 +357,11 @@ REJECTED = {
     "numpy random": (lambda: Net(lambda self, h: h * (np.random.rand() < 2)), "NumPy's random"),
     "own generator": (
         lambda: Net(lambda self, h: h * float(self.source.random() < 2), source=np.random.default_rng()),
-        "'middle'.*generator 'source'",
+        "middle.source is an iterator or a random generator",
     ),
     "counter": (lambda: Net(counting, calls=0), "'middle'.*'calls' changes"),
     "memory": (lambda: Net(remembering, memory=torch.zeros(8)), "'middle'.*'memory' carries"),
-    "outside state": (with_counter, "does not compute what PyTorch does"),
+    "outside state": (with_counter, "'counter' is an iterator"),
     "clipped parameter": (lambda: Net(clipping, gain=nn.Parameter(torch.ones(8))), "'middle'.*overwrites"),
     "replaced data": (lambda: Net(replacing, gain=nn.Parameter(torch.ones(8))), "'middle'.*assigns"),
     "cumulative norm": (

@@ -6,8 +6,8 @@ import os
 import pickle
 import signal
 import threading
-import warnings
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 import torch
@@ -23,6 +23,7 @@ from trainer_scripts import (
     assert_failures_lose_nothing,
     assert_script_matches,
     callback,
+    eager_step,
     freeze_and_unfreeze,
     trainer_of,
     write_weights,
@@ -107,7 +108,7 @@ def test_a_checkpoint_keeps_layers_that_were_frozen_during_the_run():
 def test_a_finished_run_gives_a_restarted_script_its_edited_weights(live):
     model, restarted = mlp(), mlp()
     halve = callback(on_epoch=lambda event: model[0].weight.data.mul_(0.5))
-    with trainer_of(model, live=True, callbacks=[halve]) as trainer:
+    with trainer_of(model, callbacks=[halve]) as trainer:
         trainer.fit(BATCHES)
     trainer_of(restarted, live=live, resume=trainer.run_dir).close()
     assert_same_weights(restarted, model, 0)
@@ -116,7 +117,7 @@ def test_a_finished_run_gives_a_restarted_script_its_edited_weights(live):
 def test_a_restarted_script_repeats_its_stops_freezes_and_edits():
     def run(calls, **options):
         model, callbacks = mlp(), [lambda event: event.step == 8 and trainer.stop()]
-        with trainer_of(model, live=True, callbacks=callbacks, **options) as trainer:
+        with trainer_of(model, callbacks=callbacks, **options) as trainer:
             for call in range(calls):
                 model[0].requires_grad_(call == 0)
                 model[2].weight.data.mul_(0.5)
@@ -129,7 +130,7 @@ def test_a_restarted_script_repeats_its_stops_freezes_and_edits():
 
 def test_a_state_dict_from_before_the_first_batch_stays_current():
     held = (model := mlp()).state_dict()
-    with trainer_of(model, live=True) as trainer:
+    with trainer_of(model) as trainer:
         trainer.fit(BATCHES)
         torch.testing.assert_close(held, trained(BATCHES).state_dict())
 
@@ -151,7 +152,7 @@ def test_frozen_weights_may_move_to_other_memory():
 
 def test_swapping_in_averaged_weights_keeps_the_trained_ones():
     model, other, x = mlp(), trained(BATCHES), BATCHES[0][0]
-    with trainer_of(model, live=True, **STAGES) as trainer:
+    with trainer_of(model, **STAGES) as trainer:
         trainer.step(BATCHES[0])
         kept = [parameter.data for parameter in model.parameters()]
         for parameter, average in zip(model.parameters(), other.parameters(), strict=True):
@@ -198,24 +199,97 @@ def test_batch_norm_sees_the_whole_batch_unless_a_layout_divides_it():
         trainer.plan(BATCHES[0])
 
 
-@pytest.mark.parametrize(
-    "use",
-    [lambda model: model(BATCHES[0][0]), lambda model: model[2].state_dict(), copy.deepcopy, pickle.dumps],
-)
-def test_using_a_stale_model_warns(use, capsys):
+def through_a_file(value):
+    torch.save(value, "saved.pt")
+    return torch.load("saved.pt", weights_only=False)
+
+
+READS = {
+    "call": lambda model, optimizer: model(BATCHES[0][0]).detach(),
+    "compiled call": lambda model, optimizer: torch.compile(model, backend="eager")(BATCHES[0][0]).detach(),
+    "state dict": lambda model, optimizer: through_a_file(model.state_dict()),
+    "pickle": lambda model, optimizer: through_a_file(model).state_dict(),
+    "copy": lambda model, optimizer: copy.deepcopy(model).state_dict(),
+    "buffer": lambda model, optimizer: through_a_file(model[2].running_mean),
+    "list of tensors": lambda model, optimizer: torch.cat([model[0].bias, model[2].bias]).detach(),
+    "new parameter": lambda model, optimizer: nn.Parameter(model[0].weight).detach().clone(),
+    "numpy": lambda model, optimizer: model[2].running_var.numpy().copy(),
+    "optimizer": lambda model, optimizer: through_a_file(optimizer.state_dict())["state"],
+    "copied optimizer": lambda model, optimizer: copy.deepcopy(optimizer).state_dict()["state"],
+}
+
+
+@pytest.mark.parametrize("loop", ["step", "fit"])
+@pytest.mark.parametrize("read", READS)
+def test_any_first_use_after_a_step_sees_its_result(read, loop):
+    assert_script_matches(lambda *pair_and_step: READS[read](*pair_and_step[:2]), loop, with_batch_norm, sgd)
+
+
+def test_a_pickled_model_does_not_need_millrace():
+    with trainer_of(model := with_batch_norm()) as trainer:
+        trainer.fit(BATCHES)
+        assert b"millrace" not in pickle.dumps(model)
+        trainer.fit(BATCHES)
+    assert {type(each) for each in model.state_dict(keep_vars=True).values()} == {nn.Parameter, torch.Tensor}
+
+
+def test_a_model_that_is_not_used_gets_no_copies(monkeypatch):
     model = mlp()
-    with warnings.catch_warnings():
-        warnings.simplefilter("error", UserWarning)
-        with trainer_of(model) as trainer:
-            trainer.fit(BATCHES, BATCHES)
-            model.load_state_dict(trainer.state_dict())
-            use(model)
-            trainer.step(BATCHES[0])
-            with pytest.warns(match="stale weights"):
-                use(model)
-        use(model)
-    assert capsys.readouterr().out.count("when the trainer closes") == 1
-    assert b"millrace" not in pickle.dumps(model)
+    with trainer_of(model, callbacks=[lambda event: model[0].weight.shape]) as trainer:
+        monkeypatch.setattr("millrace._training.state.live_weights.LiveWeights.receive", None)
+        trainer.fit(BATCHES, BATCHES)
+        trainer.step(BATCHES[0])
+        monkeypatch.undo()
+
+
+def test_a_read_that_does_not_fit_in_memory_raises_and_loses_nothing(monkeypatch):
+    model, parallel = mlp(), {"replicas": 2, "shard": "zero-3", "microbatches": 1}
+    with trainer_of(model, parallel=parallel) as trainer:
+        trainer.fit(BATCHES)
+        with monkeypatch.context() as patch:
+            patch.setattr("millrace._native.free_memory_bytes", lambda: 0.0)
+            for read in (model.state_dict, trainer.gather):
+                with pytest.raises(millrace.Error, match="export_weights"):
+                    read()
+        assert_same_weights(model, trained(BATCHES))
+
+
+@pytest.mark.parametrize(
+    "parallel", [{"stages": 2, "schedule": "pipedream"}, REPLICAS["parallel"] | {"rule": "local-sgd"}]
+)
+def test_a_read_that_would_change_the_training_raises(parallel):
+    def read(event):
+        with pytest.raises(millrace.Error, match="on_epoch"):
+            flat(model)
+
+    results = []
+    for on_step in (read, lambda event: None):
+        with trainer_of(model := mlp(), parallel=parallel, callbacks=[on_step]) as trainer:
+            trainer.fit(BATCHES)
+            results.append(flat(model))
+    assert torch.equal(*results)
+
+
+def test_data_that_uses_the_model_raises():
+    def labelled_by_the_model():
+        for inputs, _ in BATCHES:
+            yield inputs, model(inputs).argmax(1)
+
+    with trainer_of(model := mlp()) as trainer, pytest.raises(millrace.Error, match=r"model\.0\.\w+ here"):
+        trainer.fit(labelled_by_the_model())
+
+
+def test_two_open_trainers_see_each_others_weights():
+    def train(make_step):
+        model = mlp()
+        steps = [make_step(model, sgd(part)) for part in (model[:2], model[2:])]
+        for batch in BATCHES:
+            for step in steps:
+                step(batch)
+        return model
+
+    found = train(lambda model, optimizer: trainer_of(model, optimizer).step)
+    assert_same_weights(found, train(lambda model, optimizer: partial(eager_step, model, optimizer)))
 
 
 def test_a_stale_model_that_an_earlier_release_pickled_has_hooks_without_effect():
@@ -225,16 +299,28 @@ def test_a_stale_model_that_an_earlier_release_pickled_has_hooks_without_effect(
     assert model(3) == 3
 
 
-def test_without_live_loaded_weights_count_and_other_writes_warn():
-    model = mlp()
-    with trainer_of(model) as trainer:
-        trainer.step(BATCHES[0])
-        model.load_state_dict(mlp().state_dict())
-    assert_same_weights(model, mlp(), 0)
-    with pytest.warns(match=r"model\.0\.bias changed.*overwrites"), trainer_of(model) as trainer:
+@pytest.mark.parametrize("parallel", [{"workers": 1}, {"replicas": 2, "shard": "zero-1", "microbatches": 1}])
+def test_edits_after_the_last_step_stay_and_are_saved(parallel):
+    model, expected = mlp(), trained(BATCHES)
+    with trainer_of(model, parallel=parallel, run_dir="run") as trainer:
         trainer.fit(BATCHES)
-        model[0].bias.data.zero_()
-    assert_same_weights(model, trained(BATCHES))
+        for each in (model, expected):
+            each[0].bias.data.zero_()
+    trainer_of(resumed := mlp(), resume="run").close()
+    assert_same_weights(model, expected)
+    assert_same_weights(resumed, expected)
+
+
+def test_edits_of_a_resumed_model_count_before_its_first_batch():
+    with trainer_of(mlp(), run_dir="run") as trainer:
+        trainer.step(BATCHES[0])
+    model, expected = mlp(), trained(BATCHES[:1])
+    with trainer_of(model, resume="run") as trainer:
+        assert_same_weights(model, expected)
+        for each in (model, expected):
+            each[0].weight.data.mul_(0.5)
+        loss = F.cross_entropy(expected(BATCHES[1][0]), BATCHES[1][1]).item()
+        assert trainer.step(BATCHES[1]) == pytest.approx(loss)
 
 
 @pytest.mark.parametrize("options", [{}, {"live": True}, {"run_dir": "run", "resume": "auto"}])
@@ -253,27 +339,28 @@ def test_a_new_trainer_continues_from_one_that_is_still_open(options):
 
 
 @pytest.mark.parametrize("make_optimizer", [sgd, lambda model: torch.optim.Adam(model.parameters(), 0.01)])
-def test_without_live_clearing_the_optimizers_state_takes_effect(make_optimizer):
+def test_clearing_the_optimizers_state_takes_effect(make_optimizer):
     def clear(model, optimizer, step):
         if step == 2:
             optimizer.state.clear()
         if step == 4:
             del optimizer.state[model[2].weight]
 
-    assert_script_matches(clear, "step", make_optimizer=make_optimizer, live=False)
+    assert_script_matches(clear, "step", make_optimizer=make_optimizer)
 
 
-def test_removing_a_stale_layer_warns():
+def test_a_removed_layer_has_its_trained_weights():
     model = mlp()
-    with pytest.warns(match=r"model\.4\.bias was removed"), trainer_of(model) as trainer:
+    with trainer_of(model) as trainer:
         trainer.step(BATCHES[0])
-        del model[4]
+        head = model.pop(4)
+    assert_same_weights(head, trained(BATCHES[:1])[4])
 
 
 @pytest.mark.filterwarnings("ignore:.*converted again")
 def test_views_of_a_live_model_follow_the_workers_to_new_memory():
     model = mlp()
-    with trainer_of(model, live=True) as trainer:
+    with trainer_of(model) as trainer:
         trainer.step(BATCHES[0])
         trainer.evaluate(BATCHES)
         views, row = model.state_dict(), model[2].weight.detach()[1]
@@ -288,7 +375,7 @@ def test_views_of_a_live_model_follow_the_workers_to_new_memory():
         del views, row
         gc.collect()
         trainer.step(BATCHES[0])
-        assert not trainer._run.link._former._tensors  # nothing is copied for a script without views
+        assert trainer._run.link._weights.old  # nothing is copied for a script without views
 
 
 def test_a_dropped_trainer_writes_its_weights_back():
@@ -304,7 +391,7 @@ def test_callbacks_use_the_trainer(live):
 
 
 def test_failures_lose_nothing():
-    assert_failures_lose_nothing(live=True, **STAGES)
+    assert_failures_lose_nothing(**STAGES)
 
 
 def test_what_a_callback_cannot_do_raises_at_once():
@@ -336,12 +423,12 @@ def test_one_ctrl_c_ends_a_callback_that_hangs(monkeypatch):
     "parallel",
     [{"stages": 2, "schedule": "pipedream"}, {"replicas": 2, "shard": "zero-3", "microbatches": 1}],
 )
-def test_live_changes_no_result_where_weights_are_copied(parallel):
-    def run(live):
+def test_a_read_changes_no_result_where_weights_are_copied(parallel):
+    def run(reads):
         model, seen = mlp(), []
-        callbacks = [callback(on_epoch=lambda event: seen.append(flat(model)))] * live
-        with trainer_of(model, live=live, parallel=parallel, callbacks=callbacks) as trainer:
+        callbacks = [callback(on_epoch=lambda event: seen.append(flat(model)))] * reads
+        with trainer_of(model, parallel=parallel, callbacks=callbacks) as trainer:
             trainer.fit(BATCHES, epochs=2)
-        return seen[-1] if live else flat(model)
+        return seen[-1] if reads else flat(model)
 
     assert torch.equal(run(True), run(False))

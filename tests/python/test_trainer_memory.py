@@ -46,7 +46,6 @@ def test_idle_weights_are_in_a_file_and_behave_like_others():
             each[0].weight.data[1000] = 2
         for batch in BATCHES[:2]:
             trainer.step(batch)
-        assert torch.equal(model[0].weight, expected[0].weight)
     train_eagerly(model, optimizer, F.cross_entropy, BATCHES[2:])
     train_eagerly(expected, optimizer_of(expected), F.cross_entropy, BATCHES)
     assert_same_weights(copy.deepcopy(model), expected)

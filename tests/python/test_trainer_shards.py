@@ -1,6 +1,7 @@
 """Under a launcher, each process reads its own samples."""
 
 import launched_data as cases
+import numpy
 import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
@@ -37,7 +38,8 @@ def test_four_processes_move_equal_bytes_and_train_uneven_shards():
 
 
 def test_divided_data_and_calls_of_one_process():
-    cases.launch(2, cases.divided_data, cases.calls_of_one_process, cases.exceptions_between_calls)
+    alone = (cases.reads_of_the_model, cases.calls_of_one_process, cases.exceptions_between_calls)
+    cases.launch(2, cases.divided_data, *alone)
 
 
 @pytest.mark.parametrize("own_generator", [False, True])
@@ -114,6 +116,20 @@ def test_what_cannot_be_divided_has_no_digest():
         iter(NUMBERS),
     ):
         assert reader_of(data).digest(0) == ""
+
+
+def test_the_first_batch_is_compared_with_the_same_draws():
+    def digest(seed, first=0):
+        own = numpy.random.default_rng(seed)
+        torch.manual_seed(seed)
+        loader = DataLoader(
+            NUMBERS[first:], 4, True, collate_fn=lambda rows: torch.tensor(rows) + own.random()
+        )
+        found = reader_of(loader).first_digest(0)
+        assert own.random() == numpy.random.default_rng(seed).random()
+        return found
+
+    assert digest(0) == digest(1) != digest(0, first=1)
 
 
 def test_wrong_arguments_are_rejected():

@@ -246,8 +246,7 @@ SMOOTHING = 0.0
 
 
 @pytest.mark.parametrize(
-    "name",
-    ["model.temperature", "model.gain", "model.weight", "the variable 'scale'", "the variable 'SMOOTHING'"],
+    "name", ["model.temperature", "model.gain", "the variable 'scale'", "the variable 'SMOOTHING'"]
 )
 def test_a_value_that_changes_after_conversion_is_reported_once(name, monkeypatch):
     def loss(output, target):
@@ -295,7 +294,7 @@ def test_evaluate_predict_state_dict_and_plan():
         trainer.step(TOKEN_BATCHES[0])
         current = copy.deepcopy(model)
         current.load_state_dict(trainer.state_dict(), strict=True)
-        assert not torch.equal(flat(current), flat(model))
+        assert torch.equal(flat(current), flat(model)) and not torch.equal(flat(model), flat(TiedModel()))
         tokens = TOKEN_BATCHES[1][0]
         torch.testing.assert_close(trainer.predict(tokens), current(tokens).detach())
         result = trainer.evaluate(TOKEN_BATCHES)

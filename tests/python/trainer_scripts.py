@@ -75,7 +75,7 @@ def assert_script_matches(change, loop, make_model=mlp, make_optimizer=adam, **o
         found.append(change(model, optimizer, trainer.global_step))
 
     callbacks = [after_step] if loop == "fit" else []
-    with trainer_of(model, optimizer, callbacks=callbacks, **{"live": True} | options) as trainer:
+    with trainer_of(model, optimizer, callbacks=callbacks, **options) as trainer:
         if loop == "fit":
             assert trainer.fit(iter(BATCHES)).steps == len(BATCHES)
         for batch in BATCHES if loop == "step" else ():

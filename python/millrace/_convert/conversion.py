@@ -35,7 +35,7 @@ from .module.guards import Guards
 from .passes import manifest, pipeline, shares
 from .passes.rows.known import bias_tables
 from .passes.sequence import add_sequence_graphs
-from .rejection import reporting_bad_batch, without_advice
+from .rejection import reporting_bad_batch
 from .weights.weights import Weights
 
 
@@ -95,17 +95,15 @@ def convert_training(
     weights: Weights | None = None,
     earlier_shapes: Sequence[Sequence[int]] = (),
     like: Conversion | None = None,
-    can_fall_back: bool = False,
     split_from: float = math.inf,
     device: torch.device | None = None,
 ) -> Conversion:
     """Converts a training step of the ``trained`` parameters; by default, all that require a gradient.
 
     ``earlier_shapes`` are those of an earlier conversion's inputs. Sizes that have changed since stay open.
-    With ``like``, the model is cut into the same layers. A side effect of the model raises if the caller
-    ``can_fall_back``; otherwise it is left out, with a warning. If a length is at least ``split_from``,
-    the manifest gets the graphs for a part of each sequence. ``device`` is the GPU that will run a model
-    whose weights are on the CPU.
+    With ``like``, the model is cut into the same layers. If a length is at least ``split_from``, the manifest
+    gets the graphs for a part of each sequence. ``device`` is the GPU that will run a model whose weights are
+    on the CPU.
     """
 
     def convert(attempt: Attempt | None) -> Conversion:
@@ -116,7 +114,7 @@ def convert_training(
                 raise invalid(f"the model has no parameter '{name}'")
             held = every if trained is None else trained
             task.trained = {names[id(every[name])] for name in held if id(every[name]) in names}
-            conversion = _convert(task, like, earlier_shapes, can_fall_back, split_from)
+            conversion = _convert(task, like, earlier_shapes, split_from)
         if conversion._from_device:
             _check_on_device(task, conversion, batch)
         return conversion
@@ -130,9 +128,8 @@ def convert_evaluation(
     loss: Loss | None,
     training: Conversion,
     earlier_shapes: Sequence[Sequence[int]] = (),
-    can_fall_back: bool = False,
 ) -> Conversion:
-    return _convert_like(training, model, batch, loss, "evaluate", earlier_shapes, can_fall_back)
+    return _convert_like(training, model, batch, loss, "evaluate", earlier_shapes)
 
 
 def convert_prediction(
@@ -140,9 +137,8 @@ def convert_prediction(
     inputs: object,
     training: Conversion,
     earlier_shapes: Sequence[Sequence[int]] = (),
-    can_fall_back: bool = False,
 ) -> Conversion:
-    return _convert_like(training, model, inputs, None, "predict", earlier_shapes, can_fall_back)
+    return _convert_like(training, model, inputs, None, "predict", earlier_shapes)
 
 
 def split_like(training: Conversion) -> float:
@@ -157,13 +153,12 @@ def _convert_like(
     loss: Loss | None,
     purpose: str,
     earlier_shapes: Sequence[Sequence[int]],
-    can_fall_back: bool,
 ) -> Conversion:
     def convert(attempt: Attempt | None) -> Conversion:
         with _task(model, batch, loss, purpose, training.weights, attempt, training) as task:
             # Python may not read what training changes.
             task.trained = set(changing_tensors(training.manifest))
-            return _convert(task, training, earlier_shapes, can_fall_back, split_like(training))
+            return _convert(task, training, earlier_shapes, split_like(training))
 
     return _for_device(model, batch, training._device, convert)
 
@@ -317,10 +312,9 @@ def _convert(
     task: Task,
     training: Conversion | None,
     earlier_shapes: Sequence[Sequence[int]],
-    can_fall_back: bool,
     split_from: float,
 ) -> Conversion:
-    task = replace(task, earlier_shapes=earlier_shapes, tolerates_effects=not can_fall_back)
+    task = replace(task, earlier_shapes=earlier_shapes)
 
     def trace(is_symbolic: bool) -> Trace:
         with state.borrowed(task.model, task.training), state.quiet():
@@ -350,15 +344,12 @@ def _from_trace(task: Task, training: Conversion | None, split_from: float, trac
 
     def build() -> Manifest:
         layers = training.manifest["layers"] if training else []
-        with _after_effects(task, trace) if trace.effects else contextlib.nullcontext():
-            return task.weights.checking(lambda: _build(task, trace, layers, splits))
+        return task.weights.checking(lambda: _build(task, trace, layers, splits))
 
     def check(stored: Manifest) -> None:
         task.weights.checking(lambda: _check_stored(task, trace, stored))
 
     result = driver.cached(key, build, check)
-    for effect in dict.fromkeys(each.message.removeprefix("cannot convert ") for each in trace.effects):
-        warn(f"millrace: the converted model leaves out a side effect of {effect}")
     result = task.weights.with_formats(result)
     result["example"] = trace.sizes_of(task.example)
     tensors = task.weights.sources(trace.tensors)
@@ -375,19 +366,6 @@ def _host_copies(weights: dict[str, Tensor]) -> dict[str, Tensor]:
     """Loads the stand-ins of a GPU's weights: into a temporary file, or else into memory."""
     copies = copies_in_file(list(weights.values()), stand_ins.load)
     return dict(zip(weights, copies or map(stand_ins.load, weights.values()), strict=True))
-
-
-@contextlib.contextmanager
-def _after_effects(task: Task, trace: Trace) -> Iterator[None]:
-    """Lets the side effects happen once, so that a check sees whether they change a later result."""
-    with effects.undone(task.roots):
-        with reporting_bad_batch():
-            eager.run(task, task.example, [], [len(task.example[0])])
-        try:
-            yield
-        except Mismatch as error:
-            effect = without_advice(trace.effects[0].message).removeprefix("cannot convert ")
-            raise Mismatch(error.path, f"{error} ({effect})") from error
 
 
 def _build(task: Task, trace: Trace, like: Sequence[LayerEntry], splits_sequence: bool) -> Manifest:

@@ -7,9 +7,9 @@
 - _training/backends/graphs keeps a conversion per kind of batch. All have the first one's layers and
   parameters, so Session swaps them between segments.
 - The state is either with the user or with the workers. _training/state/model_link hands it over around every
-  call and callback, through `live_state` (aliases, else copies) or `private_state` (warnings, and a
-  write-back on closing). Under a launcher that is collective outside callbacks, so it may not depend on what
-  only process 0 knows.
+  call and callback. A `slot` notices the user's first use of a tensor, and only then do `live_weights` and
+  `live_optimizer` get the values. Under a launcher, reading them is collective outside callbacks, so it may
+  not depend on what only one process knows.
 - After a lost process, `recovery` takes ``fit`` back, and `replay` makes single steps again.
 - With the caller's own optimizer, each step is a segment that leaves its mean gradient in place.
 - Workers keep float32 masters of trained 16-bit weights, which model/convert/layer_reader rounds in each

@@ -17,7 +17,7 @@ _FAILURE = "failure"  # the script has raised an exception between two calls
 _FAILURE_WAIT_S = 10  # for the other processes to reach their next call
 _EXPORT = "export_weights"
 # In ascending priority. Step comes first, so that a loop of steps needs one round trip for each.
-_CALLS = ("step", "fit", "evaluate", "predict", "verify", _EXPORT, "close")
+_CALLS = ("step", "fit", "evaluate", "predict", "verify", "gather", _EXPORT, "close")
 _SERVED_CALLS = ("state_dict", "save_checkpoint", _EXPORT, _FAILURE)
 _NAMES = (*_CALLS, *_SERVED_CALLS)
 
@@ -62,7 +62,7 @@ def fail_between_calls(run: Run, message: str) -> None:
 def _serve(run: Run, method: str) -> None:
     """Does this process's part of a call that only other processes have made."""
     if method == _FAILURE:
-        run.link.write_back()
+        run.link.gather()
         if run.engine.run_dir:
             run.save_if_changed()
         run.handed_over_at = run.position.step

@@ -24,15 +24,13 @@ def close(run: Run, dropped: bool = False) -> None:
         if steps == run.handed_over_at:
             pass  # the model may have newer weights
         elif run.is_active:
-            if not run.link.write_back(closing=True, keep_changes=dropped):
-                warn("a trainer was dropped without close(); the model keeps your changes instead")
+            run.link.gather(closing=True)
             if run.engine.run_dir and not dropped:
                 run.save_if_changed()
             if run.link.has_trained_meta_tensors and steps not in (run.saved_steps, run.taken_steps):
                 warn(_DISCARDED)
         elif run.was_activated and steps and not run.weights.in_files:
-            kept = "the weights that it last received" if run.live else "its initial weights"
-            warn(f"the run failed, so the model keeps {kept}")
+            warn("the run failed, so the model keeps the weights that it last received; resume the run")
         elif not dropped and (run.engine.running or not run.started):  # the run had nothing left to do
             run.close_unused()
     finally:
@@ -59,12 +57,18 @@ def hand_over(model: torch.nn.Module, run_dir: str) -> None:
     An exception that a notebook keeps refers to the earlier trainer, which is then not dropped in time.
     """
     for run in list(open_runs):
-        if not run.is_active or run.engine.in_call or os.getpid() != run.pid:
+        if not run.was_activated or run.engine.in_call or os.getpid() != run.pid:
             continue
         if set(map(id, run.model.parameters())).isdisjoint(map(id, model.parameters())):
             continue
-        if run.position.step != run.handed_over_at and run.link.hand_over() and run.engine.run_dir:
-            run.save_if_changed()
+        if not run.is_active:  # it has failed
+            close(run)
+            continue
+        if run.position.step != run.handed_over_at:
+            run.link.gather()
+            if run.engine.run_dir:
+                run.save_if_changed()
+            run.link.release()
         run.handed_over_at = run.position.step
         if (
             run_dir

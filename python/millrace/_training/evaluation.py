@@ -11,7 +11,7 @@ from .._events import Event, parse_event
 from .data.data import Batches
 from .metrics import Metrics
 from .run import Run
-from .shards import compare_first_batches, open_stream, warn_of_unread_data
+from .shards import check_same_data, open_stream
 
 
 class Evaluation:
@@ -35,9 +35,7 @@ class Evaluation:
     def convert(self) -> None:
         self._run.start(self._example, self._batches.explaining_errors)
         with self._run.workers():
-            compare_first_batches(self._run, self._batches)
-            if self._metrics.names and self._run.leads and not self._batches.starts_alike:
-                warn_of_unread_data(self._run, self._batches, "evaluate")
+            check_same_data(self._run, self._batches, 0)
             if self._batches.is_local:  # the processes agree on the graphs while they read
                 self._run.converted.graphs.drop_changed("evaluate")
             else:
@@ -49,7 +47,8 @@ class Evaluation:
         self._values = {}
         if self._metrics.names:
             self._batches.position.rewind(keep_workers=True)
-            self._values = self._metrics.compute(self._predictions())
+            with self._run.link.user():  # a metric may read the model
+                self._values = self._metrics.compute(self._predictions())
         event.update(self._values)
 
     def run(self) -> dict[str, Any]:

@@ -15,10 +15,13 @@ from .evaluation import Evaluation
 from .metrics import Metrics
 from .recovery.recovery import Recovery
 from .run import Run
-from .shards import compare_first_batches, open_stream
+from .shards import check_same_data, open_stream
 from .state.checkpoint import Progress
 
 _MODES = {"loss": "min", "accuracy": "max"}
+_NOT_IN_STEP_CALLBACKS = (
+    "under this schedule or rule, that would change the training; use a callback's on_epoch or on_eval"
+)
 
 
 @dataclass
@@ -76,15 +79,15 @@ class Fit:
 
     def run(self, previous: "Fit | None") -> Event:
         run = self._run
+        run.undo_early_edits()
         with run.workers():
             self._recovery.engine.end_log()
-            if previous is not None and previous._train.data is self._train.data:
-                self._train.starts_alike = previous._train.starts_alike
-            compare_first_batches(run, self._train)
             at, repeats = run.position, run.state.is_repeating
+            is_known = previous is not None and previous._train.data is self._train.data
+            check_same_data(run, self._train, at.epoch, is_known)
             self._last_epoch = run.state.begin_fit(self._options.epochs, at)
         is_behind = (self._last_epoch, 0) < (at.epoch, at.step_in_epoch)
-        if repeats and not is_behind and run.live:
+        if repeats and not is_behind:
             run.load_checkpoint_weights()  # the script may have repeated its edits too
         if self._last_epoch <= at.epoch:
             warn(
@@ -272,19 +275,14 @@ class Fit:
         lags = kind == "step" and not self._pauses
         before = run.updates.optimizer.settings() if lags else None
         # Reading the weights would end an exchange rule's round at every step.
-        if run.live and (lags or (kind == "step" and run.plan._file["rule"] != "bsp")):
-            run.warn_once(
-                "under this schedule or rule, the model is stale in step callbacks, and changes to its "
-                "weights there are overwritten; use on_epoch or on_eval"
-            )
+        refuses = lags or (kind == "step" and run.plan._file["rule"] != "bsp")
+        with run.link.user(_NOT_IN_STEP_CALLBACKS if refuses else ""):
             yield
-        else:
-            with run.link.user():
-                yield
         if lags and before != run.updates.optimizer.settings():
-            run.warn_once(
-                "under this schedule or rule, a step callback's settings take effect a few steps late; "
-                "use lr_scheduler"
+            raise Error(
+                "a step callback has changed the optimizer's settings, but under this schedule or rule later "
+                "steps have already begun; use lr_scheduler, or on_epoch",
+                code="unsupported",
             )
 
     def _after_event(self, kind: str) -> None:

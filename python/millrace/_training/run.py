@@ -25,8 +25,9 @@ from .backends.converted import ConvertedBackend, convert_whole
 from .backends.explanation import explain_plan, with_fallbacks
 from .backends.model_changes import describe_modes, set_flags
 from .state.checkpoint import Checkpoint, Progress
+from .state.constants import copy_weight
+from .state.writes import checksum
 
-_STALE = "the model gets its trained weights when the trainer closes; live=True keeps it current"
 _runs: "weakref.WeakValueDictionary[int, Run]" = weakref.WeakValueDictionary()  # by the id of the model
 open_runs: "weakref.WeakSet[Run]" = weakref.WeakSet()
 
@@ -50,12 +51,15 @@ class Run(RunContext):
         self.handed_over_at: int | None = None  # the step at which the model got its last weights
         self.pid = os.getpid()
         self._backend: Backend | None = None
+        self._as_loaded: dict[str, int] = {}  # checksums of the checkpoint's weights, until the first batch
+        self._early_edits: set[str] = set()  # those of them that the script has changed until then
+        self.state.record_constants = lambda: self.constants.record(self.backend.changed_tensors())
         self.listener.user_text, self.listener.user_tensors = self.state.text, self.state.tensors
         self.listener.on_update = lambda gradients, loss: self.converted.update(gradients, loss)
         self.listener.around_callbacks = lambda kind: self.link.user()
+        self.listener.around_notes = self.link.guarded
         self.listener.handlers = {"step": self.after_step, "state_taken": self._after_checkpoint}
-        if self.live:
-            self.load_checkpoint_weights()
+        self.load_checkpoint_weights()
         open_runs.add(self)
 
     @property
@@ -80,13 +84,22 @@ class Run(RunContext):
 
     def load_checkpoint_weights(self) -> None:
         if self.checkpoint is not None and self.checkpoint.folder and not self.weights.in_files:
-            self.checkpoint.load_weights(self.model)
+            names = self.checkpoint.load_weights(self.model)
+            if not self.started:
+                tensors = named_tensors(self.model)
+                self._as_loaded = {name: checksum(tensors[name]) for name in names}
+
+    def undo_early_edits(self) -> None:
+        """Before ``fit``: a restarted script repeats the edits that precede it, which the checkpoint has."""
+        if self._early_edits and self.unused_checkpoint:
+            self.listener.console.note(f"the checkpoint replaces your change to {min(self._early_edits)}")
+            if self.was_activated:
+                self.load_checkpoint_weights()
+        self._early_edits = set()
 
     def close_unused(self) -> None:
         """Gives the model the checkpoint's weights, from process 0 if this host lacks them."""
         self.resume.check_close()
-        if not self.live:
-            self.load_checkpoint_weights()
         if not self.weights.in_files:
             self.resume.share_weights(self.model)
 
@@ -100,7 +113,7 @@ class Run(RunContext):
         own = self.checkpoint
         find()
         self._position = self.resume.progress
-        if self.live and _folder_of(own) != _folder_of(self.checkpoint):
+        if _folder_of(own) != _folder_of(self.checkpoint):
             self.load_checkpoint_weights()
 
     def agreed_position(self) -> Progress:
@@ -111,7 +124,7 @@ class Run(RunContext):
         return self.position
 
     def load_resumed_weights(self) -> None:
-        """Gives the model the checkpoint's weights before the first batch. One process may do that alone."""
+        """Raises unless the model has the checkpoint's weights. One process may do that alone."""
         if self.weights.in_files:
             return
         if self.resume.is_agreed or not self.resume.is_named:
@@ -123,8 +136,6 @@ class Run(RunContext):
             raise invalid(
                 "the checkpoint is on another host, or missing; call plan(batch) in every process first"
             )
-        if not self.live:
-            self.load_checkpoint_weights()
 
     def seed(self) -> int:
         if "seed" not in self.config.train:
@@ -146,6 +157,11 @@ class Run(RunContext):
         if self.checkpoint is not None:
             self.state.flags = self.checkpoint.flags
             set_flags(self.model, self.state.flags)
+        self._early_edits = {
+            name
+            for name, tensor in (named_tensors(self.model) if self._as_loaded else {}).items()
+            if name in self._as_loaded and checksum(tensor) != self._as_loaded[name]
+        }
         self.link.prepare()
         graphs = None
         with reading():
@@ -205,6 +221,13 @@ class Run(RunContext):
         with self.workers():
             return self.backend.predict(copy_batch(inputs))
 
+    def gather(self, optimizer: bool) -> str:
+        """Makes the weights current, and perhaps the optimizer. If memory is lacking, it returns why not."""
+        with self.workers(follows=False):
+            if not (lack := self.link.lack_of_memory(optimizer)):
+                self.link.gather(optimizer)
+        return lack
+
     def save(self) -> None:
         with self.workers():
             self.engine.call(_native.Trainer.save_checkpoint)
@@ -213,6 +236,9 @@ class Run(RunContext):
 
     def save_if_changed(self) -> None:
         if self.is_active and self.position.step:
+            if not self.engine.launched:
+                with self.link.workers():  # which takes the user's edits
+                    pass
             is_edited = self.backend.has_unsaved_weights() or self.state.has_unsaved_settings()
             if self.position.step != self.saved_steps or (is_edited and not self.engine.launched):
                 with self.link.workers():
@@ -265,11 +291,15 @@ class Run(RunContext):
 
     def _activate(self) -> None:
         """Gives the backend its initial state, or that of the checkpoint."""
+        own = named_tensors(self.model) if self._early_edits else {}
+        edits = [(each, each.detach().clone()) for name, each in own.items() if name in self._early_edits]
         self.saved_steps = self.engine.call(_native.Trainer.steps_done)
         self.was_activated = True
         self.link.advanced = self.saved_steps > 0
         text, tensors = self.engine.native.take_user_state()
         try:
+            if self.checkpoint is not None:
+                self.constants.check(self.checkpoint.constants)
             differences, optimizers = self.state.load(text, tensors, self.position)
             if self.saved_steps:
                 self.updates.check_classes(optimizers)
@@ -278,6 +308,11 @@ class Run(RunContext):
             self.was_activated = False
             self.engine.abort(error.message)
             raise
+        if self.checkpoint is not None:
+            with self.link.workers():  # after which the model has the checkpoint's weights again
+                pass
+            for tensor, value in edits:
+                copy_weight(tensor, value)
         if text and not differences and self.updates.has_unknown_scheduler():
             warn(
                 "the checkpoint restored the learning rate but not your scheduler; unless the script repeats "
@@ -287,9 +322,6 @@ class Run(RunContext):
             self.listener.console.note(
                 f"the script's settings replace the checkpoint's: {', '.join(differences)}"
             )
-        is_current = self.live or self.link.writes_after_calls or self.updates.optimizer.why_not_native()
-        if not (is_current or self.weights.in_files or optimizers):
-            self.listener.console.note(_STALE)
 
     def _after_checkpoint(self, event: Event) -> None:
         self.link.watch_edits(True)

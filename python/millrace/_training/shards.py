@@ -8,6 +8,7 @@ import dataclasses
 import itertools
 import json
 import math
+import zlib
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -21,10 +22,15 @@ from .._optimizer import Settings
 from .data.copies import can_copy, read_copies
 from .data.data import Batches, Stream
 from .data.indexed import IndexedReader, Order
+from .data.position import batch_digest
 from .run import Run
 from .serialization import decode, encode
 
 _EXAMPLE_SAMPLES = 8
+_DIFFERENT_DATA = (
+    'the processes have different batches. If each has its own part of the data, pass batches="local" to '
+    'Trainer. If each has all of it, in its own order or augmentation, pass batches="process-0"'
+)
 
 
 def open_stream(
@@ -36,26 +42,37 @@ def open_stream(
     return Stream(batches, lambda batch: run.backend.tensors(purpose, batch), on_pause, run.listener)
 
 
-def compare_first_batches(run: Run, batches: Batches) -> None:
-    """Sets ``batches.starts_alike``, if every process has peeked at its data. All must call this."""
-    if batches.reading.processes > 1:
-        digest = batches.first_digest
-        own = math.inf if digest is None else float(digest + (batches.length() << 32))
-        highest, lowest = (
-            run.engine.call(_native.Trainer.all_reduce_max, own),
-            -run.engine.call(_native.Trainer.all_reduce_max, -own),
-        )
-        batches.starts_alike |= lowest == highest < math.inf
+def check_same_data(run: Run, batches: Batches, epoch: int, is_known: bool = False) -> None:
+    """Raises if the processes have different data as global batches. All must call this.
+
+    ``is_known``: an earlier call has compared this data.
+    """
+    if batches.reading.processes == 1:
+        return
+    own = None
+    if batches.reading.mode == "global" and not (batches.is_local or is_known):
+        # Unreadable data cannot be left out. Process 0 meets the error again, except in a stream.
+        with contextlib.suppress(*[Exception] * (batches.is_indexed or not run.leads)):
+            own = zlib.crc32(repr((batches.length(), _content_digest(batches, epoch))).encode())
+    highest, lowest = (
+        sign
+        * run.engine.call(_native.Trainer.all_reduce_max, -math.inf if own is None else float(sign * own))
+        for sign in (1, -1)
+    )
+    if lowest < highest:
+        run.engine.shared_error = invalid(_DIFFERENT_DATA)
+        raise run.engine.shared_error
 
 
-def warn_of_unread_data(run: Run, batches: Batches, purpose: str) -> None:
-    """Warns that only process 0 reads the data, although the others may hold different samples."""
-    if batches.reading.processes > 1 and batches.reading.mode == "global":
-        run.warn_once(
-            f"the processes may have different batches to {purpose} on, and only process 0's are used. "
-            'If the data is already divided by rank, the other parts are left out: pass batches="local" to '
-            'Trainer. If every process has all of it, pass batches="process-0"'
-        )
+def _content_digest(batches: Batches, epoch: int) -> object:
+    if batches.is_list:
+        return batch_digest(batches.data)
+    if batches.is_indexed:
+        reader = IndexedReader(batches, divides=False)
+        return reader.digest(epoch) or reader.first_digest(epoch)
+    if batches.first_digest is None:
+        batches.peek(epoch)
+    return batches.first_digest
 
 
 class ShardedStream(Stream):
@@ -180,8 +197,8 @@ class ShardedStream(Stream):
 
     def report_reading_alone(self, copy_differs: bool) -> None:
         with self._listener.keeping_errors():
-            if copy_differs or not self._batches.starts_alike:
-                warn_of_unread_data(self._run, self._batches, self._purpose)
+            if copy_differs:
+                raise invalid(_DIFFERENT_DATA)
 
     def _note_single_reader(self) -> None:
         if self._run.has_noted_single_reader or self._batches.is_indexed:

@@ -53,9 +53,7 @@ def capture(
         Leftovers(tracers).make_real()
         raise
     if Leftovers(tracers).make_real():
-        trace.effects.append(unsupported("", "it keeps a computed tensor outside the model", _RETURN_IT))
-        if not task.tolerates_effects:
-            raise trace.effects[-1]
+        raise unsupported("", "it keeps a computed tensor outside the model", _RETURN_IT)
     return trace
 
 

@@ -30,11 +30,11 @@ _SMALL = 1 << 20  # elements of a tensor that is copied in case a trial writes i
 
 
 class Effects:
-    """Collects one trace's side effects in ``found``. Unless they are ``tolerated``, the first raises."""
+    """Rejects a trace at its first side effect. ``found`` keeps it, because the model may catch the error."""
 
-    def __init__(self, recorder: Recorder, tolerated: bool) -> None:
+    def __init__(self, recorder: Recorder) -> None:
         self.found: list[Error] = []
-        self._recorder, self._tolerated = recorder, tolerated
+        self._recorder = recorder
 
     def add(self, effect: Error) -> None:
         self.found.append(effect)
@@ -42,7 +42,7 @@ class Effects:
 
     def raise_first(self) -> None:
         """Raises the first effect, if any. Call it after the pass too, as the model may have caught it."""
-        if self.found and not self._tolerated:
+        if self.found:
             raise self.found[0]
 
     def add_here(self, reason: str, advice: str = _OUTSIDE) -> None:

@@ -42,10 +42,7 @@ from .watcher import Watcher
 
 @dataclass(kw_only=True)
 class Traceable(abc.ABC):
-    """A model, and an example of its inputs. The first holds the samples in dimension 0.
-
-    With ``tolerates_effects``, a trace lists the side effects that it leaves out, instead of being rejected.
-    """
+    """A model, and an example of its inputs. The first holds the samples in dimension 0."""
 
     # Python makes each call. It passes the tensors that the model reads, and looks at the results of checks.
     is_called_by_python: ClassVar[bool] = False
@@ -56,7 +53,6 @@ class Traceable(abc.ABC):
     weights: Weights = field(default_factory=Weights)
     earlier_shapes: Sequence[Sequence[int]] = ()  # of ``example``, in an earlier conversion of this structure
     unread: set[int] = field(default_factory=set)  # the integer arguments that no trace has used so far
-    tolerates_effects: bool = False
     reuses_blocks: bool = True  # see `reuse`
     regions: Regions | None = None  # which finds where the model turns autocast off
 
@@ -137,7 +133,7 @@ class Tracer:
         self.recorder: Recorder = Recorder(
             symbols, keeps_detach=task.training, adopt=self.adopt, decide=self._decide
         )
-        self.effects = Effects(self.recorder, task.tolerates_effects)
+        self.effects = Effects(self.recorder)
         self._constants: list[Tensor] = []
         self._decisions = 0
         self._custom = CustomFunctions(self.recorder)
@@ -403,7 +399,6 @@ class Tracer:
             fixed=symbols.fixed,
             fixed_by_operator=symbols.fixed_by_operator,
             watched=self.watched,
-            effects=self.effects.found,
         )
 
 

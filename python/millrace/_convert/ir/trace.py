@@ -32,7 +32,6 @@ class Trace:
     watched: Guards  # what the model read beside tensors
     differentiated: list[Value] = field(default_factory=list)  # the inputs that need a gradient
     numbers: list[Expr] = field(default_factory=list)  # the sizes that `structure` refers to
-    effects: list[Error] = field(default_factory=list)  # the side effects that the graph leaves out
 
     @property
     def weight_values(self) -> list[Value]:

@@ -59,10 +59,11 @@ class AttachedBackend(Backend):
         """Starts the native trainer's loop, or takes over that of a whole conversion."""
         run, listener, name = self._run, self._run.listener, type(state.uncompiled(self._model)).__name__
         run.fallback.hand_over(self._attachment.dispatcher)
+        run.constants.attach(None)
         run.updates.in_python, run.state.fallback = True, run.fallback.reasons["train"]
         listener.on_external_step, listener.external_state = self._step, self.weights.for_checkpoint
         listener.user_text = self._checkpoint_text
-        listener.summary = listener.brief = "the optimizer steps in Python, so the model stays current"
+        listener.summary = listener.brief = "the optimizer steps in Python"
         loop = {key: self._train[key] for key in self._attachment.runtime.layout.loop_keys}
         rate = run.updates.optimizer.train_keys().get("lr", 1.0)  # for lr_schedule
         train = cast(TrainTable, {"batch": max(1, samples)} | loop | {"optimizer": "sgd", "lr": rate})
@@ -71,7 +72,6 @@ class AttachedBackend(Backend):
         run.engine.start_external(run.settings, name)
         run.read_plan()
         run.pinned.restore()
-        run.live |= run.was_activated
 
     def plan_for(self, batch: object) -> Plan:
         """Converts and plans the submodules, and then times the passes."""
@@ -142,7 +142,6 @@ class AttachedBackend(Backend):
                     found["step"] = torch.tensor(float(checkpoint.progress.step))
         elif self._run.position.step:
             raise Error("the checkpoint's manifest is damaged", code="bad-file")
-        self._run.live = True
 
     def has_unsaved_weights(self) -> bool:
         return self.weights.take_edits()

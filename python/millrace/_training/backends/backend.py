@@ -26,6 +26,7 @@ from ..data.columns import Columns
 from ..data.data import LossSums
 from ..engine import Engine
 from ..state.checkpoint import Checkpoint, Progress
+from ..state.constants import Constants
 from ..state.model_link import ModelLink
 from ..state.pinned_weights import PinnedWeights
 from ..state.resume import ResumePoint
@@ -99,7 +100,9 @@ class RunContext:
         self.fallback = Fallback(
             self.eager, self.config, self.engine.processes, self.engine.launched, self.forbids_fallback
         )
-        self.link = ModelLink(self.model, self.engine, self.updates)
+        may_share = self.config.parallel.get("replan", "never") == "never"  # shared memory fixes the plan
+        self.link = ModelLink(self.model, self.engine, self.updates, self.live, may_share)
+        self.constants = Constants(self.model)
         self.state = RunState(self.updates, self.link, self.listener.callbacks)
         self.sources = Sources(self.model, self.weights)
         self.pinned = PinnedWeights()

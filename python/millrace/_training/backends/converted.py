@@ -64,15 +64,14 @@ class ConvertedBackend(Backend):
         """Plans the run for the current graphs, and links the model's tensors to them."""
         if note := describe_batch_norm(self.graphs.training, self._run.read_plan()):
             self._run.warn_once(note)
+        self._run.constants.attach(self.graphs.training)
         self._run.link.attach(self.graphs.training)
 
     def detach(self) -> dict[str, Tensor]:
         """Gives the model and the optimizer their state back. Returns the tensors that have changed."""
         run = self._run
-        run.link.write_back()
+        run.link.gather()
         values = self._read_trained() | run.link.modified_frozen()
-        if not run.updates.in_python:
-            run.updates.optimizer.count_steps(run.position.step)
         run.link.detach()
         run.link.watch_edits(False)
         run.state.flags.update(read_flags(run.model).items() - self.graphs.changes.flags.items())
@@ -90,7 +89,7 @@ class ConvertedBackend(Backend):
 
     def verify(self, batch: object, tensors: list[Tensor]) -> Verification:
         run = self._run
-        run.link.advanced |= run.link.is_live  # the trial step gives the workers new memory
+        run.link.advanced = True  # the trial step gives the workers new memory
         verifier = Verifier(run, self.graphs.current("train"))
         return verifier.run(self.columns.adapt(batch), tensors)
 
@@ -136,8 +135,6 @@ class ConvertedBackend(Backend):
 
     def follow_model(self, trains: bool, converts: bool) -> bool:
         run = self._run
-        if run.live and not run.link.is_live:
-            run.link.make_live()
         if saved := self._saved_optimizers:
             self._saved_optimizers = None
             self._step_in_python("the checkpoint's optimizer")
@@ -213,7 +210,8 @@ class ConvertedBackend(Backend):
     def _convert_again(self, change: str) -> bool:
         """Returns False if the changed model must fall back. A failure leaves the run as it was."""
         run, said = self._run, f"{change} changed after the model was converted"
-        run.link.write_back()
+        run.link.gather()
+        run.link.prepare()
         try:
             graphs = convert_whole(run, self.graphs.example, run.plan)
         except Error as error:
@@ -240,8 +238,6 @@ class ConvertedBackend(Backend):
         run.engine.replace(*self._describe(graphs))
         self.graphs, self.columns = graphs, graphs.columns
         self.attach()
-        if run.live:
-            run.link.make_live()
         return True
 
     def _step_in_python(self, reason: str) -> None:
@@ -255,10 +251,8 @@ class ConvertedBackend(Backend):
             error.message = f"{said}: {error.message}"
             raise
         run.pinned.restore()
-        run.live = True
-        run.link.make_live()
-        run.updates.in_python = True
-        run.listener.console.note(f"{said}, so the update runs in Python and the model stays current")
+        run.link.step_in_python()
+        run.listener.console.note(f"{said}, so the update runs in Python")
 
     def update(self, gradients: Mapping[str, Tensor], loss: float) -> None:
         """Steps an optimizer in Python on the workers' gradients."""

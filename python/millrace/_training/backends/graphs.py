@@ -50,7 +50,6 @@ class Graphs:
         self._eager, self._engine, self._fallback = eager, engine, fallback
         self._optimized, self._trims_padding = trained, trims_padding
         self.example, self.columns = batch, Columns(model)
-        can_fall_back = fallback.is_possible("train")
         device = torch.device(fallback.config.train.get("device", "cpu"))
         self._gpu = None if device.type == "cpu" else torch.device(device.type, device.index or 0)
         self.training = self.columns.convert(
@@ -61,7 +60,6 @@ class Graphs:
                 loss,
                 trained,
                 weights,
-                can_fall_back=can_fall_back,
                 split_from=split_from,
                 device=self._gpu,
             ),
@@ -236,11 +234,10 @@ class Graphs:
 
     def _convert(self, purpose: str, batch: object, earlier: Shapes, plan: Plan) -> Conversion:
         model, loss, first = self._eager.model, self._eager.loss, self.training
-        can_fall_back = self._fallback.is_possible(purpose)
         if purpose == "evaluate":
-            return convert_evaluation(model, batch, loss, first, earlier, can_fall_back)
+            return convert_evaluation(model, batch, loss, first, earlier)
         if purpose == "predict":
-            return convert_prediction(model, batch, first, earlier, can_fall_back)
+            return convert_prediction(model, batch, first, earlier)
         for like in (None, first):  # its own cuts send the least between stages
             with self._eager.training_modes():
                 new = convert_training(
@@ -251,7 +248,6 @@ class Graphs:
                     first.weights,
                     earlier,
                     like,
-                    can_fall_back,
                     split_like(first),
                     self._gpu,
                 )

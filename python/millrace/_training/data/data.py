@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
@@ -91,11 +92,12 @@ class Batches:
         self._seed, self.reading = seed, reading
         self.shards = reading.processes if _is_divided_by_sampler(data, reading) else reading.shards
         self.first_digest: int | None = None  # of the batch that `peek` has read
-        self.starts_alike = False  # whether that batch is known to be the same in all processes
+        self.around_reads: Callable[[], AbstractContextManager[None]] = contextlib.nullcontext
         self.size = None if isinstance(data, DataLoader) else batch_size
         self.collate = collate_fn or collate
         self._drop_last = drop_last
         self._peeked: Iterator[object] | None = None
+        self._peeked_epoch = 0
         self.seeks = self.size is not None and _is_indexed(data)
         self._first: list[object] = []  # the batch that `peek` took from an iterator, if any
         self.position = Position(data, collate_fn, self._read, self.seeks)
@@ -108,6 +110,11 @@ class Batches:
     @property
     def is_indexed(self) -> bool:
         return _is_indexed(self.data.dataset if isinstance(self.data, DataLoader) else self.data)
+
+    @property
+    def is_list(self) -> bool:
+        """Whether the batches exist already, so that reading them runs none of the user's code."""
+        return type(self.data) in (list, tuple) and self.size is None
 
     def length(self) -> int:
         """Batches per epoch; 0 if unknown."""
@@ -134,9 +141,9 @@ class Batches:
         if isinstance(self.data, Iterator):
             self.data = list(self.data)
 
-    def peek(self) -> object:
-        """The first batch of epoch 0, which that epoch still yields."""
-        batches = self.epoch(0, 0)
+    def peek(self, epoch: int = 0) -> object:
+        """The first batch of an epoch, which that epoch still yields."""
+        batches, self._peeked_epoch = self.epoch(epoch, 0), epoch
         for first in batches:
             if self.reading.processes > 1:
                 self.first_digest = batch_digest(first)
@@ -161,10 +168,19 @@ class Batches:
     def epoch(self, epoch: int, steps: int, seek: Read | None = None) -> Iterator[object]:
         peeked, self._peeked = self._peeked, None
         if peeked is not None and not self.position.is_restoring:
-            if epoch == steps == 0 and seek is None:
+            if (epoch, steps) == (self._peeked_epoch, 0) and seek is None:
                 return peeked
             self.position.rewind()
-        return self.position.batches(epoch, steps, seek)
+        with self.around_reads():
+            return self._each_inside(self.position.batches(epoch, steps, seek))
+
+    def _each_inside(self, batches: Iterator[object]) -> Iterator[object]:
+        while True:
+            with self.around_reads():
+                found = list(itertools.islice(batches, 1))
+            if not found:
+                return
+            yield found.pop()
 
     def indices(self, epoch: int) -> list[list[int]]:
         """Returns the indices of each batch's samples, for a map-style data set."""

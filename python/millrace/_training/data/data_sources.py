@@ -47,6 +47,16 @@ class DataGenerators:
         for path in self._found.keys() & states.keys():
             state_access(self._found[path])[1](states[path])
 
+    def seed(self, seed: int) -> None:
+        generators: Iterable[Any] = self._found.values()
+        for each in generators:
+            if isinstance(each, torch.Generator):
+                each.manual_seed(seed)
+            elif hasattr(each, "seed"):
+                each.seed(seed)
+            else:
+                each.bit_generator.state = type(each.bit_generator)(seed).state
+
     @contextlib.contextmanager
     def restoring(self) -> Iterator[None]:
         before = self.get()

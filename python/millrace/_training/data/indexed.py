@@ -16,7 +16,7 @@ from ... import _torch
 from ..serialization import equal, pack
 from .columns import collate
 from .data import Batches, loader_like
-from .data_sources import DataGenerators, announce_epoch
+from .data_sources import DataGenerators, Samplers, announce_epoch
 from .position import batch_digest
 
 _T = TypeVar("_T")
@@ -68,6 +68,19 @@ class IndexedReader:
             generators.set(before)
         batching = (count, loader.batch_size, self._batches.length(), type(loader.sampler).__name__)
         return "" if has_state else f"{batching} {samples}"
+
+    def first_digest(self, epoch: int) -> int:
+        """Summarizes the first batch, with the same random draws in every process and none left changed."""
+        loader = self._template()
+        generators, samplers = DataGenerators(loader), Samplers(loader)
+        with generators.restoring(), contextlib.ExitStack() as stack:
+            announce_epoch(loader, epoch)
+            stack.callback(samplers.set, samplers.get())
+            generators.seed(0)
+            order = (
+                ([each] for each in loader.sampler) if loader.batch_sampler is None else loader.batch_sampler
+            )
+            return batch_digest(list(self._load(list(itertools.islice(order, 1)), 0, 0)))
 
     def decide(self, epoch: int, first: int, processes: int) -> Order:
         """Chooses the order, in process 0. It draws what starting the loader would, so it shuffles alike."""

@@ -160,13 +160,15 @@ class Recovery:
             self._keeps_state = True
             if self._stream is not None:
                 self._stream.restores = False
-        run.link.advanced |= run.live  # the model shares the old workers' memory
+        run.link.advanced = True  # the model may share the old workers' memory
         run.known_plan = None
         return True
 
     def _loses_nothing(self, method: str) -> bool:
         run = self._run
-        if method not in (*_SAVING_CALLS, *_READING_CALLS) or (run.live and method == "read_state"):
+        if method not in (*_SAVING_CALLS, *_READING_CALLS) or (
+            run.updates.in_python and method == "read_state"
+        ):
             return False
         saved = find_checkpoint("", str(run.listener.run_dir or ""))
         return saved is not None and saved.progress == run.position and not run.link.has_unsaved_weights()

@@ -12,6 +12,7 @@ from torch.nn.parameter import is_lazy
 from ... import _native
 from ..._errors import Error, warn
 from ..serialization import decode, unpack
+from .constants import SavedConstants, copy_weight, restore_constants
 
 
 class Progress(NamedTuple):
@@ -37,6 +38,7 @@ class Checkpoint:
         self._state = dict(decode(text, "state of the optimizer")) if text else {}
         self.flags: dict[str, bool] = dict(self._state.get("flags", {}))  # see RunState.flags
         self.fallback = str(self._state.get("fallback", ""))  # why Python called the model
+        self.constants: SavedConstants = self._state.get("constants", {})
 
     def read(self, with_optimizer: bool) -> dict[str, Tensor]:
         """Returns the weights, and perhaps the state of Millrace's optimizer."""
@@ -47,8 +49,9 @@ class Checkpoint:
         """Whether several processes have written it, which they do only into a folder that all share."""
         return self.folder is not None and any(self.folder.glob("tensors-*.safetensors"))
 
-    def load_weights(self, model: torch.nn.Module) -> None:
-        """Copies the weights into the model. If they are damaged or do not fit, it only warns."""
+    def load_weights(self, model: torch.nn.Module) -> list[str]:
+        """Copies the weights into the model, and names them. If they are damaged or do not fit, it warns."""
+        assert self.folder is not None
         own: dict[str, Any] = dict(model.named_parameters()) | dict(model.named_buffers())
         try:
             fits = all(is_lazy(own[name]) or own[name].shape == value.shape for name, value in self.tensors())
@@ -56,9 +59,13 @@ class Checkpoint:
             fits = False
         if not fits:
             warn(f"the model has not received the weights of {self.folder}, which are damaged or do not fit")
-            return
+            return []
+        restore_constants(model, self.constants, self.folder)
+        names = []
         for name, value in self.tensors():  # read again, so that only one at a time takes memory
             copy_weight(own[name], value)
+            names.append(name)
+        return names
 
     def _is_optimizer_state(self, name: str) -> bool:
         return name.rpartition("/")[0] in self._names
@@ -73,13 +80,6 @@ class Checkpoint:
             if name not in frozen and (with_optimizer or not self._is_optimizer_state(name)):
                 yield name, reader.read(name)
         yield from frozen.items()
-
-
-def copy_weight(weight: Any, value: Tensor) -> None:
-    """Overwrites a model's tensor, which may be lazy."""
-    if is_lazy(weight):
-        weight.materialize(value.shape)
-    weight.detach().copy_(value)
 
 
 def find_checkpoint(run_dir: str, resume: str) -> Checkpoint | None:

@@ -13,9 +13,9 @@ from ..._mapped import LEAST_BYTES, copies_in_file
 from ..._quantized import QuantizedTensor
 
 
-def is_dense(tensor: Tensor) -> bool:
+def has_memory(tensor: Tensor) -> bool:
     has_values = not torch.nn.parameter.is_lazy(tensor) and not isinstance(tensor, QuantizedTensor)
-    return tensor.is_cpu and tensor.layout == torch.strided and has_values
+    return has_values and not tensor.is_meta and tensor.layout == torch.strided
 
 
 def has_other_views(tensor: Tensor) -> bool:
@@ -27,7 +27,7 @@ def move_to_file(parameters: Iterable[Tensor]) -> None:
     moved = [
         each
         for each in parameters
-        if type(each) is torch.nn.Parameter and is_dense(each) and owns_large_storage(each)
+        if type(each) is torch.nn.Parameter and each.is_cpu and has_memory(each) and owns_large_storage(each)
     ]
     with torch.inference_mode(False):
         if copies := copies_in_file(moved):

@@ -1,7 +1,7 @@
 """Float32 masters of trained 16-bit weights, which keep the updates that rounding would lose."""
 
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -35,13 +35,13 @@ class Masters:
         self._weights, dtype = with_masters(trained), master_dtype(trained.values())
         self.values = {name: weight.detach().to(dtype) for name, weight in self._weights.items()}
 
-    def round_into_model(self) -> None:
-        for weight, master in self._pairs():
+    def round_into_model(self, names: Collection[str]) -> None:
+        for weight, master in self._pairs(names):
             weight.copy_(master)
 
-    def follow_edits(self) -> None:
+    def follow_edits(self, names: Collection[str] | None = None) -> None:
         """Copies the elements that the user has changed into the masters. The others keep their digits."""
-        for weight, master in self._pairs():
+        for weight, master in self._pairs(self.values if names is None else names):
             rounded = master.to(weight.dtype)
             if not torch.equal(rounded, weight):
                 master.copy_(master.where(rounded == weight, weight))
@@ -62,6 +62,6 @@ class Masters:
                 weight.data = stored[name].copy_(weight.data)
                 convert_state((), weight)
 
-    def _pairs(self) -> list[tuple[Tensor, Tensor]]:
-        pairs = ((weight.data, self.values[name]) for name, weight in self._weights.items())
+    def _pairs(self, names: Collection[str]) -> list[tuple[Tensor, Tensor]]:
+        pairs = ((weight.data, self.values[name]) for name, weight in self._weights.items() if name in names)
         return [(weight, master) for weight, master in pairs if weight.shape == master.shape]

@@ -16,7 +16,8 @@ from ... import _native
 from ..._cache_folder import cache_folder
 from ..._checkpoint_lookup import LATE_PROCESS_S, POSITION, WEIGHTS, Participant, lookup
 from ..._errors import Error, warn
-from .checkpoint import Checkpoint, copy_weight
+from .checkpoint import Checkpoint
+from .constants import copy_weight
 
 _SHORT_WAIT_S = 2  # for the other processes, if this one probably has the answer itself
 _created = Counter[str]()  # trainers, by the call stack that has created them

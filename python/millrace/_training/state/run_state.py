@@ -1,7 +1,7 @@
 """What a checkpoint holds of Python's side of a run, and how calls of ``fit`` count epochs."""
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from torch import Tensor
 
@@ -10,6 +10,7 @@ from ..metrics import Monitor
 from ..serialization import Packer, decode, encode, equal, pack, unpack
 from .callback_states import load_callbacks, save_callbacks
 from .checkpoint import Progress
+from .constants import SavedConstants
 from .model_link import ModelLink
 from .updates import SavedOptimizer, SavedSettings, Updates
 
@@ -20,6 +21,7 @@ class RunState:
     def __init__(self, updates: Updates, link: ModelLink, callbacks: Sequence[object]) -> None:
         self._updates, self._link, self._callbacks = updates, link, callbacks
         self.monitor = Monitor()
+        self.record_constants: Callable[[], SavedConstants] = SavedConstants
         self._fitted = 0  # the epoch at which the last call ended
         self._calls = 0
         self.announced: int | None = None  # the last epoch that has reached on_epoch, if that matters
@@ -42,6 +44,7 @@ class RunState:
             "flags": self.flags,
             "fallback": self.fallback,
             "announced": self.announced,
+            "constants": self.record_constants(),
         }
         return encode(state | self._large_state({}))
 
