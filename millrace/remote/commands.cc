@@ -118,9 +118,6 @@ RunOperator read_operator(Reader& reader) {
   if (const Value* outputs = reader.raw("out")) {
     command.outputs = read_optional_refs(outputs);
   }
-  if (reader.has("seed")) {
-    command.seed = reader.count("seed", 0);
-  }
   return command;
 }
 

@@ -93,7 +93,6 @@ struct RunOperator {
   int device = 0;
   std::vector<TensorRef> inputs{};
   std::optional<OptionalRefs> outputs{};
-  std::optional<int64_t> seed{};  // of its random draws
 };
 
 // An "op" that is malformed, or names no tensor operator of libtorch or Millrace. It fails when its

@@ -1,11 +1,9 @@
 #include "millrace/remote/eager_operator.h"
 
-#include <ATen/Context.h>
 #include <ATen/core/LegacyTypeDispatch.h>
 #include <c10/core/DeviceGuard.h>
 
 #include <algorithm>
-#include <mutex>
 #include <utility>
 
 #include "millrace/model/device.h"
@@ -14,12 +12,6 @@
 
 namespace millrace::remote {
 namespace {
-
-void seed_generator(at::Device device, int64_t seed) {
-  at::Generator generator = at::globalContext().defaultGenerator(device);
-  const std::lock_guard lock(generator.mutex());
-  generator.set_current_seed(static_cast<uint64_t>(seed));
-}
 
 // Returns the results that are no arguments, with lists flattened.
 Tensors call_on(const RunOperator& command, const Tensors& inputs, at::Device device) {
@@ -30,9 +22,6 @@ Tensors call_on(const RunOperator& command, const Tensors& inputs, at::Device de
     if (stack.back().isDevice()) {
       stack.back() = device;
     }
-  }
-  if (command.seed) {
-    seed_generator(device, *command.seed);
   }
   op.dispatch(stack);
   Tensors results;

@@ -107,6 +107,10 @@ class OptimizerReader:
         trained = [[id(p) for p in group["params"] if p.requires_grad] for group in groups]
         return {"trained parameters": trained} | {key: [group.get(key) for group in groups] for key in keys}
 
+    @property
+    def has_unknown_class(self) -> bool:
+        return any(type(each) not in _CLASSES for each in self.optimizers)
+
     def why_not_native(self) -> str | None:
         """Names a feature in use that Millrace's own optimizers lack; None if they can make the update."""
         if reason := self._unknown_algorithm():

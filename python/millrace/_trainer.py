@@ -141,7 +141,7 @@ class Trainer:
             raise invalid('resume="auto" needs run_dir: it resumes or starts the run in that folder')
         bring_home(model)
         reader = OptimizerReader(model, optimizer)
-        updates = Updates(model, reader, Schedulers(lr_scheduler, lr_interval, reader.optimizers))
+        updates = Updates(reader, Schedulers(lr_scheduler, lr_interval, reader.optimizers))
         train, forbids_fallback = split_fallback(train)
         train, processes, backend = place_trainer(model, parallel, rule, train, processes, backend, launched)
         config = Config(parallel, rule, train, max(launched, processes))

@@ -131,7 +131,7 @@ std::vector<std::string> worker_command_seeds() {
   const std::string checksum = R"("checksum":")" + std::string(64, 'a') + "\"";
   return {start + R"({"do":"write","storage":1,"device":0,"size":8,"offset":2,"bytes":4},)" +
               R"({"do":"op","op":"aten::add.Tensor","args":[{"value":"0"},{"float":"inf"},1],)" +
-              R"("seed":5,"in":[)" + ref + R"(],"out":[)" + ref + ",null]}," +
+              R"("in":[)" + ref + R"(],"out":[)" + ref + ",null]}," +
               R"({"do":"read","storage":1,"offset":0,"count":8},)" +
               R"({"do":"forget","numbers":[1,-2]},{"do":"exit"}]}abcd)",
           start + R"({"do":"open","storage":1,"size":8,)" + checksum + "}," +

@@ -91,6 +91,14 @@ def twice(model, loss):
     return []
 
 
+def frozen_meanwhile(model, loss):
+    for part in (model.blocks[1], model):
+        part.requires_grad_(False)
+        loss.backward(retain_graph=True)
+        part.requires_grad_(True)
+    return []
+
+
 def replacing_data(model, loss):
     loss.backward()
     model.norm.weight.grad.data = model.norm.weight.grad.data * 2
@@ -108,6 +116,7 @@ def test_other_ways_to_get_gradients_between_pending_calls(keys):
             with_hook,
             of_some_inputs,
             twice,
+            frozen_meanwhile,
             replacing_data,
         ]
         for way in [*ways, lambda model, loss: torch.autograd.grad(loss, list(model.parameters()))]:
@@ -120,6 +129,22 @@ def test_other_ways_to_get_gradients_between_pending_calls(keys):
             optimizer.step(lambda: (optimizer.zero_grad(), accumulate(model, 3, 6))[1])
 
     assert_same_on_hosts(script, keys)
+
+
+@pytest.mark.filterwarnings("error:millrace.*cannot run the update")
+def test_only_an_update_in_the_script_is_reported():
+    class Fetching(torch.optim.SGD):
+        def step(self):
+            for each in self.param_groups[0]["params"]:
+                each.data.copy_(torch.tensor(each.tolist()) / 2)
+
+    model = millrace.parallelize(LanguageModel(blocks=3), hosts=HOSTS, train={"trained_weights": "workers"})
+    optimizer, fetching = adamw(model), Fetching(model.parameters())
+    for _ in range(2):
+        optimizer.step(lambda: (accumulate(model, 1, 6), [each.tolist() for each in model.parameters()]))
+    with pytest.warns(UserWarning, match="cannot run the update of Fetching"):
+        fetching.step(), fetching.step()
+    millrace.release(model)
 
 
 def train_with_delay(model, calls, is_delayed_by_hand):

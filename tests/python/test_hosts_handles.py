@@ -80,6 +80,26 @@ def written_through_memory(a, b):
     return a * 2, kept + 1, b.add_(1)
 
 
+def drawn(a, b):
+    own, large = torch.Generator().manual_seed(1), b.repeat(9, 9)
+    found = [torch.randn_like(large.t()), torch.randint_like(a, 9), torch.rand_like(a, dtype=torch.float64)]
+    found += [
+        torch.bernoulli(a.sigmoid(), generator=own),
+        torch.multinomial(b.abs(), 2),
+        torch.normal(a, b.abs()),
+    ]
+    found += [F.dropout(large), F.rrelu(a, training=True), torch.zeros(3, 4).bernoulli_(b.sigmoid())]
+    for fill in (
+        nn.init.kaiming_uniform_,
+        nn.init.trunc_normal_,
+        nn.init.orthogonal_,
+        torch.Tensor.exponential_,
+    ):
+        found.append(fill(large).clone())
+    large[::2, 1:].normal_(generator=own), a.bernoulli_(b.sigmoid()), torch.randn(3, 4, out=b)
+    return found, large, a, b, own.get_state(), torch.get_rng_state()
+
+
 CASES = {
     "across sites": lambda a, b: (a @ b.T + torch.ones(3), torch.cat([a, b]), torch.where(a > 0, b, 1.5)),
     "several results": lambda a, b: (*a.max(1), *a.sort(0), *torch.linalg.qr(a), *a.chunk(2, 1)),
@@ -115,6 +135,7 @@ CASES = {
             assigned,
             unscaled,
             differentiated,
+            drawn,
             unusual_views_and_scalars,
             written_through_memory,
         )
@@ -190,14 +211,12 @@ def test_a_numpy_array_keeps_its_weight_in_the_script(fleet):  # noqa: F811
     millrace.release(model)
 
 
-def test_random_operators_follow_the_scripts_generator(fleet):  # noqa: F811
-    a, draws = on_worker(fleet, torch.ones(50)), []
-    for seed in (0, 0, 1):
-        torch.manual_seed(seed)
-        draws.append((F.dropout(a).tolist(), F.dropout(a).tolist()))
-    assert draws[0] == draws[1] != draws[2] and draws[0][0] != draws[0][1]
+def test_drawing_like_a_tensor_fetches_nothing(fleet):  # noqa: F811
+    a = on_worker(fleet, torch.ones(50)).add_(1)
+    a.add_(torch.randn_like(a))[:9].normal_(), F.dropout(a)
+    assert a.held.copy is None
     state = torch.get_rng_state()
-    F.scaled_dot_product_attention(*[a.view(1, 1, 10, 5)] * 3)
+    assert remote_sites([F.scaled_dot_product_attention(*[a.view(1, 1, 10, 5)] * 3)])
     assert torch.get_rng_state().equal(state)
 
 

@@ -20,7 +20,7 @@ from hosting import (
     with_adapters,
     worker_processes,
 )
-from parallelizing import assert_same_script
+from parallelizing import Net, assert_same_script
 from torch import nn
 
 import millrace
@@ -255,8 +255,39 @@ def test_a_codec_changes_only_the_gradients():
     assert (found[0][1] - found[1][1]).norm() < 2**-7 * found[0][1].norm()
 
 
+@pytest.mark.parametrize(
+    ("keys", "is_frozen"), [({"replicas": 2}, False), ({"stages": 2, "replicas": 2}, True)]
+)
+def test_a_model_that_is_only_evaluated_follows_its_layout(keys, is_frozen):
+    def script(wrap):
+        model = LanguageModel(blocks=3)
+        model.head.weight = nn.Parameter(model.head.weight.detach().clone())  # a tied one would be a stage
+        wrap(model.requires_grad_(not is_frozen))
+        with torch.no_grad():
+            for samples in (8, 1, 8):
+                yield from model(tokens(samples))
+                model.blocks[1].up.weight.mul_(2)
+
+    (ran,) = assert_same_on_four(script, keys)
+    assert (ran.stages, ran.replicas) == (keys.get("stages", ran.stages), 2)
+
+
+@pytest.mark.filterwarnings("ignore:millrace.*in Python")
+def test_the_main_part_of_a_sequence_of_modules_stays_replicated():
+    def script(wrap):
+        trunk = Net(lambda net, x: net.inner(x) if x.sum().item() else x, inner=LanguageModel(blocks=2))
+        model = wrap(nn.Sequential(trunk))
+        optimizer = adamw(model)
+        yield from (train_step(model, optimizer) for _ in range(3))
+
+    (ran,) = assert_same_on_four(script, {"replicas": 2}, train=None)
+    assert ran.native_share > 0.9 and ran.replicas == 2
+
+
 def test_keys_that_no_plan_can_follow_get_a_warning():
     model = millrace.parallelize(LanguageModel(), hosts=FOUR, parallel={"replicas": 5})
+    with torch.no_grad(), pytest.warns(match="layout has no effect before it trains"):
+        assert model(tokens())[0].isfinite()
     with pytest.warns(match=r"parallel\['replicas'\] has no effect, because .* 4"):
         assert model(tokens())[0].isfinite()
     millrace.release(model)

@@ -177,7 +177,16 @@ def refills_an_array(model, x):
     return model.blocks[1](x) * first
 
 
+def frozen_for_a_while(model, x):
+    model.blocks[0].requires_grad_(False)
+    x = model.blocks[1](model.blocks[0](x))
+    for each in model.blocks[0].parameters():
+        each.requires_grad = True
+    return model.blocks[2](x)
+
+
 IDIOMS = {
+    "frozen for a while": frozen_for_a_while,
     "refilled array": refills_an_array,
     "earlier outputs": reads_earlier_outputs,
     "overwritten input": overwrites_an_input,
@@ -196,6 +205,18 @@ IDIOMS = {
 @pytest.mark.parametrize("name", IDIOMS)
 def test_code_between_blocks_sees_what_pytorch_gives_it(name):
     assert compare(lambda: Stack(IDIOMS[name])).native_share == 1
+
+
+@pytest.mark.parametrize("register", ["register_prehook", "register_hook"])
+def test_a_hook_on_a_node_between_chained_blocks_sees_the_whole_gradient(register):
+    def script(wrap):
+        model = wrap(Stack(lambda model, x: (y := model.blocks[0](x), model.blocks[1](y))))
+        (hidden, output), seen = model(randn(6, 7, 4)), []
+        getattr(hidden.grad_fn, register)(lambda *gradients: seen.append(gradients[-1][0]))
+        yield descend(model, output.square().sum())
+        yield seen
+
+    assert_same_script(script, PIPELINE, train=None)
 
 
 def test_reentrant_checkpoints_run_in_python():

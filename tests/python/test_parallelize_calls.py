@@ -4,6 +4,7 @@ import argparse
 import contextlib
 import gc
 import os
+import pickle
 import random
 import threading
 import time
@@ -13,6 +14,7 @@ import weakref
 import pytest
 import safetensors.torch
 import torch
+from accelerate.utils import find_executable_batch_size
 from architectures import ARCHITECTURES
 from parallelizing import (
     REPLICAS,
@@ -84,6 +86,59 @@ def test_autograd_raises_only_where_it_would():
         model.zero_grad()
 
     assert_same_script(script)
+
+
+@pytest.mark.filterwarnings("ignore:millrace.*create_graph")
+@pytest.mark.parametrize("create_graph", [False, True])
+def test_freezing_between_a_call_and_its_backward_pass(create_graph):
+    def script(wrap):
+        model, x = wrap(mlp()), randn(5, 4).requires_grad_()
+        model[0].bias.requires_grad_(False)
+        loss = model(x).square().sum()
+        model[0].bias.requires_grad_(True), model[2].requires_grad_(False)
+        (slope,) = torch.autograd.grad(loss, x, create_graph=create_graph, retain_graph=True)
+        (loss + slope.square().sum()).backward()
+        yield [slope.detach(), *(each.requires_grad for each in model.parameters())]
+
+    assert_same_script(script, train=None)
+
+
+@pytest.mark.filterwarnings("ignore:millrace.*sparse")
+def test_a_sparse_lookup_gets_a_sparse_gradient():
+    def script(wrap):
+        model = wrap(Net(lambda self, rows: self.b(F.embedding(rows, self.c.weight, sparse=True))))
+        model(torch.tensor([0, 2, 2, 0])).square().sum().backward()
+        yield model.c.weight.grad.is_sparse
+
+    assert_same_script(script, train=None)
+
+
+def test_a_lack_of_memory_has_pytorchs_type_and_a_smaller_batch_follows():
+    def forward(self, x):
+        points = self.a(x).sum(1, keepdim=True).expand(-1, x.shape[0] ** 2)
+        return (points[:, :, None] + points[:, None]).cos().mean()
+
+    errors = []
+
+    def script(wrap):
+        model = wrap(Net(forward))
+
+        @find_executable_batch_size(starting_batch_size=1024, reduce_batch_size_fn=lambda: 4)
+        def step(samples):
+            try:
+                return descend(model, model(randn(samples, 4)))
+            except RuntimeError as error:
+                errors.append(error)
+                raise
+
+        yield descend(model, model(randn(4, 4)))
+        yield step()
+
+    (ran,) = assert_same_script(script, {"workers": 1})
+    assert ran.native_share == 1
+    for error in (errors[1], pickle.loads(pickle.dumps(errors[1]))):
+        assert isinstance(error, millrace.Error) and isinstance(error, torch.OutOfMemoryError)
+        assert (error.code, str(error), error.args) == ("out-of-memory", str(errors[1]), errors[1].args)
 
 
 def test_guards_follow_what_the_model_reads(monkeypatch):

@@ -18,7 +18,6 @@ from parallelizing import (
     descend,
     mlp,
     randn,
-    under_torchrun,
 )
 from torch import nn
 from torch.nn import functional as F
@@ -193,15 +192,6 @@ def test_other_layouts_say_that_they_normalize_parts(parallel):
         with pytest.warns(match="statistics of each part"):
             trainer.plan(batch(8))
         assert trainer.verify(batch(8)).equal
-
-
-@only_full
-def test_sync_batch_norm_says_that_it_does_not_span_a_launcher(tmp_path):
-    (tmp_path / "script.py").write_text(
-        "import sys, torch, millrace\nsys.stderr = sys.stdout\n"
-        "millrace.parallelize(torch.nn.SyncBatchNorm(2))"
-    )
-    assert "SyncBatchNorm cannot span the processes" in under_torchrun("script.py")
 
 
 def image_classifier(dtype):

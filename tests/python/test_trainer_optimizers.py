@@ -47,11 +47,19 @@ def test_an_optimizer_in_python_gets_clipped_gradients_of_tied_weights():
 
 
 def test_a_sparse_embedding_gets_a_sparse_gradient():
-    model = nn.Sequential(nn.Embedding(11, 11, sparse=True)).double()
-    batches = [(tokens, tokens.flip(1)) for tokens, _ in TOKEN_BATCHES]
-    assert_steps_match(
-        model, token_loss, batches, lambda m: torch.optim.SparseAdam(m.parameters()), **ONE_WORKER
-    )
+    class Lookup(nn.Embedding):
+        def forward(self, tokens):
+            return F.embedding(tokens, self.weight, sparse=True)
+
+    def lazy_adam(model):
+        return torch.optim.SparseAdam(model.parameters())
+
+    # SparseAdam also moves a row whose gradient is zero, if it was looked up.
+    tokens = torch.arange(8).view(4, 2)
+    batches = [(tokens, tokens.flip(1)), (tokens, tokens.masked_fill(tokens > 3, -100))]
+    for model in (nn.Embedding(11, 11, sparse=True), Lookup(11, 11)):
+        with pytest.warns(UserWarning, match="trains in Python.*sparse"):
+            assert_steps_match(model.double(), token_loss, batches, lazy_adam, **ONE_WORKER)
 
 
 def test_an_optimizer_is_rejected_by_name_where_it_cannot_run():

@@ -76,6 +76,11 @@ class Conversion:
         signature = self._signature
         return [each for index, each in enumerate(signature.integers) if index not in signature.unread]
 
+    def reject_sparse_gradients(self) -> None:
+        """Raises if PyTorch would give a weight a sparse gradient, where the conversion gives a dense one."""
+        if self._trace.sparse_gradient:
+            raise self._trace.sparse_gradient
+
     def flatten(self, batch: object) -> list[Tensor]:
         """Returns the batch's tensors, in the order of the manifest's inputs."""
         return self._signature.flatten(batch)

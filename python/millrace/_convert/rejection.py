@@ -10,9 +10,10 @@ from types import FrameType
 
 import torch
 
-from .._errors import Error, invalid
+from .._errors import Error, error_type
 
 _LIBRARIES = (f"{Path(torch.__file__).parent}/", f"{Path(__file__).parents[1]}/", "<")
+_KEPT_KINDS = (torch.OutOfMemoryError, IndexError, ValueError, TypeError, AssertionError, NotImplementedError)
 
 
 def is_installed(file: object) -> bool:
@@ -55,7 +56,9 @@ def reporting_bad_batch(
     except passing:
         raise
     except kind as error:
-        raise invalid(f"the model fails on the batch with {type(error).__name__}: {error}") from error
+        kept = next((each for each in _KEPT_KINDS if isinstance(error, each)), Error)
+        text = f"the model fails on the batch with {type(error).__name__}: {error}"
+        raise error_type(kept)(text, code="invalid-argument") from error
 
 
 def without_advice(reason: str) -> str:

@@ -113,7 +113,6 @@ class Fleet:
         self.lock, self.numbers, self.epoch = threading.RLock(), itertools.count(1), 0
         self.regroupings = 0
         self.queued_work = Counter[WorkerLink | None]()  # the additions of each process's accumulator, so far
-        self.fetched_bytes = 0  # of all tensors that the script has read from its workers
         self._timeout_s, self._pid = timeout_s or _WHILE_ALIVE_S, os.getpid()
         self.close = weakref.finalize(self, _dismiss, self.job, self.links, hosts, self._pid)
         if hosts is not None:

@@ -18,8 +18,8 @@ from .handle import DTYPE_NAMES, Handle, View, bytes_of, site_of
 from .link import WorkerLink
 from .operands import StoredView, current_values, operands_at
 from .results import OperatorInfo, Predicted, Prediction, info_of, on_meta, predict, tensors_in
-from .sites import choose_site, latest_origin, size_of
-from .storage import Origin, RemoteStorage, fetch, upload
+from .sites import choose_site, size_of
+from .storage import RemoteStorage, fetch, upload
 
 # A handle has no flags for these views, so they become read-only copies.
 _REPLACED = {aten._conj.default: aten._conj_physical.default, aten._neg_view.default: aten.neg.default}
@@ -102,6 +102,8 @@ class _Operation:
 
     def _compute(self, prediction: Prediction | None, site: Site | None) -> object:
         info, tensors = self._info, self._tensors
+        if info.draws(self._values):
+            return self._draw()
         site = site if site and not site.is_lost else choose_site(self._fleet, tensors, self._written)
         can_go = info.runs_on_workers and all(each.dtype in DTYPE_NAMES for each in tensors)
         if torch.get_default_dtype() is not torch.float32:  # the workers', which integers are divided in
@@ -120,6 +122,20 @@ class _Operation:
         if prediction is None and (self._written or not _may_depend_on_values(info)):
             return self._run_here()
         return self._run_on_worker(site, site.link, prediction)
+
+    def _draw(self) -> object:
+        """Runs a random operator in the script, so that it uses the script's generator as PyTorch does."""
+        info, (like, *rest) = self._info, self._values
+        if not (info.ignores_values or info.is_random_fill) or not isinstance(like, Handle):
+            return self._run_here()
+        # The strides decide the order of the draws. The old values are not fetched.
+        blank = torch.empty_strided(like.shape, like.stride(), dtype=like.dtype, device=like.device)
+        drawn: Any = invoke(info.op, [blank, *rest])
+        if not self._written or self._written[0] is not like:
+            return drawn
+        if info.op is aten.bernoulli_.float:  # dropout's mask takes one byte per element
+            return like.zero_().masked_fill_(drawn.bool(), 1)
+        return like.copy_(drawn)
 
     def _returned(self, prediction: Prediction | None, new: Iterator[Tensor | None]) -> object:
         """Builds the operator's results. ``new`` has an item for each of the prediction's ``tensors``."""
@@ -155,18 +171,14 @@ class _Operation:
                 each.held.before_write()
         command = {"do": "op", "op": info.name, "in": refs, "device": site.index} | self._arguments()
         made: list[Any]
-        origin = latest_origin(tensors)
         if prediction is not None and self._is_confirmed(site, prediction):
-            made = [self._new_handle(site, each, origin) for each in prediction.tensors]
+            made = [self._new_handle(site, each) for each in prediction.tensors]
             outputs = [None if each is None else View.of(each).ref(each.held.number) for each in made]
             link.may_have_failed = True
             fleet.send(link, command | {"out": outputs})
         else:
             (found,) = fleet.ask(link, command).answers
             made = [ref and self._first.from_worker(fleet, site, ref) for ref in found]
-            for each in made:
-                if each is not None:
-                    each.held.origin = origin
             prediction = self._confirm(site, prediction, made)
         if (info.ignores_values or info.is_copy) and made[0] is not None:
             made[0].held.follow(self._first.held)
@@ -197,17 +209,12 @@ class _Operation:
                 return {"device": "cpu"}
             return None if isinstance(leaf, torch.Generator) else encode_argument(leaf, {})
 
-        fields: dict[str, object] = {"args": map_leaves(values, encode)}
-        if info.draws(values):
-            generator = next((each for each in values if isinstance(each, torch.Generator)), None)
-            device = generator.device if generator else "cpu"
-            fields["seed"] = int(torch.randint(1 << 62, (), generator=generator, device=device))
-        return fields
+        return {"args": map_leaves(values, encode)}
 
-    def _new_handle(self, site: Site, predicted: Predicted | None, origin: Origin) -> Handle | None:
+    def _new_handle(self, site: Site, predicted: Predicted | None) -> Handle | None:
         if predicted is None or predicted.operand is not None:
             return None
-        held = RemoteStorage(self._fleet, site, predicted.view.end, origin)
+        held = RemoteStorage(self._fleet, site, predicted.view.end)
         held.number = next(self._fleet.numbers)
         return self._first.create(held, predicted.view)
 

@@ -25,33 +25,39 @@ from .fleet import Fleet
 from .fused_adam import fusing_adam
 from .handle import Handle
 from .moves import move_beside, move_to_devices
-from .sites import size_of
-from .storage import upload
+from .storage import RemoteStorage, upload
 
 
 class _StepTraffic:
-    """Warns once if an optimizer's steps fetch the workers' weights, instead of updating them there."""
+    """Warns once if an optimizer's steps update the workers' weights in the script.
 
-    _WATCHED_STEPS = 2  # the first may fetch for other reasons, such as creating its state
+    Bytes that a step only fetches say nothing, because its closure may convert the model or read weights.
+    """
+
+    _WATCHED_STEPS = 2  # the first may write for other reasons, such as creating its state
 
     def __init__(self) -> None:
-        self.steps = self._fetched_before = 0
+        self.steps = 0
+        self._writes: dict[int, int] = {}  # of each storage before the step, by its serial number
 
     def start(self, optimizer: Optimizer) -> None:
         self.steps += 1
         if self.steps == self._WATCHED_STEPS:
-            self._fetched_before = _fetched_bytes(_weights_on_workers(optimizer))
+            self._writes = {each.serial: each.writes for each in _weights_on_workers(optimizer)}
 
     def finish(self, optimizer: Optimizer) -> None:
         if self.steps != self._WATCHED_STEPS:
             return
         weights = _weights_on_workers(optimizer)
-        fetched = _fetched_bytes(weights) - self._fetched_before
-        if 2 * fetched > sum(map(size_of, weights)) > 0:
+        written = (each for each in weights if each.writes != self._writes.get(each.serial, each.writes))
+        here = {each for each in written if not each.number} | {
+            each for each in weights if each.lent_checksum
+        }
+        if 2 * (size := sum(each.size for each in here)) > sum(each.size for each in weights):
             warn(
                 f"millrace: the workers cannot run the update of {type(optimizer).__name__}, so each step "
-                f"fetches {byte_count(fetched)} from them and sends the weights back; PyTorch's optimizers, "
-                "such as AdamW and Adafactor, move no weights"
+                f"computes {byte_count(size)} of weights in the script and sends them back; PyTorch's "
+                "optimizers, such as AdamW and Adafactor, move no weights"
             )
 
 
@@ -176,10 +182,6 @@ def _state_of(optimizer: Optimizer, weight: Tensor) -> list[Tensor]:
     return [each for each in state.values() if isinstance(each, Tensor)] if isinstance(state, dict) else []
 
 
-def _weights_on_workers(optimizer: Optimizer) -> list[Handle]:
+def _weights_on_workers(optimizer: Optimizer) -> set[RemoteStorage]:
     handles = (each for each in _weights(optimizer) if isinstance(each, Handle))
-    return [each for each in handles if each.held.site.link and each.requires_grad]
-
-
-def _fetched_bytes(weights: list[Handle]) -> int:
-    return sum(fleet.fetched_bytes for fleet in {each.held.fleet for each in weights})
+    return {each.held for each in handles if each.held.site.link and each.requires_grad}

@@ -72,7 +72,7 @@ class Placement:
         self.reviewed: Review | None = None
         self._model, self._mover = weakref.ref(model), Mover(model, self.weights)
         self._overrule = overrule
-        self._is_profiled = self._needs_review = False
+        self._is_profiled = self._needs_review = self._has_layout = False
         self._live = fleet.live_sites
         self._has_checked_room = False
         self._settled: object = None  # the model's state when its weights were last placed
@@ -126,6 +126,28 @@ class Placement:
         weights.assign(costs, plan, awaits_adapters=not trains and not self._is_profiled)
         self._forget_copies()
         self._apply(model)
+
+    def follow_layout(self, keys: Mapping[str, object], weights: Iterable[Tensor]) -> None:
+        """Gives a model that has not trained the stages and replicas of these keys. Raises if it cannot.
+
+        Only the first call that reads most of the weights does so. The first training call plans again.
+        """
+        named = {key: keys[key] for key in ("plan", "workers", "stages", "replicas") if key in keys}
+        model, sites = self._model(), len(self.fleet.live_sites)
+        is_due = names_layout(named) and not (self._is_profiled or self._has_layout)
+        if model is None or not is_due or not self.may_review(weights):
+            return
+        self._has_layout = True
+        if (costs := estimated_costs(model, sites, self.fleet.home.flops_per_s, trains=False)) is not None:
+            named |= {"recompute": "none"}
+            plan = self.planner.plan(
+                replace(costs, most_replicas=sites), self.ledger.taken_by_others(), named
+            )
+            if error := self.planner.shortage(plan, "the weights"):
+                raise error
+            self.weights.assign(costs, plan, awaits_adapters=True)
+            self._forget_copies()
+            self._apply(model)
 
     def _give_way(self) -> None:
         """Streams all that can be streamed, until the next training call plans again."""

@@ -13,6 +13,7 @@ from .handle import DTYPE_NAMES, Handle, View
 
 _MAX_PREDICTIONS = 1 << 14
 _FUSED_OPTIMIZERS = ("_fused_adam", "_fused_sgd", "_fused_adagrad")
+_RANDOM_FILLS = "bernoulli_ cauchy_ exponential_ geometric_ log_normal_ normal_ random_ uniform_"
 _LISTWISE = ("_foreach_", "_amp_foreach_", *_FUSED_OPTIMIZERS)
 
 
@@ -42,6 +43,7 @@ class OperatorInfo:
         self.is_fused_update = name.startswith(_FUSED_OPTIMIZERS) and name.endswith("_")
         self.changes_view = torch.Tag.inplace_view in op.tags or name in ("set_", "resize_", "resize_as_")
         self.is_random = torch.Tag.nondeterministic_seeded in op.tags
+        self.is_random_fill = name in _RANDOM_FILLS.split()
         self.ignores_values = name.endswith("_like") or name.startswith("new_")
         self.is_copy = name in ("clone", "_to_copy")
         self.ignores_floats = name.endswith("_") or self.is_listwise or torch.Tag.pointwise in op.tags

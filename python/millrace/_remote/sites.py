@@ -10,7 +10,6 @@ from torch import Tensor
 from .. import _torch
 from .fleet import Fleet, Site
 from .handle import Handle, site_of
-from .storage import Origin
 
 COMPARABLE = 8  # the ratio of bytes within which operands count as equally large
 
@@ -41,8 +40,7 @@ def choose_site(fleet: Fleet, tensors: Sequence[Tensor], written: Sequence[Tenso
     """Returns the site of a written operand, else that of a weight, else where most of the bytes are.
 
     Of sites with about as many bytes it prefers that of the latest weight, so that a residual connection
-    follows the activations to the next host. Between the script and a worker, that choice is made only once
-    for handles of one origin: their random draws differ, and activation checkpointing must repeat them.
+    follows the activations to the next host.
     """
     if written:
         return site_of(max(written, key=size_of), fleet)
@@ -58,19 +56,6 @@ def choose_site(fleet: Fleet, tensors: Sequence[Tensor], written: Sequence[Tenso
         return fleet.home
     most = max(sizes.values())
     close = [each for each, size in sizes.most_common() if COMPARABLE * size >= most]
-    if fleet.home in close and len(close) > 1:
-        origin = latest_origin(tensors)
-        if origin.joins_script is None:
-            origin.joins_script = fleet.current is fleet.home
-        if origin.joins_script:
-            return fleet.home
-        close.remove(fleet.home)
-    return fleet.current if fleet.current in close else close[0]
-
-
-def latest_origin(tensors: Sequence[Tensor]) -> Origin:
-    """Returns the origin for the results of an operator on these, of which one is a handle."""
-    storages = [each.held for each in tensors if isinstance(each, Handle)]
-    if any(each.is_weight or each.leader is not None for each in storages):
-        return Origin()
-    return max((each.origin for each in storages), key=lambda origin: origin.number)
+    if fleet.current in close:
+        return fleet.current
+    return next((each for each in close if each is not fleet.home), fleet.home)

@@ -27,16 +27,6 @@ class WriteWatcher(Protocol):
     def before_write(self, storage: "RemoteStorage") -> None: ...
 
 
-class Origin:
-    """Marks the results of one operator on weights, and what is computed from them without other weights."""
-
-    _numbers = itertools.count()
-
-    def __init__(self) -> None:
-        self.number = next(self._numbers)
-        self.joins_script: bool | None = None  # see `sites`
-
-
 class RemoteStorage:
     """Bytes at a site. They are valid on its worker if ``number`` is not 0, and in ``copy`` if that is set.
 
@@ -58,8 +48,8 @@ class RemoteStorage:
     _followers: "weakref.WeakSet[RemoteStorage] | None" = None
     _watchers: "tuple[weakref.ref[WriteWatcher], ...]" = ()
 
-    def __init__(self, fleet: Fleet, site: Site, size: int, origin: Origin | None = None) -> None:
-        self.fleet, self.site, self.size, self.origin = fleet, site, size, origin or Origin()
+    def __init__(self, fleet: Fleet, site: Site, size: int) -> None:
+        self.fleet, self.site, self.size = fleet, site, size
         self.serial = next(_serials)  # never used again, unlike its id
         _storages.add(self)
 
@@ -342,7 +332,6 @@ def _fetch(storages: list[RemoteStorage]) -> None:
                 if offset == 0:
                     targets[storage] = _empty_copy(storage)
                 targets[storage][offset : offset + count] = piece
-                fleet.fetched_bytes += count
                 if offset + count == storage.size:
                     storage.copy = targets.pop(storage)
 

@@ -16,6 +16,7 @@ from torch.nn import TransformerEncoder
 
 from ..capture import capture, library_scans
 from ..capture.changes import Setting
+from ..capture.checkpoints import CheckpointedUpdates
 from ..capture.fake_results import SYMBOLIC
 from ..capture.integers import stand_ins_for
 from ..capture.recorder import Recorder, Slot
@@ -62,6 +63,7 @@ class Structure:
     settings: list[Setting]
     violations: list[Value]  # outputs that count the elements for which an assertion fails
     checkpoints: bool
+    recomputed: list[CheckpointedUpdates]
     chunk_sizes: set[int]
     use: objects.ObjectUse
     casts: autocast.Settings
@@ -280,6 +282,8 @@ class _TracedCall:
             carried = [(p, name) for p, name in task.carried if watched.discard(vars(modules[p]), name)]
         changed += [label for label, old, new in zip(labels, before, after, strict=True) if old != new]
         capture.report_changes(tracer, changed)
+        if recorder.sparse_gradient:
+            raise recorder.sparse_gradient
         self._own_constants()
         paths = {module: path for path, module in modules.items()}
         assigned = [(paths[module], name) for module, name in done.assigned if name in vars(module)]
@@ -317,6 +321,7 @@ class _TracedCall:
             done.settings,
             violations,
             done.checkpoints,
+            done.recomputed,
             recorder.symbols.chunk_sizes,
             use,
             task.casts,

@@ -18,6 +18,7 @@ from ..module.guards import Guards
 from ..rejection import clear_frames, unsupported
 from . import budget
 from .changes import Setting
+from .checkpoints import CheckpointedUpdates, CheckpointFinder
 from .leftovers import Leftovers
 from .tracer import Traceable, Tracer
 from .watcher import Watcher
@@ -32,6 +33,7 @@ class ForwardPass:
     output: object
     assigned: list[tuple[Module, str]]
     settings: list[Setting]
+    recomputed: list[CheckpointedUpdates]
     checkpoints: bool
     label_of: Callable[[object], str | None]
 
@@ -63,10 +65,11 @@ def run(
     """Runs the model's code once. ``of_arguments`` watches objects whose changes the caller undoes."""
     task, effects = tracer.task, tracer.effects
     watcher = Watcher(tracer.watched, task.roots, effects.check_reachable, is_block, of_arguments)
+    finder = CheckpointFinder(tracer)
     try:
         with (
             effects.watching(task.model),
-            state.without_checkpoints() as checkpoints,
+            state.without_checkpoints(finder.around_function, finder.note_detached) as checkpoints,
             of_arguments or contextlib.nullcontext(),
             budget.enforced(tracer),
             tracer.recording(watcher),
@@ -80,7 +83,7 @@ def run(
     changed += filter(None, map(watcher.label_of, tracer.written_constants()))
     report_changes(tracer, changed)
     assigned = list(watcher.assigned.values())
-    return ForwardPass(output, assigned, settings, checkpoints.is_set(), watcher.label_of)
+    return ForwardPass(output, assigned, settings, finder.found, checkpoints.is_set(), watcher.label_of)
 
 
 def report_changes(tracer: Tracer, labels: Sequence[str]) -> None:

@@ -118,6 +118,7 @@ class Recorder(_torch.TorchDispatchMode):
         self.draws: list[Node] = []
         self.key = Value(torch.int64, (4,), name="key")
         self.keeps_detach = keeps_detach
+        self.sparse_gradient: Error | None = None  # see ``Trace``
         self.checks = ValueChecks(self.emit)
         self.overwritten: list[Value] = []  # through ``data``
         self.written: list[Value] = []  # the values that any write has replaced
@@ -228,7 +229,10 @@ class Recorder(_torch.TorchDispatchMode):
         if func is aten.sgn.default and not args[0].is_complex():  # its gradient formula fixes all sizes
             func = aten.sign.default
         if func in (aten.embedding.default, aten._embedding_bag.default):
-            args[signature(func).names.index("sparse")] = False
+            sparse = signature(func).names.index("sparse")
+            if args[sparse] and args[0].requires_grad and torch.is_grad_enabled():
+                self.sparse_gradient = self.reject("its gradient is sparse", "set sparse=False")
+            args[sparse] = False
         if func is aten._local_scalar_dense.default:
             return self.read(args[0]).item()
         if func in (aten.native_batch_norm.default, aten._native_batch_norm_legit.default):
@@ -344,6 +348,8 @@ class Recorder(_torch.TorchDispatchMode):
         except _torch.fake_tensor.DynamicOutputShapeException:
             reason = f"the size of {_torch.opname(op)}'s result depends on the data"
             raise self.reject(reason, KEEP_ALL_ELEMENTS) from None
+        except Error:
+            raise
         except RuntimeError:  # it has no fake form, or none for symbolic sizes
             names = signature(op).names
             if is_extension(op) or not _torch.opname(op).endswith("_backward") or names[1:2] != ("self",):

@@ -394,6 +394,7 @@ class Tracer:
             weights=weights,
             updates=updates,
             draws=self.recorder.draws,
+            sparse_gradient=self.recorder.sparse_gradient,
             hints=self.hints,
             guards=dict.fromkeys(symbols.conditions(), "") | symbols.branches,
             fixed=symbols.fixed,

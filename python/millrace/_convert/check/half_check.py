@@ -7,6 +7,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
+from ..._errors import Error
 from ..capture.task import Task
 from ..ir import half
 from ..ir.model_format import Manifest, changing_tensors
@@ -52,7 +53,7 @@ class HalfChecker(Checker):
             return eager.run(self._task, stored, self._trace.batch_dims, whole, jitter=jitter)
 
         loading = stand_ins.loading(self._stored.tensors[name] for name in self._stored.sources)
-        with reporting_bad_batch(RuntimeError), loading, half.Float32Sums():
+        with reporting_bad_batch(RuntimeError, passing=Error), loading, half.Float32Sums():
             self._compare(self._run_trace(self._stored, stored, whole, 0), module(0), module, allowed)
         super()._check_whole(inputs, parts, expected)
 

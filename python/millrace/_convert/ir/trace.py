@@ -30,6 +30,7 @@ class Trace:
     fixed: dict[str, str]  # the symbols that the model or an operator read as plain numbers, and where
     fixed_by_operator: bool
     watched: Guards  # what the model read beside tensors
+    sparse_gradient: Error | None = None  # names a lookup whose gradient is dense in the graph
     differentiated: list[Value] = field(default_factory=list)  # the inputs that need a gradient
     numbers: list[Expr] = field(default_factory=list)  # the sizes that `structure` refers to
 

@@ -183,17 +183,28 @@ def state_access(generator: Any) -> tuple[Callable[[], object], Callable[[object
 
 
 @contextlib.contextmanager
-def without_checkpoints() -> Iterator[threading.Event]:
-    """Calls checkpointed functions directly. The event tells whether there was one."""
+def without_checkpoints(
+    around: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext,
+    on_detached: Callable[[], None] = lambda: None,
+) -> Iterator[threading.Event]:
+    """Calls checkpointed functions directly, each within ``around``. The event tells whether there was one.
+
+    ``on_detached`` follows one whose result needs a gradient that a reentrant checkpoint would withhold.
+    """
     used = threading.Event()
 
     def direct(function: Callable[..., object], preserve_rng_state: bool, *args: object) -> object:
         used.set()
-        return function(*args)
+        with around():
+            output = function(*args)
+        if not any(map(_needs_gradient, args)) and any(map(_needs_gradient, _torch.tree_leaves(output))):
+            on_detached()
+        return output
 
     def no_checkpoint(*args: object, **kwargs: object) -> Iterator[None]:
         used.set()
-        yield
+        with around():
+            yield
 
     checkpoint = torch.utils.checkpoint
     reentrant = types.SimpleNamespace(apply=checkpoint.CheckpointFunction.apply)
@@ -203,6 +214,10 @@ def without_checkpoints() -> Iterator[threading.Event]:
         threads.replaced(checkpoint, _torch.CHECKPOINT_GENERATOR, no_checkpoint),
     ):
         yield used
+
+
+def _needs_gradient(value: object) -> bool:
+    return isinstance(value, Tensor) and value.requires_grad and torch.is_grad_enabled()
 
 
 def uncompiled(module: torch.nn.Module) -> torch.nn.Module:

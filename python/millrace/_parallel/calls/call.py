@@ -41,7 +41,7 @@ _LONG_PASS_FLOPS = 1 << 30
 _LARGE_BYTES = 1 << 20
 _CANNOT_DELAY = (
     "gradients cannot be delayed for a call with float16, with inputs that need gradients, with hooks on its "
-    "weights, or with create_graph=True; leave out the schedule"
+    "weights, with weights that were frozen since, or with create_graph=True; leave out the schedule"
 )
 _Saved = tuple[PlannedProgram, PendingCall]
 

@@ -4,13 +4,14 @@ One node leads from all outputs to the inputs and trained parameters. Several ou
 that the script can ask for the gradient of one with respect to another, as of a loss to the logits.
 """
 
+import contextlib
 import functools
 import itertools
 import sys
 import threading
 import traceback
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -36,6 +37,12 @@ class Differentiable(Protocol):
     def free(self, *unreachable: Value) -> None: ...
 
 
+# Each precedes its call's backward passes. It gets the outputs with a gradient, and the leaves that need one.
+before_backward = weakref.WeakKeyDictionary[
+    Differentiable, Callable[[Collection[Value], list[Value]], None]
+]()
+
+
 def connect(call: Differentiable, values: _Values) -> _Values:
     """Returns the differentiable outputs, connected to autograd's graph, and any views that it has taken."""
     variant, leaves = call.variant, list(call.leaves.values())
@@ -59,9 +66,12 @@ def connect(call: Differentiable, values: _Values) -> _Values:
 def _observer(tensor: Tensor) -> Callable[[list[object]], bool]:
     """Returns a test of whether the script wants the tensor's gradient. Hooks outlive their tensor."""
     tensor.register_hook(id).remove()  # type: ignore[no-untyped-call]
-    hooks, reference = _torch.tensor_hooks(tensor), weakref.ref(tensor)
+    hooks, reference, node = [_torch.tensor_hooks(tensor)], weakref.ref(tensor), tensor.grad_fn
+    for register in (node.register_prehook, node.register_hook) if node else ():
+        with register(id) as handle:
+            hooks.append(handle.hooks_dict_ref())
     return lambda requested: (
-        bool(hooks) or getattr(reference(), "retains_grad", False) or id(reference()) in map(id, requested)
+        any(hooks) or getattr(reference(), "retains_grad", False) or id(reference()) in map(id, requested)
     )
 
 
@@ -77,9 +87,11 @@ class _CallNode(torch.autograd.Function):
         call, leaves = ctx.call, ctx.call.leaves
         pairs = zip(call.variant.differentiable, gradients, strict=True)
         seeds = {value: gradient for value, gradient in pairs if gradient is not None}
+        _announce(ctx, seeds, 0)
         if seeds and call.add_to_pending(seeds, _torch.keeps_graph(), lambda: _reaches_all_inputs(ctx)):
             return None, None, *[None] * len(call.variant.leaves)
-        found = call.backward(seeds, _torch.keeps_graph()) if seeds else {}
+        with _as_when_called(leaves):
+            found = call.backward(seeds, _torch.keeps_graph()) if seeds else {}
         for value, leaf in leaves.items():
             if value not in found:
                 _skip_when_unreached(_torch.tensor_hooks(leaf))
@@ -87,6 +99,30 @@ class _CallNode(torch.autograd.Function):
             elif leaf.is_leaf and not leaf.is_contiguous():  # fused optimizers expect equal strides
                 found[value] = torch.empty_like(leaf).copy_(found[value])
         return None, None, *map(found.get, call.variant.leaves)
+
+
+def _announce(ctx: Any, seeds: Collection[Value], first_leaf: int) -> None:
+    """Calls ``before_backward`` for a node whose inputs end with the call's leaves."""
+    if seeds and (listener := before_backward.get(ctx.call)):
+        pairs = zip(ctx.call.variant.leaves, ctx.next_functions[first_leaf:], strict=True)
+        listener(seeds, [leaf for leaf, (node, _) in pairs if node is not None and _is_wanted(node)])
+
+
+def _is_wanted(node: Any) -> bool:
+    try:
+        return bool(_torch.will_execute_node(node))
+    except RuntimeError:  # autograd.grad returns this leaf's gradient
+        return True
+
+
+@contextlib.contextmanager
+def _as_when_called(leaves: _Values) -> Iterator[None]:
+    """Lets a repetition differentiate the leaves that are frozen by now. Autograd drops their gradients."""
+    with contextlib.ExitStack() as stack:
+        for leaf in leaves.values():
+            if not leaf.requires_grad:
+                stack.callback(leaf.requires_grad_().requires_grad_, False)
+        yield
 
 
 def _reaches_all_inputs(node: Any) -> bool:
@@ -98,8 +134,8 @@ def _reaches_all_inputs(node: Any) -> bool:
 
 
 def is_unobserved(tensor: Tensor) -> bool:
-    """Whether it is a leaf whose gradient no hook waits for."""
-    return tensor.is_leaf and not _torch.tensor_hooks(tensor) and not _torch.post_accumulate_hooks(tensor)
+    """Whether autograd would now add its gradient to ``grad``, and do nothing else."""
+    return tensor.is_leaf and tensor.requires_grad and not _torch.gradient_hooks(tensor)
 
 
 def _skip_when_unreached(hooks: _torch.Hooks | None, accumulated: Tensor | None = None) -> None:
@@ -168,7 +204,9 @@ class _OutputNode(torch.autograd.Function):
         if gradient is None or not any(ctx.observers[value](requested) for value in earlier):
             return None, gradient, *[None] * ctx.count
         reason = "the script asks for the gradient of one of its outputs with respect to another"
-        found = ctx.call.repeat_in_python({ctx.value: gradient}, earlier, reason)
+        _announce(ctx, [ctx.value], 1 + len(earlier))
+        with _as_when_called(ctx.call.leaves):
+            found = ctx.call.repeat_in_python({ctx.value: gradient}, earlier, reason)
         return None, None, *map(found.get, [*earlier, *variant.leaves])
 
 

@@ -28,8 +28,8 @@ from ..reporting.report_file import update_report_file
 from ..workers.base import Workers
 from ..workers.threads import ThreadWorkers
 from . import compilation, python_call
-from .dispatch import Dispatcher
-from .recomputation import Choice, Choices, Role, is_in_function
+from .dispatch import Dispatcher, tensors_among
+from .recomputation import Choice, Choices, DrawHistory, Role, is_in_function
 
 _AS_IT_IS = object()  # stands for the result of a call that is left to PyTorch
 _RULE_NOTE = (
@@ -64,7 +64,7 @@ class Attachment:
 
     def __init__(self, model: Module, layout: Layout, verbose: bool, fleet: Fleet | None = None) -> None:
         self.model = weakref.ref(model)
-        self.thread = _ModelThread()
+        self.thread, self.draws = _ModelThread(), DrawHistory(layout.gpus)
         self.compiler: Callable[[compilation.Compiled], compilation.Compiled] | None = None  # the script's
         self.replica = distributed.connect(model, layout)
         is_verbose = verbose and world.rank() == 0
@@ -208,18 +208,40 @@ class _Interceptor:
         return functools.partial(compilation.resume, callback, call) if callback else None
 
     def _call(self, module: Module, callback: object, args: Args, kwargs: Kwargs) -> object:
-        thread = self.attachment.thread
         if state.this_thread.is_converting or vars(module) is not self._attributes:
             return _AS_IT_IS
         if _replaces_itself(getattr(self._attributes.get("forward"), "__code__", None)):
             return _AS_IT_IS
-        around, runtime = python_call.this_thread.call, self.attachment.runtime
-        runtime.workers.enter(module)
-        follows_reentrant = thread.is_inside and around is not None and around.follows_reentrant
-        choice = self._choices.next(self._role(around), follows_reentrant)
+        history = self.attachment.draws
+        self.attachment.runtime.workers.enter(module)
+        choice = self._choices.next(self._role(python_call.this_thread.call))
+        is_recomputed = not self.attachment.thread.is_inside and distributed.is_in_backward()
+        if choice.role is Role.PLAIN and (choice.is_repeated or not is_recomputed):
+            return _AS_IT_IS
+        tensors = tensors_among(args, kwargs)
+        before = history.states(tensors)
+
+        def key() -> int:
+            shapes = str([each.shape for each in tensors if not each.is_nested])  # they may be symbolic
+            return hash((self, module.training, shapes, *before))
+
+        if not choice.is_repeated and (earlier := history.find(key)):
+            choice.role = earlier.role if is_recomputed else choice.role
+            choice.fallback, choice.draws, choice.opens = earlier.fallback, earlier.draws, earlier.opens
         if choice.role is Role.PLAIN:
             return _AS_IT_IS
-        runtime.report.is_called = True
+        output = self._dispatch(choice, module, callback, args, kwargs)
+        if history.states(tensors) != before:
+            history.add(key(), choice)
+        if choice.draws:
+            self._choices.add_to_reentrant(choice)
+        return output
+
+    def _dispatch(
+        self, choice: Choice, module: Module, callback: object, args: Args, kwargs: Kwargs
+    ) -> object:
+        thread, runtime = self.attachment.thread, self.attachment.runtime
+        around, runtime.report.is_called = python_call.this_thread.call, True
         if thread.is_inside and around is not None:
             return self._call_block(choice, around, module, args, kwargs)
         was_inside, thread.is_inside = thread.is_inside, True

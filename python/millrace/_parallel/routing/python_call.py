@@ -3,7 +3,7 @@
 import contextlib
 import contextvars
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
@@ -13,6 +13,7 @@ from ... import _torch
 from ..._convert.calls.tracing import Surroundings
 from ..._convert.ir.graph import leaves
 from ..._convert.module import state
+from ..calls.call import ConvertedCall
 from ..calls.invocation import Invocation
 from ..calls.variant import Runtime
 from .chain import Chain
@@ -64,8 +65,8 @@ class PythonCall:
     def __init__(self, runtime: Runtime, trains: bool | None, measures: bool) -> None:
         self.runtime, self.chain = runtime, Chain(runtime, trains)
         self.takes_blocks, self.has_blocks = True, False
-        # Whether blocks that draw may use the workers within a reentrant checkpoint that this call opens.
-        self.follows_reentrant = runtime.layout.is_placed and not is_in_function()
+        self.began_in_function = is_in_function()
+        self.takes_checkpointed = True  # False once a checkpoint has updates that only PyTorch can repeat
         self.context = contextvars.copy_context()
         self._trains, self._first_use = trains, _FirstUse(self.chain)
         self._counter = FlopCounter() if measures else None
@@ -102,15 +103,15 @@ class PythonCall:
     def flush(self) -> None:
         self.chain.run()
 
-    def run(self, invocation: Invocation) -> object:
-        """Runs a block, or adds it to the chain and returns its result with placeholders."""
+    def run(self, invocation: Invocation, alone: Callable[[], tuple[object, ConvertedCall]]) -> object:
+        """Adds a block to the chain and returns its result with placeholders, or runs it ``alone``."""
         self.has_blocks = True
         if (outputs := self.chain.add(invocation, starts=False)) is None:
             self.flush()
             outputs = self.chain.add(invocation, starts=True)
         if outputs is not None:
             return self.result(invocation, outputs)
-        output, call = invocation.run()
+        output, call = alone()
         self.runtime.report.count_blocks([invocation.variant.path], self._trains, invocation.flops, call.plan)
         return output
 

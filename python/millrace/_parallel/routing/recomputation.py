@@ -1,26 +1,30 @@
-"""Makes a call that activation checkpointing repeats run where it ran the first time.
+"""Makes a call that repeats an earlier one run as that did.
 
-The workers save other tensors than Python does, and draw other random numbers.
+The workers save other tensors than Python does, and draw other random numbers. A checkpoint's hooks for saved
+tensors show the first kind of repetition. The second shows in the generator, which is in an earlier state.
 """
 
+import contextlib
+import ctypes
 import enum
 import inspect
 import traceback
 import weakref
-from collections import Counter
-from collections.abc import Callable, Iterator
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
+from torch import Tensor
 from torch.utils.checkpoint import CheckpointFunction
 
 from ... import _torch
-from ..ddp.distributed import is_in_backward
+from ..._convert.check.eager import MillraceDraws
+from ..._convert.module import state
 from .conversions import InPython
 
-_FORWARD, _BACKWARD = CheckpointFunction.forward.__code__, CheckpointFunction.backward.__code__
+_REMEMBERED_CALLS = 1 << 16
 
 
 class Role(enum.Enum):
@@ -29,14 +33,75 @@ class Role(enum.Enum):
     PLAIN = "run as it is"
 
 
-@dataclass
+class WorkerDraws(NamedTuple):
+    """What decides a call's random numbers on the workers, beside its seed."""
+
+    batch_dims: list[int]
+    samples: int
+    is_on_gpu: bool
+
+    def agree_with(self, other: "WorkerDraws") -> bool:
+        pairs = zip(self.batch_dims, other.batch_dims, strict=False)
+        return self.samples == other.samples and all(own == theirs for own, theirs in pairs)
+
+    @contextlib.contextmanager
+    def in_python(self, reason: str) -> Iterator[None]:
+        """Gives PyTorch's operators these numbers. Checkpoints are off, as they would repeat others."""
+        if self.is_on_gpu:
+            raise cannot_repeat(f"{reason}, and Python cannot repeat the random draws of a GPU's worker")
+
+        def refuse() -> None:
+            raise cannot_repeat(f"{reason}, and no argument of its reentrant checkpoint needs a gradient")
+
+        seed = int(torch.randint(1 << 62, (), device="cpu"))  # as `Invocation.draw_seed` does
+        key = torch.tensor([seed, 0, 0, self.samples], device="cpu")
+        with state.without_checkpoints(on_detached=refuse), MillraceDraws(self.batch_dims, key):
+            yield
+
+
+@dataclass(slots=True)
 class Choice:
-    """Where one call ran. An entry or a block without a ``fallback`` ran on the workers."""
+    """Where one call ran. An entry or a block without a ``fallback`` ran on the workers.
+
+    It has ``draws`` if it has drawn there, or repeats a call that has.
+    """
 
     role: Role
     fallback: InPython | None = None
-    is_repeated: bool = False
-    is_reentrant: bool = False  # a reentrant checkpoint will repeat it, with gradients
+    draws: WorkerDraws | None = None
+    is_checkpointed: bool = False  # without reentry
+    is_repeated: bool = False  # by that checkpoint
+    opens: bool | None = None  # whether it ran around blocks, if it ran in Python
+
+    def keep_opening(self, opens: bool) -> bool:
+        """Notes whether the call runs around blocks. A repetition gets the first answer."""
+        self.opens = opens if self.opens is None else self.opens
+        return self.opens
+
+
+class DrawHistory:
+    """A model's latest calls that have drawn random numbers, by the state in which they found the generators.
+
+    A script that restores such a state, as GradCache and reentrant checkpoints do, expects the same numbers.
+    """
+
+    def __init__(self, gpus: Sequence[torch.device]) -> None:
+        self._gpus, self._choices = gpus, OrderedDict[int, Choice]()
+
+    def states(self, tensors: Sequence[Tensor]) -> list[bytes]:
+        """Returns the states of the generators that a call with these arguments may use."""
+        gpus = self._gpus or [each.device for each in tensors[:1] if not (each.is_cpu or each.is_meta)]
+        readers = ((getattr(torch.get_device_module(gpu), "get_rng_state", None), gpu) for gpu in gpus)
+        found = [torch.get_rng_state(), *(read(gpu) for read, gpu in readers if read)]
+        return [ctypes.string_at(each.data_ptr(), each.nbytes) for each in found]
+
+    def find(self, key: Callable[[], int]) -> Choice | None:
+        return self._choices.get(key()) if self._choices else None
+
+    def add(self, key: int, choice: Choice) -> None:
+        self._choices.setdefault(key, choice)
+        if len(self._choices) > _REMEMBERED_CALLS:
+            self._choices.popitem(last=False)
 
 
 class Choices:
@@ -46,26 +111,24 @@ class Choices:
         self._made = weakref.WeakKeyDictionary[Any, list[Choice]]()
         self._repeated = weakref.WeakKeyDictionary[Any, Counter[Any]]()
 
-    def next(self, role: Role, follows_reentrant: bool) -> Choice:
-        """Returns the earlier choice if this call repeats one, or else a new one for the caller to fill.
-
-        A reentrant checkpoint gets the choice only with ``follows_reentrant``.
-        """
+    def next(self, role: Role) -> Choice:
+        """Returns the earlier choice if a checkpoint repeats this call, or else a new one to fill."""
         choice, frames = Choice(role), []
         for variables in map(_closure, _pack_hooks()):
             frames += [variables["frame"]] if "frame" in variables else []
             if "target_frame_ref" in variables:
                 choice = self._repeat(variables["target_frame_ref"](), variables["gid"])
                 break
-        else:
-            if follows_reentrant and (context := _only_reentrant_checkpoint()) is not None:
-                frames.append(context)
-                choice.is_reentrant = True
-            elif self._made and (context := _recomputing_checkpoint()) is not None and context in self._made:
-                choice = self._repeat(context, _torch.current_graph_task_id())
         for frame in frames:
             self._made.setdefault(frame, []).append(choice)
+            choice.is_checkpointed = True
         return choice
+
+    def add_to_reentrant(self, choice: Choice) -> None:
+        """Lets ``forbid_repetition`` know the reentrant checkpoints whose first pass is running."""
+        for frame, _ in traceback.walk_stack(inspect.currentframe()) if is_in_function() else ():
+            if frame.f_code is CheckpointFunction.forward.__code__:
+                self._made.setdefault(frame.f_locals["ctx"], []).append(choice)
 
     def _repeat(self, frame: object, run: object) -> Choice:
         counts = self._repeated.setdefault(frame, Counter())
@@ -85,32 +148,12 @@ class Choices:
 
 
 def cannot_repeat(reason: str) -> RuntimeError:
-    return RuntimeError(f"activation checkpointing cannot repeat a call on Millrace's workers: {reason}")
+    return RuntimeError(f"cannot repeat a call that ran on Millrace's workers: {reason}")
 
 
 def is_in_function() -> bool:
     """Whether the ``forward`` of an ``autograd.Function``, such as a reentrant checkpoint, is running."""
     return not _torch.is_fwd_grad_enabled() and not torch.is_inference_mode_enabled()
-
-
-def _functions() -> Iterator[FrameType]:
-    """Yields the frames that may be a pass of an ``autograd.Function``, the innermost first."""
-    for frame, _ in traceback.walk_stack(inspect.currentframe()):
-        code = frame.f_code
-        is_static = code.co_name in ("forward", "backward") and code.co_varnames[:1] != ("self",)
-        if is_static and frame.f_globals.get("__package__") != __package__:
-            yield frame
-
-
-def _only_reentrant_checkpoint() -> object | None:
-    """Returns the context of a reentrant checkpoint whose first pass is running, within no other function."""
-    frames = list(_functions()) if is_in_function() else []
-    return frames[0].f_locals["ctx"] if [each.f_code for each in frames] == [_FORWARD] else None
-
-
-def _recomputing_checkpoint() -> object | None:
-    frame = next(_functions(), None) if is_in_backward() else None
-    return frame.f_locals["ctx"] if frame is not None and frame.f_code is _BACKWARD else None
 
 
 def _pack_hooks() -> list[Callable[..., object]]:

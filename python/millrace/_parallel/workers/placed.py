@@ -20,7 +20,7 @@ from ..._convert.capture import row_kernels
 from ..._convert.ir.model_format import graphs_of
 from ..._convert.module.layouts import is_expanded
 from ..._devices import device_among, returned
-from ..._errors import Error
+from ..._errors import Error, is_process_loss
 from ..._hosts import in_phase
 from ..._remote import alignment, hooks, optimizers, start
 from ..._remote.cluster import FleetCluster
@@ -82,7 +82,7 @@ class PlacedWorkers(Workers):
         self._console = Console(int(report.verbose))
         self._supplied = set[Site]()  # those that have been sent weights
         overrule = _overruling(layout, fleet)
-        keys = LayoutKeys(layout, fleet, is_overruled=overrule is not None)
+        self._keys = keys = LayoutKeys(layout, fleet, is_overruled=overrule is not None)
         self._model = weakref.ref(model)
         self._hub_kernels = SuspendedKernels(model)
         if self._hub_kernels and self.has_gpus:
@@ -231,9 +231,12 @@ class PlacedWorkers(Workers):
         self._fleet.current = site if site is not None and not site.is_lost else self._fleet.current
 
     def may_open(self, path: str, module: Module) -> bool:
-        """False for a repeated block at one site, whose operators then run there one by one."""
+        """False for a repeated block at one site, whose operators then run there one by one.
+
+        An item of a list that holds most of the weights is no such block.
+        """
         sites = set(map(self.placement.weights.site_of_weight, module.parameters()))
-        return len(sites) > 1 or not path[-1:].isdigit()
+        return len(sites) > 1 or not path[-1:].isdigit() or self.placement.may_review(module.parameters())
 
     def ordinary(self, output: _R, given: Sequence[Tensor]) -> _R:
         handles = {id(each): each for each in _torch.tree_leaves(output) if isinstance(each, Handle)}
@@ -266,6 +269,7 @@ class PlacedWorkers(Workers):
     ) -> CallPlan:
         self.placement.follow_speeds()
         if order is None:
+            self._follow_layout(weights)
             return self._plans.for_evaluation(graphs, len(inputs[0]), weights)
         self._optimizer.start()
         main = self._plans.main
@@ -275,6 +279,15 @@ class PlacedWorkers(Workers):
             self._status.note_plan()
         self._update_device_map()
         return plan
+
+    def _follow_layout(self, weights: Mapping[str, Tensor]) -> None:
+        try:
+            self.placement.follow_layout(self._keys.keys, weights.values())
+        except Error as error:
+            if is_process_loss(error):
+                raise
+            self._report.warn_once("", f"its layout has no effect before it trains, because {error.message}")
+        self._update_device_map()
 
     def load(
         self, graphs: CallGraphs, tensors: dict[str, Tensor], plan: CallPlan, weights: Mapping[str, Tensor], /

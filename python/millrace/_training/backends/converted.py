@@ -43,6 +43,8 @@ def convert_whole(run: RunContext, batch: object, plan: Plan | None = None) -> G
             balanced,
             run.config.split_from(),
         )
+        if run.updates.optimizer.has_unknown_class:  # it may update only the rows that were looked up
+            graphs.training.reject_sparse_gradients()
         if plan is not None:
             check_replacement(graphs.training, plan)
         run.fallback.check_division(graphs.training.manifest["whole_batch"])

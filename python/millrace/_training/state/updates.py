@@ -27,8 +27,8 @@ class SavedSettings(TypedDict, total=False):
 
 
 class Updates:
-    def __init__(self, model: torch.nn.Module, optimizer: OptimizerReader, schedulers: Schedulers) -> None:
-        self._model, self.optimizer, self.schedulers = model, optimizer, schedulers
+    def __init__(self, optimizer: OptimizerReader, schedulers: Schedulers) -> None:
+        self.optimizer, self.schedulers = optimizer, schedulers
         self.in_python = False
         self._read_ahead: dict[int, list[Settings]] = {}  # by step
         self._initial: SavedSettings = {}  # the settings that the script starts with
@@ -89,15 +89,12 @@ class Updates:
             optimizer.step(*[closure] * _needs_closure(optimizer))  # type: ignore[arg-type]
 
     def _set_gradients(self, gradients: Mapping[str, Tensor]) -> None:
-        embeddings = torch.nn.Embedding | torch.nn.EmbeddingBag
-        sparse = {id(m.weight) for m in self._model.modules() if isinstance(m, embeddings) and m.sparse}
         for _, group in self.optimizer.groups():
             for parameter in group["params"]:
                 parameter.grad = None
         for name, parameter in self.optimizer.named_parameters().items():
             if name in gradients:  # an optimizer may keep it, and the workers reuse its memory
-                gradient = gradients[name].to(parameter.device)
-                parameter.grad = gradient.to_sparse(1) if id(parameter) in sparse else gradient.clone()
+                parameter.grad = gradients[name].to(parameter.device, copy=True)
 
     def settings(self) -> SavedSettings:
         """The parameter groups and the schedulers, for a checkpoint."""
