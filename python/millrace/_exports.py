@@ -8,10 +8,12 @@ new ones.
 import functools
 import gc
 import inspect
+import itertools
 import sys
 import traceback
 import types
 import weakref
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -37,7 +39,8 @@ def has_own_memory(tensor: object) -> bool:
 
 def plain_tensors() -> list[Tensor]:
     """Returns all that this process has."""
-    return [each for each in gc.get_objects() if type(each) in (Tensor, torch.nn.Parameter)]
+    objects, kinds = gc.get_objects(), {Tensor, torch.nn.Parameter}
+    return list(itertools.compress(objects, map(kinds.__contains__, map(type, objects))))
 
 
 def has_aliases(tensor: Tensor) -> bool:
@@ -105,11 +108,14 @@ def note_earlier_exports(tensors: Sequence[Tensor]) -> None:
                 # The holder may outlive the storage, whose id is then used again.
                 weakref.finalize(storage, _forget, _torch.storage_address(storage), id(holder))
 
+    others = list(filter(has_own_memory, plain_tensors()))
+    if not _may_be_exported(tensors, others):
+        return
     for array in _arrays():
         while isinstance(array.base, numpy.ndarray):
             array = array.base
         note_overlapping(array, array.__array_interface__["data"][0], array.nbytes)
-    for other in filter(has_own_memory, plain_tensors()):
+    for other in others:
         note_overlapping(other.untyped_storage(), other.const_data_ptr(), other.nbytes)
 
 
@@ -123,13 +129,24 @@ def _local_values(frame: types.FrameType) -> list[object]:
     return values
 
 
+def _may_be_exported(tensors: Sequence[Tensor], everything: Sequence[Tensor]) -> bool:
+    """An export to NumPy makes a storage fixed in size, and one by DLPack refers to a tensor from C++."""
+    in_python = Counter(_torch.storage_id(each) for each in everything if _torch.use_count(each) == 1)
+    return any(
+        not storage.resizable() or _torch.storage_use_count(storage) - 1 > in_python[_torch.storage_id(each)]
+        for each in tensors
+        for storage in [each.untyped_storage()]
+    )
+
+
 def _arrays() -> Iterator[Any]:
     """The garbage collector lists neither arrays, nor local variables, nor containers of only arrays."""
     found = gc.get_referents(*gc.get_objects())
     found += [each for frame, _ in traceback.walk_stack(None) for each in _local_values(frame)]
-    while found:
-        yield from (each for each in found if issubclass(type(each), numpy.ndarray))
-        unlisted = {
-            id(each): each for each in found if type(each) in (dict, tuple) and not gc.is_tracked(each)
-        }
-        found = gc.get_referents(*unlisted.values())
+    while found:  # no Python code runs for each of these millions
+        kinds = list(map(type, found))
+        arrays = {kind for kind in set(kinds) if issubclass(kind, numpy.ndarray)}
+        yield from itertools.compress(found, map(arrays.__contains__, kinds))
+        containers = itertools.compress(found, map({dict, tuple}.__contains__, kinds))
+        unlisted = list(itertools.filterfalse(gc.is_tracked, containers))
+        found = gc.get_referents(*dict(zip(map(id, unlisted), unlisted, strict=True)).values())

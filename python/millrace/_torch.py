@@ -92,7 +92,7 @@ PARAMETRIZE_CACHE, PARAMETRIZE_CACHE_DEPTH = "_cache", "_cache_enabled"
 DYNAMO = "torch._dynamo"  # the module, which is loaded only if the script compiles
 
 # Optimizers, schedulers and data loaders.
-STEP_WAS_CALLED = "_opt_called"
+OPTIMIZER_SAVE_HOOKS, STEP_WAS_CALLED = "_optimizer_state_dict_pre_hooks", "_opt_called"
 WRAPPED_BY_SCHEDULER, SCHEDULERS, LOADER_ITERATOR = "_wrapped_by_lr_sched", "_schedulers", "_iterator"
 
 # The dispatcher and its modes.

@@ -4,9 +4,11 @@ import argparse
 import cProfile
 import enum
 import functools
+import gc
 import json
 import os
 import pstats
+import signal
 import time
 from pathlib import Path
 
@@ -193,6 +195,24 @@ def test_the_reason_for_python_names_the_clock():
         step(model)
 
 
+def test_handlers_that_interrupt_a_trace_are_not_the_models_code():
+    times = []
+
+    def note(*_):
+        times.append(time.time())
+
+    earlier = signal.signal(signal.SIGVTALRM, note)
+    signal.setitimer(signal.ITIMER_VIRTUAL, 1e-3, 1e-3)
+    gc.callbacks.append(note)
+    try:
+        train_anew()
+    finally:
+        gc.callbacks.remove(note)
+        signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+        signal.signal(signal.SIGVTALRM, earlier)
+    assert times
+
+
 @pytest.fixture
 def counts(monkeypatch):
     """Lists the traces, and the graphs that are built."""
@@ -220,7 +240,7 @@ def test_cached_graphs_that_are_wrong_are_replaced(counts, monkeypatch):
     train_anew()
     load = millrace._convert.cache.load
     with monkeypatch.context() as patch:
-        wrong = lambda name: json.loads(json.dumps(load(name)).replace("aten::tanh\"", "aten::sin\""))  # noqa: E731
+        wrong = lambda name: json.loads(json.dumps(load(name)).replace('aten::tanh"', 'aten::sin"'))  # noqa: E731
         patch.setattr(millrace._convert.cache, "load", wrong)
         train_anew()
     train_anew()

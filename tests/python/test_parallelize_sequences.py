@@ -53,7 +53,7 @@ class Actions:
     def _start(self, state=None):
         self.model = self._make_model()
         self.model.load_state_dict(state or self.model.state_dict())
-        self.aliases, self.copies = self.model.state_dict(), copy.deepcopy(self.model.state_dict())
+        self.aliases, self.apart = self.model.state_dict(), copy.deepcopy(self.model.state_dict())
         self._wrap(self.model)
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.01, momentum=0.5)
 
@@ -208,9 +208,9 @@ class Actions:
 
     def aliased_weights(self):
         self.aliases["first.bias"].mul_(0.9)
-        self.copies["first.weight"].add_(1)
+        self.apart["first.weight"].add_(1)
         yield from self.backward()
-        yield from (*self.aliases.values(), *self.copies.values())
+        yield from (*self.aliases.values(), *self.apart.values())
 
     def outputs_read_after_a_step(self):
         loss, logits = self.model(*self._batch())

@@ -94,7 +94,7 @@ OWNERS = {
     "_detect_is_causal_mask": lambda: nn.modules.transformer,
     "_cache _cache_enabled": lambda: nn.utils.parametrize,
     "_is_fastpath_enabled": lambda: torch.backends.mha,
-    "_opt_called": lambda: stepped_scheduler().optimizer,
+    "_optimizer_state_dict_pre_hooks _opt_called": lambda: stepped_scheduler().optimizer,
     "_wrapped_by_lr_sched": lambda: stepped_scheduler().optimizer.step,
     "_schedulers": stepped_scheduler,
     "_iterator": lambda: torch.utils.data.DataLoader([]),

@@ -98,9 +98,9 @@ class Effects:
         elif isinstance(value, Iterator) or (is_generator and not isinstance(value, Module)):
             reason = f"{label} is an iterator or a random generator"
             self.add(unsupported("", reason, "pass its values as tensors"))
-        elif isinstance(value, functools.partial):  # its call of a compiled function cannot be observed
-            if isinstance(value.func, types.BuiltinFunctionType) and looks_outside(value.func):
-                self.add_outside_call(value.func)
+        wrapped = value.func if isinstance(value, functools.partial) else None
+        if isinstance(wrapped, types.BuiltinFunctionType) and looks_outside(wrapped):
+            self.add_outside_call(wrapped)  # no observer sees a call that compiled code makes
 
 
 @contextlib.contextmanager

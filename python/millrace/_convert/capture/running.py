@@ -5,7 +5,9 @@ outside the process, as at a file or the clock, is a side effect: a converted ca
 """
 
 import contextlib
+import gc
 import os
+import signal
 import sys
 from collections.abc import Iterator
 from types import FrameType
@@ -26,7 +28,13 @@ _SELF_CONTAINED = (
 )
 _SELF_CONTAINED_FUNCTIONS = ("__torch_dispatch__", "__del__")
 # PyTorch's other modules hold its own state, such as hooks, modes and counters, which tracing changes.
-_TORCH_FUNCTIONS = ("torch.nn.", "torch.functional.", "torch._tensor.", "torch.distributions.", "torch.signal.")
+_TORCH_FUNCTIONS = (
+    "torch.nn.",
+    "torch.functional.",
+    "torch._tensor.",
+    "torch.distributions.",
+    "torch.signal.",
+)
 _MODULE_CALLS = "torch.nn.modules.module."
 _ENVIRONMENT_READ = type(os.environ).__getitem__.__code__
 
@@ -35,6 +43,9 @@ class RunningCode:
     def __init__(self, watcher: Watcher, guards: Guards, effects: Effects) -> None:
         self._watcher, self._guards, self._effects = watcher, guards, effects
         self._libraries = LibraryState(watcher, guards)
+        # Python calls these at any moment, not for the model.
+        handlers = (*gc.callbacks, *map(signal.getsignal, signal.valid_signals()))
+        self._handlers = {getattr(getattr(each, "func", each), "__code__", None) for each in handlers}
 
     @contextlib.contextmanager
     def observed(self) -> Iterator[None]:
@@ -50,7 +61,8 @@ class RunningCode:
         if builtin is not None:
             return self._compiled_function(frame, builtin)
         module, code = _module_of(frame), frame.f_code
-        if module.startswith(_SELF_CONTAINED) or code.co_name in _SELF_CONTAINED_FUNCTIONS:
+        is_self_contained = module.startswith(_SELF_CONTAINED) or code.co_name in _SELF_CONTAINED_FUNCTIONS
+        if is_self_contained or code in self._handlers:
             return _native.NextReport.NOTHING_INSIDE
         if code is _ENVIRONMENT_READ:
             name = frame.f_locals["key"]
