@@ -7,7 +7,7 @@ from torch import Tensor
 
 from ..._convert.ir.half import master_dtype
 from ..._optimizer import OptimizerReader
-from .slot import OnUse, Slot, blank
+from .slot import OnUse, WatchedTensor, blank
 from .writes import checksum
 
 
@@ -19,7 +19,7 @@ class LiveOptimizer:
 
     def __init__(self, optimizer: OptimizerReader, on_use: OnUse) -> None:
         self._optimizer, self._on_use = optimizer, on_use
-        self.slots: dict[str, Slot] = {}
+        self.slots: dict[str, WatchedTensor] = {}
         self.old: set[str] = set()
         self._places: dict[str, tuple[torch.optim.Optimizer, Tensor, str]] = {}
         self._checksums: dict[str, int] = {}  # of the current ones
@@ -68,7 +68,7 @@ class LiveOptimizer:
                 continue
             tensor = slot.tensor
             tensor.data = blank(tensor.shape, tensor.dtype, tensor.device)
-            self.slots[name] = Slot(name, tensor, self._on_use)
+            self.slots[name] = WatchedTensor(name, tensor, self._on_use)
             self.slots[name].watch()
 
     def take_back(self) -> None:
@@ -115,7 +115,7 @@ class LiveOptimizer:
     def _adopt(self, name: str) -> None:
         optimizer, parameter, key = self._places[name]
         tensor = optimizer.state[parameter][key] = torch.as_tensor(self._entry(name))
-        self.slots[name] = Slot(name, tensor, self._on_use)
+        self.slots[name] = WatchedTensor(name, tensor, self._on_use)
 
 
 def _zeros(like: Tensor) -> Tensor:

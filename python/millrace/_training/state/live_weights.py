@@ -6,7 +6,7 @@ from torch import Tensor
 
 from .initial_weights import has_other_views
 from .masters import Masters
-from .slot import Slot, is_same_memory
+from .slot import WatchedTensor, is_same_memory
 from .writes import checksum
 
 
@@ -16,7 +16,7 @@ class LiveWeights:
     ``hand_over`` and ``take_back`` alternate. The other methods need the weights taken back.
     """
 
-    def __init__(self, slots: Mapping[str, Slot], trained: Mapping[str, Tensor]) -> None:
+    def __init__(self, slots: Mapping[str, WatchedTensor], trained: Mapping[str, Tensor]) -> None:
         self.slots, self._trained = slots, trained
         self.old: set[str] = set()  # the workers have newer values
         self.masters = Masters({})  # until the first `receive`, only the workers have them

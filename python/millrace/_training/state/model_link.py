@@ -19,7 +19,7 @@ from .initial_weights import has_memory, move_to_file
 from .live_optimizer import LiveOptimizer
 from .live_weights import LiveWeights
 from .masters import Masters, convert_state, with_masters
-from .slot import Slot, with_views
+from .slot import WatchedTensor, with_views
 from .updates import Updates
 from .writes import Writes
 
@@ -40,7 +40,7 @@ class ModelLink:
         self._is_eager, self._may_share = is_eager, may_share
         self._weights = LiveWeights({}, {})
         self._optimizer = LiveOptimizer(updates.optimizer, self._use_optimizer)
-        self._slots: dict[int, Slot] = {}  # by the tensor's id; they outlast a conversion
+        self._slots: dict[int, WatchedTensor] = {}  # by the tensor's id; they outlast a conversion
         self._with_views: set[int] = set()  # the ids of tensors that had views before the conversion
         self._is_attached = self._in_files = False
         self._trained: dict[str, Tensor] = {}
@@ -48,7 +48,7 @@ class ModelLink:
         self._carried: dict[str, Tensor] = {}  # masters, from `gather` to the next conversion's workers
         self._sources: dict[str, Tensor] = {}
         self._frozen = Writes({})
-        self._frozen_slots: dict[str, Slot] = {}
+        self._frozen_slots: dict[str, WatchedTensor] = {}
         self._small: set[str] = set()  # of the frozen tensors
         self._is_saved = False  # from a checkpoint until the next step
         self._edited = False  # since that checkpoint
@@ -111,8 +111,10 @@ class ModelLink:
         if self._with_user:
             self._hand_over()
 
-    def _slot_of(self, name: str, tensor: Tensor) -> Slot:
-        slot = self._slots.get(id(tensor)) or Slot(name, tensor, self._use, id(tensor) in self._with_views)
+    def _slot_of(self, name: str, tensor: Tensor) -> WatchedTensor:
+        slot = self._slots.get(id(tensor)) or WatchedTensor(
+            name, tensor, self._use, id(tensor) in self._with_views
+        )
         slot.name = name
         return slot
 
@@ -223,7 +225,7 @@ class ModelLink:
         self._weights, self._frozen, self._frozen_slots = LiveWeights({}, {}), Writes({}), {}
         self._is_attached, self._small = False, set()
 
-    def _use(self, slot: Slot, overwrites: bool) -> None:
+    def _use(self, slot: WatchedTensor, overwrites: bool) -> None:
         """Supplies a tensor of the model, which the user's code is about to use."""
         with self._lock:
             if not slot.is_watched:  # another thread has supplied it
@@ -243,7 +245,7 @@ class ModelLink:
                 finally:
                     self._weights.hand_over(self._is_saved)
 
-    def _use_optimizer(self, slot: Slot, overwrites: bool) -> None:
+    def _use_optimizer(self, slot: WatchedTensor, overwrites: bool) -> None:
         with self._lock:
             if slot.is_watched:
                 self._check_read("the optimizer's state", weights=False)

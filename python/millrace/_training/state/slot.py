@@ -27,12 +27,12 @@ _METADATA = frozenset(
         *_torch.ALL_TENSOR_HOOKS,
     )
 )
-_watched: dict[int, "Slot"] = {}  # by the id of the tensor
+_watched: dict[int, "WatchedTensor"] = {}  # by the id of the tensor
 
-OnUse = Callable[["Slot", bool], None]  # also gets whether the use overwrites all values
+OnUse = Callable[["WatchedTensor", bool], None]  # also gets whether the use overwrites all values
 
 
-class Slot:
+class WatchedTensor:
     """One of the script's tensors. Between ``take_back`` and the next hand-over, it is the trainer's.
 
     A watched tensor has a subclass whose first operator calls ``on_use``, which must end the watch or raise.
