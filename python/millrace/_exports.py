@@ -5,6 +5,7 @@ Nothing records these exports, so this module searches for the earlier ones, and
 new ones.
 """
 
+import contextlib
 import functools
 import gc
 import inspect
@@ -116,7 +117,8 @@ def note_earlier_exports(tensors: Sequence[Tensor]) -> None:
             array = array.base
         note_overlapping(array, array.__array_interface__["data"][0], array.nbytes)
     for other in others:
-        note_overlapping(other.untyped_storage(), other.const_data_ptr(), other.nbytes)
+        with contextlib.suppress(RuntimeError):  # a tensor may forbid access to its memory
+            note_overlapping(other.untyped_storage(), other.const_data_ptr(), other.nbytes)
 
 
 def _local_values(frame: types.FrameType) -> list[object]:

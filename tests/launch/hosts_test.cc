@@ -74,14 +74,14 @@ TEST(HostsTest, FilesAsEditorsSaveThem) {
   }
   for (const std::string& bytes :
        {std::string("\xEF\xBB\xBFone slots=2\r\ntwo\r\n"), std::string("one Slots = 2\rtwo"),
-        std::string("one\xC2\xA0slots=2\ntwo"), std::string("# B\xFCro\none slots=2\ntwo"),
-        utf16}) {
+        std::string("one\xC2\xA0slots=2\ntwo"), utf16}) {
     const std::vector<Host> hosts = parse_hosts(bytes, "h");
     ASSERT_EQ(hosts.size(), 2U) << bytes;
     EXPECT_EQ(hosts[0].name, "one");
     EXPECT_EQ(hosts[0].slots, 2);
     EXPECT_EQ(hosts[1].name, "two");
   }
+  EXPECT_THAT(refusal("# B\xFCro\none"), HasSubstr("save the file as UTF-8"));
   EXPECT_THAT(refusal("one\ntwo\xE2\x80\x8B"),
               HasSubstr("byte 0xe2, which is not printable ASCII"));
   EXPECT_THAT(refusal("a\nb slots=2147483647"),

@@ -392,7 +392,7 @@ def test_a_trainer_without_a_fallback_gives_it_or_names_the_cause(make):
 
 
 @each_case
-def test_convert_names_what_it_leaves_out_and_changes_nothing(make):
+def test_convert_names_an_effect_and_changes_nothing(make):
     def after_converting(case):
         case.before_step(0)
         said = what_is_said(lambda: millrace.convert(case.model, batches()[0], "model", case.loss))

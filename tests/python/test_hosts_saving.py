@@ -101,7 +101,7 @@ def test_conversions_count_towards_the_limit(monkeypatch):
     names = [cache.digest(index) for index in range(4)]
     for index, name in enumerate(names[:3]):
         cache.store(name, {"text": 1000 * "x"})
-        os.utime(file := cache._file(name, ".json"), (file.stat().st_mtime - 100 + index,) * 2)
+        os.utime(file := cache._folder() / f"{name}.json", (file.stat().st_mtime - 100 + index,) * 2)
     assert cache.load(names[0])
     monkeypatch.setenv("MILLRACE_CACHE_BYTES", "2.5e3")
     _cache_folder.trim_once.cache_clear()  # as in a new process

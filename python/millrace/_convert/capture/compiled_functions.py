@@ -11,7 +11,10 @@ _COMPUTING = {
     *("thread", "types", "typing", "unicodedata", "warnings", "weakref", "zlib"),
     *("millrace", "numpy", "optree", "pybind11_builtins", "scipy", "torch"),
 }
-_COMPUTING_FUNCTIONS = ("fspath", "_path_normpath", "_path_splitroot_ex")
+_COMPUTING_FUNCTIONS = (
+    *("fspath", "_path_normpath", "_path_splitroot_ex"),
+    *("acquire", "release", "__enter__", "__exit__"),  # of a lock
+)
 _OUTSIDE_FUNCTIONS = (
     *("now", "today", "utcnow", "open", "input", "fromfile", "from_file", "tofile"),
     *("initial_seed", "start_new_thread", "start_joinable_thread"),

@@ -48,8 +48,8 @@ def is_users(value: object) -> bool:
         return "__file__" in vars(value) and is_users_scope(vars(value))
     if kind.__module__ == "functools":
         return is_users(getattr(value, "__wrapped__", None))
-    module = sys.modules.get((value if issubclass(kind, type) else kind).__module__)
-    return module is not None and is_users_scope(vars(module))
+    name = (value if issubclass(kind, type) else kind).__module__
+    return name == "__main__" or (name in sys.modules and is_users(sys.modules[name]))
 
 
 def absolute_name(name: str, scope: Mapping[str, object]) -> str:
