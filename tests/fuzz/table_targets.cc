@@ -20,7 +20,7 @@ table::Encoding parse_table_encoding(const std::string& json) {
 void parse_table(const std::string& input) {
   const table::Source source{"t.csv", input};
   const table::FitOptions options{.table = {.detect = !input.ends_with("\n\n"),
-                                            .strict = !input.ends_with("\n"),
+                                            .strict = !input.ends_with('\n'),
                                             .has_keys = true}};
   const table::FittedTable fitted = table::fit_table(source, options, [](int64_t num_rows) {
     std::vector<bool> held_out(static_cast<std::size_t>(num_rows));

@@ -134,8 +134,8 @@ TEST(FitTable, AHeaderOfNumbersIsNoSample) {
             8U);
   EXPECT_EQ(load_table("8,4,ash,elm,oak\n" + wide, R"("header": true)").targets.size(), 8U);
   const std::string narrow = "5,0.5,0\n3,1.5,1\n4,2.5,2\n";
-  for (const std::string& text :
-       {"2018,2019,2020,2021,2022\n" + wide, "0,1,2\n" + narrow + narrow + narrow}) {
+  const std::string numbered = "0,1,2\n" + narrow + narrow + narrow;
+  for (const std::string& text : {"2018,2019,2020,2021,2022\n" + wide, numbered}) {
     EXPECT_THAT(caught([&] { load_table(text); }).what(), HasSubstr("set data.header"));
   }
 }

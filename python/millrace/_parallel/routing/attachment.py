@@ -231,7 +231,7 @@ class _Interceptor:
         if choice.role is Role.PLAIN:
             return _AS_IT_IS
         output = self._dispatch(choice, module, callback, args, kwargs)
-        if history.states(tensors) != before:
+        if (choice.draws or choice.fallback is not None) and history.states(tensors) != before:
             history.add(key(), choice)
         if choice.draws:
             self._choices.add_to_reentrant(choice)
