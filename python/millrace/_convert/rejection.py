@@ -12,7 +12,7 @@ import torch
 
 from .._errors import Error, error_type
 
-_LIBRARIES = (f"{Path(torch.__file__).parent}/", f"{Path(__file__).parents[1]}/", "<")
+_LIBRARIES = (f"{Path(torch.__file__).parent}/", f"{Path(__file__).parents[1]}/", "<", contextlib.__file__)
 _KEPT_KINDS = (torch.OutOfMemoryError, IndexError, ValueError, TypeError, AssertionError, NotImplementedError)
 
 
