@@ -11,6 +11,7 @@ import contextlib
 import itertools
 import json
 import os
+import secrets
 import signal
 import statistics
 import subprocess
@@ -118,6 +119,7 @@ class Comparison:
             "LOCAL_RANK": "0",
             "MASTER_ADDR": ADDRESSES[0],
             "MASTER_PORT": str(next(self.ports)),
+            "MILLRACE_SECRET": secrets.token_hex(),
             "GLOO_SOCKET_IFNAME": DEVICE,
             "OMP_NUM_THREADS": "1",
             "MILLRACE_CACHE": str(self.folder / "cache"),

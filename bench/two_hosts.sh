@@ -69,6 +69,8 @@ if [[ ${ENGINE:-gloo} == mpi ]]; then
   exit
 fi
 export WORLD_SIZE=2 MASTER_ADDR=10.77.0.1 MASTER_PORT=29500 LOCAL_RANK=0
+MILLRACE_SECRET=$(openssl rand -hex 32)
+export MILLRACE_SECRET
 export TORCHELASTIC_RUN_ID=two-hosts-$$
 RANK=1 ip netns exec "$right" "$millrace" "${subcommand[@]}" "$config" "$@" > /dev/null 2> >(sed 's/^/process 1: /' >&2) &
 RANK=0 ip netns exec "$left" "$millrace" "${subcommand[@]}" "$config" "$@"

@@ -11,7 +11,7 @@ if(MILLRACE_HAVE_TORCH)
   target_compile_features(millrace_library PUBLIC cxx_std_20)
   target_link_libraries(millrace_library
     PUBLIC millrace_core millrace::torch
-    PRIVATE millrace_common OpenSSL::Crypto PNG::PNG JPEG::JPEG ZLIB::ZLIB ${CMAKE_DL_LIBS})
+    PRIVATE millrace_common OpenSSL::SSL OpenSSL::Crypto PNG::PNG JPEG::JPEG ZLIB::ZLIB ${CMAKE_DL_LIBS})
 endif()
 
 # The Python module is the longest batch. Ninja starts targets in the order of their definition, so a later

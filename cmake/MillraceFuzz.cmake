@@ -8,7 +8,7 @@ add_executable(millrace_fuzz)
 target_link_options(millrace_fuzz PRIVATE -fsanitize=fuzzer)
 target_link_libraries(millrace_fuzz PRIVATE
   "${MILLRACE_FUZZ_LIBRARIES}/libmillrace.so" "${MILLRACE_FUZZ_LIBRARIES}/libmillrace_core.so"
-  millrace_torch ZLIB::ZLIB)
+  millrace_torch OpenSSL::SSL ZLIB::ZLIB)
 
 # millrace_fuzzed(NAME OPTIMIZATION PATTERN...): instruments the sources that match the patterns.
 function(millrace_fuzzed name optimization)
@@ -43,7 +43,9 @@ millrace_fuzzed(table -O1 millrace/table/*.cc millrace/table/internal/*.cc)
 millrace_fuzzed(data -O0
   millrace/data/internal/exif.cc millrace/data/internal/idx.cc millrace/data/internal/label_table.cc)
 millrace_fuzzed(launch -O0 millrace/launch/hosts.cc)
-millrace_fuzzed(comm -O0 millrace/comm/frame.cc millrace/comm/control/message.cc)
+millrace_fuzzed(comm -O0
+  millrace/comm/frame.cc millrace/comm/sealed_frames.cc millrace/comm/tls_session.cc
+  millrace/comm/control/message.cc)
 millrace_fuzzed(model -O0
   millrace/model/ir/arguments.cc millrace/model/ir/graph.cc millrace/model/ir/size_expression.cc
   millrace/model/exec/compiled_graph.cc millrace/model/convert/converted.cc

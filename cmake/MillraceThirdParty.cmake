@@ -73,7 +73,7 @@ target_include_directories(millrace_torch SYSTEM INTERFACE
   "${PROJECT_SOURCE_DIR}/millrace/comm/c10d/gloo_declarations")
 target_compile_definitions(millrace_torch INTERFACE USE_C10D_GLOO USE_DISTRIBUTED)
 
-find_package(OpenSSL REQUIRED COMPONENTS Crypto)
+find_package(OpenSSL REQUIRED COMPONENTS Crypto SSL)
 find_package(PNG REQUIRED)
 find_package(JPEG REQUIRED)
 set(MPI_CXX_SKIP_MPICXX ON)

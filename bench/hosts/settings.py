@@ -44,6 +44,7 @@ def _unequal_sides(every: tuple[float, ...], *others: str, **parallel: object) -
         "PyTorch on one host": Side("eager", (cores,)),
         "DDP": Side("ddp", every),
         "pipelining": Side("pipeline", every),
+        "unencrypted": Side("millrace", every, parallel | {"encrypt": False}),
         "the exact plan": Side("millrace", every),
         "replicas by hand": Side("millrace", every, parallel | {"replicas": hosts}),
         "stages by hand": Side("millrace", every, parallel | {"stages": hosts}),
@@ -65,6 +66,9 @@ SETTINGS = {
     ),
     "full-4": Setting("full", _sides(4, _SLOW, "DDP", "pipelining"), steps=1),
     "full-8": Setting("full", _sides(8, _SLOW, "DDP", "pipelining"), steps=1),
+    "encrypted-lora": Setting("LoRA, `replicas=2`", _sides(2, 1, "unencrypted", replicas=2), lora=True),
+    "encrypted-full": Setting("full, `stages=2`", _sides(2, 1, "unencrypted", stages=2)),
+    "encrypted-replicas": Setting("full, `replicas=2`", _sides(2, 1, "unencrypted", replicas=2)),
     "accumulated": Setting(
         "LoRA with checkpointing, 8 calls of one sample",
         _sides(3, 0.44, "one host"),

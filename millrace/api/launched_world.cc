@@ -54,7 +54,7 @@ double LaunchedWorld::join_timeout_s() const {
 
 void LaunchedWorld::join() {
   or_abort([this] {
-    membership_->join(parallel_.workers, parallel_.timeout(), "", parallel_.link_delay_s);
+    membership_->join(parallel_, parallel_.timeout(), "");
     membership_->at(JobPhase::kPreparing);
   });
 }

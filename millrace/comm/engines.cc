@@ -123,7 +123,8 @@ std::unique_ptr<JoinedWorld> join_world(const WorldPlace& place,
     options.local_process = place.local_process;
   }
   std::unique_ptr<Wire> wire = place.engine == "mpi" ? load_and_join_mpi(place, options.timeout_s)
-                                                     : join_gloo(control, options.timeout_s);
+                                                     : join_gloo(control, options.timeout_s,
+                                                                 options.device_backend != nullptr);
   if (link_delay_s > 0) {
     wire = delayed_wire(std::move(wire), link_delay_s);
   }

@@ -21,6 +21,11 @@
 
 namespace millrace {
 
+struct ReceivedFrame {
+  Frame frame;
+  at::Tensor payload;  // undefined if it is inlined
+};
+
 // Who gets what arrives. Called on threads of the wire, possibly on several at once.
 class WireListener {
  public:
@@ -34,6 +39,8 @@ class WireListener {
   virtual void on_lost(int process, const std::string& why) = 0;
   // The other process has not answered in time. `what` continues a sentence that names it.
   virtual void on_silent(int process, const std::string& what) { on_lost(process, what); }
+  // `process`, which is this one, has received bytes that no process of the world has sent.
+  virtual void on_damaged(int process, const std::string& why) { on_lost(process, why); }
 };
 
 // The all-reduce of an engine that is no c10d backend, over some processes.

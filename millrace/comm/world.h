@@ -2,7 +2,7 @@
 // through `inproc`; where a world spans processes (`joined`), an engine carries the rest. Whoever
 // makes a session chooses the world; ranks see only their Communicator.
 //
-// - comm/control keeps one TCP connection from process 0 to every other, for rendezvous,
+// - comm/control keeps one TLS connection from process 0 to every other, for rendezvous,
 //   heartbeats, Gloo's key store and regrouping. It outlives a world. One thread serves these
 //   connections. They also carry barriers and failures, and some batches and state
 //   (comm/control/control_frames). Most Gloo pairs connect on first use.
@@ -14,7 +14,8 @@
 //   comm/c10d/gloo_declarations declares the names that its header needs. Linking a second Gloo
 //   corrupts the heap, because both copies export the same symbols.
 // - Each direction has its own Gloo connection, so that no request waits behind a payload. Between
-//   hosts, the MPI backend sends 60 KB pieces, because a large message's handshake could queue
+//   hosts it carries TLS records (comm/sealed_frames), and collectives are Millrace's programs.
+//   There the MPI backend sends 60 KB pieces, because a large message's handshake could queue
 //   behind the receiver's outgoing data.
 // - An all-reduce first sums within each process, in place. One rank per process then runs a
 //   collective program or the backend's own all-reduce. The same Reductions object (sim/reductions)

@@ -99,7 +99,7 @@ int64_t default_workers(const ParallelKeys& keys, bool is_open, const LayoutRequ
 ChosenLayout leave_to_planner(ParallelKeys keys, const LayoutRequest& request,
                               const ModelLimits& model) {
   const bool is_open =
-      request.processes == 1 && keys.has_only({"threads", "pin_threads", "timeout_s"});
+      request.processes == 1 && keys.has_only({"threads", "pin_threads", "timeout_s", "encrypt"});
   const bool is_whole = !model.whole_batch.empty();
   const bool dividing_matters = is_whole || model.mixes_samples;
   keys.set_default("workers", default_workers(keys, is_open, request, model));
@@ -389,7 +389,8 @@ bool may_divide_calls(const LayoutRequest& request) {
 }
 
 bool leaves_calls_open(const LayoutRequest& request) {
-  return request.processes == 1 && ParallelKeys{request.parallel}.has_only({"timeout_s"});
+  return request.processes == 1 &&
+         ParallelKeys{request.parallel}.has_only({"timeout_s", "encrypt"});
 }
 
 }  // namespace millrace

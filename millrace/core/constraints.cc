@@ -134,7 +134,8 @@ std::span<const PathConstraint> path_constraints() {
       {"planner or plan file", "parallel.plan", kYes, kYes, kYes},
       {"execution",
        "parallel.threads parallel.microbatches parallel.microbatch_size parallel.cluster "
-       "parallel.recompute parallel.memory_bytes parallel.timeout_s train.kernels",
+       "parallel.recompute parallel.memory_bytes parallel.timeout_s parallel.encrypt "
+       "train.kernels",
        kYes, kYes, kYes},
       {"schedule", "parallel.schedule", kWithFlush, kWithFlush, kWithFlushOrDelay,
        "a schedule without a flush"},

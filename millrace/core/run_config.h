@@ -99,6 +99,7 @@ struct ParallelConfig {
   std::vector<std::string> free;
   bool leaves(const std::string& key) const { return std::ranges::count(free, key) > 0; }
   bool states_default_timeout = false;  // `timeout_s` is set, to its default value
+  bool encrypt = true;                  // tensors that pass between hosts
   // A timeout that the user has set is a fixed limit. The default follows progress.
   Timeout timeout() const {
     return {timeout_s, timeout_s == kDefaultTimeoutS && !states_default_timeout};

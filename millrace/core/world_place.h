@@ -31,12 +31,13 @@ struct WorldPlace {
   std::string started_by;  // "millrace", "python", "torchrun", "mpirun", "slurm"; "": by hand
   int board_fd = -1;       // the launcher's JobBoard, see launch/job_board.h; -1: there is none
   LaunchAttempt attempt{};
-  // A process must know it to join. Never print, store or send it. Empty: anybody may join.
+  // A process must know it to join. Never print, store or send it. Only one host can do without.
   std::string secret{};
   double join_timeout_s = 0;  // for all processes to start; parallel.timeout_s if that is longer
   int listener_fd = -1;  // in process 0: a borrowed non-blocking socket that listens at store_port
   // With "gloo": use NCCL too if every process turns out to have a GPU of its own.
   bool prefers_nccl = false;
+  bool encrypt = true;  // parallel.encrypt; process 0's value holds for all
 };
 
 // Which ranks a process hosts: blocks as even as possible, in order, the larger ones first (10

@@ -47,7 +47,7 @@ std::string variable_or_empty(const char* name) {
   return value == nullptr ? "" : value;
 }
 
-// Warns once if the job has no secret. MPI admits its processes itself.
+// Warns once if the job, which is then on one host, has no secret. MPI admits its processes itself.
 void warn_without_secret(const WorldPlace& place) {
   static std::atomic_flag has_warned;
   if (place.secret.empty() && place.process == 0 && place.engine != "mpi" &&
@@ -69,13 +69,12 @@ Membership::Membership(const WorldPlace& place)
 
 Membership::~Membership() = default;
 
-void Membership::join(int num_ranks, Timeout timeout, const std::string& config,
-                      double link_delay_s) {
+void Membership::join(int num_ranks, Timeout timeout, const std::string& config) {
   if (place_.num_processes <= 1) {
     return;
   }
   if (world_ == nullptr) {
-    connect(num_ranks, timeout, link_delay_s);
+    connect(num_ranks, timeout);
   }
   MILLRACE_CHECK(world_->num_ranks() == num_ranks, "the processes have met with other workers");
   const std::string leading = broadcast(*world_, config, kPatienceS);
@@ -87,15 +86,22 @@ void Membership::join(int num_ranks, Timeout timeout, const std::string& config,
   }
 }
 
-void Membership::connect(int num_ranks, Timeout timeout, double link_delay_s) {
+void Membership::join(const ParallelConfig& keys, Timeout timeout, const std::string& config) {
+  if (world_ == nullptr) {
+    place_.encrypt = keys.encrypt;
+    link_delay_s_ = keys.link_delay_s;
+  }
+  join(keys.workers, timeout, config);
+}
+
+void Membership::connect(int num_ranks, Timeout timeout) {
   at(JobPhase::kJoining);
   show_ranks(ranks_of_process(num_ranks, place_.num_processes, place_.process));
   timeout_ = timeout;
-  link_delay_s_ = link_delay_s;
   RendezvousOptions options;
   const WorldPlace place = prepare_rendezvous(options);
-  warn_without_secret(place);
   control_ = meet_processes(place, options, timeout.seconds);
+  warn_without_secret(place);
   enter_world(num_ranks);
 }
 
@@ -113,6 +119,7 @@ WorldPlace Membership::prepare_rendezvous(RendezvousOptions& options) {
     options.find_port = [this] { return board_->port(); };
   }
   options.interfaces = variable_or_empty("GLOO_SOCKET_IFNAME");
+  options.secret_remedy = secret_remedy(place_.started_by);
   WorldPlace place = place_;
   place.secret = find_secret(place_, std::getenv);
   if (const std::optional<bool> one_host = runs_on_one_host(place_, std::getenv)) {
@@ -137,12 +144,16 @@ void Membership::allow_newcomers(int ranks_each, Timeout timeout) {
   timeout_ = timeout;
 }
 
-void Membership::meet_newcomers(const WorldPlace& meeting) {
+void Membership::meet_newcomers(WorldPlace meeting) {
+  meeting.encrypt = place_.encrypt;
   RendezvousOptions options;
   prepare_rendezvous(options);
   Rendezvous met = rendezvous(meeting, options, meeting.join_timeout_s);
   if (control_ == nullptr) {
-    Rendezvous alone{.hosts = {met.hosts.front()}, .address = met.address, .connections = {}};
+    Rendezvous alone{.hosts = {met.hosts.front()},
+                     .address = met.address,
+                     .connections = {},
+                     .tensor_secret = met.tensor_secret};
     control_ = std::make_shared<ControlPlane>(std::move(alone), timeout_.seconds);
   }
   control_->admit(std::move(met));

@@ -11,6 +11,7 @@
 
 #include "millrace/comm/joined/joined.h"
 #include "millrace/core/plan.h"
+#include "millrace/core/run_config.h"
 #include "millrace/core/timeout.h"
 #include "millrace/core/world_place.h"
 #include "millrace/launch/job_board.h"
@@ -39,9 +40,11 @@ class Membership {
 
   // Joins the world, when it has several processes. Throws what meet_processes() and join_world()
   // throw, and kInvalidArgument when the processes were not given equal configurations (`config`,
-  // as text). `link_delay_s` as join_world() takes it. All pass the same `timeout`, usually
+  // as text). All pass the same `timeout`, usually
   // ParallelConfig::timeout(). A second call only compares the configurations.
-  void join(int num_ranks, Timeout timeout, const std::string& config, double link_delay_s = 0);
+  void join(int num_ranks, Timeout timeout, const std::string& config);
+  // The same, with the workers, the link's delay and the encryption of `keys`.
+  void join(const ParallelConfig& keys, Timeout timeout, const std::string& config);
 
   // Waits until every process is in this call or in join(), and returns their statuses, which are
   // empty for the latter. It joins no world, and a failure affects no other process. `on_wait` is
@@ -61,7 +64,7 @@ class Membership {
   void allow_newcomers(int ranks_each, Timeout timeout);
   // Meets the processes of `meeting`, in which this is process 0, or calls it from the other side.
   // regroup() must follow, and joins them with the present ones. A failure changes nothing.
-  void meet_newcomers(const WorldPlace& meeting);
+  void meet_newcomers(WorldPlace meeting);
   void meet_as_newcomer();
   ControlPlane* control() const { return control_.get(); }  // null until processes have met
 
@@ -95,11 +98,11 @@ class Membership {
   void show_ranks(const std::vector<int>& ranks);
   // Completes `options`, and returns the place at which the processes meet.
   WorldPlace prepare_rendezvous(RendezvousOptions& options);
-  void connect(int num_ranks, Timeout timeout, double link_delay_s);
+  void connect(int num_ranks, Timeout timeout);
   void enter_world(int num_ranks);  // that of control_'s current generation
   void abandon_world(const Error& error);
 
-  const WorldPlace place_;
+  WorldPlace place_;
   const bool prints_rows_;
   double printed_s_ = 0;
   std::optional<JobBoard> board_;

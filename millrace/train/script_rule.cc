@@ -21,8 +21,7 @@ ScriptRule::ScriptRule(const WorldPlace& place, const RunConfig& config, const a
       target_(weights.clone()) {
   MILLRACE_CHECK(place.num_processes > 1 && weights.is_cpu() && weights.dim() == 1);
   const ParallelConfig& keys = config.parallel;
-  membership_.join(place.num_processes, keys.timeout(),
-                   keys.rule + keys.codec + to_json(config.rule_options, -1));
+  membership_.join(keys, keys.timeout(), keys.rule + keys.codec + to_json(config.rule_options, -1));
   JoinedWorld& world = *membership_.joined();
   if (keys.codec != "none") {
     world.reduce_by({}, make_codec(keys));

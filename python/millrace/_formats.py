@@ -42,6 +42,7 @@ class ParallelTable(TypedDict, total=False):
     recompute: str
     codec: str
     timeout_s: float
+    encrypt: bool
     max_restarts: int
 
 

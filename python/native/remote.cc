@@ -114,8 +114,11 @@ void bind_remote(py::module_& module) {
                        const std::vector<std::string>& devices, const std::string& config,
                        bool measures) {
         const py::gil_scoped_release released;
+        const ParallelConfig keys = config_from_json(config).parallel;
+        WorldPlace own = place.value_or(WorldPlace{});
+        own.encrypt = keys.encrypt;
         return std::make_unique<remote::Job>(
-            place.value_or(WorldPlace{}), devices, config_from_json(config).parallel.timeout(),
+            own, devices, keys.timeout(),
             measures ? remote::Measurement::kSpeedsLater : remote::Measurement::kNone);
       }))
       .def("hardware", [](const remote::Job& job) { return to_json(job.hardware(), -1); })

@@ -8,7 +8,10 @@ source "$(dirname "$0")/nodes.sh" slurmctld slurmd srun munged
 start_slurm
 
 train=("$MILLRACE" train "$config" --run-dir)
-on node1 srun -N 2 -n 3 "${train[@]}" "$work/srun" &> "$work/out" || complain "srun: status $?"
+on node1 srun -N 2 -n 3 "${train[@]}" "$work/open" &> "$work/out" && complain "two hosts ran without a secret"
+grep -q 'MILLRACE_SECRET is not set' "$work/out" || complain "without a secret: $(tail -20 "$work/out")"
+
+on node1 env MILLRACE_SECRET='the secret of this test' srun -N 2 -n 3 "${train[@]}" "$work/srun" &> "$work/out" || complain "srun: status $?"
 expect_as_threads srun
 
 on node1 sbatch --quiet --wait -n 3 -o "$work/out" --wrap "$(printf '%q ' "${train[@]}" "$work/script")" ||
@@ -22,6 +25,7 @@ name="it's \$HOME %j; *"
 on node1 sbatch --quiet --wait -o "$work/out" "$work/job.sh" || complain "a job file: status $?"
 expect_as_threads "$name"
 
+export MILLRACE_SECRET='the secret of this test'
 on node1 srun -N 2 -n 3 "${train[@]}" "$work/killed" --set train.epochs=4000 &> "$work/out" &
 await_steps killed
 kill_one_on node2

@@ -20,6 +20,12 @@ on node1 "${torchrun[@]}" --nproc_per_node 2 --rdzv-backend c10d --rdzv-endpoint
 expect_as_threads c10d
 
 two=("${torchrun[@]}" --nnodes 2 --master_addr node1)
+on node2 "${two[@]}" --node_rank 1 "${train[@]}" "$work/open" &> "$work/out2" &
+on node1 "${two[@]}" --node_rank 0 "${train[@]}" "$work/open" &> "$work/out" && complain "two hosts ran without a secret"
+wait $! || true
+grep -q 'MILLRACE_SECRET is not set' "$work/out" "$work/out2" || complain "without a secret: $(tail -20 "$work/out")"
+
+export MILLRACE_SECRET='the secret of this test'
 on node2 "${two[@]}" --node_rank 1 "${train[@]}" "$work/two" &> "$work/out2" &
 on node1 "${two[@]}" --node_rank 0 "${train[@]}" "$work/two" &> "$work/out" || complain "two hosts: status $?"
 wait $! || complain "the second host: $(tail -20 "$work/out2")"

@@ -372,8 +372,7 @@ void Trainer::Impl::join() {
     if (streamed()) {
       compared.train.batch = 1;  // see agree_on_batch()
     }
-    membership_.join(config_.parallel.workers, config_.parallel.timeout(),
-                     to_toml(to_value(compared)), config_.parallel.link_delay_s);
+    membership_.join(config_.parallel, config_.parallel.timeout(), to_toml(to_value(compared)));
     membership_.at(JobPhase::kPreparing);
     agree_on_resume();
     if (membership_.leads()) {

@@ -52,8 +52,7 @@ void join_for_candidates(const UntilArgs& args, const std::vector<RunCandidate>&
     timeout = {std::max(timeout.seconds, own.seconds),
                timeout.follows_progress || own.follows_progress};
   }
-  const ParallelConfig& shared = candidates.front().config.parallel;
-  membership.join(shared.workers, timeout, compared, shared.link_delay_s);
+  membership.join(candidates.front().config.parallel, timeout, compared);
 }
 
 class UntilComparison {

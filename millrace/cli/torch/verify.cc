@@ -162,8 +162,8 @@ bool join_and_verify(const VerifyArgs& args, int num_processes, Membership& memb
       .membership = &membership};
   const std::string flags = fmt::format("--steps {}\n--break {}\n--as-configured {}\n", args.steps,
                                         args.fault, args.as_configured);
-  membership.join(config.parallel.workers, config.parallel.timeout(),
-                  flags + to_toml(millrace::to_value(config)), config.parallel.link_delay_s);
+  membership.join(config.parallel, config.parallel.timeout(),
+                  flags + to_toml(millrace::to_value(config)));
   membership.at(JobPhase::kPreparing);
   Callback callback = print_progress(output);
   callback.on_heartbeat = [&membership](RunPhase /*phase*/, int64_t step) {

@@ -167,10 +167,14 @@ class GlooBackend final : public c10d::ProcessGroupGloo {
 std::shared_ptr<c10d::Backend> connect_gloo_backend(const GlooDevice& device,
                                                     const c10::intrusive_ptr<c10d::Store>& store,
                                                     const BackendPlace& place) {
-  auto options = c10d::ProcessGroupGloo::Options::create(to_milliseconds(place.timeout_s));
-  options->devices = {device};
-  options->threads = 1;
-  return std::make_shared<GlooBackend>(store, place.member, place.num_members, options);
+  std::shared_ptr<c10d::Backend> backend;
+  device->connect_group(place.num_members, [&](const GlooEndpoint::Device& own) {
+    auto options = c10d::ProcessGroupGloo::Options::create(to_milliseconds(place.timeout_s));
+    options->devices = {own};
+    options->threads = 1;
+    backend = std::make_shared<GlooBackend>(store, place.member, place.num_members, options);
+  });
+  return backend;
 }
 
 }  // namespace millrace

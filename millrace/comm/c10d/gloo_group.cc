@@ -3,22 +3,45 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <csignal>
 #include <thread>
 #include <torch/csrc/distributed/c10d/PrefixStore.hpp>
 #include <utility>
-
-#include "millrace/comm/c10d/gloo_port.h"
 
 namespace millrace {
 namespace {
 
 std::unique_ptr<c10d::ProcessGroupGloo> connect_direction(
     const GlooDevice& device, const c10::intrusive_ptr<c10d::Store>& store, int index) {
-  auto options = c10d::ProcessGroupGloo::Options::create(kGlooForever);
-  options->devices = {device};
-  options->threads = 0;  // only collectives need any
-  return std::make_unique<c10d::ProcessGroupGloo>(store, index, 2, options);
+  std::unique_ptr<c10d::ProcessGroupGloo> group;
+  device->connect_group(2, [&](const GlooEndpoint::Device& own) {
+    auto options = c10d::ProcessGroupGloo::Options::create(kGlooForever);
+    options->devices = {own};
+    options->threads = 0;  // only collectives need any
+    group = std::make_unique<c10d::ProcessGroupGloo>(store, index, 2, options);
+  });
+  return group;
+}
+
+// Makes a session for each direction. The handshakes pass through the store, which is
+// authenticated and serves this pair alone, so no session can be redirected to another pair.
+void secure_pair(GlooPair& pair, c10d::Store& store, const PairSealing& sealing) {
+  const auto exchange = [&](const char* name, const std::string& own) {
+    store.set(fmt::format("{} {}", name, 1 - pair.other), own);
+    return store.get_to_str(fmt::format("{} {}", name, pair.other));
+  };
+  if (exchange("host", sealing.host) == sealing.host) {
+    return;
+  }
+  const auto pass = [&](const char* name, TlsSession& from, TlsSession& to) {
+    const std::string records = exchange(name, from.take_output());
+    to.set_input(records);
+    return to.shake_hands();
+  };
+  TlsSession& client = pair.sealer.emplace(TlsSession::Role::kClient, sealing.secret);
+  TlsSession& server = pair.opener.emplace(TlsSession::Role::kServer, sealing.secret);
+  pass("hello", client, server);
+  const bool is_established = pass("answer", server, client) && pass("finished", client, server);
+  MILLRACE_CHECK(is_established);
 }
 
 }  // namespace
@@ -33,32 +56,12 @@ std::string first_line_of(const std::exception& error) {
   return text.substr(0, text.find('\n'));
 }
 
-GlooDevice make_gloo_device(const std::string& address) {
-  // Gloo writes without MSG_NOSIGNAL, so a lost peer would kill this process too.
-  struct sigaction action = {};
-  if (::sigaction(SIGPIPE, nullptr, &action) == 0 && action.sa_handler == SIG_DFL) {
-    std::signal(SIGPIPE, SIG_IGN);
-  }
-  GlooDevice device;
-  try {
-    device = c10d::ProcessGroupGloo::createDeviceForHostname(address);
-  } catch (const std::exception& error) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("Gloo cannot listen at {}: {}; name an interface in GLOO_SOCKET_IFNAME",
-                            address, first_line_of(error)));
-  }
-  if (const std::optional<PortRange> range = allowed_ports()) {
-    move_to_port(device, *range);
-  }
-  return device;
-}
-
 std::future<GlooPair> connect_gloo_pair(GlooDevice device, c10::intrusive_ptr<c10d::Store> store,
-                                        int index) {
+                                        int index, std::optional<PairSealing> sealing) {
   std::promise<GlooPair> promise;
   std::future<GlooPair> future = promise.get_future();
   std::thread([promise = std::move(promise), device = std::move(device), store = std::move(store),
-               index]() mutable {
+               index, sealing = std::move(sealing)]() mutable {
     const auto connect = [&](const std::string& direction) {
       return connect_direction(device, c10::make_intrusive<c10d::PrefixStore>(direction, store),
                                index);
@@ -67,6 +70,9 @@ std::future<GlooPair> connect_gloo_pair(GlooDevice device, c10::intrusive_ptr<c1
       GlooPair pair{connect("upward"), connect("downward"), 1 - index};
       if (index == 1) {
         std::swap(pair.outgoing, pair.incoming);
+      }
+      if (sealing) {
+        secure_pair(pair, *store, *sealing);
       }
       promise.set_value(std::move(pair));
     } catch (...) {

@@ -19,6 +19,16 @@ constexpr int kFirstSlotTag = 16;  // payloads of slots have tags of their own f
 // round trip more: Gloo sends nothing before the other side has asked for it.
 constexpr std::size_t kEagerBytes = 512 << 10;
 
+// The sealed messages that may be on their way at once. 4 MB fill 1 Gbit/s over a round trip of 32
+// ms.
+constexpr std::size_t kSealedWindow = 16;
+
+std::string_view bytes_in(const at::Tensor& tensor) {
+  return tensor.defined()
+             ? std::string_view(static_cast<const char*>(tensor.const_data_ptr()), tensor.nbytes())
+             : std::string_view();
+}
+
 int slot_tag(uint32_t slot) { return kFirstSlotTag + static_cast<int>(slot); }
 int payload_tag(const Frame& frame) { return frame.slot == 0 ? kPayloadTag : slot_tag(frame.slot); }
 
@@ -51,7 +61,7 @@ void GlooPeer::expect(uint32_t slot, const at::Tensor& part) {
   }
   std::vector<at::Tensor> tensors = {part};
   const std::lock_guard lock(mutex);
-  if (begun.erase(slot) > 0 || !is_open() || !is_connected()) {
+  if (begun.erase(slot) > 0 || !is_open() || !is_connected() || is_sealed()) {
     return;  // its frame was here first, or nothing can be asked for
   }
   try {
@@ -87,6 +97,7 @@ void GlooPeer::join() {
   }
   const std::lock_guard lock(mutex);
   receiving.reset();
+  unposted.clear();
   pending.clear();
   expected.clear();
   pair = {};
@@ -109,7 +120,8 @@ GlooPeer::WorkHandle GlooPeer::receipt(const Frame& frame, at::Tensor& payload) 
 }
 
 void GlooPeer::post_sends() {
-  if (!is_connected()) {
+  if (!is_connected() || is_sealed()) {
+    changed.notify_all();
     return;
   }
   const auto send_bytes = [&](const at::Tensor& tensor, int tag) {
@@ -155,64 +167,111 @@ bool GlooPeer::wait_for(const WorkHandle& work) {
   return received && !closing;
 }
 
-std::optional<std::string> GlooPeer::receive_all(WireListener& listener, const Deliver& deliver) {
-  // Two, so that one waits for the next message while the last one is looked at.
-  std::array<at::Tensor, 2> buffers;
-  std::array<WorkHandle, 2> works;
-  std::optional<std::string> failure;
+std::optional<GlooPeer::Failure> GlooPeer::receive_all(WireListener& listener,
+                                                       const Deliver& deliver) {
+  // At least two, so that one waits for the next message while the last one is looked at.
+  const std::size_t count = is_sealed() ? kSealedWindow : 2;
+  const std::size_t bytes = is_sealed() ? kSealedMessageBytes : kFrameHeaderBytes + kEagerBytes;
+  std::vector<at::Tensor> buffers;
+  std::vector<WorkHandle> works;
+  std::optional<Failure> failure;
   try {
-    for (std::size_t i = 0; i < 2; ++i) {
-      buffers[i] = at::empty({static_cast<int64_t>(kFrameHeaderBytes + kEagerBytes)}, at::kByte);
-      works[i] = post(buffers[i], kFrameTag);
+    while (works.size() < count) {
+      buffers.push_back(at::empty({static_cast<int64_t>(bytes)}, at::kByte));
+      works.push_back(post(buffers.back(), kFrameTag));
     }
-    for (uint64_t next = 0; wait_for(works[next % 2]); ++next) {
-      const auto* bytes = static_cast<const std::byte*>(buffers[next % 2].data_ptr());
-      if (!take(listener, deliver, bytes, next)) {
+    for (std::size_t next = 0; wait_for(works[next]); next = (next + 1) % count) {
+      if (!take(buffers[next], listener, deliver)) {
         return std::nullopt;
       }
       try {
-        works[next % 2] = post(buffers[next % 2], kFrameTag);
+        works[next] = post(buffers[next], kFrameTag);
       } catch (const std::exception& error) {
-        // The other buffer may hold last words still.
-        works[next % 2].reset();
-        failure = first_line_of(error);
+        // The other buffers may hold last words still.
+        works[next].reset();
+        failure = {first_line_of(error)};
       }
     }
+  } catch (const TlsError& error) {
+    failure = {first_line_of(error), true};
   } catch (const std::exception& error) {
-    failure = first_line_of(error);
+    failure = {first_line_of(error)};
   }
   return failure;
 }
 
-// One message, the `number`th. False after the last one.
-bool GlooPeer::take(WireListener& listener, const Deliver& deliver, const std::byte* bytes,
-                    uint64_t number) {
-  const Frame frame = parse_frame({bytes, kFrameHeaderBytes + kEagerBytes});
-  MILLRACE_CHECK(frame.sequence == number,
-                 fmt::format("frame {}, expected {}", frame.sequence, number));
+// Nothing when closing.
+std::optional<ReceivedFrame> GlooPeer::read_plain(const at::Tensor& message,
+                                                  WireListener& listener) {
+  const std::string_view bytes = bytes_in(message);
+  const Frame frame = parse_frame(std::as_bytes(std::span(bytes)));
+  at::Tensor payload;
+  if (!frame.is_inline()) {
+    payload = listener.landing(frame);
+    if (frame.bytes <= kEagerBytes) {
+      std::memcpy(payload.data_ptr(), bytes.data() + kFrameHeaderBytes, frame.bytes);
+    } else if (!wait_for(receipt(frame, payload))) {
+      return std::nullopt;
+    }
+  }
+  return ReceivedFrame{frame, std::move(payload)};
+}
+
+// False after the last message.
+bool GlooPeer::take(const at::Tensor& message, WireListener& listener, const Deliver& deliver) {
+  std::optional<ReceivedFrame> received =
+      is_sealed() ? sealed_frames_.read(*pair.opener, bytes_in(message), listener)
+                  : read_plain(message, listener);
+  if (!received) {
+    return is_sealed();
+  }
+  const Frame& frame = received->frame;
+  MILLRACE_CHECK(frame.sequence == num_received_,
+                 fmt::format("frame {}, expected {}", frame.sequence, num_received_));
+  ++num_received_;
   if (frame.kind == Frame::Kind::kBye) {
     const std::lock_guard lock(mutex);
     heard_bye = true;
     changed.notify_all();
     return false;
   }
-  at::Tensor payload;
-  if (!frame.is_inline()) {
-    payload = listener.landing(frame);
-    if (frame.bytes <= kEagerBytes) {
-      std::memcpy(payload.data_ptr(), bytes + kFrameHeaderBytes, frame.bytes);
-    } else if (!wait_for(receipt(frame, payload))) {
-      return false;
-    }
-  }
-  deliver(frame, std::move(payload));
+  deliver(frame, std::move(received->payload));
   return true;
+}
+
+bool GlooPeer::can_seal() const {
+  return is_sealed() && !unposted.empty() && pending.size() < kSealedWindow;
+}
+
+// Encrypts without the lock, so that send() does not wait for it.
+void GlooPeer::post_sealed_piece(std::unique_lock<std::mutex>& lock) {
+  Unposted& next = unposted.front();
+  const std::array parts = {bytes_in(next.message), bytes_in(next.payload)};
+  try {
+    lock.unlock();
+    std::vector<at::Tensor> tensors = {seal_piece(*pair.sealer, parts, next.sealed_bytes)};
+    next.sealed_bytes += kSealedPieceBytes;
+    Pending posted{.header = pair.outgoing->send(tensors, pair.other, kFrameTag),
+                   .payload = {},
+                   .ends_frame = next.sealed_bytes >= parts[0].size() + parts[1].size()};
+    lock.lock();
+    if (posted.ends_frame) {
+      unposted.pop_front();
+    }
+    pending.push_back(std::move(posted));
+  } catch (const std::exception& error) {
+    if (!lock) {
+      lock.lock();
+    }
+    send_failure = first_line_of(error);
+  }
 }
 
 void GlooPeer::complete_all(const std::function<void(const std::string&)>& on_failure) {
   std::unique_lock lock(mutex);
   while (true) {
-    changed.wait(lock, [&] { return !pending.empty() || send_failure || closing || lost; });
+    changed.wait(lock,
+                 [&] { return !pending.empty() || can_seal() || send_failure || closing || lost; });
     if (closing || lost) {
       pending.clear();
       return;
@@ -223,6 +282,10 @@ void GlooPeer::complete_all(const std::function<void(const std::string&)>& on_fa
       lock.unlock();
       on_failure(why);
       lock.lock();
+      continue;
+    }
+    if (can_seal()) {
+      post_sealed_piece(lock);
       continue;
     }
     completing = std::move(pending.front());
@@ -239,7 +302,7 @@ void GlooPeer::complete_all(const std::function<void(const std::string&)>& on_fa
     }
     lock.lock();
     completing = {};
-    if (done) {
+    if (done && current.ends_frame) {
       ++num_sent;
       changed.notify_all();
     }

@@ -18,6 +18,7 @@
 
 #include "millrace/comm/c10d/gloo_group.h"
 #include "millrace/comm/control/control_frames.h"
+#include "millrace/comm/sealed_frames.h"
 #include "millrace/comm/wire.h"
 
 namespace millrace {
@@ -33,11 +34,13 @@ struct GlooPeer {
     at::Tensor message;
     at::Tensor payload;  // not defined if it is part of the message
     int payload_tag = 0;
+    uint64_t sealed_bytes = 0;
   };
 
   struct Pending {
     WorkHandle header;
     WorkHandle payload;
+    bool ends_frame = true;
     void abort() const {
       for (const WorkHandle& work : {header, payload}) {
         if (work) {
@@ -45,6 +48,11 @@ struct GlooPeer {
         }
       }
     }
+  };
+
+  struct Failure {
+    std::string why;
+    bool is_damage = false;  // the bytes were not the other process's
   };
 
   struct Expected {
@@ -56,7 +64,7 @@ struct GlooPeer {
   std::condition_variable changed;
   std::atomic<bool> started{false};  // its sender's thread was started
   GlooPair pair;
-  std::deque<Unposted> unposted;          // waiting for the connection
+  std::deque<Unposted> unposted;          // waiting for the connection, or to be sealed
   std::deque<Pending> pending;            // sent and not known to have left
   Pending completing;                     // the one that the sender's thread waits for
   WorkHandle receiving;                   // what the receiver's thread waits for
@@ -76,18 +84,20 @@ struct GlooPeer {
   bool is_open() const { return started && !lost && !closing; }
   bool has_left() const { return heard_bye || heard_control_bye; }
   bool is_connected() const { return pair.outgoing != nullptr; }
+  bool is_sealed() const { return pair.sealer.has_value(); }
 
   // As those of Wire.
   uint64_t send(const Frame& frame, const at::Tensor& payload);
   void expect(uint32_t slot, const at::Tensor& part);
   void forget(uint32_t slot);
-  // Posts the queued sends, if connected. The caller holds the mutex.
+  // Posts the queued sends, if connected. Sealed ones are left to the sender's thread. The caller
+  // holds the mutex.
   void post_sends();
 
   // The sender's loop. `on_failure` must mark the peer as lost.
   void complete_all(const std::function<void(const std::string&)>& on_failure);
   // The receiver's loop. Returns the reason if the connection has failed.
-  std::optional<std::string> receive_all(WireListener& listener, const Deliver& deliver);
+  std::optional<Failure> receive_all(WireListener& listener, const Deliver& deliver);
 
   // Returns whether the process had said bye.
   bool mark_lost();
@@ -103,8 +113,14 @@ struct GlooPeer {
   WorkHandle receipt(const Frame& frame, at::Tensor& payload);
   WorkHandle post(const at::Tensor& tensor, int tag);
   bool wait_for(const WorkHandle& work);
-  bool take(WireListener& listener, const Deliver& deliver, const std::byte* bytes,
-            uint64_t number);
+  bool can_seal() const;
+  void post_sealed_piece(std::unique_lock<std::mutex>& lock);
+  std::optional<ReceivedFrame> read_plain(const at::Tensor& message, WireListener& listener);
+  bool take(const at::Tensor& message, WireListener& listener, const Deliver& deliver);
+
+  // The receiver's thread alone uses these.
+  SealedFrameReader sealed_frames_;
+  uint64_t num_received_ = 0;
 };
 
 }  // namespace millrace

@@ -23,15 +23,29 @@
 namespace millrace {
 namespace {
 
+// Nothing if all processes are on one host, or if the user trusts the network.
+std::optional<PairSealing> sealing_of(const ControlPlane& control) {
+  const WorldGeneration world = control.generation();
+  const std::string& host = world.hosts.at(static_cast<std::size_t>(world.process));
+  const bool is_one_host = is_loopback(control.address()) &&
+                           std::ranges::count(world.hosts, host) == std::ssize(world.hosts);
+  if (is_one_host || !control.tensor_secret()) {
+    return std::nullopt;
+  }
+  return PairSealing{*control.tensor_secret(), host + " " + control.address()};
+}
+
 class GlooWire final : public Wire {
  public:
-  GlooWire(std::shared_ptr<ControlPlane> control, double timeout_s)
+  GlooWire(std::shared_ptr<ControlPlane> control, double timeout_s, bool beside_nccl)
       : control_(control),
         owned_control_(std::move(control)),
         world_(owned_control_->generation()),
         address_(owned_control_->address()),
         timeout_s_(timeout_s),
-        device_(make_gloo_device(address_)) {
+        sealing_(sealing_of(*owned_control_)),
+        has_collectives_(!sealing_ || beside_nccl),
+        device_(std::make_shared<GlooEndpoint>(address_)) {
     for (int process = 0; process < num_processes(); ++process) {
       peers_.push_back(std::make_unique<GlooPeer>());
     }
@@ -71,6 +85,7 @@ class GlooWire final : public Wire {
 
   void start(WireListener& listener) override {
     listener_ = &listener;
+    device_->on_damage([this](const std::string& why) { listener_->on_damaged(process(), why); });
     for_each_peer([&](int process, GlooPeer& /*peer*/) {
       if (is_permanent(process)) {
         start_peer(process);
@@ -117,7 +132,21 @@ class GlooWire final : public Wire {
     return peer.num_sent > number;
   }
 
+  bool offers_native() const override { return has_collectives_; }
+
+  std::unique_ptr<NativeReduction> native(const std::vector<int>& /*processes*/,
+                                          const std::string& /*name*/,
+                                          double /*timeout_s*/) override {
+    throw Error(ErrorCode::kUnsupported,
+                "Gloo's own all-reduce cannot be encrypted between hosts; choose another, or set "
+                "parallel.encrypt = false on a network that you trust")
+        .at_key("parallel.collective");
+  }
+
   ConnectBackend backend() const override {
+    if (!has_collectives_) {
+      return {};
+    }
     return [device = device_, control = control_,
             generation = world_.number](const BackendPlace& place) {
       return connect_gloo_backend(
@@ -133,6 +162,7 @@ class GlooWire final : public Wire {
       exchange_byes(timeout_s);
     }
     closed_ = true;
+    device_->close();
     owned_control_->flush(std::chrono::duration<double>(GlooPeer::kLastWords).count());
     owned_control_->listen({});
     for_each_peer([&](int /*process*/, GlooPeer& peer) { peer.abort(); });
@@ -185,7 +215,7 @@ class GlooWire final : public Wire {
     const std::string name = fmt::format("pair {} {}", std::min(process, world_.process),
                                          std::max(process, world_.process));
     return connect_gloo_pair(device_, group_store(control_, world_.number, name, timeout_s_),
-                             process < world_.process ? 1 : 0);
+                             process < world_.process ? 1 : 0, sealing_);
   }
 
   // Returns what went wrong, if anything, as WireListener::on_silent() takes it. Counts its waits
@@ -268,8 +298,11 @@ class GlooWire final : public Wire {
     const auto failure = peer.receive_all(*listener_, [&](const Frame& frame, at::Tensor payload) {
       deliver(process, frame, std::move(payload));
     });
-    if (failure) {
-      lose(process, peer, *failure);
+    if (failure && failure->is_damage) {
+      peer.mark_lost();
+      listener_->on_damaged(world_.process, failure->why);
+    } else if (failure) {
+      lose(process, peer, failure->why);
     }
   }
 
@@ -327,6 +360,8 @@ class GlooWire final : public Wire {
   const WorldGeneration world_;
   const std::string address_;
   const double timeout_s_;
+  const std::optional<PairSealing> sealing_;
+  const bool has_collectives_;
   const GlooDevice device_;
   std::vector<std::unique_ptr<GlooPeer>> peers_;
   WireListener* listener_ = nullptr;
@@ -336,8 +371,9 @@ class GlooWire final : public Wire {
 
 }  // namespace
 
-std::unique_ptr<Wire> join_gloo(std::shared_ptr<ControlPlane> control, double timeout_s) {
-  auto wire = std::make_unique<GlooWire>(std::move(control), timeout_s);
+std::unique_ptr<Wire> join_gloo(std::shared_ptr<ControlPlane> control, double timeout_s,
+                                bool beside_nccl) {
+  auto wire = std::make_unique<GlooWire>(std::move(control), timeout_s, beside_nccl);
   wire->connect_process_0();
   return wire;
 }

@@ -29,14 +29,14 @@ void send_control_frame(ControlPlane& control, int process, const Frame& frame,
   control.send(process, std::move(header), body, std::make_shared<at::Tensor>(std::move(payload)));
 }
 
-std::optional<ControlFrameReader::Received> ControlFrameReader::read(std::string_view chunk,
-                                                                     WireListener& listener) {
+std::optional<ReceivedFrame> ControlFrameReader::read(std::string_view chunk,
+                                                      WireListener& listener) {
   if (!current_) {
     const Frame frame = parse_frame(std::as_bytes(std::span(chunk)));
     if (frame.is_inline()) {
-      return Received{frame, {}};
+      return ReceivedFrame{frame, {}};
     }
-    current_ = Received{frame, listener.landing(frame)};
+    current_ = ReceivedFrame{frame, listener.landing(frame)};
     filled_bytes_ = 0;
     return std::nullopt;
   }

@@ -27,16 +27,11 @@ void send_control_frame(ControlPlane& control, int process, const Frame& frame, 
 // Puts the frames of one process together from its kData events.
 class ControlFrameReader {
  public:
-  struct Received {
-    Frame frame;
-    at::Tensor payload;  // undefined if it is inlined
-  };
-
   // The frame that `chunk` completes, if any. Throws Error if the chunk does not fit.
-  std::optional<Received> read(std::string_view chunk, WireListener& listener);
+  std::optional<ReceivedFrame> read(std::string_view chunk, WireListener& listener);
 
  private:
-  std::optional<Received> current_;
+  std::optional<ReceivedFrame> current_;
   uint64_t filled_bytes_ = 0;
 };
 

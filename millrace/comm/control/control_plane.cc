@@ -39,7 +39,8 @@ std::chrono::duration<double> capped_wait(double seconds) {
 }  // namespace
 
 ControlPlane::ControlPlane(Rendezvous meeting, double timeout_s)
-    : member_(meeting.process),
+    : tensor_secret_(std::move(meeting.tensor_secret)),
+      member_(meeting.process),
       hosts_(std::move(meeting.hosts)),
       address_(std::move(meeting.address)),
       clock_(static_cast<int>(hosts_.size()), timeout_s, monotonic_s()),
@@ -424,6 +425,9 @@ void ControlPlane::receive_from(int member) {
       lose(member, "ended", ControlEvent::Kind::kLeft,
            exclusion_.empty() ? "its connection was closed" : "it excluded this process");
     }
+  } catch (const TlsError& error) {
+    lose(member, "sent data that was changed on the way", ControlEvent::Kind::kLeft,
+         fmt::format("its data was changed on the way; {}", error.what()));
   } catch (const std::exception& error) {
     lose(member, "sent a malformed message", ControlEvent::Kind::kLeft, error.what());
   }

@@ -54,7 +54,8 @@ class ControlPlane {
 
   WorldGeneration generation() const;
   std::string address() const;  // see Rendezvous
-  int num_members() const;      // so far, with the lost ones
+  const std::optional<std::string>& tensor_secret() const { return tensor_secret_; }
+  int num_members() const;  // so far, with the lost ones
 
   // Gives a member `seconds` instead of the timeout, for its heartbeats and to regroup. 0 undoes
   // that. Ctrl-C ends such a wait for a silent member. These three ignore a member that is lost.
@@ -135,6 +136,7 @@ class ControlPlane {
   void begin_generation(uint32_t number, std::vector<int> members, std::string cause);
   void choose_survivors(std::unique_lock<std::mutex>& lock);
 
+  const std::optional<std::string> tensor_secret_;
   std::mutex listener_mutex_;  // taken before mutex_, and held while the listener runs
   std::function<void(const ControlEvent&)> listener_;
 

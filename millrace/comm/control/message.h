@@ -19,7 +19,7 @@ struct ControlMessage {
     // Rendezvous.
     kHello,     // number: the process; texts: job, number of processes, frame layout, host,
                 // and perhaps a status
-    kAccepted,  // number: 1 if process 0 has a status; texts: its proof of the secret
+    kAccepted,  // number: 1 if process 0 has a status; texts: "1" if tensors are encrypted
     kRefused,   // texts: an error
     kStart,     // texts: the address to use (empty: that of this connection), then all hosts,
                 // then all statuses if there is any
@@ -36,9 +36,6 @@ struct ControlMessage {
     kExcluded,   // texts: why the receiver is no longer a member
     // While a world lasts.
     kData,  // texts: the next bytes of what ControlPlane::send() was given
-    // Rendezvous, between kHello and kAccepted.
-    kChallenge,  // texts: process 0's nonce
-    kProof,      // texts: the sender's nonce, and its proof of the secret
     // Before a regrouping that adds members.
     kAdmitted,  // number: the receiver's as a member; texts: process 0's address, then all hosts
   };

@@ -13,9 +13,7 @@
 #include "millrace/base/error.h"
 #include "millrace/base/error_text.h"
 #include "millrace/base/host_name.h"
-#include "millrace/base/secure_random.h"
 #include "millrace/base/text.h"
-#include "millrace/comm/control/proof.h"
 #include "millrace/comm/frame.h"
 
 namespace millrace {
@@ -35,18 +33,11 @@ Error other_secret(const std::string& host, int port) {
                       host, port)};
 }
 
-struct JoinHandshake {
-  ControlMessage hello{};
-  std::string server_nonce{};
-  std::string client_nonce{};
-
-  // What the proof in a message of this kind covers, so that neither side's serves as the other's.
-  std::string statement(ControlMessage::Kind kind) const {
-    return to_bytes(hello) + to_bytes({.kind = kind, .texts = {server_nonce, client_nonce}});
-  }
-};
-
-bool is_nonce(const std::string& text) { return text.size() == kRandomTokenLength; }
+Error missing_secret(const RendezvousOptions& options) {
+  return {ErrorCode::kInvalidArgument,
+          "the processes are on several hosts, and MILLRACE_SECRET is not set; " +
+              options.secret_remedy};
+}
 
 // Ends the socket also in child processes that were forked while it was open.
 void shut_down(const TcpSocket& socket) {
@@ -81,6 +72,9 @@ class RendezvousServer {
     result_.hosts[0] = own_host_name();
     result_.statuses.resize(result_.hosts.size());
     result_.statuses[0] = options.status;
+    if (place.encrypt) {
+      result_.tensor_secret = place.secret;
+    }
     if (options.publish_port) {
       options.publish_port(listener_.local_port());
     }
@@ -91,8 +85,8 @@ class RendezvousServer {
   ~RendezvousServer() {
     if (!options_.status.empty()) {
       shut_down(listener_);
-      for (const Applicant& applicant : applicants_) {
-        shut_down(applicant.connection.socket());
+      for (const ControlConnection& applicant : applicants_) {
+        shut_down(applicant.socket());
       }
       for (const auto& [process, connection] : result_.connections) {
         shut_down(connection.socket());
@@ -121,15 +115,10 @@ class RendezvousServer {
   }
 
  private:
-  struct Applicant {
-    ControlConnection connection;
-    JoinHandshake handshake;
-  };
-
   void wait(double deadline_s) const {
     std::vector<pollfd> descriptors = {{listener_.fd(), POLLIN, 0}};
-    for (const Applicant& applicant : applicants_) {
-      descriptors.push_back(applicant.connection.descriptor());
+    for (const ControlConnection& applicant : applicants_) {
+      descriptors.push_back(applicant.descriptor());
     }
     for (const auto& [process, connection] : result_.connections) {
       descriptors.push_back(connection.descriptor());
@@ -144,14 +133,16 @@ class RendezvousServer {
     }
   }
 
-  // Closes a connection on which something else than Millrace speaks.
-  static std::optional<ControlMessage> next_message(ControlConnection& connection) {
+  // Closes a connection on which something else than a process of this job speaks.
+  std::optional<ControlMessage> next_message(ControlConnection& connection) {
     try {
       return connection.receive();
+    } catch (const TlsError& error) {
+      refused_secret_ |= error.is_other_secret();
     } catch (const Error&) {
       connection.close();
-      return std::nullopt;
     }
+    return std::nullopt;
   }
 
   void drop_departed() {
@@ -163,57 +154,41 @@ class RendezvousServer {
 
   void accept_and_admit() {
     if (TcpSocket socket = listener_.accept(); socket.is_open()) {
-      applicants_.push_back({ControlConnection(std::move(socket)), JoinHandshake()});
+      applicants_.emplace_back(std::move(socket), TlsSession::Role::kServer, place_.secret);
     }
-    for (Applicant& applicant : applicants_) {
-      if (const std::optional<ControlMessage> message = next_message(applicant.connection)) {
-        answer(applicant, *message);
+    for (ControlConnection& applicant : applicants_) {
+      if (const std::optional<ControlMessage> message = next_message(applicant)) {
+        admit(std::exchange(applicant, {}), *message);
       }
     }
-    std::erase_if(applicants_, [](const Applicant& each) { return !each.connection.is_open(); });
+    std::erase_if(applicants_, [](const ControlConnection& each) { return !each.is_open(); });
     if (std::ssize(applicants_) > place_.num_processes) {
       applicants_.pop_front();  // a process of the job would connect again
     }
   }
 
-  void answer(Applicant& applicant, const ControlMessage& message) {
-    JoinHandshake& handshake = applicant.handshake;
-    const bool challenged = !handshake.server_nonce.empty();
-    if (!challenged && message.kind == ControlMessage::Kind::kHello &&
-        (message.texts.size() == 4 || message.texts.size() == 5)) {
-      handshake.hello = message;
-      handshake.server_nonce = random_token();
-      applicant.connection.send(
-          {.kind = ControlMessage::Kind::kChallenge, .texts = {handshake.server_nonce}});
-    } else if (challenged && message.kind == ControlMessage::Kind::kProof &&
-               message.texts.size() == 2 && is_nonce(message.texts[0])) {
-      handshake.client_nonce = message.texts[0];
-      admit(std::exchange(applicant.connection, {}), handshake, message.texts[1]);
-    } else {
-      applicant.connection.close();
-    }
-  }
-
-  void admit(ControlConnection connection, const JoinHandshake& handshake,
-             const std::string& proof) {
-    // This comes first, because the other refusals describe the job.
-    if (!is_secret_proof(proof, place_.secret, handshake.statement(ControlMessage::Kind::kProof))) {
-      connection.send(refusal(other_secret(place_.store_host, listener_.local_port())));
-      refused_secret_ = true;
+  void admit(ControlConnection connection, const ControlMessage& hello) {
+    if (hello.kind != ControlMessage::Kind::kHello ||
+        (hello.texts.size() != 4 && hello.texts.size() != 5)) {
       return;
     }
-    const ControlMessage& hello = handshake.hello;
     if (const std::optional<Error> error = objection(hello)) {
       connection.send(refusal(*error));
       return;
     }
     connection.send({.kind = ControlMessage::Kind::kAccepted,
                      .number = options_.status.empty() ? 0U : 1U,
-                     .texts = {secret_proof(
-                         place_.secret, handshake.statement(ControlMessage::Kind::kAccepted))}});
+                     .texts = {place_.encrypt ? "1" : "0"}});
+    const auto process = static_cast<int>(hello.number);
     result_.hosts[hello.number] = hello.texts[3];
     result_.statuses[hello.number] = hello.texts.size() > 4 ? hello.texts[4] : "";
-    result_.connections[static_cast<int>(hello.number)] = std::move(connection);
+    result_.connections[process] = std::move(connection);
+    if (place_.secret.empty() && !is_local(result_.connections[process].socket())) {
+      for (auto& [other, each] : result_.connections) {
+        each.send(refusal(missing_secret(options_)));
+      }
+      throw missing_secret(options_);
+    }
   }
 
   std::optional<Error> objection(const ControlMessage& hello) const {
@@ -270,11 +245,14 @@ class RendezvousServer {
     throw Error(error);
   }
 
-  bool is_on_this_host(int process) const {
-    const TcpSocket& socket = result_.connections.at(process).socket();
+  static bool is_local(const TcpSocket& socket) {
     const std::string remote = socket.remote_address();
+    return is_loopback(remote) || remote == socket.local_address();
+  }
+
+  bool is_on_this_host(int process) const {
     return result_.hosts[static_cast<std::size_t>(process)] == result_.hosts[0] &&
-           (is_loopback(remote) || remote == socket.local_address());
+           is_local(result_.connections.at(process).socket());
   }
 
   // The processes of this host use the address at which another host reached it, else loopback.
@@ -303,7 +281,7 @@ class RendezvousServer {
   const RendezvousOptions& options_;
   const bool loopback_only_;
   TcpSocket listener_;
-  std::deque<Applicant> applicants_;  // connected, and not yet admitted
+  std::deque<ControlConnection> applicants_;  // connected, and not yet admitted
   bool refused_secret_ = false;
   Rendezvous result_;
 };
@@ -337,7 +315,7 @@ class RendezvousClient {
         if (message->kind == ControlMessage::Kind::kRefused && !message->texts.empty()) {
           throw error_from_text(message->texts[0]);
         }
-        continue_handshake(*message);
+        take_acceptance(*message);
       } else if (accepted_ && !connection_.is_open() && server_may_leave_) {
         accepted_ = false;
       } else if (accepted_ && !connection_.is_open()) {
@@ -361,47 +339,37 @@ class RendezvousClient {
       return;
     }
     port_ = port;
-    connection_ = ControlConnection(TcpSocket::connect(
-        place_.store_host, port, std::min(kAttemptS, deadline_s - monotonic_s()), problem_));
+    connection_ = ControlConnection(
+        TcpSocket::connect(place_.store_host, port, std::min(kAttemptS, deadline_s - monotonic_s()),
+                           problem_),
+        TlsSession::Role::kClient, place_.secret);
     if (connection_.is_open()) {
       problem_ = "the connection is accepted, but process 0 does not answer";
-      handshake_ = JoinHandshake();
-      handshake_.hello = {.kind = ControlMessage::Kind::kHello,
-                          .number = static_cast<uint32_t>(place_.process),
-                          .texts = {place_.job_id, std::to_string(place_.num_processes),
-                                    frame_layout(), own_host_name()}};
+      ControlMessage hello{.kind = ControlMessage::Kind::kHello,
+                           .number = static_cast<uint32_t>(place_.process),
+                           .texts = {place_.job_id, std::to_string(place_.num_processes),
+                                     frame_layout(), own_host_name()}};
       if (!options_.status.empty()) {
-        handshake_.hello.texts.push_back(options_.status);
+        hello.texts.push_back(options_.status);
       }
-      connection_.send(handshake_.hello);
+      connection_.send(hello);
     }
   }
 
-  void continue_handshake(const ControlMessage& message) {
-    using Kind = ControlMessage::Kind;
-    const bool challenged = !handshake_.server_nonce.empty();
-    if (message.kind != (challenged ? Kind::kAccepted : Kind::kChallenge) ||
-        message.texts.size() != 1 || !(challenged || is_nonce(message.texts[0]))) {
+  void take_acceptance(const ControlMessage& message) {
+    if (message.kind != ControlMessage::Kind::kAccepted || message.texts.size() != 1) {
       throw foreign_answer();
     }
-    if (!challenged) {
-      handshake_.server_nonce = message.texts[0];
-      handshake_.client_nonce = random_token();
-      const std::string proof = secret_proof(place_.secret, handshake_.statement(Kind::kProof));
-      connection_.send({.kind = Kind::kProof, .texts = {handshake_.client_nonce, proof}});
-      return;
-    }
-    accepted_ =
-        is_secret_proof(message.texts[0], place_.secret, handshake_.statement(Kind::kAccepted));
-    if (!accepted_) {
-      throw other_secret(place_.store_host, port_);
-    }
+    accepted_ = true;
     server_may_leave_ = message.number != 0;
+    encrypts_ = message.texts[0] != "0";
   }
 
   std::optional<ControlMessage> next_message() {
     try {
       return connection_.receive();
+    } catch (const TlsError& error) {
+      throw error.is_other_secret() ? other_secret(place_.store_host, port_) : foreign_answer();
     } catch (const Error&) {
       throw foreign_answer();
     }
@@ -418,6 +386,9 @@ class RendezvousClient {
     result.statuses.assign(start.texts.begin() + 1 + count, start.texts.end());
     result.address = start.texts[0].empty() ? connection_.socket().local_address() : start.texts[0];
     result.connections[0] = std::move(connection_);
+    if (encrypts_) {
+      result.tensor_secret = place_.secret;
+    }
     return result;
   }
 
@@ -447,9 +418,9 @@ class RendezvousClient {
   const WorldPlace& place_;
   const RendezvousOptions& options_;
   ControlConnection connection_;
-  JoinHandshake handshake_;
   int port_ = 0;
   bool accepted_ = false;
+  bool encrypts_ = true;
   bool server_may_leave_ = false;  // it only exchanges statuses
   std::string problem_;            // of the last attempt
 };
@@ -457,6 +428,9 @@ class RendezvousClient {
 }  // namespace
 
 Rendezvous rendezvous(const WorldPlace& place, const RendezvousOptions& options, double timeout_s) {
+  if (place.secret.empty() && options.several_hosts) {
+    throw missing_secret(options);
+  }
   const double deadline_s = monotonic_s() + std::max(timeout_s, place.join_timeout_s);
   const std::string address =
       options.interfaces.empty() ? "" : interface_address(options.interfaces);

@@ -1,8 +1,8 @@
 // How the processes of a job find each other: process 0 listens, the others connect to it, and it
 // checks that they belong together. It stops listening once all are there.
 //
-// Both ends of a connection prove that they know the job's secret, by an HMAC of the greeting and a
-// nonce from each. Later messages are neither authenticated nor encrypted.
+// Every connection starts with a TLS handshake, in which both ends prove that they know the job's
+// secret. Processes without a secret meet only on one host.
 //
 // A process may also come only to exchange a status with the others. It may leave at any time, and
 // no job starts in that round: those that came to start one wait for the next.
@@ -10,6 +10,7 @@
 
 #include <functional>
 #include <map>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -30,7 +31,8 @@ struct RendezvousOptions {
   std::function<void()> on_wait{};
   // Is called once if the wait is long, with a line that says for whom and at which port.
   std::function<void(const std::string&)> on_delay{};
-  std::string status{};  // if not empty, this process only exchanges statuses
+  std::string secret_remedy{};  // how to give the job a secret, for the error if it needs one
+  std::string status{};         // if not empty, this process only exchanges statuses
 };
 
 struct Rendezvous {
@@ -40,13 +42,15 @@ struct Rendezvous {
   // By process. Process 0 has one to every other process, the others one to process 0.
   std::map<int, ControlConnection> connections;
   std::vector<std::string> statuses{};  // by process; none if no process gave one
+  // What encrypts tensors between hosts. Nothing if process 0's place turns that off.
+  std::optional<std::string> tensor_secret{};
 };
 
 // Blocks until all processes of `place` are there, at most the longer of `timeout_s` and its join
 // timeout. Throws kInvalidArgument for a port that is in use or where another job answers, another
-// secret, two processes of one number, an unknown interface and too low a limit on open files;
-// kUnsupported for an incompatible build of Millrace; kTimeout naming who is missing; kPeerLost if
-// process 0 ends, or if another process shuts the place's listener down.
+// secret, none on several hosts, two processes of one number, an unknown interface and too low a
+// limit on open files; kUnsupported for an incompatible build of Millrace; kTimeout naming who is
+// missing; kPeerLost if process 0 ends, or if another process shuts the place's listener down.
 Rendezvous rendezvous(const WorldPlace& place, const RendezvousOptions& options, double timeout_s);
 
 }  // namespace millrace

@@ -34,6 +34,7 @@ class TcpSocket {
   TcpSocket accept() const;  // not open if no connection is waiting
 
   int fd() const { return fd_; }
+  int release() { return std::exchange(fd_, -1); }  // the caller then owns the descriptor
   bool is_open() const { return fd_ >= 0; }
   int local_port() const;
   std::string local_address() const;

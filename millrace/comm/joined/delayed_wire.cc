@@ -100,6 +100,10 @@ class DelayedWire final : public Wire, private WireListener {
     listener_->on_silent(process, what);
   }
 
+  void on_damaged(int process, const std::string& why) override {
+    listener_->on_damaged(process, why);
+  }
+
   // In the order of their times, since all are delayed alike.
   void put(Arrival arrival) {
     const std::lock_guard lock(mutex_);

@@ -297,6 +297,13 @@ void JoinedWorld::State::on_silent(int process, const std::string& what) {
   wake_barrier(process == 0);
 }
 
+void JoinedWorld::State::on_damaged(int process, const std::string& why) {
+  abort(Error(ErrorCode::kPeerLost,
+              fmt::format("{} received data that was changed on the way, and dropped it ({}); "
+                          "check the network",
+                          describe(process), why)));
+}
+
 void JoinedWorld::State::run_listed(const RankWait& entry, const std::function<void()>& wait) {
   std::unique_lock lock(listed_mutex);
   const auto listed = listed_waits.emplace(listed_waits.end(), entry, monotonic_s());

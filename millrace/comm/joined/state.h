@@ -64,6 +64,7 @@ struct JoinedWorld::State final : public WireListener {
   void on_frame(int from_process, const Frame& frame, at::Tensor payload) override;
   void on_lost(int process, const std::string& why) override;
   void on_silent(int process, const std::string& what) override;
+  void on_damaged(int process, const std::string& why) override;
 
   void send_text(int process, Frame::Kind kind, int64_t number, const std::string& text);
   void send_text_to_all(Frame::Kind kind, int64_t number, const std::string& text);

@@ -181,7 +181,8 @@ std::optional<int> count_or_auto(Reader& reader, const char* key, int64_t most) 
 }
 
 std::string settings_beside_auto_workers() {
-  std::vector<std::string> names = {"threads", "pin_threads", "timeout_s", "the recovery keys"};
+  std::vector<std::string> names = {"threads", "pin_threads", "timeout_s", "encrypt",
+                                    "the recovery keys"};
   for (const ConfigHooks& method : config_hooks()) {
     if (method.open_settings_text != nullptr) {
       names.emplace_back(method.open_settings_text);
@@ -262,6 +263,7 @@ ParallelConfig internal::parallel_from(Reader& reader) {
   }
   config.replan = internal::choice(reader, "replan", {"never", "once", "online"}, config.replan);
   config.link_delay_s = reader.quantity("link_delay_s", config.link_delay_s);
+  config.encrypt = reader.boolean("encrypt", config.encrypt);
   read_recovery(reader, config);
   run_config_hooks(&ConfigHooks::read_parallel, reader, config);
   if (reader.raw("memory_bytes") != nullptr) {
@@ -342,6 +344,9 @@ Value internal::to_value(const ParallelConfig& parallel) {
   }
   p.set("replan", Value::of(parallel.replan));
   p.set("link_delay_s", Value::of(parallel.link_delay_s));
+  if (!parallel.encrypt) {
+    p.set("encrypt", Value::of(false));
+  }
   p.set("max_restarts", Value::of(parallel.max_restarts));
   set_if_given(p, "min_workers", parallel.min_workers);
   p.set("chain_replication_steps", Value::of(parallel.chain_replication_steps));
@@ -367,6 +372,7 @@ bool has_open_layout(const ParallelConfig& config) {
   open.threads = config.threads;
   open.pin_threads = config.pin_threads;
   open.timeout_s = config.timeout_s;
+  open.encrypt = config.encrypt;
   open.states_default_timeout = config.states_default_timeout;
   open.free = config.free;
   run_config_hooks(&ConfigHooks::copy_open_settings, config, open);

@@ -170,6 +170,7 @@ RunIdentity run_identity(const RunConfig& config, const Workload& workload) {
   IdentityValues& values = identity.values;
   RunConfig stated = with_stated_defaults(config);
   stated.parallel.states_default_timeout = true;  // as earlier releases record it
+  stated.parallel.encrypt = true;                 // it may change when a run resumes
   const Value settings = to_value(stated);
   for (const auto& [table, keys] : settings.object) {
     for (const auto& [key, value] : keys.object) {

@@ -69,7 +69,7 @@ def parallelize(
         model: The module. Its class, parameters and state dict stay as they are.
         parallel: These keys of the ``[parallel]`` table: ``stages``, ``replicas``, ``workers``, ``threads``,
             ``microbatches``, ``microbatch_size``, ``schedule`` (any with a flush), ``chunks``, ``recompute``,
-            ``plan``, ``cluster``, ``memory_bytes``, ``boundary_codec``, ``timeout_s``, and
+            ``plan``, ``cluster``, ``memory_bytes``, ``boundary_codec``, ``timeout_s``, ``encrypt``, and
             ``split="sequence"`` with ``split_parts``. What it leaves open is planned. With hosts or
             devices, a worker is one of those, ``codec`` compresses the gradients between processes, and
             ``schedule="pipedream-2bw"`` applies each gradient one step late.

@@ -148,7 +148,7 @@ class Layout:
 
     @property
     def runner_config(self) -> str:
-        keys = ["timeout_s", "boundary_codec", "boundary_ratio"]
+        keys = ["timeout_s", "encrypt", "boundary_codec", "boundary_ratio"]
         if self.is_placed:
             keys += ["threads", "codec"]
         parallel = {"workers": self.workers} | {
@@ -254,7 +254,7 @@ def _rule_keys(for_launcher: Table, parallel: Table) -> dict[str, Any]:
             code="unsupported",
             key=f"parallel.{key}",
         )
-    return {key: parallel[key] for key in ("rule", "codec", "timeout_s") if for_launcher and key in parallel}
+    return {key: parallel[key] for key in ("rule", "codec", "timeout_s", "encrypt") if for_launcher and key in parallel}
 
 
 def _optimizer_memory(needs: OptimizerNeeds) -> tuple[int, int, int]:

@@ -1,6 +1,6 @@
 // The rendezvous and the control plane, with a thread for each process.
-#include <fmt/format.h>
 #include <gmock/gmock.h>
+#include <sys/socket.h>
 #include <unistd.h>
 
 #include <atomic>
@@ -8,7 +8,6 @@
 
 #include "millrace/base/secure_random.h"
 #include "millrace/comm/c10d/store.h"
-#include "millrace/comm/control/proof.h"
 #include "millrace/comm/engines.h"
 #include "tests/comm/joined/joined_testing.h"
 
@@ -53,15 +52,6 @@ TEST(Rendezvous, AnotherJobOnThePortIsRefused) {
   EXPECT_EQ(thrown(errors), "");
 }
 
-TEST(SecretProof, MatchesRfc4231) {
-  std::string digits;
-  for (const char byte : secret_proof("Jefe", "what do ya want for nothing?")) {
-    digits += fmt::format("{:02x}", static_cast<unsigned char>(byte));
-  }
-  EXPECT_EQ(digits, "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843");
-  EXPECT_FALSE(is_secret_proof("", "Jefe", ""));
-}
-
 TEST(Rendezvous, AProcessWithoutTheSecretTakesNoPlaceAndLearnsNoJobId) {
   std::atomic<int> port{0};
   const std::string secret = random_token();
@@ -81,13 +71,25 @@ TEST(Rendezvous, AProcessWithoutTheSecretTakesNoPlaceAndLearnsNoJobId) {
   EXPECT_EQ(thrown(errors), "");
 }
 
-ControlMessage await_control_message(ControlConnection& connection) {
-  std::vector<pollfd> descriptors = {connection.descriptor()};
+// Returns what the other side has sent, once it has closed the connection.
+std::string answer_with(const TcpSocket& listener, const std::string& secret) {
+  std::vector<pollfd> descriptors = {{listener.fd(), POLLIN, 0}};
   await_descriptors(descriptors, kLongS);
-  return connection.receive().value_or(ControlMessage());
+  ControlConnection connection(listener.accept(), TlsSession::Role::kServer, secret);
+  std::string received;
+  while (connection.is_open()) {
+    descriptors = {connection.descriptor()};
+    await_descriptors(descriptors, kLongS);
+    try {
+      received += to_bytes(connection.receive().value_or(ControlMessage()));
+    } catch (const TlsError&) {
+      break;
+    }
+  }
+  return received;
 }
 
-TEST(Rendezvous, AProcess0WithoutTheSecretIsRefusedAndDoesNotReceiveIt) {
+TEST(Rendezvous, AProcess0WithoutTheSecretIsRefusedAndLearnsNoJobId) {
   const TcpSocket listener = TcpSocket::listen("127.0.0.1", 0);
   WorldPlace place = loopback_place(1, 2);
   place.store_port = listener.local_port();
@@ -95,18 +97,19 @@ TEST(Rendezvous, AProcess0WithoutTheSecretIsRefusedAndDoesNotReceiveIt) {
   const auto errors = run_ranks(2, [&](int process) {
     if (process == 1) {
       rendezvous(place, {}, kLongS);
-      return;
+    } else {
+      EXPECT_THAT(answer_with(listener, random_token()), testing::Not(HasSubstr(place.job_id)));
     }
-    std::vector<pollfd> descriptors = {{listener.fd(), POLLIN, 0}};
-    await_descriptors(descriptors, kLongS);
-    ControlConnection connection(listener.accept());
-    const ControlMessage hello = await_control_message(connection);
-    connection.send({.kind = ControlMessage::Kind::kChallenge, .texts = {random_token()}});
-    const ControlMessage proof = await_control_message(connection);
-    EXPECT_THAT(to_bytes(hello) + to_bytes(proof), testing::Not(HasSubstr(place.secret)));
-    connection.send({.kind = ControlMessage::Kind::kAccepted, .texts = {proof.texts.at(1)}});
   });
   EXPECT_THAT(thrown(errors), HasSubstr("another secret"));
+}
+
+TEST(Rendezvous, SeveralHostsNeedASecret) {
+  const RendezvousOptions options{.several_hosts = true, .secret_remedy = "set it"};
+  for (const int process : {0, 1}) {
+    EXPECT_THAT([&] { rendezvous(loopback_place(process, 2), options, kLongS); },
+                testing::ThrowsMessage<Error>(HasSubstr("MILLRACE_SECRET is not set; set it")));
+  }
 }
 
 TEST(Rendezvous, TheJoinTimeoutOutlastsThatOfSteps) {
@@ -210,6 +213,25 @@ TEST(Rendezvous, AttemptsUnderTorchrunNeedNoCommonRestartCount) {
       EXPECT_EQ(meet_processes(place, {}, kLongS)->generation().process, process);
     });
     EXPECT_EQ(thrown(errors), "") << counts;
+  }
+}
+
+TEST(ControlPlane, BothEndsNameBytesThatWereInjected) {
+  for (const std::string& bytes :
+       {std::string(64, 'x'), "\x17\x03\x03\x01\x01" + std::string(257, 'x')}) {
+    std::atomic<int> port{0};
+    auto ends = made_by_all(2, [&](int process) {
+      return rendezvous(loopback_place(process, 2), shared_port(port), kLongS);
+    });
+    ::send(ends[0].connections.at(1).socket().fd(), bytes.data(), bytes.size(), 0);
+    for (const int process : {1, 0}) {
+      const ControlPlane control(std::move(ends[process]), kLongS);
+      while (!control.pending_loss()) {
+        std::this_thread::yield();
+      }
+      EXPECT_THAT(control.pending_loss().value_or(ControlEvent()).text,
+                  HasSubstr("changed on the way"));
+    }
   }
 }
 

@@ -74,15 +74,15 @@ ProcessResources resources_of_world(int size, bool pipeline) {
 TEST(Neighbours, AnotherProcessCostsProcess0OneSocketAndNoThread) {
   const ProcessResources small = resources_of_world(5, false);
   const ProcessResources large = resources_of_world(12, false);
-  EXPECT_EQ(large.threads - small.threads, 7 * 2);  // its own control and Gloo loops
-  EXPECT_EQ(large.sockets - small.sockets, 7 * 3);  // its listener, and both ends of a connection
+  EXPECT_EQ(large.threads - small.threads, 7 * 3);  // its control, Gloo and accepting loops
+  EXPECT_EQ(large.sockets - small.sockets, 7 * 4);  // its listener twice, and a connection's ends
 }
 
 TEST(Neighbours, APipelineStageAddsTwoThreadsAndSocketsAtEachEndOfItsBoundary) {
   const ProcessResources small = resources_of_world(5, true);
   const ProcessResources large = resources_of_world(12, true);
-  EXPECT_EQ(large.threads - small.threads, 7 * (2 + 4));
-  EXPECT_EQ(large.sockets - small.sockets, 7 * (3 + 4));
+  EXPECT_EQ(large.threads - small.threads, 7 * (3 + 4));
+  EXPECT_EQ(large.sockets - small.sockets, 7 * (4 + 4));
 }
 
 TEST(Neighbours, Process0NeedsNoNewThreadForItsNeighboursOnARing) {

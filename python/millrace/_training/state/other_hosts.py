@@ -62,7 +62,7 @@ class OtherHosts:
     """Asks and answers the other processes for a trainer that has not started. ``own`` is on this disk."""
 
     def __init__(
-        self, run_dir: str, choices: Sequence[str], own: Checkpoint | None, timeout_s: float | None
+        self, run_dir: str, choices: Sequence[str], own: Checkpoint | None, parallel: Mapping[str, object]
     ) -> None:
         self.answer: Agreement | Error | None = None
         self.note = ""  # for the user, until it is shown
@@ -71,8 +71,8 @@ class OtherHosts:
         self._run_dir = run_dir and str(Path(run_dir).absolute())  # the script may change its folder
         self._choices = [each if each in ("", "auto") else str(Path(each).absolute()) for each in choices]
         self._targets: Mapping[str, Tensor] | None = None  # while they wait for the checkpoint's weights
-        parallel = {"workers": processes} | ({"timeout_s": timeout_s} if timeout_s else {})
-        self._config = json.dumps({"parallel": parallel, "train": {"batch": 1 << 30}})
+        keys = {key: parallel[key] for key in ("timeout_s", "encrypt") if key in parallel}
+        self._config = json.dumps({"parallel": {"workers": processes} | keys, "train": {"batch": 1 << 30}})
         self.participant = Participant(
             _digest([run_dir, *choices]), _creation_site(), self._new_world, self._meet
         )

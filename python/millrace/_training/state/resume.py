@@ -52,8 +52,8 @@ class ResumePoint:
             is_shared = world.is_on_one_host() or (self.checkpoint and self.checkpoint.is_shared)
             self._reads_together = not is_shared
         else:
-            timeout_s = self._config.parallel.get("timeout_s")
-            self._others = OtherHosts(self._engine.run_dir, self._choices, self.checkpoint, timeout_s)
+            parallel = self._config.parallel
+            self._others = OtherHosts(self._engine.run_dir, self._choices, self.checkpoint, parallel)
 
     @property
     def progress(self) -> Progress:

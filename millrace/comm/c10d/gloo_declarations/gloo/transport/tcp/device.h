@@ -1,11 +1,12 @@
-// Lets gloo_port.cc replace the listener of Gloo's TCP device. Unlike the other declarations, these
-// must match the layout in libtorch; tests/comm/c10d/gloo_port_test.cc checks that.
+// The parts of Gloo's TCP device that gloo_endpoint.cc uses. Unlike the other declarations, these
+// must match libtorch; tests/comm/c10d/gloo_endpoint_test.cc checks that.
 #pragma once
 
 #include <sys/socket.h>
 
 #include <array>
 #include <cstddef>
+#include <functional>
 #include <memory>
 #include <string>
 
@@ -22,12 +23,33 @@ struct attr {  // NOLINT(readability-identifier-naming)
   int bound_fd;  // a socket that a Listener adopts; negative: it binds a new one to ai_addr
 };
 
-class Loop;
+class Loop {
+ public:
+  void defer(std::function<void()> function);  // to the loop's thread
+  void run();
+};
+
+class Socket {
+ public:
+  explicit Socket(int fd);  // owns it
+  ~Socket();
+
+  alignas(std::max_align_t) std::array<std::byte, 256> room_for_members;
+};
+
+// For make_shared, whose instantiation for Socket libtorch exports, with the class's real size.
+struct SocketHolder {
+  explicit SocketHolder(int fd) : socket(fd) {}
+  Socket socket;
+};
 
 class Listener {
  public:
   Listener(std::shared_ptr<Loop> loop, const attr& attributes);
   ~Listener();
+  void shutdown();  // stops accepting
+  // NOLINTNEXTLINE(readability-identifier-naming)
+  void haveConnection(std::shared_ptr<Socket> socket, long pair);
 
   alignas(std::max_align_t) std::array<std::byte, 4096> room_for_members;  // far more than needed
 };
