@@ -98,6 +98,14 @@ void add_cgroup_limit(const std::string& folder, double value, std::vector<Cgrou
   }
 }
 
+// Above memory.max a v2 group is killed, and above memory.high it is slowed to a crawl. 0 if it has
+// neither limit.
+double memory_limit_bytes(const std::string& folder) {
+  const double max = number_in_file(folder + "/memory.max");
+  const double high = number_in_file(folder + "/memory.high");
+  return max > 0 && high > 0 ? std::min(max, high) : std::max(max, high);
+}
+
 double quota_in_cores(double quota, double period) { return period > 0 ? quota / period : 0; }
 
 }  // namespace
@@ -105,7 +113,7 @@ double quota_in_cores(double quota, double period) { return period > 0 ? quota /
 std::vector<CgroupLimit> cgroup_memory_limits(const std::string& root) {
   std::vector<CgroupLimit> limits;
   for (const std::string& folder : cgroup_folders(root, "")) {
-    add_cgroup_limit(folder, number_in_file(folder + "/memory.max"), limits,
+    add_cgroup_limit(folder, memory_limit_bytes(folder), limits,
                      unreclaimable_bytes(folder, "memory.current",
                                          {"active_file", "inactive_file", "slab_reclaimable"}));
   }

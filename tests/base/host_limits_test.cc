@@ -56,6 +56,20 @@ TEST_F(HostLimits, Version2CountsEveryAncestor) {
   EXPECT_EQ(host_memory_bytes(root_), 3e6);
 }
 
+TEST_F(HostLimits, Version2TakesTheLesserOfMaxAndHigh) {
+  const auto limits_with = [&](const std::string& max, const std::string& high) {
+    write("/sys/fs/cgroup/job/memory.max", max);
+    write("/sys/fs/cgroup/job/memory.high", high);
+    return values(cgroup_memory_limits(root_));
+  };
+  mount_v2("/job/task");
+  EXPECT_THAT(limits_with("5000000", "3000000"), ElementsAre(3e6));
+  EXPECT_THAT(limits_with("2000000", "3000000"), ElementsAre(2e6));
+  EXPECT_THAT(limits_with("max", "3000000"), ElementsAre(3e6));
+  EXPECT_THAT(limits_with("5000000", "max"), ElementsAre(5e6));
+  EXPECT_THAT(limits_with("max", "max"), IsEmpty());
+}
+
 TEST_F(HostLimits, Version1InAContainerThatSeesOnlyItsOwnGroup) {
   write("/proc/self/cgroup", "5:cpuset:/\n4:memory:/docker/c/job\n3:cpu,cpuacct:/docker/c\n0::/");
   write("/proc/self/mountinfo",
