@@ -6,7 +6,9 @@ Quantized weights keep their codes, in the architecture's ordinary layers.
 """
 
 import contextlib
+import functools
 import importlib
+import inspect
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -60,9 +62,8 @@ def load_pretrained(name_or_folder: str | os.PathLike[str], model_class: Any, /,
     for option, reason in _REFUSED_OPTIONS.items():
         if options.get(option) is not None:
             raise invalid(f"load_pretrained takes no {option}: {reason}")
+    converters.require_library("load_pretrained")
     modeling = importlib.import_module("transformers.modeling_utils")
-    if not hasattr(modeling, "LoadStateDictConfig"):
-        raise Error("load_pretrained needs a later release of Transformers; upgrade it", code="unsupported")
     name = os.fspath(name_or_folder)
     gguf = _open_gguf(name, options)
     loader = _PretrainedLoader(modeling, name, gguf)
@@ -173,14 +174,14 @@ class _PretrainedLoader:
             stored, rules = self._gguf.tensors_for(model), []
             model.name_or_path = model.config.name_or_path = self._name
         found, state = weight_names.match(model, stored, rules), model.state_dict(keep_vars=True)
-        report = self._modeling.LoadStateDictInfo(
+        report = _accepting(self._modeling.LoadStateDictInfo, skipped_pp_keys=set())(
             missing_keys=set(state),
             unexpected_keys=set(found.unused),
             mismatched_keys=set(),
             error_msgs=[],
             conversion_errors={},
-            skipped_pp_keys=set(),
         )
+        assign = _accepting(converters.library().set_param_for_module, distributed_operation=None)
         for name, source in found.sources.items():
             if isinstance(source, scaled.Nf4) and _is_in_conv1d(model, name):
                 source = scaled.Transposed(source)
@@ -190,11 +191,17 @@ class _PretrainedLoader:
             weight = _weight(
                 source, state[name], _planned_dtype(name, settings.dtype_plan) or state[name].dtype
             )
-            converters.library().set_param_for_module(model, name, weight, report, None)
+            assign(model, name, weight, report, hf_quantizer=None)
         # Without rules, save_pretrained takes the architecture's.
         setattr(model, converters.USED_RULES, found.rules if self._gguf is None else None)
         _warn_of_decoded_weights(model, stored, found.sources)
         return report, None
+
+
+def _accepting(function: Callable[..., Any], **options: object) -> Callable[..., Any]:
+    """Binds those of the options that the function has in this release of Transformers."""
+    known = inspect.signature(function).parameters
+    return functools.partial(function, **{name: value for name, value in options.items() if name in known})
 
 
 def _is_in_conv1d(model: torch.nn.Module, name: str) -> bool:

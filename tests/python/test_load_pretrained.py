@@ -196,7 +196,7 @@ def test_stacked_experts_train_from_files_and_export_under_their_keys():
 
 def test_a_rule_that_permutes_runs_on_the_values():
     model = blank(save("gemma3_text"))
-    rule = WeightConverter("q_proj.weight", "q_proj.weight", [PermuteForRope()])
+    rule = WeightConverter("q_proj.weight", "q_proj.weight", [PermuteForRope(permute_layer_names=["q_proj"])])
     name = "model.layers.0.self_attn.q_proj.weight"
     source = weight_names.match(model, formats.open_files("base"), [rule]).sources[name]
     expected = stored("base")[name].view(2, 4, 2, 16).transpose(1, 2).reshape(16, 16)

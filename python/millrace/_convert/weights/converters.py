@@ -6,7 +6,7 @@ other, its rule runs again on the values.
 """
 
 import copy
-import importlib
+import importlib.util
 import itertools
 import sys
 from collections import Counter
@@ -24,6 +24,7 @@ from .stored import Codes, StoredTensor
 
 Rules = list[Any]  # Transformers' WeightRenaming and WeightConverter objects
 
+OLDEST_TRANSFORMERS = "5.15"
 USED_RULES = "_weight_conversions"  # the attribute in which a model keeps the rules that loaded it
 
 
@@ -44,6 +45,17 @@ def _rules_of(model: torch.nn.Module, with_legacy: bool) -> Rules:
     return list(mapping.get_model_conversion_mapping(model, add_legacy=with_legacy))
 
 
+def require_library(feature: str) -> None:
+    """Raises if the installed Transformers lacks the kinds of rules that this module applies."""
+    name = "transformers.core_model_loading"
+    if not (importlib.util.find_spec(name) and hasattr(library(), "PrefixChange")):
+        raise Error(
+            f"{feature} needs Transformers {OLDEST_TRANSFORMERS} or later, but "
+            f"{sys.modules['transformers'].__version__} is installed; run `pip install -U transformers`",
+            code="unsupported",
+        )
+
+
 def library() -> Any:
     return importlib.import_module("transformers.core_model_loading")
 
@@ -55,6 +67,7 @@ def to_module(
     rules: Rules | None = None,
 ) -> MatchedSources:
     """Converts stored tensors as ``from_pretrained`` does. ``tensors`` is the model's state dict."""
+    require_library("loading weights into a model of Transformers")
     rules = _rules_of(model, with_legacy=True) if rules is None else rules
     groups, rename, prefix = (
         _ConverterCalls(model, tensors, rules),
@@ -87,6 +100,7 @@ def to_published(
     """
     rules = rules or getattr(model, USED_RULES, None)
     if rules is None:  # only loading tells whether the files have a prefix
+        require_library("exporting a model that from_pretrained has not loaded")
         defaults = _rules_of(model, with_legacy=False)
         rules = [rule for rule in defaults if not isinstance(rule, library().PrefixChange)]
     groups = _ConverterCalls(model, tensors, [rule.reverse_transform() for rule in reversed(rules)])
