@@ -144,7 +144,8 @@ def _may_be_exported(tensors: Sequence[Tensor], everything: Sequence[Tensor]) ->
 def _arrays() -> Iterator[Any]:
     """The garbage collector lists neither arrays, nor local variables, nor containers of only arrays."""
     found = gc.get_referents(*gc.get_objects())
-    found += [each for frame, _ in traceback.walk_stack(None) for each in _local_values(frame)]
+    callers = traceback.walk_stack(sys._getframe(1))  # with this frame, `found` would keep itself alive
+    found += [each for frame, _ in callers for each in _local_values(frame)]
     while found:  # no Python code runs for each of these millions
         kinds = list(map(type, found))
         arrays = {kind for kind in set(kinds) if issubclass(kind, numpy.ndarray)}

@@ -2,6 +2,7 @@
 
 import dataclasses
 import enum
+import inspect
 import numbers
 import sys
 from collections import UserDict
@@ -115,7 +116,7 @@ def flatten(
                 "", "an argument is empty, or is no dense tensor on the CPU or a GPU", "pass such tensors"
             )
         for name in vars(part):
-            if not name.startswith("_") and name not in vars(kind).get("__annotations__", ()):
+            if not name.startswith("_") and name not in inspect.get_annotations(kind):
                 raise unsupported(
                     "", f"a tensor among its arguments has the attribute '{name}'", "pass that itself"
                 )

@@ -6,7 +6,10 @@ import types
 from collections.abc import Iterator
 from typing import NamedTuple
 
-_ATTRIBUTES = ("LOAD_ATTR", "LOAD_METHOD", "STORE_ATTR", "IMPORT_FROM")
+_GLOBAL_READS = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")  # the last two in a class's body
+_VARIABLES = (*_GLOBAL_READS, "STORE_GLOBAL", "DELETE_GLOBAL", "STORE_NAME", "DELETE_NAME")
+# Each version of Python has other instructions, so any other one that takes a name may read an attribute.
+_ATTRIBUTES = {dis.opname[opcode] for opcode in dis.hasname} - {*_VARIABLES, "IMPORT_NAME"}
 
 
 class Names(NamedTuple):
@@ -34,7 +37,7 @@ def names_in(code: types.CodeType) -> Names:
             )
             imports += ["." * level + name for name in (step.argval, step.argval.partition(".")[0])]
     texts = [text for text in arguments("LOAD_CONST") if text.replace(".", "_").isidentifier()]
-    variables = [name for name in arguments("LOAD_GLOBAL") if name.isidentifier()]  # pytest adds others
+    variables = [name for name in arguments(*_GLOBAL_READS) if name.isidentifier()]  # pytest adds others
     return Names(
         variables,
         arguments("STORE_GLOBAL"),

@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from ..rejection import is_installed
 
 # Their code is too large to follow by its names, so only the functions that run are guarded.
-_LIBRARIES = {*sys.stdlib_module_names, "accelerate", "millrace", "numpy", "peft", "torch", "transformers"}
+_LIBRARIES = {"accelerate", "millrace", "numpy", "peft", "torch", "transformers"}
+_STANDARD_FOLDER = functools.__file__.removesuffix("functools.py")
 
 WRAPPERS = (
     *(types.MethodType, staticmethod, classmethod, property),
@@ -25,8 +26,17 @@ def package_of(thing: object) -> str:
     return str(owner.__module__).partition(".")[0]
 
 
+def is_standard(package: str) -> bool:
+    """Whether it is part of Python. A file of the user's, such as wave.py, may have taken that name."""
+    if package not in sys.stdlib_module_names:
+        return False
+    file = str(getattr(sys.modules.get(package), "__file__", None))
+    return file.startswith(_STANDARD_FOLDER) or not file.endswith(".py")
+
+
 def is_library(scope: Mapping[str, object]) -> bool:
-    return str(scope.get("__name__")).partition(".")[0] in _LIBRARIES
+    package = str(scope.get("__name__")).partition(".")[0]
+    return package in _LIBRARIES or is_standard(package)
 
 
 def is_package(scope: Mapping[str, object]) -> bool:

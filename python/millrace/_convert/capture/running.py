@@ -8,7 +8,6 @@ import contextlib
 import gc
 import os
 import signal
-import sys
 from collections.abc import Iterator
 from types import FrameType
 from typing import Any
@@ -18,13 +17,14 @@ from ..module.guards import Guards
 from .compiled_functions import looks_outside
 from .effects import Effects
 from .library_state import LibraryState
-from .packages import is_library, is_users_scope
+from .packages import is_library, is_standard, is_users_scope
 from .watcher import Watcher
 
 # These modules run none of the model's code. Some of them read files or the clock for themselves.
 _SELF_CONTAINED = (
     *("importlib.", "_frozen_importlib.", "inspect.", "linecache.", "logging.", "traceback.", "warnings."),
     *("sympy.", "torch._subclasses.", "torch.fx.experimental.", "weakref."),
+    *("annotationlib.", "_py_warnings."),  # Python 3.14 has moved parts of inspect and warnings here
 )
 _SELF_CONTAINED_FUNCTIONS = ("__torch_dispatch__", "__del__")
 # PyTorch's other modules hold its own state, such as hooks, modes and counters, which tracing changes.
@@ -99,7 +99,7 @@ def _is_plumbing(module: str) -> bool:
     package = module.partition(".")[0]
     if package == "torch":
         return module == _MODULE_CALLS or not module.startswith(_TORCH_FUNCTIONS)
-    return package in ("millrace", "numpy") or package in sys.stdlib_module_names
+    return package in ("millrace", "numpy") or is_standard(package)
 
 
 def _caller_in_model(frame: FrameType | None, or_library: bool = False) -> bool:

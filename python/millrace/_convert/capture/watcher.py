@@ -24,7 +24,16 @@ from ..module.guards import CONTAINERS, IMMUTABLE_TYPE, MISSING, Guards, Holder,
 from .bytecode import Names, names_in, nested_code
 from .changes import Changes, data_names
 from .holders import Attributes, Cell, Computed, Memory, Namespace
-from .packages import WRAPPED, WRAPPERS, absolute_name, is_library, is_package, is_users, package_of
+from .packages import (
+    WRAPPED,
+    WRAPPERS,
+    absolute_name,
+    is_library,
+    is_package,
+    is_standard,
+    is_users,
+    package_of,
+)
 
 # The standard library's holders of settings. Its other objects are constant, or change only their caches.
 _NAMESPACES = {
@@ -291,8 +300,8 @@ class Watcher:
             for item in items_of(value):
                 self._watch(label, item)
         kind = type(value)
-        is_standard = package_of(value) in sys.stdlib_module_names and package_of(value) not in _NAMESPACES
-        if is_standard or kind in (OrderedDict, deque) or kind.__module__.startswith(("torch._", "numpy")):
+        is_constant = is_standard(package_of(value)) and package_of(value) not in _NAMESPACES
+        if is_constant or kind in (OrderedDict, deque) or kind.__module__.startswith(("torch._", "numpy")):
             return
         if kind.__dictoffset__ and not kind.__flags__ & IMMUTABLE_TYPE:
             if not self._in_package and package_of(value) != "millrace":  # a loss may read its trainer

@@ -1,7 +1,6 @@
 """Takes a batch apart, and calls a model and its loss with one."""
 
 import copy
-import inspect
 from collections import UserDict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -14,6 +13,7 @@ from torch.nn.utils.rnn import PackedSequence
 from ..._errors import invalid
 from ..._node_data import reject_graphs
 from ..rejection import unsupported
+from .signatures import parameters_of
 
 _TARGET_KEYS = {"labels", "start_positions", "end_positions", "next_sentence_label"}  # of Transformers
 
@@ -38,7 +38,7 @@ class Signature:
 
     def __init__(self, model: torch.nn.Module, batch: object, has_target: bool) -> None:
         self._has_target = has_target
-        self._order = [getattr(model, "main_input_name", ""), *inspect.signature(model.forward).parameters]
+        self._order = [getattr(model, "main_input_name", ""), *parameters_of(model.forward)]
         self.names: list[str] = []
         self.integers: list[int] = []
         self.unread: set[int] = set()  # the indices of the integers that may change; tracing removes some

@@ -25,18 +25,25 @@ def comes_from_model(frame: types.FrameType, module: Module, model: Module) -> b
     variables = {**frame.f_builtins, **frame.f_globals, **frame.f_locals}
     assigned: dict[str, bool] = {}  # the result at each variable's last assignment
     values: list[object] = [None, None, None]  # what each instruction has loaded, where that is known
+
+    def accessed(otherwise: bool) -> bool:
+        """Decides for a call such as ``enumerate(model)``, whose argument has just been loaded."""
+        is_whole = values[-1] is model or values[-1] is proxy
+        return values[-1] is model if is_whole and any(values[-2] is f for f in _ACCESSORS) else otherwise
+
     result = False
     for step in dis.get_instructions(frame.f_code):
         if step.offset > frame.f_lasti:
             break
         names = step.argval if isinstance(step.argval, tuple) else (step.argval,)  # Python 3.13 fuses two
         if step.opname.startswith("STORE_") and step.opname not in ("STORE_ATTR", "STORE_SUBSCR"):
-            assigned[names[0]], names = result, names[1:]
+            count = step.opname.count("STORE_")
+            assigned.update(dict.fromkeys(names[:count], result))
+            names = names[count:]
         if step.opname.startswith(_VARIABLES):
             for name in names:
                 values.append(variables.get(name))
-                if values[-1] is model and any(values[-2] is each for each in _ACCESSORS):
-                    result = True
+                result = accessed(result)
                 result = assigned.get(name, False) if id(values[-1]) in holders else result
         elif step.opname in ("LOAD_ATTR", "LOAD_METHOD"):
             owner = values[-1]
@@ -46,6 +53,7 @@ def comes_from_model(frame: types.FrameType, module: Module, model: Module) -> b
             )
             if is_access or (id(values[-1]) in holders and id(owner) not in holders):
                 result = owner is model
+            result = accessed(result)
         elif step.opname not in ("EXTENDED_ARG", "PUSH_NULL"):
             if (container := _container(step, values)) is model or container is proxy:
                 result = container is model

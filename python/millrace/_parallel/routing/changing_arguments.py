@@ -1,6 +1,5 @@
 """Names the argument or the size for which a conversion does not hold, with a remedy."""
 
-import inspect
 import numbers
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -10,6 +9,7 @@ from torch.nn import Module
 
 from ..._convert.calls.arguments import Form
 from ..._convert.calls.conversion import CallConversion
+from ..._convert.module.signatures import parameters_of
 
 Change = tuple[str, str]  # what has changed, and the remedy
 
@@ -19,7 +19,7 @@ _FOR_NUMBERS = "pass it as a tensor, or give it only a few values"
 def _by_name(module: Module, form: Any) -> dict[str, Any]:
     """Returns the form of each argument."""
     (_, _, positional), (_, keywords, values) = form[2][:2]
-    parameters = inspect.signature(module.forward).parameters.values()
+    parameters = parameters_of(module.forward).values()
     known = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
     names = [known[index] if index < len(known) else f"args[{index}]" for index in range(len(positional))]
     return dict(zip([*names, *keywords], [*positional, *values], strict=True))

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from inspect import Parameter, signature
+from inspect import Parameter
 from typing import Any, NoReturn, TypeGuard, TypeVar
 
 import torch
@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.utils.data import default_collate
 
 from ..._convert.module.batch import mapping_like
+from ..._convert.module.signatures import parameters_of
 from ..._convert.module.state import uncompiled
 from ..._errors import Error, invalid
 
@@ -49,7 +50,7 @@ class Columns:
 
     def __init__(self, model: torch.nn.Module, hides_text: bool = True) -> None:
         self._hides_text = hides_text
-        parameters = signature(uncompiled(model).forward).parameters
+        parameters = parameters_of(uncompiled(model).forward)
         takes_any = any(each.kind is Parameter.VAR_KEYWORD for each in parameters.values())
         self._keywords = None if takes_any else set(parameters)
         named = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)

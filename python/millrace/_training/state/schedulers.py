@@ -1,6 +1,5 @@
 """Advances learning rate schedulers: per step, per epoch, or on each evaluation."""
 
-import inspect
 import warnings
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -10,6 +9,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LambdaLR
 
 from ... import _torch
+from ..._convert.module.signatures import parameters_of
 from ..._errors import invalid
 from ..._optimizer import as_list
 from ..serialization import has_state, pack, unpack
@@ -111,7 +111,7 @@ def _steps_made(scheduler: object) -> int:
 
 def _calls_of(scheduler: Any, interval: str) -> list[_Trigger]:
     """Decides when and how to advance a scheduler, from the argument that its ``step`` requires."""
-    parameters = inspect.signature(scheduler.step).parameters.values()
+    parameters = parameters_of(scheduler.step).values()
     required = [p.name for p in parameters if p.default is p.empty and p.kind <= p.POSITIONAL_OR_KEYWORD]
     argument = required[0] if len(required) == 1 else ""
     if not required:

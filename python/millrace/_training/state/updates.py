@@ -1,7 +1,6 @@
 """Supplies each step's optimizer settings, and makes the update where Millrace's optimizers cannot."""
 
 import contextlib
-import inspect
 from collections.abc import Callable, Iterator, Mapping
 from typing import TypedDict
 
@@ -9,6 +8,7 @@ import torch
 from torch import Tensor
 
 from ... import _torch
+from ..._convert.module.signatures import parameters_of
 from ..._errors import invalid, warn
 from ..._optimizer import OptimizerReader, Settings
 from ..._wording import counted
@@ -173,5 +173,5 @@ class Updates:
 
 def _needs_closure(optimizer: torch.optim.Optimizer) -> bool:
     """True for LBFGS, and for sharpness-aware optimizers, which declare the closure optional."""
-    closure = inspect.signature(type(optimizer).step).parameters.get("closure")
+    closure = parameters_of(type(optimizer).step).get("closure")
     return closure is not None and (closure.default is closure.empty or hasattr(optimizer, "first_step"))
