@@ -21,7 +21,7 @@ jobs:
       matrix:
         torch: ["2.15", "2.16"]
     env:
-      PYTHONS: 3.11 3.12 3.13
+      PYTHONS: 3.11 3.12 3.13 3.14
       TORCH: ${{ matrix.torch }}
     steps:
       - uses: actions/checkout@v5

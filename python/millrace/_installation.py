@@ -5,11 +5,26 @@ import os
 import re
 import sys
 from pathlib import Path
+from typing import NoReturn
 
 from . import _build
 
 PREFIX = Path(_build.__file__).resolve().parent
 PROGRAM = PREFIX / "bin" / "millrace"
+
+
+def _refuse(reason: str) -> NoReturn:
+    message = f"millrace {_build.VERSION} was built for {reason}"
+    # The command imports this before it can catch errors.
+    if sys.argv and Path(sys.argv[0]).name == "millrace":
+        sys.exit(message)
+    raise ImportError(message)
+
+
+def _check_python() -> None:
+    found = f"{sys.version_info[0]}.{sys.version_info[1]}"
+    if found != _build.PYTHON_VERSION:
+        _refuse(f"Python {_build.PYTHON_VERSION}, but {sys.executable} is {found}. Install it with this one.")
 
 
 def _find_torch() -> Path:
@@ -24,17 +39,14 @@ def _find_torch() -> Path:
         if match and match[2] == _build.TORCH_VERSION:
             return folder
         found = f"{folder} holds {f'PyTorch {match[1]}' if match else 'an unknown version'}"
-    message = (
-        f"millrace {_build.VERSION} was built for PyTorch {_build.TORCH_VERSION}, but {found}. "
+    _refuse(
+        f"PyTorch {_build.TORCH_VERSION}, but {found}. "
         f"Run `pip install 'torch=={_build.TORCH_VERSION}.*'`, or install the wheel for your PyTorch, "
         "or build Millrace for it with `pip install --no-build-isolation .`"
     )
-    # The command imports this before it can catch errors.
-    if sys.argv and Path(sys.argv[0]).name == "millrace":
-        sys.exit(message)
-    raise ImportError(message)
 
 
+_check_python()
 TORCH = _find_torch()
 
 

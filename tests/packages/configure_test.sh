@@ -36,6 +36,8 @@ test "$(tolerated_steps -DMILLRACE_CUDA=OFF -DMILLRACE_TESTS=ON)" = 0
 
 mkdir -p old/lib old/include/torch/headeronly
 touch old/lib/libtorch_cpu.so
-printf '#define TORCH_VERSION_%s\n' 'MAJOR 2' 'MINOR 14' > old/include/torch/headeronly/version.h
-cmake -S "$root" -B millrace -DMILLRACE_TORCH_ROOT="$work/old" 2> refusal && exit 1
-grep -q "needs libtorch 2.15 or 2.16" refusal
+for minor in 14 99; do
+  printf '#define TORCH_VERSION_%s\n' 'MAJOR 2' "MINOR $minor" > old/include/torch/headeronly/version.h
+  cmake -S "$root" -B millrace -DMILLRACE_TORCH_ROOT="$work/old" 2> refusal && exit 1
+  grep -q "needs libtorch 2.15 or 2.16 (found: '2.$minor').*planning commands only" refusal
+done

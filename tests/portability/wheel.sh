@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # Builds the wheels for the active PyTorch. Each is installed with only pip into a new environment outside the
-# checkout, and runs the README's example. PYTHONS limits the versions.
+# checkout, and runs the README's example and the tests of what depends on the interpreter.
+# PYTHONS limits the versions.
 set -euo pipefail
 source scripts/toolchain.sh
 source tests/packages/installation.sh
-export PYTHONS=${PYTHONS:-3.11 3.12 3.13}
+export PYTHONS=${PYTHONS:-3.11 3.12 3.13 3.14}
 "$root/scripts/build_wheel.sh" dist
 
 for version in $PYTHONS; do
@@ -13,6 +14,8 @@ for version in $PYTHONS; do
   "$toolchain/../python-$version/bin/python" -m venv env
   env/bin/pip install --quiet --no-compile "$wheel"
   try_readme
+  env/bin/pip install --quiet --no-compile --constraint "$root/requirements/tests.txt" pytest pytest-timeout
+  env/bin/python -I -m pytest "$root"/tests/python/test_{interpreter,changed_code}.py
 done
 
 # The libraries are the same in all wheels, so the rest looks at the last one.
