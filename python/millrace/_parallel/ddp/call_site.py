@@ -73,7 +73,7 @@ def _container(step: dis.Instruction, values: list[object]) -> object:
     if step.opname == "BINARY_SUBSCR" or step.argrepr == "[]":
         return values[-2]
     if step.opname in ("BUILD_SLICE", "BINARY_SLICE"):
-        return values[-3]
+        return values[-4 if step.arg == 3 else -3]  # the slice may have a step
     if step.opname == "GET_ITER":
         return values[-1]
     return None
