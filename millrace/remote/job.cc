@@ -245,7 +245,10 @@ std::shared_ptr<CallProgram> Job::load(const LoadProgram& command) {
 }
 
 std::string Job::regroup() {
+  // Each generation has new threads, whose heaps would keep the messages that measure the links.
+  const TransientMemory transient;
   std::vector<std::string> causes;
+  std::vector<int> unmeasured;  // the members of the last attempt
   while (true) {
     const std::optional<Error> failure = world_ != nullptr ? world().first_cause() : std::nullopt;
     exit_world();
@@ -254,6 +257,9 @@ std::string Job::regroup() {
       causes.push_back(membership_.regroup(failure.value_or(otherwise)).cause);
     }
     enter_world();
+    if (std::exchange(unmeasured, members()) == members()) {  // no loss explains that failure
+      dismiss_newcomers();
+    }
     try {
       measure_newcomers();
       return join(causes, "; ");
@@ -262,7 +268,6 @@ std::string Job::regroup() {
         throw;
       }
       abort(Error(ErrorCode::kPeerLost, error.message()));
-      dismiss_newcomers();
     }
   }
 }

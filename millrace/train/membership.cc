@@ -204,6 +204,14 @@ Regrouping Membership::regroup(const Error& failure) {
     const auto num_survivors = static_cast<int>(next.members.size());
     attempts = result.survivors == last_survivors ? attempts + 1 : 1;
     last_survivors = result.survivors;
+    // A newcomer that cannot connect must not end the others' run. It is blamed only if no loss
+    // explains the failed attempt.
+    if (leads() && attempts > 1 && num_survivors > 1 && result.survivors.back() < 0) {
+      const auto first = std::find(result.survivors.begin() + 1, result.survivors.end(), -1);
+      std::for_each(next.members.begin() + (first - result.survivors.begin()), next.members.end(),
+                    [this](int member) { control_->dismiss(member, "could not connect"); });
+      continue;
+    }
     try {
       if (num_survivors > 1) {
         enter_world(result.workers);
@@ -218,12 +226,6 @@ Regrouping Membership::regroup(const Error& failure) {
       }
     }
     world_.reset();
-    // A newcomer that cannot connect must not end the others' run.
-    for (std::size_t process = 1; leads() && process < next.members.size(); ++process) {
-      if (result.survivors[process] < 0) {
-        control_->dismiss(next.members[process], "could not connect");
-      }
-    }
     if (attempts == kRegroupAttempts) {
       break;
     }

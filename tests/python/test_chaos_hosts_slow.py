@@ -1,7 +1,11 @@
-"""A script's hosts sleep, lose their links, crash and return. They have a real sshd, and no Millrace."""
+"""A script's hosts sleep, lose their links, crash and return. They have a real sshd, and no Millrace.
+
+CHAOS_SEEDS selects the runs with adapters: `0-49` is fifty of them, and `7` is one.
+"""
 
 import itertools
 import json
+import os
 import random
 import re
 import shutil
@@ -14,6 +18,8 @@ import pytest
 from ssh_hosts import LAN, TUNNEL, SshHosts, wait_until
 
 SCRIPT = str(Path(__file__).with_name("interrupted_training.py"))
+TUNING = str(Path(__file__).with_name("interrupted_tuning.py"))
+SEEDS = [int(each) for each in os.environ.get("CHAOS_SEEDS", "0-9").split("-")]
 NAMES = ["node1", "node2", "node3"]
 TIMEOUT_S = 12
 
@@ -32,10 +38,10 @@ def hosts(caches):
         yield made
 
 
-def start_training(hosts, kind, *options, **parallel):
+def start_training(hosts, kind, *options, script=SCRIPT, **parallel):
     """Every host gets layers, although the model is too small to gain from that."""
     keys = json.dumps({"workers": len(NAMES), "replicas": 1} | parallel)
-    run = hosts.millrace("run", "--hosts", "hosts.txt", *options, SCRIPT, kind, keys)
+    run = hosts.millrace("run", "--hosts", "hosts.txt", *options, script, kind, keys)
     run.await_line("^step 3$")
     return run
 
@@ -53,7 +59,7 @@ def await_all_in_use(hosts, run):
         ]
         return sorted(row["host"] for row in rows if row.get("layers", "no layers") != "no layers") == NAMES
 
-    wait_until(are_in_use, explain=lambda: re.sub(r"(?m)^step \d+\n", "", run.text), pause_s=1)
+    wait_until(lambda: run.process.poll() is not None or are_in_use(), explain=lambda: re.sub(r"(?m)^step \d+\n", "", run.text), pause_s=1)
     await_steps(run)
 
 
@@ -71,14 +77,48 @@ def disturb(hosts, fault, host, seconds):
         time.sleep(seconds)
 
 
-@pytest.mark.parametrize("seed", range(10))
-def test_lora_loses_nothing_and_uses_every_host_that_returns(hosts, seed):
-    run, draw = start_training(hosts, "lora", timeout_s=TIMEOUT_S), random.Random(seed)
-    for fault in draw.sample(["sleep", "cut", "kill"], 2):
-        time.sleep(2 * draw.random())  # the second may fall into the recovery from the first
-        disturb(hosts, fault, draw.choice([2, 3]), draw.uniform(0, 1.5 * TIMEOUT_S))
-    await_steps(run)
+def await_return(hosts, run):
+    """A change of the host file ends the pause before a lost host is tried again."""
+    await_steps(run, 2)
+    Path("hosts.txt").write_text("\n".join([*NAMES, f"# {len(run.lines)}"]))
     await_all_in_use(hosts, run)
+
+
+@pytest.mark.parametrize("seed", range(SEEDS[0], SEEDS[-1] + 1))
+def test_lora_loses_nothing_and_uses_every_host_that_returns(hosts, seed):
+    draw = random.Random(seed)
+    layout = draw.choice([{"replicas": 1}, {"replicas": 1}, {"replicas": 3}])
+    run = start_training(hosts, str(seed), script=TUNING, timeout_s=TIMEOUT_S, **layout)
+    for _ in range(2):
+        for fault in draw.sample(["sleep", "cut", "kill", "kill", "kill"], 2):
+            time.sleep(2 * draw.random() ** 2)  # the second may fall into the recovery from the first
+            seconds = 0 if fault == "kill" else draw.uniform(0, 1.5 * TIMEOUT_S)
+            disturb(hosts, fault, draw.choice([2, 3]), seconds)
+        await_return(hosts, run)
+    finish_training(hosts, run)
+
+
+def test_ctrl_c_ends_the_wait_of_lora_for_a_silent_host(hosts):
+    run = start_training(hosts, "lora", timeout_s=600)
+    script = int(re.search(r"process (\d+) starts", run.text)[1])
+    with hosts.asleep(2):
+        run.await_line("waiting for node2")
+        hosts.signal([script], signal.SIGINT)
+        assert run.process.wait(120) != 0
+    run.await_line("KeyboardInterrupt")
+
+
+def test_returns_of_a_host_cost_the_others_no_memory(hosts):
+    run, megabytes = start_training(hosts, "lora"), []
+    others = [re.search(r"process (\d+) starts", run.text)[1], *hosts.processes(2, "internal-worker")]
+    for _ in range(6):
+        lines = len(run.lines)
+        hosts.kill_worker(3)
+        run.await_line("lost the worker on node3|node3.*was killed", lines)
+        await_return(hosts, run)
+        statuses = (Path(f"/proc/{each}/status").read_text() for each in others)
+        megabytes.append(sum(int(re.search(r"RssAnon:\s*(\d+)", each)[1]) for each in statuses) >> 10)
+    assert megabytes[-1] - megabytes[0] < 32, megabytes  # measuring a link takes 16 at each end
     finish_training(hosts, run)
 
 

@@ -1,5 +1,6 @@
 """What happens when a worker ends, and what ends the workers."""
 
+import copy
 import gc
 import signal
 import time
@@ -20,7 +21,7 @@ from hosting import (
 )
 
 import millrace
-from millrace._remote import moves
+from millrace._remote import history, moves
 
 pytestmark = pytest.mark.filterwarnings("ignore:millrace. lost the worker", "error:millrace. some weights")
 
@@ -45,6 +46,73 @@ def test_adapters_train_on_without_any_worker():
 
     with pytest.warns(UserWarning, match=r"lost the worker on localhost \(process \d\)"):
         assert_same_on_hosts(script)
+
+
+def lose_a_worker(model):
+    if remote_sites(model.parameters()):
+        kill_worker()
+
+
+def merge(model, sign):
+    for block in model.blocks:
+        block.up.base.weight.data += sign * (block.up.b.weight @ block.up.a.weight).detach()
+
+
+@pytest.mark.parametrize("delays", [False, True])
+def test_pending_gradients_are_computed_again_with_the_weights_of_their_calls(delays):
+    def script(wrap):
+        model = wrap(with_adapters(LanguageModel(blocks=3)))
+        adapters = [each for each in model.parameters() if each.requires_grad]
+        optimizer, late = torch.optim.SGD(adapters, 0.1), {}
+        delays_by_hand = delays and not remote_sites(model.parameters())
+        for step in range(6):
+            for call in range(2):
+                model(tokens())[0].backward()
+                if (step, call) in [(2, 0), (3, 1), (4, 1)]:
+                    merge(model, 1)
+            if step in (2, 4):  # the second loss leaves no worker
+                lose_a_worker(model)
+            for each in adapters if delays_by_hand else ():
+                each.grad, late[each] = late.get(each), each.grad
+            yield torch.nn.utils.clip_grad_norm_(adapters, 1)
+            optimizer.step()
+            optimizer.zero_grad()
+        assert not remote_sites(model.parameters())
+
+    parallel = {"workers": 3} | ({"schedule": "pipedream-2bw"} if delays else {})
+    (explanation,) = assert_same_on_hosts(script, parallel)
+    assert explanation.native_share == 1
+
+
+def test_the_script_restores_written_weights_and_the_results_of_operators(monkeypatch):
+    def script(wrap):
+        model = wrap(with_adapters(LanguageModel(blocks=3)))
+        train_step(model, torch.optim.SGD(model.parameters(), 0.1))
+        best = copy.deepcopy(model.state_dict())
+        merge(model, 1)
+        model.load_state_dict({name: 2 * each for name, each in model.state_dict().items()})
+        model.float().double()
+        hidden = model.embedding.weight[tokens()]
+        for block in model.blocks:
+            shift = torch.rand(8).double()
+            hidden = block.forward(hidden).add_(shift)
+            shift.zero_()  # the operator has read the old values
+        cache = hidden.new_zeros(2, *hidden.shape)
+        cache[1] = hidden.detach()
+        cache[0].copy_(torch.ones(hidden.shape))
+        lose_a_worker(model)
+        hidden.square().sum().backward()
+        yield from (cache, *best.values(), model.blocks[-1].up.a.weight.grad, model(tokens())[0])
+
+        monkeypatch.setattr(history, "_REVIEWED_BYTES", 1 << 16)
+        total, before = model.blocks[-1].down.bias * 1, history.Contents.kept_bytes
+        for _ in range(300):
+            total.mul_(0.99).add_(1)
+        assert history.Contents.kept_bytes < before + (1 << 17)
+        lose_a_worker(model)
+        yield total
+
+    assert_same_on_hosts(script, {"workers": 3})
 
 
 def test_an_operator_runs_once_although_the_workers_regroup_and_ctrl_c_arrives(monkeypatch):

@@ -511,8 +511,8 @@ double ControlPlane::silence_limit_s(int member) const {
 
 bool ControlPlane::is_overdue(int member) const {
   const double silence_s = clock_.silence_s(member);
-  const bool is_interrupted = peers_.at(member).patience_s > 0 && silence_s > kLeastSilenceS / 2 &&
-                              last_interrupt_s() > monotonic_s() - silence_s;
+  const bool is_interrupted =
+      leads() && silence_s > kLeastSilenceS / 2 && last_interrupt_s() > monotonic_s() - silence_s;
   return silence_s > silence_limit_s(member) ||
          (is_interrupted && silence_s > kInterruptedSilenceS);
 }

@@ -48,7 +48,7 @@ struct ControlEvent {
 
 class ControlPlane {
  public:
-  // A process is given up after `timeout_s` without a heartbeat.
+  // A process is given up after `timeout_s` without a heartbeat, or soon after Ctrl-C in process 0.
   ControlPlane(Rendezvous meeting, double timeout_s);
   ~ControlPlane();
 
@@ -58,7 +58,7 @@ class ControlPlane {
   int num_members() const;  // so far, with the lost ones
 
   // Gives a member `seconds` instead of the timeout, for its heartbeats and to regroup. 0 undoes
-  // that. Ctrl-C ends such a wait for a silent member. These three ignore a member that is lost.
+  // that. These three ignore a member that is lost.
   void set_patience(int member, double seconds);
   double silence_s(int member) const;
   // In process 0: closes the member's connection, as after a timeout.

@@ -6,6 +6,7 @@
 - ``handle`` is a tensor in such a storage, and ``tensor`` makes it behave like any other.
 - ``operators`` runs an operator on handles: ``results`` predicts its results, ``sites`` chooses where it
   runs, and ``operands`` brings its operands there. The script waits only when it reads a value.
+  ``recording`` adds it to the ``history`` from which the script restores what a lost worker held.
 - ``moves`` turns the script's tensors into handles and back, without changing their Python objects.
   ``optimizers`` moves an optimizer's state to its weights.
 - ``placement`` gives each weight of a model a site, from a profile or from the estimates of ``structure``.

@@ -119,6 +119,7 @@ class WeightCopies:
                     stamp, RemoteStorage(self._fleet, site, len(values))
                 )
                 copy.held.copy, copy.held.known_checksum, copy.held.is_frozen = values, checksum, True
+                copy.held.is_mirror = True
             copy.stamp = stamp
         storages = [self._frozen[key, site].held for key, site, *_ in wanted]
         if not all(held.number for held in storages):

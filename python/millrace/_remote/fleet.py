@@ -267,7 +267,7 @@ class Fleet:
         cause, members = self.job.regroup(), self.job.members()
         lost = [link for link in self.links if link.member not in members and not link.is_lost]
         for link in lost:
-            link.is_lost = True
+            link.lose()
         notes = self._add_measured()
         for process, link in enumerate((link for link in self.links if not link.is_lost), 1):
             link.rejoin(process)

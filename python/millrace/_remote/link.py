@@ -107,6 +107,9 @@ class WorkerLink:
         later = [each for each in self._batches if each[0] > self.awaited]
         self._batches, self._kept_bytes, self._sent = later, 0, 0
 
+    def lose(self) -> None:
+        self.is_lost, self._commands, self._payload, self._batches = True, [], [], []
+
     def rejoin(self, process: int) -> None:
         self._close_batch(False)  # its programs and calls belong to the old generation
         self.process, self._generation, self._sent = process, self._job.generation(), 0

@@ -11,6 +11,7 @@ from torch import Tensor
 from .. import _native
 from .fleet import Fleet, Site
 from .handle import DTYPE_NAMES, Handle, Ref, View, bytes_of
+from .history import Contents
 from .sites import copied_weights, size_of
 from .storage import RemoteStorage, fetch, upload, upload_part
 
@@ -34,11 +35,11 @@ _recent = deque[tuple["weakref.ref[torch.UntypedStorage]", Site, int]]()
 
 
 def operands_at(
-    fleet: Fleet, site: Site, tensors: Sequence[Tensor], keeps: bool = True, on_host: bool = False
+    fleet: Fleet, site: Site, tensors: Sequence[Tensor], keeps: bool = True, on_host: bool = False, records: bool = False
 ) -> list[StoredView]:
     """Returns where the site has these values. With ``keeps``, a copy stays until its tensor changes.
 
-    Copies ``on_host`` stay in the worker's host memory.
+    Copies ``on_host`` stay in the worker's host memory. With ``records``, each copy gets an origin.
     """
     is_there = [isinstance(each, Handle) and each.held.location() is site for each in tensors]
     if all(is_there):
@@ -46,7 +47,7 @@ def operands_at(
     else:
         away = {id(each): each for each, there in zip(tensors, is_there, strict=True) if not there}
         values = current_values(list(away.values()))
-        copies = dict(zip(away, _copies_at(fleet, site, values, keeps, on_host), strict=True))
+        copies = dict(zip(away, _copies_at(fleet, site, values, keeps, on_host, records), strict=True))
         operands = [
             StoredView(each.held, View.of(each)) if there else copies[id(each)]  # type: ignore[attr-defined]
             for each, there in zip(tensors, is_there, strict=True)
@@ -86,19 +87,20 @@ def _is_small_part(tensor: Tensor) -> bool:
 
 
 def _copies_at(
-    fleet: Fleet, site: Site, tensors: list[Tensor], keeps: bool, on_host: bool
+    fleet: Fleet, site: Site, tensors: list[Tensor], keeps: bool, on_host: bool, records: bool
 ) -> list[StoredView]:
     """Tensors on a GPU share one wait for their download."""
     compact = list(map(_compact, tensors))
     contents = [bytes_of(each) for each in compact]
     on_gpus = [each for each in contents if not each.is_cpu]
     downloads = iter(_native.download_all(on_gpus) if on_gpus else ())
-    return [
-        _copy_at(
-            fleet, site, own, values if values.is_cpu else next(downloads), keeps and own is given, on_host
-        )
-        for given, own, values in zip(tensors, compact, contents, strict=True)
-    ]
+    copies = []
+    for given, own, values in zip(tensors, compact, contents, strict=True):
+        on_cpu = values if values.is_cpu else next(downloads)
+        copies.append(copy := _copy_at(fleet, site, own, on_cpu, keeps and own is given, on_host))
+        if records and copy.held.origin is None:
+            copy.held.origin = Contents(on_cpu.clone())
+    return copies
 
 
 def _compact(tensor: Tensor) -> Tensor:
@@ -117,7 +119,7 @@ def _copy_at(
     known, held = _copies.get(memory, {}).get(site, ("", None)) if checksum else ("", None)
     if held is None or known != checksum:
         held = RemoteStorage(fleet, site, values.numel())
-        held.copy, held.is_in_host_memory = values, on_host
+        held.copy, held.is_in_host_memory, held.is_mirror = values, on_host, True
         upload([held])
         if checksum:
             _copies.setdefault(memory, {})[site] = checksum, held

@@ -17,9 +17,10 @@ from .fleet import Fleet, Regrouped, Site
 from .handle import DTYPE_NAMES, Handle, View, bytes_of, site_of
 from .link import WorkerLink
 from .operands import StoredView, current_values, operands_at
+from .recording import record
 from .results import OperatorInfo, Predicted, Prediction, info_of, on_meta, predict, tensors_in
 from .sites import choose_site, size_of
-from .storage import RemoteStorage, fetch, upload
+from .storage import RemoteStorage, shorten_histories, upload
 
 # A handle has no flags for these views, so they become read-only copies.
 _REPLACED = {aten._conj.default: aten._conj_physical.default, aten._neg_view.default: aten.neg.default}
@@ -95,10 +96,16 @@ class _Operation:
             prediction = predict(info, self._values, tensors)
             if prediction is not None and prediction.needs_no_values:
                 return self._returned(prediction, itertools.repeat(None))
-            try:
-                return self._compute(prediction, site)
-            except Regrouped:  # its worker was lost, so it has not run; the operands may be lost too
-                return self._compute(prediction, None)
+            for each in self._written:  # a watcher may run a call, and that may move weights
+                if isinstance(each, Handle):
+                    each.held.tell_watchers()
+            while True:
+                regroupings = self._fleet.regroupings
+                try:
+                    return self._compute(prediction, site)
+                except Regrouped:  # its worker was lost, so it has not run
+                    if self._fleet.regroupings == regroupings:
+                        raise
 
     def _compute(self, prediction: Prediction | None, site: Site | None) -> object:
         info, tensors = self._info, self._tensors
@@ -163,12 +170,16 @@ class _Operation:
         info, fleet, tensors = self._info, self._fleet, self._tensors
         written = self._written + self._statistics()
         away = [each for each in written if site_of(each, fleet) is not site]
-        reads = not info.ignores_values
-        operands = operands_at(fleet, site, tensors, keeps=not away) if reads else []
+        reads, records = not info.ignores_values, not link.has_only_copies
+        operands = operands_at(fleet, site, tensors, keeps=not away, records=records) if reads else []
+        if site.is_lost:
+            raise Regrouped(f"{site.name} was lost", code="peer-lost")
         refs = [each.ref for each in operands] if reads else [View.of(each).ref(0) for each in tensors]
-        for each in written:
-            if isinstance(each, Handle) and each.held.site is site:
-                each.held.before_write()
+        step = record(info, self._values, tensors, operands, self._first.device) if records else None
+        ids = set(map(id, written))
+        targets = {held for each, (held, _) in zip(tensors, operands, strict=False) if id(each) in ids}
+        for held in targets:
+            held.before_write(is_recorded=step is not None)
         command = {"do": "op", "op": info.name, "in": refs, "device": site.index} | self._arguments()
         made: list[Any]
         if prediction is not None and self._is_confirmed(site, prediction):
@@ -180,6 +191,9 @@ class _Operation:
             (found,) = fleet.ask(link, command).answers
             made = [ref and self._first.from_worker(fleet, site, ref) for ref in found]
             prediction = self._confirm(site, prediction, made)
+        if step is not None:
+            step.note_results(operands, targets, made)
+            shorten_histories(fleet)
         if (info.ignores_values or info.is_copy) and made[0] is not None:
             made[0].held.follow(self._first.held)
         for tensor, operand in zip(tensors, operands, strict=False) if away else ():
@@ -374,8 +388,6 @@ def adopt_values(handle: Handle, values: Tensor) -> None:
 
 
 def _write_back(tensor: Tensor, operand: StoredView, like: Handle) -> None:
-    operand.held.copy = None
-    fetch([operand.held])
     tensor.copy_(like.create(operand.held, operand.view).current())
 
 

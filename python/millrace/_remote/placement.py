@@ -6,10 +6,11 @@ With several GPUs in the script's process it does so only if memory is short, be
 tensors beside the weights. Frozen weights that their site has no room for are streamed.
 """
 
+import contextlib
 import copy
 import weakref
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from torch import Tensor
@@ -23,7 +24,7 @@ from .._native import StageChanges
 from .._quantized import codes_of
 from . import hooks, moves
 from .copies import WeightCopies
-from .fleet import Fleet, Site
+from .fleet import Fleet, Regrouped, Site
 from .handle import Handle
 from .ledger import Ledger
 from .mover import Mover
@@ -31,7 +32,7 @@ from .operands import forget_copies
 from .placed_weights import PlacedWeights
 from .planning import SitePlan, SitePlanner, names_layout, without_layout
 from .sites import size_of
-from .storage import Progress, review_only_copies, upload
+from .storage import Progress, fetch, review_only_copies, upload
 from .structure import LayerCosts, estimated_costs, registered_tensors, weights_of
 
 ChooseSites = Callable[[LayerCosts, list[Site]], list[Site]]
@@ -73,7 +74,7 @@ class Placement:
         self._model, self._mover = weakref.ref(model), Mover(model, self.weights)
         self._overrule = overrule
         self._is_profiled = self._needs_review = self._has_layout = False
-        self._live = fleet.live_sites
+        self._live, self._regroupings = fleet.live_sites, fleet.regroupings  # when it was last refreshed
         self._has_checked_room = False
         self._settled: object = None  # the model's state when its weights were last placed
         self._can_train = False  # whether training was then found to fit
@@ -180,10 +181,34 @@ class Placement:
 
     def refresh(self, trains: bool = False) -> None:
         """Places new weights, and those that the script has replaced or that a lost worker held."""
-        fleet, model, weights = self.fleet, self._model(), self.weights
-        if model is None:
-            return
-        fleet.notice_losses()
+        if (model := self._model()) is not None:
+            self.fleet.notice_losses()
+            self._refresh(model, trains)
+            while self.is_stale:  # moving the weights has shown another loss
+                self._refresh(model, trains)
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether the workers have regrouped since the last ``refresh``. Any wait for one may do that."""
+        return self._regroupings != self.fleet.regroupings
+
+    def check_current(self) -> None:
+        if self.is_stale:
+            raise Regrouped("the workers have regrouped", code="peer-lost")
+
+    @contextlib.contextmanager
+    def staying_current(self) -> Iterator[None]:
+        """Surrounds work that numbers the sites. If it becomes stale, its result or failure means nothing."""
+        self.check_current()
+        try:
+            yield
+        except Exception:
+            self.check_current()
+            raise
+        self.check_current()
+
+    def _refresh(self, model: Module, trains: bool) -> None:
+        fleet, weights, regroupings = self.fleet, self.weights, self.fleet.regroupings
         if self._live != fleet.live_sites:
             self._follow_hosts(model)
         moves.move_accumulators(fleet)
@@ -195,6 +220,7 @@ class Placement:
             self._follow(model, trains)
             self._settled, self._can_train = self._state_of(model), trains
         weights.note_versions()
+        self._regroupings = regroupings
 
     def _state_of(self, model: Module) -> object:
         """Returns a value that stays equal while no weight needs another place."""
@@ -240,11 +266,12 @@ class Placement:
     def _follow_hosts(self, model: Module) -> None:
         """Places the weights again after a loss. For a new host, the next training call decides."""
         self.planner.cluster.add_new_sites()
+        live = self.fleet.live_sites
         if self.reviewed is None or any(site.is_lost for site in self._live):
             self._place_again(model)
-        if not set(self._live) >= set(self.fleet.live_sites):
+        if not set(self._live) >= set(live):
             self.forget_review()
-        self._live = self.fleet.live_sites
+        self._live = live
 
     def _place_again(self, model: Module) -> None:
         for tensor, _ in self.weights:
@@ -298,6 +325,8 @@ class Placement:
         self.weights.follow(model)
         self.weights.keeps_trained = self._should_keep_trained()
         self._mover.apply(model)
+        if self.weights.keeps_trained and self.weights.trained():  # some may have been frozen only now
+            fetch(each.held for each, _ in self.weights if isinstance(each, Handle) and each.held.is_irreplaceable)
         review_only_copies(self.fleet)
 
     def _should_keep_trained(self) -> bool:

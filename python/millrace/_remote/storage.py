@@ -1,5 +1,6 @@
 """Memory that a worker holds for the script, and its transfer in both directions."""
 
+import contextlib
 import ctypes
 import itertools
 import weakref
@@ -13,6 +14,7 @@ from torch import Tensor
 from .. import _mapped, _native
 from .._hosts import in_phase
 from .fleet import Fleet, Regrouped, Site
+from .history import Contents, restore
 from .interrupted_save import set_aside_interrupted_save
 from .link import WorkerLink
 
@@ -33,19 +35,23 @@ class RemoteStorage:
     They are sent only when the worker first needs them. At the script's own site, ``copy`` is the memory
     itself. ``example`` has the values of some earlier time, on which conversions are checked. A storage that
     was made like a weight, as an optimizer's state is, has that weight as its ``leader`` and moves with it.
+    Without a copy, its ``origin`` tells how to restore it if its worker is lost.
     """
 
     copy: Tensor | None = None
     example: Tensor | None = None
+    origin: Contents | None = None
     leader: "RemoteStorage | None" = None
     number = writes = 0
     is_weight = is_frozen = is_streamed = False
     is_copy_shared = False  # with a clone
+    is_mirror = False  # of memory that the script has elsewhere
     was_cloned = is_read_only = False
     is_in_host_memory = False  # of its worker, although its site is a GPU
     known_checksum = ""  # of a copy that is never written
     lent_checksum = ""  # of the copy when the script got its address
     _followers: "weakref.WeakSet[RemoteStorage] | None" = None
+    _of_copy: "weakref.ref[Contents] | None" = None
     _watchers: "tuple[weakref.ref[WriteWatcher], ...]" = ()
 
     def __init__(self, fleet: Fleet, site: Site, size: int) -> None:
@@ -63,7 +69,7 @@ class RemoteStorage:
 
     @property
     def is_lost(self) -> bool:
-        return self.copy is None and self.site.is_lost and self.size > 0
+        return self.copy is None and self.origin is None and self.site.is_lost and self.size > 0
 
     def location(self) -> Site:
         """Returns its site, which is the script's if its worker was lost and there is a copy."""
@@ -75,6 +81,30 @@ class RemoteStorage:
     def is_training_state(self) -> bool:
         """Whether it is a weight, or was made like a trained one, as gradients and optimizer state are."""
         return self.is_weight or (self.leader is not None and not self.leader.is_frozen)
+
+    @property
+    def is_irreplaceable(self) -> bool:
+        """Whether training cannot go on without its worker."""
+        return self.copy is None and self.is_training_state and not (self.is_frozen and self.origin)
+
+    def contents(self) -> Contents | None:
+        """Returns its present bytes for a history. Nothing is recorded for a worker whose loss is fatal."""
+        if self.site.link is not None and self.site.link.has_only_copies:
+            return None
+        if self.copy is None:
+            return self.origin
+        if (known := self._contents_in_copy()) is None:
+            known = Contents(self.copy, is_borrowed=True)
+            self._of_copy = weakref.ref(known)
+        return known
+
+    def _contents_in_copy(self) -> Contents | None:
+        known = self._of_copy() if self._of_copy else None
+        return known if known is not None and known.values is self.copy else None
+
+    def _before_copy_is_written(self) -> None:
+        if (known := self._contents_in_copy()) is not None:
+            known.values = _mapped.in_file(self.values(), may_share=False)
 
     def check(self) -> None:
         if self.is_lost:
@@ -105,7 +135,7 @@ class RemoteStorage:
         others = [each for each in self._watchers if each() not in (None, watcher)]
         self._watchers = (*others, weakref.ref(watcher))
 
-    def _tell_watchers(self) -> None:
+    def tell_watchers(self) -> None:
         references, self._watchers = self._watchers, ()
         for reference in references:
             if (watcher := reference()) is not None:
@@ -116,14 +146,18 @@ class RemoteStorage:
             raise RuntimeError("cannot write through a conjugate view of a tensor that a worker holds")
         self.writes += 1
         if self._watchers:
-            self._tell_watchers()
+            self.tell_watchers()
 
-    def before_write(self) -> None:
-        """Call it before the memory at its site is written. A worker must have the values."""
+    def before_write(self, is_recorded: bool = False) -> None:
+        """Call it before the memory at its site is written. A worker must have the values.
+
+        If the write ``is_recorded``, the old values remain its origin until the caller sets the new one.
+        """
         self._count_write()
         if self.site.link is not None:
-            self.copy = None
-            self._note_only_copy()
+            self.copy, self.origin = None, self.contents() if is_recorded else None
+            if self.is_irreplaceable:
+                self._note_only_copy()
         elif self.is_copy_shared and self.copy is not None:
             self.copy = self.copy.clone()
         self.is_copy_shared = False
@@ -132,7 +166,7 @@ class RemoteStorage:
         """Takes these bytes as its new values. Its site must be a worker's."""
         self._count_write()
         self._free()
-        self.copy, self.is_copy_shared = values, False
+        self.copy, self.origin, self.is_copy_shared = values, None, False
         if self.example is not None:
             self.example = values
 
@@ -146,6 +180,7 @@ class RemoteStorage:
     def lend(self) -> Tensor:
         """Returns the current bytes for code that bypasses the dispatcher, and may write them."""
         values = self.own_values()
+        self._before_copy_is_written()
         if not self.lent_checksum and self.number:
             self.lent_checksum = _native.checksum(values.cpu())
         return values
@@ -156,18 +191,24 @@ class RemoteStorage:
         if before and self.copy is not None and _native.checksum(self.copy.cpu()) != before:
             self.replace(self.copy)
 
-    def clone(self) -> "RemoteStorage":
-        """Returns a storage at the same site, which shares the script's copy if there is one."""
+    def clone(self, in_script: bool = False) -> "RemoteStorage":
+        """Returns a storage at the same site, which shares the script's copy if the worker lacks this one.
+
+        With ``in_script`` it always does, and so takes none of the worker's memory until it is used.
+        """
         self.take_back()
-        clone, link = RemoteStorage(self.fleet, self.location(), self.size), self.site.link
+        if in_script:
+            self.values()
+        site = self.site if in_script else self.location()
+        clone, link = RemoteStorage(self.fleet, site, self.size), site.link
         clone.follow(self)
         clone.example = self.example
         if link is None and self.copy is not None:
             clone.copy = self.copy.clone()
-        elif link is None or not self.number:
+        elif link is None or not self.number or in_script:
             clone.copy, clone.is_copy_shared, self.is_copy_shared = self.copy, True, True
         else:
-            clone.number = next(self.fleet.numbers)
+            clone.number, clone.origin = next(self.fleet.numbers), self.contents()
             source, target = ([each.number, "uint8", 0, [self.size], [1]] for each in (self, clone))
             command = {"do": "op", "op": "aten::clone", "args": [{"value": "0"}, None]}
             self.fleet.send(link, command | {"in": [source], "out": [target], "device": self.site.index})
@@ -186,7 +227,7 @@ class RemoteStorage:
             return
         values = self.values()
         if site.link is None:  # where an ordinary tensor may write it unnoticed
-            self._tell_watchers()
+            self.tell_watchers()
         if site is self.site:
             return
         self._free()
@@ -194,6 +235,7 @@ class RemoteStorage:
         if site.link is None:
             if self.is_copy_shared or values.device != site.device:
                 self.copy = _mapped.in_file(values, may_share=False).to(site.device)
+            self._before_copy_is_written()
             self.example, self.is_copy_shared = None, False
 
 
@@ -208,11 +250,22 @@ def storages_of(fleet: Fleet) -> list[RemoteStorage]:
 def review_only_copies(fleet: Fleet) -> None:
     """Notes which workers no longer have the only copy of a trained tensor, as after a move."""
     if links := [link for link in fleet.links if link.has_only_copies and not link.is_lost]:
-        holders = {
-            each.site.link for each in storages_of(fleet) if each.copy is None and each.is_training_state
-        }
+        holders = {each.site.link for each in storages_of(fleet) if each.is_irreplaceable}
         for link in links:
             fleet.note_only_copies(link, link in holders)
+
+
+def shorten_histories(fleet: Fleet) -> None:
+    """Fetches the storages that operators have computed, unless that takes more memory than it frees.
+
+    Weights are always fetched, because their copies are in files. Call it after each recorded operator.
+    """
+    if not Contents.begin_review():
+        return
+    computed = [each for each in storages_of(fleet) if each.origin and each.origin.step]
+    if sum(each.size for each in computed) > Contents.kept_bytes:
+        computed = [each for each in computed if each.is_weight or each.leader is not None]
+    fetch(computed)
 
 
 def _by_worker(storages: Iterable[RemoteStorage]) -> dict[WorkerLink, list[RemoteStorage]]:
@@ -295,30 +348,48 @@ def _write(link: WorkerLink, storage: RemoteStorage, number: int, part: range) -
 
 
 def _release_copy(storage: RemoteStorage) -> None:
-    """Frees the script's memory. A weight stays in a file, to be saved or sent again."""
-    if storage.example is None and not storage.is_weight:
+    """Frees the script's memory. A weight stays in a file, to be saved or sent again.
+
+    So does any other tensor of the script, unless it shares the fate of a trained weight.
+    """
+    has_example = storage.example is not None or storage.is_weight
+    if not has_example and (storage.is_mirror or storage.is_training_state):
         storage.copy = None
     else:
-        storage.copy = storage.example = _mapped.in_file(storage.values(), may_share=True)
+        storage.copy = _mapped.in_file(storage.values(), may_share=True)
+        storage.example = storage.copy if has_example else None
         _native.release_pages(storage.copy)
 
 
 def fetch(storages: Iterable[RemoteStorage]) -> None:
-    """Gives each a current copy. Small ones take one round trip for all workers together."""
-    wanted = [each for each in storages if each.copy is None]
-    hosts = next((each.fleet.hosts for each in wanted if each.is_training_state), None)
-    try:
-        with in_phase(hosts, "fetching weights from the workers"):
-            _fetch(wanted)
-    except Regrouped:
+    """Gives each a current copy. Small ones take one round trip for all workers together.
+
+    It restores those of a lost worker, and raises ``Regrouped`` only if it cannot.
+    """
+    wanted = list(storages)
+    while wanted := [each for each in wanted if each.copy is None]:
         for each in wanted:
             each.check()
-        raise
+        if lost := next((each for each in wanted if each.origin and each.site.is_lost), None):
+            _restore_lost(lost.fleet)
+            continue
+        hosts = next((each.fleet.hosts for each in wanted if each.is_training_state), None)
+        with contextlib.suppress(Regrouped), in_phase(hosts, "fetching weights from the workers"):
+            _fetch(wanted)
+
+
+def _restore_lost(fleet: Fleet) -> None:
+    """Restores all at once, because their histories overlap."""
+    lost = {each: each.origin for each in storages_of(fleet) if each.origin and each.site.is_lost}
+    with in_phase(fleet.hosts, "computing a lost worker's tensors again"):
+        restore(lost.values())
+    for storage, origin in lost.items():
+        storage.copy, storage.origin, storage.is_copy_shared = origin.values, None, True
 
 
 def _fetch(storages: list[RemoteStorage]) -> None:
     for storage in (each for each in storages if not each.size):
-        storage.copy = _mapped.empty_in_file(0)
+        storage.copy, storage.origin = _mapped.empty_in_file(0), None
     rounds = {link: _read_rounds(group) for link, group in _by_worker(s for s in storages if s.size).items()}
     targets: dict[RemoteStorage, Tensor] = {}
     while asked := {link: parts for link, each in rounds.items() if (parts := next(each, None))}:
@@ -333,7 +404,7 @@ def _fetch(storages: list[RemoteStorage]) -> None:
                     targets[storage] = _empty_copy(storage)
                 targets[storage][offset : offset + count] = piece
                 if offset + count == storage.size:
-                    storage.copy = targets.pop(storage)
+                    storage.copy, storage.origin = targets.pop(storage), None
 
 
 def _empty_copy(storage: RemoteStorage) -> Tensor:

@@ -95,7 +95,7 @@ class Preserved:
             handle.held.watch(watcher or self)
 
     def before_write(self, storage: RemoteStorage) -> None:
-        clone = storage.clone()
+        clone = storage.clone(in_script=storage.is_frozen)
         with torch.inference_mode(False):
             for name in self._names.pop(storage):
                 self.tensors[name] = RemoteTensor.create(clone, View.of(self.tensors[name]))

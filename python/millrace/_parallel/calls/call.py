@@ -17,6 +17,7 @@ from ..._convert.ir.graph import Value
 from ..._convert.masks import with_full_masks_on_host
 from ..._convert.module import autocast, state
 from ..._convert.module.copies import contiguous_clones
+from ..._convert.module.modes import plain_operators
 from ..._devices import device_among, leaves_autocast, moved
 from ..._errors import Error, invalid
 from ..._native import Phase
@@ -30,7 +31,7 @@ from ..workers.accumulation import Accumulation, SummedCall
 from ..workers.base import PendingCall
 from ..workers.placed_calls import GradientSum, PlacedCall
 from . import nodes
-from .deferred import DeferredTensor, Forward, plain_operators, take_view
+from .deferred import DeferredTensor, Forward, take_view
 from .variant import PlannedProgram, Variant, is_fatal
 
 if TYPE_CHECKING:  # a run on one host does not load it
@@ -285,14 +286,23 @@ class ConvertedCall:
         if accumulation.delays:  # its passes read copies of the weights
             self._versions = {}
         show = None if has_kept else self.variant.runtime.report.timeline.adding_later(pending.lanes)
-        summed = SummedCall(lambda: self._repeat(seeds), self._release, show)
+        summed = SummedCall(lambda tensors: self._repeat(seeds, tensors), self._release, show)
         gradients = [] if has_kept else program.graphs.split(seeds, self._parts, self._symbols)
         scale = float(*seeds.values()) if has_kept else 1.0
         accumulation.add(pending, self._weights_with_gradients(seeds), gradients, scale, summed)
 
-    def _repeat(self, seeds: Values) -> dict[str, Tensor]:
-        """Computes the gradients of a pending backward pass again, by the names of the weights."""
-        with plain_operators(), state.patched(self, "_differentiated", set()):
+    def _repeat(self, seeds: Values, tensors: dict[str, Tensor]) -> dict[str, Tensor]:
+        """Computes the gradients of a pending backward pass again, by the names of the weights.
+
+        The ``tensors`` have the values that its own had then.
+        """
+        with (
+            plain_operators(),
+            state.patched(self, "_differentiated", set()),
+            state.patched(self, "_tensors", tensors),
+            state.patched(self, "_versions", {}),
+            state.patched(self, "_sums", {}),
+        ):
             found = self.backward(seeds, keeps_graph=True)
         return {name: found[value] for name, value in self._trace.sources.items() if value in found}
 

@@ -7,7 +7,7 @@ import contextlib
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import torch
@@ -22,7 +22,8 @@ from ..._convert.calls.views import ResultView
 from ..._convert.check.repeats import activation_bytes
 from ..._convert.ir import sizes
 from ..._convert.ir.graph import Value
-from ..._convert.module import autocast, state
+from ..._convert.module import state
+from ..._convert.module.modes import plain_operators
 from ..._errors import Error, warn
 from ..._indirect import IndirectTensor
 from ..._mapped import in_foreign_memory
@@ -183,20 +184,6 @@ class _Repetition:
                 self._outputs = self._workers.repeating(lambda: list(map(fetched, self._forward(tensors))))
                 self._snapshot, self._tensors, self._preserved = None, {}, Preserved({})
         return self._outputs
-
-
-@contextlib.contextmanager
-def plain_operators() -> Iterator[None]:
-    """Suspends the modes of whatever code reads an output."""
-    with (
-        _torch.disable_current_modes(),
-        _torch.DisableTorchFunction(),
-        _torch.DisableFuncTorch(),
-        torch.inference_mode(False),
-        torch.no_grad(),
-        autocast.disabled(),
-    ):
-        yield
 
 
 def take_view(view: ResultView, base: Tensor, symbols: Mapping[str, int]) -> Tensor:

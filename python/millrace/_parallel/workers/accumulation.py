@@ -4,8 +4,10 @@ A step's calls add to sums in their processes, which cross the links once. Until
 ``PendingGradient``. With a delay, it stands for the gradient of the previous step instead.
 """
 
+import functools
 import weakref
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -13,12 +15,15 @@ import torch
 from torch import Tensor
 
 from ... import _torch
+from ..._convert.module.state import patched
 from ..._errors import Error
 from ..._indirect import IndirectTensor
+from ..._remote.copies import Stamp
 from ..._remote.fleet import Fleet, Regrouped
 from ..._scalers import has_scaler
 from ..ddp.distributed import is_in_backward
 from .base import Gradients
+from .kept_weights import KeptWeights
 from .placed_calls import GradientSum, PlacedCall, PlacedProgram
 
 _MOST_CALLS = 1024  # of one sum; each keeps its inputs
@@ -27,12 +32,12 @@ _NO_SCALER = "a GradScaler cannot unscale gradients that are one step late; use 
 
 @dataclass
 class SummedCall:
-    """``repeat`` computes a call's gradients again, by the names of the weights. ``release`` frees it.
+    """``repeat`` computes a call's gradients again from its tensors, both by name. ``release`` frees it.
 
     ``show`` gets the traces of backward passes that have run behind the script.
     """
 
-    repeat: Callable[[], Mapping[str, Tensor]]
+    repeat: Callable[[dict[str, Tensor]], Mapping[str, Tensor]]
     release: Callable[[], None]
     show: Callable[[tuple[object, ...]], None] | None
 
@@ -42,35 +47,46 @@ class _ProgramSum:
     total: GradientSum
     weights: Mapping[str, Tensor]
     calls: dict[int, SummedCall] = field(default_factory=dict)  # by their numbers in the step
+    kept: dict[int, KeptWeights] = field(default_factory=dict)  # likewise
+    stamps: list[Stamp] | None = None  # of the last call's tensors
+
+    def note_call(self, number: int, call: PlacedCall, summed: SummedCall) -> None:
+        """Calls with equal tensors share the copies of those."""
+        is_new = call.stamps != self.stamps or None in call.stamps
+        kept = KeptWeights(call.tensors, call.program.plan.streamed) if is_new else self.kept[max(self.kept)]
+        self.calls[number], self.kept[number], self.stamps = summed, kept, call.stamps
 
     def gradients(self) -> list[Mapping[str, Tensor]]:
         """Returns the terms of the sum. After a lost worker or a failure, it repeats the calls."""
         try:
             found = self.total.take().weight_gradients
         except Error:
-            return [_repeated(number, call) for number, call in self.calls.items()]
+            return [_repeated(number, call, self.kept[number]) for number, call in self.calls.items()]
         shows = [call.show for call in self.calls.values() if call.show]
         for show, traces in zip(shows, self.total.traces, strict=True):
             show(traces)
         return [found]
 
 
-def _repeated(number: int, call: SummedCall) -> Mapping[str, Tensor]:
+def _repeated(number: int, call: SummedCall, kept: KeptWeights) -> Mapping[str, Tensor]:
     try:
-        return call.repeat()
+        return call.repeat(kept.tensors())
     except Exception as error:
         error.add_note(f"millrace: this is from the backward pass of the step's call {number}")
         raise
 
 
 class _Step:
-    """The gradients of one optimizer step. ``weights`` and ``pending`` are by the ids of the weights."""
+    """The gradients of one optimizer step. ``weights`` and ``pending`` are by the ids of the weights.
 
-    def __init__(self, fleet: Fleet) -> None:
+    While it is ``as_current``, calls use its version of the trained weights.
+    """
+
+    def __init__(self, fleet: Fleet, as_current: Callable[[], AbstractContextManager[None]]) -> None:
         self.weights: dict[int, Tensor] = {}
         self.pending = weakref.WeakValueDictionary[int, "PendingGradient"]()
         self.calls = 0
-        self._fleet = fleet
+        self._fleet, self._as_current = fleet, as_current
         self._sums: dict[PlacedProgram, _ProgramSum] = {}
         self._values: dict[int, Tensor] | None = None
         self._failure: BaseException | None = None
@@ -91,7 +107,7 @@ class _Step:
             own = self._sums[call.program] = _ProgramSum(GradientSum(call), weights)
             self.weights |= {id(each): each for each in weights.values()}
         self.calls += 1
-        own.calls[self.calls] = summed
+        own.note_call(self.calls, call, summed)
         try:
             own.total.add(call, gradients, scale)
         except Regrouped:  # taking the sum fails too, and its calls are then repeated
@@ -117,7 +133,8 @@ class _Step:
                 raise self._failure
             if self._values is None:
                 try:
-                    self._values = self._collect()
+                    with self._as_current():
+                        self._values = self._collect()
                 except Exception as error:
                     self._failure = error
                     raise
@@ -194,7 +211,8 @@ class Accumulation:
         summed: SummedCall,
     ) -> None:
         """The arguments are those of ``GradientSum.add``, with the weights that get gradients."""
-        step = self._current = self._current or _Step(self._fleet)
+        as_current = functools.partial(patched, self, "steps", self.steps)
+        step = self._current = self._current or _Step(self._fleet, as_current)
         known = len(step.weights)
         step.add(call, weights, gradients, scale, summed)
         if self.delays:

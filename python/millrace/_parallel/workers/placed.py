@@ -252,12 +252,16 @@ class PlacedWorkers(Workers):
         return returned(output, device_among(given)) if self._fleet.gpus and given else output
 
     def repeating(self, work: Callable[[], _R]) -> _R:
-        for _ in range(2 * len(self._fleet.links)):  # an outage may also end a call without a loss
+        """Each attempt starts with a placement for the present hosts, whoever has noticed their change."""
+        repetitions = 2 * len(self._fleet.links)  # an outage may also end a call without a loss
+        while True:
+            if self.placement.is_stale:
+                self.placement.refresh()
             try:
                 return work()
             except Regrouped:
-                self.placement.refresh()
-        return work()
+                if (repetitions := repetitions - 1) < 0:
+                    raise
 
     def plan(
         self,
@@ -267,14 +271,15 @@ class PlacedWorkers(Workers):
         inputs: Sequence[Tensor],
         weights: Mapping[str, Tensor],
     ) -> CallPlan:
-        self.placement.follow_speeds()
-        if order is None:
-            self._follow_layout(weights)
-            return self._plans.for_evaluation(graphs, len(inputs[0]), weights)
-        self._optimizer.start()
-        main = self._plans.main
-        with in_phase(self._fleet.hosts, "profiling and planning"):
-            plan = self._plans.for_training(graphs, order, computation.checkpoints, inputs, weights)
+        with self.placement.staying_current():
+            self.placement.follow_speeds()
+            if order is None:
+                self._follow_layout(weights)
+                return self._plans.for_evaluation(graphs, len(inputs[0]), weights)
+            self._optimizer.start()
+            main = self._plans.main
+            with in_phase(self._fleet.hosts, "profiling and planning"):
+                plan = self._plans.for_training(graphs, order, computation.checkpoints, inputs, weights)
         if main is None or self._plans.main is None or main.placed.groups != self._plans.main.placed.groups:
             self._status.note_plan()
         self._update_device_map()
@@ -300,7 +305,7 @@ class PlacedWorkers(Workers):
                 raise Error(
                     f"'{layer['name']}' calls a Triton kernel, which {site.name} cannot", code="unsupported"
                 )
-        with in_phase(self._fleet.hosts, "loading the layers on their hosts"):
+        with self.placement.staying_current(), in_phase(self._fleet.hosts, "loading the layers on their hosts"):
             program = self._load(graphs, tensors, plan, weights)
         if (hosts := self._fleet.hosts) is not None and hosts.present_phase:
             hosts.set_phase("running the first call")
@@ -314,6 +319,7 @@ class PlacedWorkers(Workers):
         for version in range(2 if accumulation.delays else 1):
             operands = ProgramOperands(graphs, plan, weights, self.placement, version)
             operands.bind(tensors, self._show_progress)  # sends the replicas' frozen weights
+            self.placement.check_current()  # or the workers would get a plan with the wrong ranks
             programs.append(PlacedProgram(self._fleet, graphs, plan, operands, config, self.warn_of_codec))
         return (
             AlternatingProgram(programs, lambda: accumulation.steps) if accumulation.delays else programs[0]

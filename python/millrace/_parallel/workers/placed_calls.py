@@ -11,6 +11,7 @@ from torch import Tensor
 from ... import _native
 from ..._convert.calls.graphs import CallGraphs
 from ..._convert.ir.model_format import graphs_of, inputs_read
+from ..._remote.copies import Stamp
 from ..._remote.fleet import Fleet, Group, Regrouped, Reply, Site
 from ..._remote.handle import Handle, Ref, View, site_of
 from ..._remote.link import Command, WorkerLink
@@ -189,6 +190,11 @@ class PlacedCall(FleetCall):
         if self._binding.has_changed:  # no earlier pass may still read this version
             most = min(most, program.fleet.queued_work[process] - program.operands.version.last_work[process])
         return most
+
+    @property
+    def stamps(self) -> list[Stamp]:
+        """Those of its tensors, when it started."""
+        return self._binding.stamps
 
     def keep_gradients(self) -> None:
         """Makes the next phase leave its weight gradients in the processes, for a ``GradientSum``."""

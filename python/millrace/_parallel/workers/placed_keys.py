@@ -32,6 +32,12 @@ class LayoutKeys:
             self.keys["plan"] = "auto"
         # Fixed costs cannot show which layout pays, so they get the one pipeline through all sites.
         self.keys.setdefault("plan", "placement" if _native.uses_fixed_costs() else "auto")
+        self._given = dict(self.keys) if self.file is None else None
+
+    def restore(self) -> None:
+        """Takes up the dropped keys again, because other hosts may suit them. A file's ranks would not."""
+        if self._given is not None:
+            self.keys = dict(self._given)
 
     def _read(self, path: str) -> None:
         plan: dict[str, Any] = json.loads(_native.read_plan(path))

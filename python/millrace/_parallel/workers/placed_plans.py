@@ -140,6 +140,7 @@ class PlacedPlans:
         """Finds or makes a plan. The first call that reads most of the weights may move them."""
         if self._sites != self._fleet.live_sites:
             self._sites, self._described = self._fleet.live_sites, []
+            self._keys.restore()
             self._replace_plans()
             self._measure_anew()
         placement, manifest, samples = self._placement, graphs.manifest, len(inputs[0])
