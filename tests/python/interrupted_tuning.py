@@ -1,13 +1,14 @@
 """Tunes adapters until the file `stop` exists, and then compares all results with those of plain PyTorch.
 
 Usage: interrupted_tuning.py SEED PARALLEL. The seed chooses the calls per step, the delay, and what happens
-between the calls.
+between the calls. It pauses after each step while the file `rest` exists.
 """
 
 import copy
 import json
 import random
 import sys
+import time
 import warnings
 from pathlib import Path
 
@@ -55,7 +56,7 @@ def generate_merged(model, tokens):
 def change_frozen_weights(model, _):
     """A repeated call must not see this change."""
     state = copy.deepcopy(model.state_dict())
-    model.load_state_dict({name: each * 0.999 if "mlp" in name else each for name, each in state.items()})
+    model.load_state_dict({name: -each if "mlp" in name else each for name, each in state.items()})
     return []
 
 
@@ -63,7 +64,7 @@ class Tuning:
     def __init__(self, model, delays_by_hand):
         self.model, self.results, self._draw = model, [], random.Random(SEED)
         self._adapters = [each for each in model.parameters() if each.requires_grad]
-        self._optimizer = torch.optim.AdamW(self._adapters, 1e-3, eps=1e-3)
+        self._optimizer = torch.optim.AdamW(self._adapters, 1e-4, eps=1e-2)  # faster steps amplify rounding
         self._late = {} if delays_by_hand else None
 
     def step(self):
@@ -79,7 +80,7 @@ class Tuning:
                 self.results.append(interlude(self.model, tokens))
         for each in self._adapters if self._late is not None else ():
             each.grad, self._late[each] = self._late.get(each), each.grad
-        torch.nn.utils.clip_grad_norm_(self._adapters, 1.0)
+        self.results.append(float(torch.nn.utils.clip_grad_norm_(self._adapters, 1.0)))
         self._optimizer.step()
         self._optimizer.zero_grad()
 
@@ -93,6 +94,7 @@ def main():
         tuning.step()
         steps += 1
         print(f"step {steps}", flush=True)
+        time.sleep(0.3 if Path("rest").exists() else 0)
     for _ in range(steps):
         plain.step()
     explanation = millrace.explain(model)

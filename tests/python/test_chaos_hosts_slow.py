@@ -59,7 +59,11 @@ def await_all_in_use(hosts, run):
         ]
         return sorted(row["host"] for row in rows if row.get("layers", "no layers") != "no layers") == NAMES
 
-    wait_until(lambda: run.process.poll() is not None or are_in_use(), explain=lambda: re.sub(r"(?m)^step \d+\n", "", run.text), pause_s=1)
+    wait_until(
+        lambda: run.process.poll() is not None or are_in_use(),
+        explain=lambda: re.sub(r"(?m)^step \d+\n", "", run.text),
+        pause_s=1,
+    )
     await_steps(run)
 
 
@@ -79,9 +83,11 @@ def disturb(hosts, fault, host, seconds):
 
 def await_return(hosts, run):
     """A change of the host file ends the pause before a lost host is tried again."""
+    Path("rest").touch()
     await_steps(run, 2)
     Path("hosts.txt").write_text("\n".join([*NAMES, f"# {len(run.lines)}"]))
     await_all_in_use(hosts, run)
+    Path("rest").unlink()
 
 
 @pytest.mark.parametrize("seed", range(SEEDS[0], SEEDS[-1] + 1))

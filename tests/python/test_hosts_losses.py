@@ -19,8 +19,10 @@ from hosting import (
     with_adapters,
     worker_processes,
 )
+from torch.nn import functional as F
 
 import millrace
+from millrace._parallel.routing.attachment import attachment_of
 from millrace._remote import history, moves
 
 pytestmark = pytest.mark.filterwarnings("ignore:millrace. lost the worker", "error:millrace. some weights")
@@ -49,70 +51,85 @@ def test_adapters_train_on_without_any_worker():
 
 
 def lose_a_worker(model):
-    if remote_sites(model.parameters()):
+    if attachment_of(model):
         kill_worker()
 
 
-def merge(model, sign):
+def merge(model):
     for block in model.blocks:
-        block.up.base.weight.data += sign * (block.up.b.weight @ block.up.a.weight).detach()
+        block.up.base.weight.data += (block.up.b.weight @ block.up.a.weight).detach()
 
 
-@pytest.mark.parametrize("delays", [False, True])
-def test_pending_gradients_are_computed_again_with_the_weights_of_their_calls(delays):
+@pytest.mark.parametrize("keys", [{}, {"replicas": 3, "schedule": "pipedream-2bw"}], ids=str)
+def test_pending_gradients_are_computed_again_with_the_weights_of_their_calls(keys):
     def script(wrap):
         model = wrap(with_adapters(LanguageModel(blocks=3)))
         adapters = [each for each in model.parameters() if each.requires_grad]
         optimizer, late = torch.optim.SGD(adapters, 0.1), {}
-        delays_by_hand = delays and not remote_sites(model.parameters())
-        for step in range(6):
+        delays_by_hand = "schedule" in keys and not attachment_of(model)
+        for step in range(8):
             for call in range(2):
                 model(tokens())[0].backward()
-                if (step, call) in [(2, 0), (3, 1), (4, 1)]:
-                    merge(model, 1)
-            if step in (2, 4):  # the second loss leaves no worker
+                if call == step % 2:
+                    merge(model)
+            if step == 2 and attachment_of(model):
+                fleet_of(model).regroup(millrace.Error("a short outage", code="peer-lost"))
+            if step in (5, 6):  # the second loss leaves no worker
                 lose_a_worker(model)
             for each in adapters if delays_by_hand else ():
                 each.grad, late[each] = late.get(each), each.grad
             yield torch.nn.utils.clip_grad_norm_(adapters, 1)
             optimizer.step()
             optimizer.zero_grad()
-        assert not remote_sites(model.parameters())
+        assert not attachment_of(model) or len(fleet_of(model).live_sites) == 1
 
-    parallel = {"workers": 3} | ({"schedule": "pipedream-2bw"} if delays else {})
-    (explanation,) = assert_same_on_hosts(script, parallel)
+    (explanation,) = assert_same_on_hosts(script, keys)
     assert explanation.native_share == 1
 
 
-def test_the_script_restores_written_weights_and_the_results_of_operators(monkeypatch):
+def test_the_script_restores_written_weights_and_the_results_of_operators():
     def script(wrap):
-        model = wrap(with_adapters(LanguageModel(blocks=3)))
+        model = wrap(with_adapters(LanguageModel()))
         train_step(model, torch.optim.SGD(model.parameters(), 0.1))
-        best = copy.deepcopy(model.state_dict())
-        merge(model, 1)
+        kept = list(copy.deepcopy(model.state_dict()).values())
+        merge(model)
         model.load_state_dict({name: 2 * each for name, each in model.state_dict().items()})
         model.float().double()
         hidden = model.embedding.weight[tokens()]
         for block in model.blocks:
             shift = torch.rand(8).double()
-            hidden = block.forward(hidden).add_(shift)
+            inner = F.linear(F.layer_norm(hidden, [8], block.norm.weight), block.up.base.weight)
+            inner = inner + hidden @ block.up.a.weight.T @ block.up.b.weight.T
+            hidden = F.linear(inner.tanh(), block.down.weight).add_(shift)
             shift.zero_()  # the operator has read the old values
-        cache = hidden.new_zeros(2, *hidden.shape)
-        cache[1] = hidden.detach()
-        cache[0].copy_(torch.ones(hidden.shape))
+            kept += [hidden.new_zeros(2, *hidden.shape), torch.empty_like(hidden).copy_(torch.ones(8))]
+            kept[-2][1] = hidden.detach()
+            kept[-1].mul_(3)
+        assert len(remote_sites(kept[-12:])) == (2 if attachment_of(model) else 0)
         lose_a_worker(model)
         hidden.square().sum().backward()
-        yield from (cache, *best.values(), model.blocks[-1].up.a.weight.grad, model(tokens())[0])
+        yield from (*kept, model.blocks[0].up.a.weight.grad, model(tokens())[0])
 
-        monkeypatch.setattr(history, "_REVIEWED_BYTES", 1 << 16)
-        total, before = model.blocks[-1].down.bias * 1, history.Contents.kept_bytes
-        for _ in range(300):
-            total.mul_(0.99).add_(1)
-        assert history.Contents.kept_bytes < before + (1 << 17)
-        lose_a_worker(model)
-        yield total
+    assert_same_on_hosts(script)
 
-    assert_same_on_hosts(script, {"workers": 3})
+
+def test_histories_stay_short_and_a_failed_operator_concerns_only_its_result(monkeypatch):
+    monkeypatch.setattr(history, "_REVIEWED_BYTES", 1 << 16)
+    model = millrace.parallelize(LanguageModel().requires_grad_(False), hosts=HOSTS[:2])
+    model(tokens())
+    weight = next(each for each in model.parameters() if remote_sites([each]))
+    total, before = weight.sum() * 0, history.Contents.kept_bytes
+    failed = weight.index_select(0, torch.tensor([99]))
+    with pytest.raises(IndexError):
+        failed.tolist()
+    for _ in range(300):
+        total.add_(1)
+    assert history.Contents.kept_bytes < before + (1 << 17)
+    kill_worker()
+    assert total.item() == 300
+    with pytest.raises(IndexError):
+        failed.tolist()
+    fleet_of(model).close()
 
 
 def test_an_operator_runs_once_although_the_workers_regroup_and_ctrl_c_arrives(monkeypatch):

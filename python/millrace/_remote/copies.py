@@ -94,10 +94,11 @@ class WeightCopies:
     """All of a model's programs share them. ``trained`` has a version for each step that is in flight.
 
     ``update_count`` counts the calls before which the script may have updated the trained weights.
+    ``dropped_count`` counts the frozen copies that were freed although a program may still name them.
     """
 
     def __init__(self, fleet: Fleet) -> None:
-        self._fleet, self.update_count = fleet, 0
+        self._fleet, self.update_count, self.dropped_count = fleet, 0, 0
         self._frozen: dict[tuple[int, Site], _FrozenCopy] = {}
         self.trained = defaultdict[int, TrainedCopies](lambda: TrainedCopies(fleet))
 
@@ -115,6 +116,7 @@ class WeightCopies:
                 contents[key] = values, _native.checksum(values.cpu())
             values, checksum = contents[key]
             if copy is None or copy.held.known_checksum != checksum or not copy.held.number:
+                self.drop_frozen(key, site)
                 copy = self._frozen[key, site] = _FrozenCopy(
                     stamp, RemoteStorage(self._fleet, site, len(values))
                 )
@@ -127,8 +129,8 @@ class WeightCopies:
         views = (View.of(tensor)._replace(offset=0) for _, _, tensor, _ in wanted)
         return list(map(StoredView, storages, views))
 
-    def has_frozen(self, key: int, site: Site) -> bool:
-        return (key, site) in self._frozen
+    def drop_frozen(self, key: int, site: Site) -> None:
+        self.dropped_count += self._frozen.pop((key, site), None) is not None
 
     def keep(self, is_needed: Callable[[int, Site], bool]) -> None:
         """Frees the other copies. Programs that were loaded before must not run again."""

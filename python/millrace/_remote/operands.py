@@ -35,7 +35,12 @@ _recent = deque[tuple["weakref.ref[torch.UntypedStorage]", Site, int]]()
 
 
 def operands_at(
-    fleet: Fleet, site: Site, tensors: Sequence[Tensor], keeps: bool = True, on_host: bool = False, records: bool = False
+    fleet: Fleet,
+    site: Site,
+    tensors: Sequence[Tensor],
+    keeps: bool = True,
+    on_host: bool = False,
+    records: bool = False,
 ) -> list[StoredView]:
     """Returns where the site has these values. With ``keeps``, a copy stays until its tensor changes.
 

@@ -102,6 +102,7 @@ class _Operation:
             while True:
                 regroupings = self._fleet.regroupings
                 try:
+                    shorten_histories(self._fleet)
                     return self._compute(prediction, site)
                 except Regrouped:  # its worker was lost, so it has not run
                     if self._fleet.regroupings == regroupings:
@@ -193,7 +194,6 @@ class _Operation:
             prediction = self._confirm(site, prediction, made)
         if step is not None:
             step.note_results(operands, targets, made)
-            shorten_histories(fleet)
         if (info.ignores_values or info.is_copy) and made[0] is not None:
             made[0].held.follow(self._first.held)
         for tensor, operand in zip(tensors, operands, strict=False) if away else ():

@@ -326,7 +326,11 @@ class Placement:
         self.weights.keeps_trained = self._should_keep_trained()
         self._mover.apply(model)
         if self.weights.keeps_trained and self.weights.trained():  # some may have been frozen only now
-            fetch(each.held for each, _ in self.weights if isinstance(each, Handle) and each.held.is_irreplaceable)
+            fetch(
+                each.held
+                for each, _ in self.weights
+                if isinstance(each, Handle) and each.held.is_irreplaceable
+            )
         review_only_copies(self.fleet)
 
     def _should_keep_trained(self) -> bool:

@@ -38,7 +38,10 @@ class RecordedOperator:
         self._results: list[tuple[int, View, weakref.ref[Contents]]] = []  # with their places among all
 
     def note_results(
-        self, operands: Sequence[StoredView], written: Collection[RemoteStorage], made: Sequence[Handle | None]
+        self,
+        operands: Sequence[StoredView],
+        written: Collection[RemoteStorage],
+        made: Sequence[Handle | None],
     ) -> None:
         """Makes it the origin of the storages that it has written and made."""
         for (held, _), before in zip(operands, self.inputs, strict=True):

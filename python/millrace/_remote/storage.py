@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from .. import _mapped, _native
+from .._errors import is_process_loss
 from .._hosts import in_phase
 from .fleet import Fleet, Regrouped, Site
 from .history import Contents, restore
@@ -258,14 +259,20 @@ def review_only_copies(fleet: Fleet) -> None:
 def shorten_histories(fleet: Fleet) -> None:
     """Fetches the storages that operators have computed, unless that takes more memory than it frees.
 
-    Weights are always fetched, because their copies are in files. Call it after each recorded operator.
+    Weights are always fetched, because their copies are in files. Call it before each operator.
     """
     if not Contents.begin_review():
         return
     computed = [each for each in storages_of(fleet) if each.origin and each.origin.step]
     if sum(each.size for each in computed) > Contents.kept_bytes:
         computed = [each for each in computed if each.is_weight or each.leader is not None]
-    fetch(computed)
+    fleet.notice_losses()  # which raises the error of a queued operator
+    for group in (computed, *([each] for each in computed)):
+        try:
+            fetch(group)
+        except Exception as error:  # the result of a failed operator concerns only its readers
+            if is_process_loss(error):
+                raise
 
 
 def _by_worker(storages: Iterable[RemoteStorage]) -> dict[WorkerLink, list[RemoteStorage]]:
@@ -371,20 +378,23 @@ def fetch(storages: Iterable[RemoteStorage]) -> None:
         for each in wanted:
             each.check()
         if lost := next((each for each in wanted if each.origin and each.site.is_lost), None):
-            _restore_lost(lost.fleet)
+            _restore_lost(lost)
             continue
         hosts = next((each.fleet.hosts for each in wanted if each.is_training_state), None)
         with contextlib.suppress(Regrouped), in_phase(hosts, "fetching weights from the workers"):
             _fetch(wanted)
 
 
-def _restore_lost(fleet: Fleet) -> None:
-    """Restores all at once, because their histories overlap."""
-    lost = {each: each.origin for each in storages_of(fleet) if each.origin and each.site.is_lost}
-    with in_phase(fleet.hosts, "computing a lost worker's tensors again"):
-        restore(lost.values())
+def _restore_lost(wanted: RemoteStorage) -> None:
+    """Restores the fleet's other lost storages too, because their histories overlap."""
+    lost = {each: each.origin for each in storages_of(wanted.fleet) if each.origin and each.site.is_lost}
+    with in_phase(wanted.fleet.hosts, "computing a lost worker's tensors again"):
+        with contextlib.suppress(Exception):  # the result of a failed operator concerns only its readers
+            restore(lost.values())
+        restore([lost[wanted]])
     for storage, origin in lost.items():
-        storage.copy, storage.origin, storage.is_copy_shared = origin.values, None, True
+        if origin.values is not None:
+            storage.copy, storage.origin, storage.is_copy_shared = origin.values, None, True
 
 
 def _fetch(storages: list[RemoteStorage]) -> None:

@@ -16,7 +16,9 @@ def _marks_of(tensors: Mapping[str, Tensor]) -> dict[str, object]:
     """Returns a value for each tensor that stays equal while it is not written."""
     stamps = stamps_of(list(tensors.values()), [0] * len(tensors))
     return {
-        name: each.held.writes if isinstance(each, Handle) else (stamp, each.is_inference() or _torch.version(each))
+        name: each.held.writes
+        if isinstance(each, Handle)
+        else (stamp, each.is_inference() or _torch.version(each))
         for (name, each), stamp in zip(tensors.items(), stamps, strict=True)
     }
 
@@ -34,7 +36,9 @@ class KeptWeights:
         # These tensors become handles if the weights move to a worker, but their storages stay.
         self._memory = {name: (each.untyped_storage(), View.of(each)) for name, each in plain.items()}
         stamps = zip(plain.items(), _native.write_stamps(list(plain.values())), strict=True)
-        watched = {name: each for (name, each), stamp in stamps if stamp and each.is_cpu and name not in streamed}
+        watched = {
+            name: each for (name, each), stamp in stamps if stamp and each.is_cpu and name not in streamed
+        }
         self._snapshot = _native.Snapshot(watched, set())
         self._preserved = Preserved({name: each for name, each in handles.items() if each.held.is_frozen})
         others = tensors.keys() - watched.keys() - self._preserved.tensors.keys()

@@ -255,7 +255,7 @@ class PlacedWorkers(Workers):
         """Each attempt starts with a placement for the present hosts, whoever has noticed their change."""
         repetitions = 2 * len(self._fleet.links)  # an outage may also end a call without a loss
         while True:
-            if self.placement.is_stale:
+            if self.placement.is_stale and not self.why_unavailable():
                 self.placement.refresh()
             try:
                 return work()
@@ -305,7 +305,10 @@ class PlacedWorkers(Workers):
                 raise Error(
                     f"'{layer['name']}' calls a Triton kernel, which {site.name} cannot", code="unsupported"
                 )
-        with self.placement.staying_current(), in_phase(self._fleet.hosts, "loading the layers on their hosts"):
+        with (
+            self.placement.staying_current(),
+            in_phase(self._fleet.hosts, "loading the layers on their hosts"),
+        ):
             program = self._load(graphs, tensors, plan, weights)
         if (hosts := self._fleet.hosts) is not None and hosts.present_phase:
             hosts.set_phase("running the first call")

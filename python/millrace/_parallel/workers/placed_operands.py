@@ -82,6 +82,7 @@ class ProgramOperands:
             (index, self.shared[name]) for index, name in enumerate(self._names) if name in self.shared
         ]
         self._stamps: list[Stamp] | None = None  # of the last call that all workers have been told of
+        self._dropped_count = 0  # see WeightCopies; a repeated call replaces copies by older ones
         self._held: dict[tuple[Site, str], StoredView] = {}  # copies that only this program knows
         self._received: dict[str, Tensor] = {}  # the script's copies of shared weights
 
@@ -138,7 +139,8 @@ class ProgramOperands:
         """Sends what has changed. Call ``confirm`` once the workers' commands have the result."""
         is_watched = len(self.reads) > 1 or self._plan.sums_calls
         stamps = self._stamps_of(tensors) if is_watched else []
-        earlier, self._stamps = self._stamps, None
+        earlier = self._stamps if self._dropped_count == self._copies.dropped_count else None
+        self._stamps = None
         if earlier is None:
             changed = dict(zip(self._names, stamps, strict=False))
         else:
@@ -148,7 +150,7 @@ class ProgramOperands:
                 if name in changed and self._is_at_same_place(name, old, changed[name]):
                     del changed[name]
         refs = self._send(tensors, changed, is_first=earlier is None, progress=progress)
-        own = self._own_tensors(tensors)
+        own, self._dropped_count = self._own_tensors(tensors), self._copies.dropped_count
         delivered = self.version.delivered
         sends_weights = any(
             stamps[index] is None or delivered.get(each.key) != (stamps[index], each.readers)
@@ -180,6 +182,7 @@ class ProgramOperands:
                         of_link[name] = self.version.on_worker(self._keys[name], site, tensor).ref
                 elif isinstance(tensor, Handle) and (holder := tensor.held.location()).link is link:
                     others[holder].append(name)
+                    self._copies.drop_frozen(self._keys.get(name, 0), site)
                 elif name in self._keys and name not in self.trained:
                     frozen.append((link, name, (self._keys[name], site, tensor, changed[name])))
                 else:
