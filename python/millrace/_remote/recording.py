@@ -62,8 +62,8 @@ class RecordedOperator:
             for index, view, reference in self._results:
                 if (contents := reference()) is not None:
                     values = _mapped.empty_in_file(view.end)
-                    if found[index] is not None:
-                        view.on(values).copy_(found[index])
+                    if (result := found[index]) is not None:
+                        view.on(values).copy_(result)
                     _fill(contents, values)
 
     def _memory_of(self, contents: Contents) -> Tensor:
