@@ -5,6 +5,7 @@
 #include <link.h>
 
 #include <array>
+#include <optional>
 
 #include "millrace/base/blocked_signals.h"
 
@@ -15,6 +16,8 @@ namespace {
 constexpr int kCudaNoDevice = 100;
 constexpr int kCudaNotFound = 500;
 // Values of CUdevice_attribute.
+constexpr int kIntegrated = 18;
+constexpr int kComputeMode = 20;
 constexpr int kCapabilityMajor = 75;
 constexpr int kCapabilityMinor = 76;
 
@@ -42,11 +45,18 @@ Gpu describe_gpu(void* library, int index) {
       gpu.uuid += fmt::format("{:02x}", byte);
     }
   }
-  for (const int attribute : {kCapabilityMajor, kCapabilityMinor}) {
-    if (int part = 0; call_driver(library, "cuDeviceGetAttribute", &part, attribute, handle) == 0) {
-      gpu.capability.push_back(part);
+  const auto attribute = [&](int which) -> std::optional<int> {
+    int value = 0;
+    const int status = call_driver(library, "cuDeviceGetAttribute", &value, which, handle);
+    return status == 0 ? std::optional(value) : std::nullopt;
+  };
+  for (const int which : {kCapabilityMajor, kCapabilityMinor}) {
+    if (const std::optional<int> part = attribute(which)) {
+      gpu.capability.push_back(*part);
     }
   }
+  gpu.is_integrated = attribute(kIntegrated).value_or(0) != 0;
+  gpu.is_exclusive = attribute(kComputeMode).value_or(0) != 0;
   return gpu;
 }
 

@@ -12,6 +12,8 @@ struct Gpu {
   std::string name;               // such as "NVIDIA H100 PCIe"
   std::string uuid;               // the same in every container; each MIG instance has its own
   std::vector<int> capability{};  // such as {8, 6}
+  bool is_integrated = false;     // its memory is the host's
+  bool is_exclusive = false;      // at most one process may use it
 };
 
 struct CudaDriver {

@@ -33,6 +33,9 @@ MakeDeviceBackend device_backend_of(const WorldPlace& place,
                             "share a GPU can deadlock; found {} ranks in {} processes",
                             options.num_ranks, place.num_processes));
   }
+  if (!all_gpus_copy_directly(control, connect_timeout_s)) {
+    return nullptr;
+  }
   void* module = ::dlopen(nccl_module().c_str(), RTLD_NOW);
   const void* entry = module == nullptr ? nullptr : ::dlsym(module, "millrace_nccl_backend");
   if (entry == nullptr) {

@@ -1,5 +1,8 @@
 #include "millrace/comm/nccl_vote.h"
 
+#include <ATen/Context.h>
+#include <c10/util/env.h>
+
 #include <algorithm>
 #include <filesystem>
 #include <set>
@@ -8,6 +11,7 @@
 
 #include "millrace/base/cuda.h"
 #include "millrace/comm/c10d/store.h"
+#include "millrace/device/peer_copies.h"
 
 namespace millrace {
 namespace {
@@ -31,7 +35,35 @@ std::string nccl_gpu_uuid(const WorldPlace& place, const WorldGeneration& world)
   return gpu.name.find(" MIG ") == std::string::npos ? gpu.uuid : std::string();
 }
 
+bool first_gpus_copy_directly(int64_t count) {
+  const std::vector<Gpu>& gpus = cuda_driver().gpus;
+  if (gpus.empty() || std::ranges::any_of(gpus, &Gpu::is_exclusive) ||
+      c10::utils::get_env("NCCL_P2P_DISABLE") == "1") {
+    return true;
+  }
+  const auto end = static_cast<at::DeviceIndex>(std::min<std::size_t>(count, at::getNumGPUs()));
+  for (at::DeviceIndex to = 1; to < end; ++to) {
+    for (at::DeviceIndex from = 0; from < to; ++from) {
+      if (!copies_directly({at::kCUDA, from}, {at::kCUDA, to})) {
+        return false;
+      }
+    }
+  }
+  return true;
+}
+
 }  // namespace
+
+bool all_gpus_copy_directly(const std::shared_ptr<ControlPlane>& control, double timeout_s) {
+  const WorldGeneration world = control->generation();
+  const auto own = world.hosts.begin() + world.process;
+  const bool is_sound = std::ranges::find(world.hosts, *own) != own ||
+                        first_gpus_copy_directly(std::ranges::count(world.hosts, *own));
+  // A process that has found a fault counts as one without a GPU.
+  return all_have_own_gpu(*group_store(control, world.number, "copies", timeout_s), world.process,
+                          static_cast<int>(world.members.size()),
+                          is_sound ? std::to_string(world.process) : "");
+}
 
 bool all_have_own_gpu(c10d::Store& store, int process, int num_processes, const std::string& uuid) {
   store.set(std::to_string(process), std::vector<uint8_t>(uuid.begin(), uuid.end()));

@@ -7,12 +7,12 @@
 #include <fmt/format.h>
 
 #include <fstream>
-#include <mutex>
 #include <set>
 
 #include "millrace/base/cores.h"
 #include "millrace/base/cuda.h"
 #include "millrace/base/error.h"
+#include "millrace/device/peer_copies.h"
 
 namespace millrace {
 namespace {
@@ -71,9 +71,9 @@ at::Device compute_device(const std::string& name, int place) {
                              "indices start at 0",
                              count));
   }
-  // Layers that are whole on all parts stay equal only if equal inputs give equal bits.
-  static std::once_flag asked;
-  std::call_once(asked, [] { at::globalContext().setDeterministicCuDNN(true); });
+  if (device.is_cuda() && count > 1) {
+    guard_peer_copies();
+  }
   return {device.type(),
           device.has_index() ? device.index() : static_cast<at::DeviceIndex>(place % count)};
 }

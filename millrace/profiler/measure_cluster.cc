@@ -19,6 +19,7 @@
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/comm/world_collectives.h"
 #include "millrace/model/device.h"
+#include "millrace/profiler/device_links.h"
 #include "millrace/profiler/internal/process_pair.h"
 #include "millrace/profiler/rank_memory.h"
 #include "millrace/runtime/team.h"
@@ -95,28 +96,6 @@ double measure_bandwidth() {
         }
       });
   return median(results);
-}
-
-// Between the devices of the first and the last rank, which are usually the farthest apart.
-NetworkLevel measure_device_link(int workers, const std::string& device) {
-  InprocWorld world(2, kTimeoutS);
-  NetworkLevel level;
-  run_ranks(
-      first_ranks(2), [&](const Error& cause) { world.abort(cause); },
-      [&](int rank) {
-        const std::unique_ptr<Communicator> comm = world.communicator(rank);
-        const DeviceStream stream(compute_device(device, rank * (workers - 1)));
-        stream.run([&] {
-          internal::ProcessPair pair(*comm, 1 - rank, rank == 0, stream.device());
-          const double latency_s = pair.latency_s();
-          const double bandwidth = pair.bandwidth(latency_s);
-          if (rank == 0) {
-            level.latency_s = latency_s;
-            level.bandwidth_bytes_per_s = bandwidth;
-          }
-        });
-      });
-  return level;
 }
 
 // Seconds of an all-reduce of `elements` floats over `workers` ranks.
@@ -255,7 +234,8 @@ Cluster measure_cluster(int workers, const std::string& machine, const std::stri
   cluster.set_memory(measure_rank_memory(nullptr, workers, "cpu"));
   NetworkLevel level;
   if (device != "cpu" && workers > 1) {
-    level = measure_device_link(workers, device);
+    // The first and the last rank's devices are usually the farthest apart.
+    level = measure_device_link(compute_device(device, 0), compute_device(device, workers - 1));
   } else {
     level.latency_s = measure_latency_s();
     level.bandwidth_bytes_per_s = measure_bandwidth();

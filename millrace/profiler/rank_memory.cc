@@ -7,6 +7,7 @@
 #include <tuple>
 #include <utility>
 
+#include "millrace/base/cuda.h"
 #include "millrace/base/free_memory.h"
 #include "millrace/base/host_memory.h"
 #include "millrace/comm/world_collectives.h"
@@ -19,8 +20,13 @@ constexpr double kMemoryExchangeS = 24 * 3600;  // heartbeats end the wait for a
 
 using PoolsOfRanks = std::vector<std::vector<MemoryPool>>;
 
+bool is_integrated_gpu(at::Device device) {
+  return device.is_cuda() && device.index() < std::ssize(cuda_driver().gpus) &&
+         cuda_driver().gpus[device.index()].is_integrated;
+}
+
 // Nothing for the CPU, and for a device whose allocator does not report its memory.
-std::optional<MemoryPool> device_pool(at::Device device) {
+std::optional<std::vector<MemoryPool>> device_pools(at::Device device) {
   auto* allocator = device.is_cpu()
                         ? nullptr
                         : dynamic_cast<c10::DeviceAllocator*>(c10::GetAllocator(device.type()));
@@ -30,8 +36,11 @@ std::optional<MemoryPool> device_pool(at::Device device) {
   try {
     const c10::DeviceGuard guard(device);
     allocator->emptyCache();  // what an earlier session has freed counts as free
-    return MemoryPool{.id = device_identity(device),
-                      .bytes = static_cast<double>(allocator->getMemoryInfo(device.index()).first)};
+    if (is_integrated_gpu(device)) {
+      return free_memory_pools();  // the driver would count the file cache as taken
+    }
+    const auto bytes = static_cast<double>(allocator->getMemoryInfo(device.index()).first);
+    return std::vector{MemoryPool{.id = device_identity(device), .bytes = bytes}};
   } catch (const c10::NotImplementedError&) {
     return std::nullopt;
   }
@@ -42,8 +51,7 @@ PoolsOfRanks local_pools(const std::vector<int>& places, const std::string& devi
   const std::vector<MemoryPool> host = host_memory_pools(static_cast<int>(places.size()));
   PoolsOfRanks pools;
   for (const int place : places) {
-    const std::optional<MemoryPool> own = device_pool(compute_device(device, place));
-    pools.push_back(own ? std::vector{*own} : host);
+    pools.push_back(device_pools(compute_device(device, place)).value_or(host));
   }
   return pools;
 }
@@ -92,16 +100,15 @@ std::vector<double> measure_rank_memory(World* world, int workers, const std::st
 }
 
 std::optional<double> free_device_bytes(at::Device device) {
-  const std::optional<MemoryPool> pool = device_pool(device);
-  return pool ? std::optional(pool->bytes) : std::nullopt;
+  const auto pools = device_pools(device);
+  return pools ? std::optional(memory_shares({*pools}).front()) : std::nullopt;
 }
 
 std::vector<double> measure_available_memory(World& world, const std::vector<at::Device>& devices) {
   const std::vector<MemoryPool> host = free_memory_pools();
   PoolsOfRanks own;
   for (const at::Device device : devices) {
-    const std::optional<MemoryPool> pool = device_pool(device);
-    own.push_back(pool ? std::vector{*pool} : host);
+    own.push_back(device_pools(device).value_or(host));
   }
   PoolsOfRanks pools = pools_from(
       gather(world,

@@ -20,6 +20,7 @@
 #include "millrace/base/cuda.h"
 #include "millrace/base/free_memory.h"
 #include "millrace/base/host_name.h"
+#include "millrace/base/median.h"
 #include "millrace/base/process_memory.h"
 #include "millrace/base/text.h"
 #include "millrace/base/value_list.h"
@@ -29,6 +30,7 @@
 #include "millrace/model/device.h"
 #include "millrace/model/float32_mode.h"
 #include "millrace/model/layer.h"
+#include "millrace/profiler/device_links.h"
 #include "millrace/profiler/fixed_costs.h"
 #include "millrace/profiler/measure_cluster.h"
 #include "millrace/profiler/measure_peak.h"
@@ -43,8 +45,10 @@ constexpr uint8_t kGreetingMessage = 107;  // below the kinds of comm/joined
 constexpr double kFloatSeconds = 0.4;      // of measuring a device in float32
 constexpr int kMostTurnsPerRound = 8;
 
-// Name, host, threads and compute capability.
-using DeviceRows = std::vector<std::tuple<std::string, std::string, int, std::vector<int>>>;
+using GpuLinks = std::vector<std::pair<double, double>>;  // bandwidths and latencies
+// Name, host, threads, compute capability, and the links to the process's earlier devices.
+using DeviceRows =
+    std::vector<std::tuple<std::string, std::string, int, std::vector<int>, GpuLinks>>;
 
 std::vector<int> capability_of(at::Device device) {
   const bool is_known = device.is_cuda() && device.index() < std::ssize(cuda_driver().gpus);
@@ -140,6 +144,59 @@ void follow_float32_mode(World& world) {
   }
 }
 
+// Returns the links of each device to those before it. Links that differ only by noise become
+// equal, so that placements are the same from run to run.
+std::vector<GpuLinks> measure_gpu_links(const std::vector<at::Device>& devices) {
+  std::vector<GpuLinks> links(devices.size());
+  if (devices.size() < 2) {
+    return links;
+  }
+  std::vector<double> latencies_s;
+  const auto measure = [&] {
+    std::vector<double> bandwidths;
+    for (std::size_t to = 1; to < devices.size(); ++to) {
+      for (std::size_t from = 0; from < to; ++from) {
+        const NetworkLevel level = measure_device_link(devices[from], devices[to]);
+        bandwidths.push_back(level.bandwidth_bytes_per_s);
+        latencies_s.push_back(level.latency_s);
+      }
+    }
+    return bandwidths;
+  };
+  std::size_t to = 1;
+  for (const double bandwidth : settled_speeds(measure, 1)) {
+    to += links[to].size() == to ? 1 : 0;
+    links[to].emplace_back(bandwidth, median(latencies_s));
+  }
+  return links;
+}
+
+DeviceRows describe_devices(const std::vector<at::Device>& devices, int threads, bool is_fixed) {
+  const std::vector<GpuLinks> links =
+      is_fixed ? std::vector<GpuLinks>(devices.size()) : measure_gpu_links(devices);
+  DeviceRows rows;
+  for (const at::Device device : devices) {
+    rows.emplace_back(device.str(), own_host_name(), threads, capability_of(device),
+                      links[rows.size()]);
+  }
+  return rows;
+}
+
+Value link_value(double bandwidth_bytes_per_s, double latency_s) {
+  Value link;
+  link.set("bandwidth_bytes_per_s", Value::of(bandwidth_bytes_per_s));
+  link.set("latency_s", Value::of(latency_s));
+  return link;
+}
+
+Value link_values(const GpuLinks& links) {
+  Value list = Value::list();
+  for (const auto& [bandwidth, latency_s] : links) {
+    list.push(link_value(bandwidth, latency_s));
+  }
+  return list;
+}
+
 Value ring_links(World& world, bool is_fixed) {
   const int processes = world.num_processes();
   Value links = Value::list();
@@ -150,10 +207,7 @@ Value ring_links(World& world, bool is_fixed) {
     }
     const NetworkLevel level = is_fixed ? fixed_cluster(processes, processes, 0).levels.back()
                                         : measure_link(world, from, (from + 1) % processes);
-    Value link;
-    link.set("bandwidth_bytes_per_s", Value::of(level.bandwidth_bytes_per_s));
-    link.set("latency_s", Value::of(level.latency_s));
-    links.push(link);
+    links.push(link_value(level.bandwidth_bytes_per_s, level.latency_s));
   }
   return links;
 }
@@ -317,10 +371,7 @@ Value measure_hardware(World& world, const UsableDevices& own, int threads, Meas
   const bool is_fixed =
       broadcast(world, uses_fixed_costs() || measurement == Measurement::kNone, kPatienceS);
   follow_float32_mode(world);
-  DeviceRows own_rows;
-  for (const at::Device device : own.devices) {
-    own_rows.emplace_back(device.str(), own_host_name(), threads, capability_of(device));
-  }
+  const DeviceRows own_rows = describe_devices(own.devices, threads, is_fixed);
   const std::vector<DeviceRows> rows = all_gather(world, own_rows, kPatienceS);
   const auto is_gpu_process = [](const DeviceRows& each) {
     return !each.empty() && std::get<0>(each.front()) != "cpu";
@@ -348,7 +399,7 @@ Value measure_hardware(World& world, const UsableDevices& own, int threads, Meas
   Value described = Value::list();
   for (int process = 0; world.leads() && process < std::ssize(rows); ++process) {
     int index = 0;
-    for (const auto& [name, host, its_threads, capability] : rows[process]) {
+    for (const auto& [name, host, its_threads, capability, links] : rows[process]) {
       Value device;
       device.set("process", Value::of(process));
       device.set("index", Value::of(index++));
@@ -361,6 +412,7 @@ Value measure_hardware(World& world, const UsableDevices& own, int threads, Meas
       device.set("library_bytes", Value::of(processes[process].second));
       device.set("capability",
                  value_list(std::vector<int64_t>(capability.begin(), capability.end())));
+      device.set("links", link_values(links));
       Value by_dtype;
       for (const auto& [dtype, of_devices] : speeds) {
         by_dtype.set(dtype, Value::of(of_devices.at(described.array.size())));

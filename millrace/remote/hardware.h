@@ -76,7 +76,8 @@ std::vector<double> settle_speeds(World& world, at::Device device, int threads,
 
 // Returns, in process 0:
 //   "devices": for each device of each process, in order, its "process", "index", "name", "host",
-//              "threads", "memory_bytes", "capability", "flops_per_s" by dtype, and its process's
+//              "threads", "memory_bytes", "capability", "flops_per_s" by dtype, its "links" to
+//              the process's earlier devices if they were measured, and its process's
 //              "anonymous_bytes" and "library_bytes"
 //   "notes":   for each process, those of its UsableDevices
 //   "links":   for each process, "bandwidth_bytes_per_s" and "latency_s" to the next one in a ring

@@ -2,6 +2,7 @@
 // the test device's memory, so code that forgets a copy crashes.
 #include "millrace/model/device.h"
 
+#include <ATen/Context.h>
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 #include <torch/nn/modules/linear.h>
@@ -13,6 +14,7 @@
 #include <map>
 #include <set>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "millrace/model/float32_mode.h"
@@ -127,6 +129,28 @@ TEST(ComputeDevice, EveryLayoutTrainsAsOnTheHost) {
   }
   config.clip_norm = 0.5;
   check(plan_of(model, stages, 1, "1f1b", 2), "clipped");
+}
+
+TEST(ComputeDevice, CudnnIsDeterministicOnlyWhileRanksWork) {
+  const Model model = testing::mlp4();
+  const testing::TensorData data = testing::mlp4_data(12);
+  TrainConfig config = testing::config_of(12, 0.05);
+  config.device = both_devices();
+  for (const auto& [parts, benchmarks] : {std::pair(1, true), {2, true}, {1, false}}) {
+    at::globalContext().setBenchmarkCuDNN(benchmarks);
+    const bool is_repeatable = parts > 1 || !benchmarks;
+    Plan plan = plan_of(model, {7}, 2, "1f1b");
+    plan.split_parts = parts;
+    SessionSetup setup{.model = &model, .plan = plan, .policy = "", .train = config};
+    setup.before_action = [is_repeatable](int /*rank*/, const Action& /*action*/) {
+      EXPECT_EQ(at::globalContext().deterministicCuDNN(), is_repeatable);
+      EXPECT_NE(at::globalContext().benchmarkCuDNN(), is_repeatable);
+    };
+    Session session(setup);
+    EXPECT_EQ(session.train(data, SampleOrder(data.size(), config.batch, 1), 0, 0, 1, {}), 1);
+    EXPECT_FALSE(at::globalContext().deterministicCuDNN());
+    EXPECT_EQ(at::globalContext().benchmarkCuDNN(), benchmarks);
+  }
 }
 
 // Up go the inputs and targets. Down come each microbatch's loss and, from each rank, one

@@ -3,6 +3,8 @@
 #include <ATen/Context.h>
 #include <ATen/SDPBackend.h>
 #include <ATen/ops/_fused_sdp_choice.h>
+#include <ATen/ops/_scaled_dot_product_efficient_attention.h>
+#include <ATen/ops/_scaled_dot_product_flash_attention.h>
 #include <ATen/ops/empty.h>
 #include <ATen/ops/scaled_dot_product_attention.h>
 #include <c10/util/ScopeExit.h>
@@ -12,6 +14,7 @@
 #include <limits>
 #include <mutex>
 #include <optional>
+#include <set>
 #include <utility>
 #include <vector>
 
@@ -65,6 +68,67 @@ std::optional<at::Tensor> mask_for_fused_kernel(const AttentionCall& call) {
              : mask.masked_fill(ones.triu(1), -std::numeric_limits<double>::infinity());
 }
 
+void repeat_grouped_heads(AttentionCall& call) {
+  if (const int64_t repeats = call.query.size(1) / call.key.size(1); repeats > 1) {
+    for (at::Tensor* heads : {&call.key, &call.value}) {
+      *heads = heads->unsqueeze(2).expand({-1, -1, repeats, -1, -1}).flatten(1, 2).contiguous();
+    }
+  }
+}
+
+// Whether a call that libtorch gives to cuDNN stays there. cuDNN takes a good part of a second to
+// build a plan, for each shape and thread, so it gets only the first lengths of the process. A
+// length keeps its answer, so recomputing repeats the bits. Dropout's masks depend on the kernel,
+// and must not depend on earlier calls.
+bool stays_with_cudnn(const AttentionCall& call) {
+  constexpr std::size_t kMostLengths = 3;  // as in an encoder with a decoder
+  if (!at::globalContext().userEnabledMemEfficientSDP()) {
+    return true;
+  }
+  if (call.keep < 1) {
+    return false;
+  }
+  static std::mutex mutex;
+  static std::set<std::pair<int64_t, int64_t>> planned;
+  const std::pair lengths(call.query.size(2), call.key.size(2));
+  const std::lock_guard lock(mutex);
+  if (planned.size() < kMostLengths) {
+    planned.insert(lengths);
+  }
+  return planned.contains(lengths);
+}
+
+// Returns the mask as the efficient kernel takes it: added to the scores, and with aligned rows.
+at::Tensor efficient_bias(const AttentionCall& call, const at::Tensor& mask) {
+  constexpr int64_t kAlignment = 16;
+  std::vector<int64_t> sizes = mask.sizes().vec();
+  sizes.back() = (sizes.back() + kAlignment - 1) / kAlignment * kAlignment;
+  const at::Tensor bias = call.query.new_zeros(sizes).narrow(-1, 0, mask.size(-1));
+  if (mask.scalar_type() == at::kBool) {
+    bias.masked_fill_(mask.logical_not(), -std::numeric_limits<double>::infinity());
+  } else {
+    bias.copy_(mask);
+  }
+  return bias.expand(call.score_sizes());
+}
+
+// Computes a call that cuDNN accepts by one of the other fused kernels. libtorch's own switch for
+// that would act on the script's threads too.
+at::Tensor attend_without_cudnn(AttentionCall call, const std::optional<at::Tensor>& mask,
+                                bool is_causal) {
+  if (at::globalContext().userEnabledFlashSDP() && !mask &&
+      call.query.size(3) == call.value.size(3) &&
+      (!is_causal || call.query.size(2) == call.key.size(2))) {
+    return std::get<0>(at::_scaled_dot_product_flash_attention(
+        call.query, call.key, call.value, 1 - call.keep, is_causal, false, call.scale));
+  }
+  repeat_grouped_heads(call);
+  return std::get<0>(at::_scaled_dot_product_efficient_attention(
+      call.query, call.key, call.value,
+      mask ? std::optional(efficient_bias(call, *mask)) : std::nullopt,
+      /*compute_log_sumexp=*/call.query.requires_grad(), 1 - call.keep, is_causal, call.scale));
+}
+
 // The output, or nothing if no fused kernel takes the call.
 Tensors attend_fused(AttentionCall call) {
   if ((call.keep < 1 && exact_kernels()) || call.live_queries.defined() ||
@@ -75,20 +139,21 @@ Tensors attend_fused(AttentionCall call) {
   const std::optional<at::Tensor> mask = mask_for_fused_kernel(call);
   const bool is_causal = call.is_causal && !mask.has_value();
   const auto group = [&] { return call.query.size(1) / call.key.size(1); };
-  const auto has_kernel = [&] {
-    return at::_fused_sdp_choice(call.query, call.key, call.value, mask, 1 - call.keep, is_causal,
-                                 call.scale,
-                                 group() > 1) > static_cast<int64_t>(at::SDPBackend::math);
+  const auto choose = [&] {
+    return static_cast<at::SDPBackend>(at::_fused_sdp_choice(
+        call.query, call.key, call.value, mask, 1 - call.keep, is_causal, call.scale, group() > 1));
   };
-  if (const int64_t repeats = group(); repeats > 1 && !has_kernel()) {
-    for (at::Tensor* heads : {&call.key, &call.value}) {
-      *heads = heads->unsqueeze(2).expand({-1, -1, repeats, -1, -1}).flatten(1, 2).contiguous();
-    }
+  if (group() > 1 && choose() <= at::SDPBackend::math) {
+    repeat_grouped_heads(call);
   }
-  if (!has_kernel()) {
+  const at::SDPBackend kernel = choose();
+  if (kernel <= at::SDPBackend::math) {
     return {};
   }
   const auto attend = [&] {
+    if (kernel == at::SDPBackend::cudnn_attention && !stays_with_cudnn(call)) {
+      return attend_without_cudnn(call, mask, is_causal);
+    }
     return at::scaled_dot_product_attention(call.query, call.key, call.value, mask, 1 - call.keep,
                                             is_causal, call.scale, group() > 1);
   };

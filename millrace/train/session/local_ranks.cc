@@ -1,15 +1,19 @@
 #include "millrace/train/session/local_ranks.h"
 
+#include <ATen/Context.h>
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <cstddef>
 #include <mutex>
+#include <optional>
 
 #include "millrace/base/clock.h"
 #include "millrace/base/counted.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/comm/world_collectives.h"
 #include "millrace/config/features.h"
+#include "millrace/device/repeatable_cudnn.h"
 #include "millrace/runtime/pooled_tensors.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
@@ -166,6 +170,14 @@ void LocalRanks::wait_for_devices() const {
 }
 
 void LocalRanks::run_on_threads(const std::function<void(int)>& work) {
+  // Layers that are whole on all parts stay equal only if equal inputs give equal bits. A resumed
+  // run needs that too, unless the user has asked cuDNN for its fastest algorithms.
+  const bool splits_layers = std::ranges::any_of(
+      plan().stages, [this](const PlanStage& stage) { return plan().parts_of(stage) > 1; });
+  std::optional<RepeatableCudnn> repeatable;
+  if (setup_.train.device != "cpu" && (splits_layers || !at::globalContext().benchmarkCuDNN())) {
+    repeatable.emplace();
+  }
   team_.run(
       used_,
       [this](const Error& cause) {

@@ -19,7 +19,7 @@ _GPU_SHARE = 0.9
 _REFERENCE_FLOPS_PER_S = 6e10
 _MESSAGE_S, _BYTE_S = 1e-4, 1.5e-9  # of a process's core, to send or to receive
 LARGEST_OVERHEAD_FACTOR = 32.0  # on the latency and processor time of messages
-_WITHIN_PROCESS = {"bandwidth_bytes_per_s": 1e10, "latency_s": 1e-5}  # assumed between a process's GPUs
+_ASSUMED_LINK = {"bandwidth_bytes_per_s": 1e10, "latency_s": 1e-5}  # where no link is measured
 
 
 class FleetCluster:
@@ -86,7 +86,7 @@ class FleetCluster:
 
     def link(self, one: Site, other: Site) -> Link:
         given = self._links.get(frozenset((one, other)))
-        return given or self._fleet.link_between(one, other) or _WITHIN_PROCESS
+        return given or self._fleet.link_between(one, other) or _link_between_gpus(one, other)
 
     def slowness(self, site: Site) -> float:
         """Returns how much longer one of the site's cores takes than the reference core."""
@@ -112,15 +112,15 @@ class FleetCluster:
                 link["bandwidth_bytes_per_s"] / self.transfer_factor,
                 link["latency_s"] * self._overhead_factor,
             )
-        usual = statistics.mode(links.values() or [tuple(_WITHIN_PROCESS.values())])
+        usual = statistics.mode(links.values() or [tuple(_ASSUMED_LINK.values())])
         speeds = [
             self.speed_factors[site] * (self._speeds.get(site) or site.speed_in(dtype) / home.speed_in(dtype))
             for site in live
         ]
         return {
-            "level": [{"size": len(live)} | dict(zip(_WITHIN_PROCESS, usual, strict=True))],
+            "level": [{"size": len(live)} | dict(zip(_ASSUMED_LINK, usual, strict=True))],
             "link": [
-                {"from": one, "to": other} | dict(zip(_WITHIN_PROCESS, link, strict=True))
+                {"from": one, "to": other} | dict(zip(_ASSUMED_LINK, link, strict=True))
                 for (one, other), link in links.items()
                 if link != usual
             ],
@@ -128,9 +128,14 @@ class FleetCluster:
         }
 
 
+def _link_between_gpus(*ends: Site) -> Link:
+    earlier, later = sorted(ends, key=lambda site: site.index)
+    return later.gpu_links[earlier.index] if later.gpu_links else _ASSUMED_LINK
+
+
 def _slowest(links: list[Link]) -> Link:
     link = min(links, key=lambda each: each["bandwidth_bytes_per_s"])
-    return {key: link[key] for key in _WITHIN_PROCESS}
+    return {key: link[key] for key in _ASSUMED_LINK}
 
 
 def _by_site(values: float | list[float], sites: list[Site]) -> dict[Site, float]:

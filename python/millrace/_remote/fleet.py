@@ -47,6 +47,7 @@ class Site:
     half_flops_per_s: dict[torch.dtype, float] = field(default_factory=dict)  # measured only beside a GPU
     capability: tuple[int, ...] = ()
     process: ProcessMemory = field(default_factory=ProcessMemory)  # what a CPU holds beside a plan's tensors
+    gpu_links: Sequence["Link"] = ()  # to the process's earlier sites, if they were measured
 
     def speed_in(self, dtype: torch.dtype) -> float:
         return self.half_flops_per_s.get(dtype, self.flops_per_s)
@@ -360,7 +361,7 @@ def _site(fields: dict[str, Any], host: str, link: WorkerLink | None) -> Site:
     name = host if device.type == "cpu" and host else f"{host} {device}".strip()
     speeds = {getattr(torch, dtype): speed for dtype, speed in fields["flops_per_s"].items()}
     sizes = fields["index"], fields["threads"], fields["memory_bytes"], speeds.pop(torch.float32)
-    site = Site(name, device, *sizes, link, speeds, tuple(fields["capability"]))
+    site = Site(name, device, *sizes, link, speeds, tuple(fields["capability"]), gpu_links=fields["links"])
     if device.type == "cpu":
         site.process = ProcessMemory(fields["anonymous_bytes"], fields["library_bytes"]).with_kernels()
     return site

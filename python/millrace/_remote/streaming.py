@@ -7,6 +7,7 @@ stay in host memory, and are copied. millrace/planner/memory/streaming.h chooses
 import itertools
 from collections.abc import Iterable, Sequence
 
+import torch
 from torch import Tensor
 from torch.nn import Module
 
@@ -28,6 +29,12 @@ def _are_in_files(weights: Sequence[Tensor]) -> bool:
     plain = [each for each in weights if not isinstance(each, Handle | UnreadTensor)]
     anonymous = (each for each, is_backed in zip(plain, in_files(plain), strict=True) if not is_backed)
     return 10 * sum(map(size_of, anonymous)) <= sum(map(size_of, weights))
+
+
+def _has_host_memory(device: torch.device) -> bool:
+    if device.type == "cuda":
+        return bool(torch.cuda.get_device_properties(device).is_integrated)
+    return device.type == "cpu"
 
 
 def needs_placement(
@@ -92,9 +99,9 @@ class StreamedWeights:
         """Returns the sites that could stream these weights. A worker process can only for its CPU."""
 
         def is_able(site: Site) -> bool:
-            if site.device.type == "cpu":
-                return site.link is not None or _are_in_files(weights)
-            return site.link is None
+            if site.link is not None:
+                return site.device.type == "cpu"
+            return not _has_host_memory(site.device) or _are_in_files(weights)
 
         return list(filter(is_able, self._fleet.sites))
 
