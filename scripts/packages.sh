@@ -8,7 +8,7 @@ build_packages=(
 )
 check_packages=(
   libopenmpi-dev libxgboost-dev libgtest-dev libgmock-dev libbenchmark-dev clang-format chromium
-  libtcmalloc-minimal4
+  libtcmalloc-minimal4 tcsh
 )
 # The launchers of ./check --full. Debian starts a service for most of these.
 launcher_packages=(openmpi-bin iproute2 openssh-client openssh-server slurmctld slurmd slurm-client munge)

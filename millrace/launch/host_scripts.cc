@@ -36,39 +36,65 @@ say client "${SSH_CONNECTION%% *}"
 say cache "${MILLRACE_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/millrace}"
 if [ $# -gt 0 ]; then "$@"; say status "$?"; fi)sh";
 
+// Only bash can open a connection. Without it, the worker's start finds a missing route.
+constexpr const char* kTestRoute = R"sh(test_route() {
+  say asks route
+  read -r port addresses || exit
+  [ -n "$port" ] || return 0
+  for address in $addresses; do
+    said=$(timeout 8 bash --norc -c ': < "/dev/tcp/$0/$1"' "$address" "$port" 2>&1)
+    case $? in
+      1) say unreachable "$address ($(printf '%s\n' "$said" | sed 's/.*: //;q'))" ;;
+      124) say unreachable "$address (Connection timed out)" ;;
+      *) return 0 ;;
+    esac
+  done
+  say route none
+  exit 1
+}
+)sh";
+
+// Hosts may share the folder, and copy at the same time. `head` may read ahead, so a file is sent
+// only once it is wanted.
+constexpr const char* kReceiveFile = R"sh(receive() {
+  mkdir -p "$folder/$1" || exit
+  find "$folder/$1" -name 'part.*' -mmin +10 -exec rm -f {} + 2>/dev/null
+  part=$(mktemp "$folder/$1/part.XXXXXX") || exit
+  trap 'rm -f "$part"' EXIT
+  trap 'exit 1' HUP PIPE TERM
+  say wants "$2"
+  head -c "$3" > "$part" || exit
+  found=$(sha256sum < "$part") || exit
+  if [ "${found%% *}" != "$1" ]; then echo "the checksum of $2 is wrong" >&2; exit 1; fi
+  sync "$part" 2>/dev/null
+  is_whole "$file" "$3" || { chmod 700 "$part" && mv -f "$part" "$file" && touch "$file.checked"; } || exit
+  rm -f "$part"
+}
+)sh";
+
 // Its arguments are the folder, the checksum of all files, the checksum, name and size of each, a
 // dash, and the worker's command. It deletes what has been unused for 30 days.
-constexpr const char* kCheckCopy = R"sh(folder=$1 all=$2 missing=
+constexpr const char* kCopy = R"sh(folder=$1 all=$2 missing=
 shift 2
-(umask 077 && mkdir -p "$folder/$all") || exit
+umask 077
+mkdir -p "$folder/$all" && touch "$folder/$all" || exit
+look() {
+  while [ "$1" != - ]; do
+    if is_whole "$folder/$1/$2" "$3"; then touch "$folder/$1"; else say missing "$2"; missing=yes; fi
+    shift 3
+  done
+}
+look "$@"
+find "$folder"/???????????????????????????????????????????????????????????????? -prune -mtime +30 -exec rm -rf {} + 2>/dev/null
+[ -z "$missing" ] || test_route
 while [ "$1" != - ]; do
-  if is_whole "$folder/$1/$2" "$3"; then
-    touch "$folder/$1"
-    [ -h "$folder/$all/$2" ] || ln -s "../$1/$2" "$folder/$all/$2"
-  else
-    say missing "$2"
-    missing=yes
-  fi
+  file=$folder/$1/$2
+  [ -z "$missing" ] || is_whole "$file" "$3" || receive "$1" "$2" "$3"
+  [ -h "$folder/$all/$2" ] || ln -s "../$1/$2" "$folder/$all/$2"
   shift 3
 done
 shift
-touch "$folder/$all"
-find "$folder"/???????????????????????????????????????????????????????????????? -prune -mtime +30 -exec rm -rf {} + 2>/dev/null
-[ -n "$missing" ] || exec "$@")sh";
-
-// Hosts may share the folder, and copy at the same time.
-constexpr const char* kReceiveFile = R"sh(folder=$1/$2 checksum=$2 name=$3 size=$4
-umask 077
-mkdir -p "$folder" || exit
-find "$folder" -name 'part.*' -mmin +10 -exec rm -f {} + 2>/dev/null
-part=$(mktemp "$folder/part.XXXXXX") || exit
-trap 'rm -f "$part"' EXIT
-trap 'exit 1' HUP PIPE TERM
-cat > "$part" || exit
-found=$(sha256sum < "$part") || exit
-if [ "${found%% *}" != "$checksum" ]; then echo "the checksum of $name is wrong" >&2; exit 1; fi
-sync "$part" 2>/dev/null
-is_whole "$folder/$name" "$size" || { chmod 700 "$part" && mv -f "$part" "$folder/$name" && touch "$folder/$name.checked"; })sh";
+exec "$@")sh";
 
 // The loader replaces $ORIGIN by the program's folder, whose path may hold a colon.
 constexpr const char* kStartCopy =
@@ -76,8 +102,8 @@ constexpr const char* kStartCopy =
 shift
 exec "$@")sh";
 
-Words reporting_script(const char* script, const Words& arguments) {
-  Words words = {"sh", "-c", std::string(kShellFunctions) + script, "sh"};
+Words reporting_script(const std::string& script, const Words& arguments) {
+  Words words = {"sh", "-c", kShellFunctions + script, "sh"};
   words.insert(words.end(), arguments.begin(), arguments.end());
   return words;
 }
@@ -111,6 +137,11 @@ std::string HostFacts::value(const std::string& key) const {
   return found == values.end() ? "" : *found->second.begin();
 }
 
+std::set<std::string> HostFacts::all(const std::string& key) const {
+  const auto found = values.find(key);
+  return found == values.end() ? std::set<std::string>() : found->second;
+}
+
 const std::string& own_program() {
   static const std::string path = std::filesystem::canonical(kThisProgram);
   return path;
@@ -129,9 +160,10 @@ Words probe_command(const Words& program) {
   return words;
 }
 
-Words check_copy_command(const std::string& cache, const WorkerFiles& worker,
-                         const std::string& checksum) {
-  Words words = reporting_script(kCheckCopy, {workers_folder(cache), checksum});
+Words copy_command(const std::string& cache, const WorkerFiles& worker,
+                   const std::string& checksum) {
+  Words words = reporting_script(std::string(kTestRoute) + kReceiveFile + kCopy,
+                                 {workers_folder(cache), checksum});
   for (const WorkerFile& file : worker.files()) {
     words.insert(words.end(), {file.checksum, file.name, std::to_string(file.bytes)});
   }
@@ -140,11 +172,6 @@ Words check_copy_command(const std::string& cache, const WorkerFiles& worker,
   words.insert(words.end(), program.begin(), program.end());
   words.insert(words.end(), {kIdentityCommand, "cuda"});
   return words;
-}
-
-Words receive_file_command(const std::string& cache, const WorkerFile& file) {
-  return reporting_script(
-      kReceiveFile, {workers_folder(cache), file.checksum, file.name, std::to_string(file.bytes)});
 }
 
 Words copied_program(const std::string& cache, const WorkerFiles& worker,

@@ -26,6 +26,7 @@ std::string host_fact(const std::string& key, const std::string& value);
 struct HostFacts {
   explicit HostFacts(const std::vector<std::string>& lines = {});
   std::string value(const std::string& key) const;  // empty if it was not reported
+  std::set<std::string> all(const std::string& key) const;
 
   std::map<std::string, std::set<std::string>> values;
   std::string last_other_line;  // usually an error
@@ -42,11 +43,12 @@ Words installed_program();
 Words probe_command(const Words& program);
 
 // Each of these takes the reported cache folder, and files that have their checksums.
-// Reports the "missing" files. If there is none, it runs the worker with kIdentityCommand.
-Words check_copy_command(const std::string& cache, const WorkerFiles& worker,
-                         const std::string& checksum);
-// Stores its input as that file. Fails unless the checksum is right.
-Words receive_file_command(const std::string& cache, const WorkerFile& file);
+// Completes the copy in one login, and then runs the worker with kIdentityCommand. If files are
+// "missing", it reports them, "asks" for a line "PORT ADDRESS...", and connects to one of these. It
+// reports each that is "unreachable", and "route none" if all are. An empty line skips that test.
+// Then it reports that it "wants" a file, reads that from its input, and so on.
+Words copy_command(const std::string& cache, const WorkerFiles& worker,
+                   const std::string& checksum);
 // Starts the copied worker.
 Words copied_program(const std::string& cache, const WorkerFiles& worker,
                      const std::string& checksum);

@@ -1,25 +1,34 @@
 #include "millrace/launch/host_setup.h"
 
-#include <fcntl.h>
 #include <fmt/format.h>
 #include <poll.h>
 #include <sys/utsname.h>
-#include <unistd.h>
 
 #include <algorithm>
-#include <deque>
 #include <set>
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/counted.h"
+#include "millrace/base/port_range.h"
 #include "millrace/base/shell.h"
 #include "millrace/base/text.h"
-#include "millrace/launch/environment.h"
+#include "millrace/launch/command_input.h"
 #include "millrace/launch/host_scripts.h"
 #include "millrace/launch/remote_shell.h"
 
 namespace millrace {
 namespace {
+
+constexpr DottedVersion kWheelGlibc = {2, 28};
+constexpr const char* kWheelRemedy =
+    "use a wheel from scripts/build_wheel.sh here, whose worker runs on older systems";
+
+// Nothing without a GNU C library.
+std::optional<DottedVersion> glibc_of(const HostFacts& host) {
+  const std::string libc = host.value("libc");  // such as "glibc 2.36"
+  return parse_dotted_version(libc.substr(libc.find(' ') + 1));
+}
 
 std::string own_system() {
   utsname names{};
@@ -33,26 +42,24 @@ std::string why_incompatible(const HostFacts& host, const WorkerFiles& worker) {
   if (host.value("system") != own_system()) {
     return fmt::format("it runs {}, and this machine {}", host.value("system"), own_system());
   }
-  const std::string libc = host.value("libc");  // such as "glibc 2.36"
-  const std::optional<DottedVersion> version =
-      parse_dotted_version(libc.substr(libc.find(' ') + 1));
+  const std::optional<DottedVersion> version = glibc_of(host);
   const DottedVersion oldest = worker.oldest_glibc();
   if (version && *version >= oldest) {
     return "";
   }
   return fmt::format("it has {}, and the worker needs glibc {}.{}",
-                     version ? libc : "no GNU C library", oldest.major, oldest.minor);
+                     version ? host.value("libc") : "no GNU C library", oldest.major, oldest.minor);
 }
 
 }  // namespace
 
-// One host's steps. Each but the summing is one ssh command.
+// One host's steps. The probe is one login, and so is each of the copies without and with CUDA.
 class HostSetup {
  public:
-  HostSetup(WorkerPlan plan, PlannedProcess process, bool is_quiet, OwnWorker& own)
+  HostSetup(WorkerPlan plan, PlannedProcess process, bool is_late, OwnWorker& own)
       : plan_(std::move(plan)),
         process_(std::move(process)),
-        is_quiet_(is_quiet),
+        is_late_(is_late),
         own_(own),
         result_{process_.host} {}
 
@@ -64,77 +71,97 @@ class HostSetup {
       } else if (command_->has_ended()) {
         finish_step();
       } else {
+        if (step_ == Step::kCopying) {
+          answer_requests();
+        }
         check_deadline();
       }
     } catch (const Error& error) {
       result_.fault = error;
       step_ = Step::kDone;
     }
-    if (step_ == Step::kDone) {
-      return result_;
-    }
-    if (monotonic_s() - noticed_s_ > kNoticeS && !(is_quiet_ && step_ == Step::kProbing)) {
-      say(activity());
-    }
-    return std::nullopt;
+    return step_ == Step::kDone ? std::optional(result_) : std::nullopt;
   }
 
- private:
-  enum class Step { kProbing, kSumming, kChecking, kSending, kDone };
-
-  WorkerFiles& worker() {
-    return own_.files.try_emplace(has_gpu_, own_program(), has_gpu_).first->second;
-  }
-
-  void say(const std::string& line) {
-    print_launcher_line(line);
-    noticed_s_ = monotonic_s();
-  }
-
-  int64_t offset() const { return file_.open() ? ::lseek(file_.get(), 0, SEEK_CUR) : 0; }
+  bool is_quiet() const { return is_late_ && step_ == Step::kProbing; }
 
   std::string activity() const {
-    if (step_ == Step::kSending) {
+    if (!wanted_.empty()) {
       return fmt::format("copying the worker to {}: {} of {}", process_.host,
-                         format_bytes(static_cast<double>(sent_bytes_ + offset())),
+                         format_bytes(static_cast<double>(input_->sent_bytes())),
                          format_bytes(static_cast<double>(missing_bytes_)));
     }
-    if (step_ == Step::kProbing && command_ != nullptr &&
-        HostFacts(command_->lines()).values.empty()) {
+    if (command_ != nullptr && HostFacts(command_->lines()).values.empty()) {
       return fmt::format("waiting for ssh to log in to {}; giving up at {:g} s", process_.host,
                          plan_.login_s);
     }
     return fmt::format("checking the worker on {}", process_.host);
   }
 
+ private:
+  enum class Step { kProbing, kCopying, kDone };
+
+  WorkerFiles& worker() {
+    return own_.files.try_emplace(variant_, own_program(), variant_).first->second;
+  }
+
   void run(const Words& words) {
-    const bool is_sending = step_ == Step::kSending;  // then the input is the file
-    const Pipe variables = variables_input(forwarded_variables(plan_.variables));
+    input_ = std::make_unique<CommandInput>(variables_input(plan_.variables_of(process_)));
     command_ = std::make_unique<CapturedCommand>(
-        remote_shell_argv(
-            plan_.remote_shell, process_.host,
-            "exec " + shell_command(is_sending ? words : with_input_variables(words))),
-        Words(), is_sending ? file_.get() : variables.read.get());
+        remote_shell_argv(plan_.remote_shell, process_.host,
+                          "exec " + shell_command(with_input_variables(words))),
+        Words(), input_->fd());
     progress_s_ = monotonic_s();
   }
 
   void start_step() {
-    const std::string cache = host_.value("cache");
     if (step_ == Step::kProbing) {
       run(probe_command(process_.program.empty() && process_.may_copy ? installed_program()
                                                                       : Words()));
-    } else if (step_ == Step::kSending) {
-      // ssh shares this descriptor's offset, which shows the progress.
-      file_ = Descriptor(::open(missing_.front().path.c_str(), O_RDONLY | O_CLOEXEC));
-      run(receive_file_command(cache, missing_.front()));
+      input_->close();
     } else if (!worker().add_checksum(own_.sha256)) {
-      step_ = Step::kChecking;
-      run(check_copy_command(cache, worker(), worker().checksum_of_all(own_.sha256)));
+      run(copy_command(host_.value("cache"), worker(), worker().checksum_of_all(own_.sha256)));
     }
   }
 
+  void answer_requests() {
+    const HostFacts facts(command_->lines());
+    if (facts.values.contains("asks") && !std::exchange(has_answered_, true)) {
+      input_->send_line(route_line());
+    }
+    const std::set<std::string> names = facts.all("wants");
+    for (const WorkerFile& file : worker().files()) {
+      if (names.contains(file.name) && wanted_.insert(file.name).second) {
+        if (wanted_.size() == 1) {
+          begin_sending(facts.all("missing"));
+        }
+        input_->send_file(file.path, file.bytes);
+      }
+    }
+  }
+
+  // The port and the addresses at which a worker would look for the script's host.
+  std::string route_line() {
+    if (is_late_ && (plan_.port != 0 || allowed_ports())) {
+      return "";  // the running script may need that port at any moment
+    }
+    if (trial_port_ = own_.trial_port.lock(); trial_port_ == nullptr) {
+      own_.trial_port = trial_port_ = std::make_shared<TrialPort>(own_.listen(plan_.port));
+    }
+    WorkerPlan alone = plan_;
+    alone.processes = {process_};
+    result_.apply_to(alone);
+    Words addresses;
+    for (const std::string& each : {interface_in_use(alone), result_.ssh_client, plan_.address}) {
+      if (!each.empty() && std::ranges::count(addresses, each) == 0) {
+        addresses.push_back(each);
+      }
+    }
+    return fmt::format("{} {}", trial_port_->number, join(addresses, " "));
+  }
+
   void check_deadline() {
-    if (const int64_t now = offset(); std::exchange(last_offset_, now) != now) {
+    if (const int64_t now = input_->sent_bytes(); std::exchange(sent_bytes_, now) != now) {
       progress_s_ = monotonic_s();
     }
     const double waited_s = monotonic_s() - progress_s_;
@@ -151,18 +178,15 @@ class HostSetup {
   void finish_step() {
     const std::unique_ptr<CapturedCommand> ended = std::move(command_);
     const HostFacts facts(ended->lines());
-    file_.close();
     if (facts.values.empty()) {
       throw login_error(plan_.remote_shell, process_.host, facts.last_other_line, std::nullopt);
     }
     if (step_ == Step::kProbing) {
       finish_probing(facts);
-    } else if (!ended->has_succeeded()) {
-      throw copy_failure(facts.last_other_line);
-    } else if (step_ == Step::kChecking) {
-      finish_checking(facts);
+    } else if (ended->has_succeeded()) {
+      finish_copying(facts);
     } else {
-      finish_sending();
+      throw copy_failure(facts);
     }
   }
 
@@ -174,21 +198,28 @@ class HostSetup {
     if (facts.value("status").empty() || facts.value("worker") == own_.identity) {
       return;
     }
+    variant_.uses_host_runtime = !why_incompatible(facts, worker()).empty();
     if (const std::string reason = why_incompatible(facts, worker()); reason.empty()) {
-      step_ = Step::kSumming;
+      step_ = Step::kCopying;
     } else if (facts.value("status") == kNotFound) {  // otherwise starting it shows what is wrong
-      throw Error(ErrorCode::kUnsupported,
-                  fmt::format("Millrace was not found on {}, and cannot be copied there: {}; {}",
-                              process_.host, reason, install_remedy(process_.host)));
+      const bool fits_wheel =
+          facts.value("system") == own_system() && glibc_of(facts) >= kWheelGlibc;
+      throw Error(
+          ErrorCode::kUnsupported,
+          fmt::format("Millrace was not found on {}, and cannot be copied there: {}; {}{}",
+                      process_.host, reason, fits_wheel ? fmt::format("{}, or ", kWheelRemedy) : "",
+                      install_remedy(process_.host)));
     }
   }
 
-  void finish_checking(const HostFacts& facts) {
-    if (facts.values.contains("missing")) {
-      begin_sending(facts.values.at("missing"));
-    } else if (!has_gpu_ && can_use_gpu(facts.value("cuda"))) {
-      has_gpu_ = true;
-      step_ = Step::kSumming;
+  void finish_copying(const HostFacts& facts) {
+    if (!wanted_.empty()) {
+      print_launcher_line(activity());
+    }
+    wanted_.clear();
+    has_answered_ = false;
+    if (!variant_.has_gpu && can_use_gpu(facts.value("cuda"))) {
+      variant_.has_gpu = true;
     } else {
       result_.copied_worker =
           copied_program(host_.value("cache"), worker(), worker().checksum_of_all(own_.sha256));
@@ -204,7 +235,7 @@ class HostSetup {
     }
     const int needed = worker().cuda_version();
     if (needed == 0 || supported->major < needed) {
-      say(fmt::format(
+      print_launcher_line(fmt::format(
           "{} has a GPU, but computes on its CPU: {}", process_.host,
           needed == 0
               ? "this machine's PyTorch has no CUDA; install a CUDA build here"
@@ -215,57 +246,51 @@ class HostSetup {
   }
 
   void begin_sending(const std::set<std::string>& names) {
-    sent_bytes_ = missing_bytes_ = 0;
+    trial_port_.reset();
+    missing_bytes_ = 0;
     for (const WorkerFile& file : worker().files()) {
-      if (names.contains(file.name) && sent_names_.insert(file.name).second) {
-        missing_.push_back(file);
-        missing_bytes_ += file.bytes;
-      }
+      missing_bytes_ += names.contains(file.name) ? file.bytes : 0;
     }
-    if (missing_.empty()) {
-      throw copy_failure(*names.begin() + " does not stay there");
-    }
-    say(fmt::format(
-        "{}, so {} of the worker's files are copied into its cache, {}",
-        has_gpu_ ? process_.host + " has a GPU" : process_.host + " has no matching Millrace",
-        format_bytes(static_cast<double>(missing_bytes_)), host_.value("cache")));
-    step_ = Step::kSending;
+    print_launcher_line(
+        fmt::format("{} has {}, so {} of the worker's files are copied into its cache, {}",
+                    process_.host, variant_.has_gpu ? "a GPU" : "no matching Millrace",
+                    format_bytes(static_cast<double>(missing_bytes_)), host_.value("cache")));
   }
 
-  void finish_sending() {
-    sent_bytes_ += missing_.front().bytes;
-    missing_.pop_front();
-    if (missing_.empty()) {
-      say(activity());
-      step_ = Step::kSumming;
+  Error copy_failure(const HostFacts& facts) const {
+    if (facts.values.contains("route") && trial_port_ != nullptr) {
+      const std::set<std::string> failures = facts.all("unreachable");
+      return {
+          ErrorCode::kTimeout,
+          fmt::format("cannot set up a worker on {}: {}", process_.host,
+                      no_route_message(trial_port_->number, {failures.begin(), failures.end()}))};
     }
-  }
-
-  Error copy_failure(const std::string& line) const {
+    const std::string& line = facts.last_other_line;
+    const bool is_too_old = variant_.uses_host_runtime && names_runtime_library(line);
     return {ErrorCode::kUnsupported,
-            fmt::format("cannot set up a worker in {} on {}{}; set MILLRACE_CACHE there to another "
-                        "folder, or {}",
-                        host_.value("cache"), process_.host, in_parentheses(line),
+            fmt::format("cannot set up a worker in {} on {}{}; {}, or {}", host_.value("cache"),
+                        process_.host, in_parentheses(line),
+                        is_too_old ? kWheelRemedy : cache_remedy(process_),
                         install_remedy(process_.host))};
   }
 
-  const WorkerPlan plan_;
+  const WorkerPlan plan_;  // without its processes
   const PlannedProcess process_;
-  const bool is_quiet_;
+  const bool is_late_;
   OwnWorker& own_;
   SetUpHost result_;
   Step step_ = Step::kProbing;
-  std::unique_ptr<CapturedCommand> command_;  // of this step, once it has started
-  HostFacts host_;                            // from the probe
-  bool has_gpu_ = false;
-  std::deque<WorkerFile> missing_;
-  std::set<std::string> sent_names_;
-  Descriptor file_;  // the first missing one, while it is sent
+  HostFacts host_;  // from the probe
+  WorkerVariant variant_;
+  // These belong to the step's command, once it has started.
+  std::unique_ptr<CapturedCommand> command_;
+  std::unique_ptr<CommandInput> input_;
+  bool has_answered_ = false;
+  std::shared_ptr<const TrialPort> trial_port_;
+  std::set<std::string> wanted_;  // the names of files
   int64_t missing_bytes_ = 0;
-  int64_t sent_bytes_ = 0;  // of whole files
-  int64_t last_offset_ = 0;
+  int64_t sent_bytes_ = 0;
   double progress_s_ = 0;
-  double noticed_s_ = monotonic_s();
 };
 
 std::string install_remedy(const std::string& host) {
@@ -274,6 +299,11 @@ std::string install_remedy(const std::string& host) {
       "write "
       "`{} program=PATH` with the path of its `millrace`",
       MILLRACE_VERSION, host);
+}
+
+std::string cache_remedy(const PlannedProcess& process) {
+  return process.is_remote ? fmt::format("write `{} cache=PATH` with another folder", process.host)
+                           : "set MILLRACE_CACHE to another folder";
 }
 
 void SetUpHost::apply_to(WorkerPlan& plan) const {
@@ -288,31 +318,51 @@ void SetUpHost::apply_to(WorkerPlan& plan) const {
 HostSetups::HostSetups(OwnWorker own) : own_(std::move(own)) {}
 HostSetups::~HostSetups() = default;
 
-void HostSetups::begin(const WorkerPlan& plan, const PlannedProcess& process, bool is_quiet) {
-  if (process.is_remote && !has_begun(process.host)) {
-    setups_[process.host] = std::make_unique<HostSetup>(plan, process, is_quiet, own_);
+void HostSetups::begin(WorkerPlan plan, bool is_late) {
+  for (const PlannedProcess& process : std::exchange(plan.processes, {})) {
+    if (process.is_remote && !setups_.contains(process.host)) {
+      setups_[process.host] = std::make_unique<HostSetup>(plan, process, is_late, own_);
+      queue_.push_back(process.host);
+    }
   }
 }
 
 std::vector<SetUpHost> HostSetups::advance() {
+  constexpr std::size_t kMostAtOnce = 32;
   std::vector<SetUpHost> done;
-  for (const auto& [host, setup] : setups_) {
-    if (std::optional<SetUpHost> result = setup->advance()) {
+  for (std::size_t i = 0; i < std::min(queue_.size(), kMostAtOnce); ++i) {
+    if (std::optional<SetUpHost> result = setups_.at(queue_[i])->advance()) {
       done.push_back(std::move(*result));
     }
   }
   for (const SetUpHost& each : done) {
     setups_.erase(each.host);
+    std::erase(queue_, each.host);
   }
+  print_notice();
   return done;
+}
+
+// Says what the host that has waited longest is doing, and counts the others.
+void HostSetups::print_notice() {
+  const auto shown = std::ranges::find_if(
+      queue_, [this](const std::string& host) { return !setups_.at(host)->is_quiet(); });
+  if (shown == queue_.end()) {
+    noticed_s_ = monotonic_s();
+  } else if (monotonic_s() - noticed_s_ > kNoticeS) {
+    const int64_t others = std::ssize(queue_) - 1;
+    print_launcher_line(
+        setups_.at(*shown)->activity() +
+        (others > 0 ? fmt::format(" ({} to set up)", counted(others, "more host")) : ""));
+    noticed_s_ = monotonic_s();
+  }
 }
 
 void HostSetups::complete(WorkerPlan& plan, const std::function<void()>& on_wait,
                           const std::function<void(const SetUpHost&)>& on_fault) {
   constexpr int kLookMs = 10;
-  for (const PlannedProcess& process : plan.processes) {
-    begin(plan, process, /*is_quiet=*/false);
-  }
+  begin(plan, /*is_late=*/false);
+  noticed_s_ = monotonic_s();
   while (is_busy()) {
     for (const SetUpHost& each : advance()) {
       each.apply_to(plan);

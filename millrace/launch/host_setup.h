@@ -1,8 +1,9 @@
 // Makes other hosts ready to start a worker. It logs in, and looks for a Millrace that matches this
 // one. Failing that, it copies this machine's worker into the host's cache (launch/host_scripts).
-// Hosts proceed side by side, and no call waits for one. Main thread only.
+// A few dozen hosts proceed side by side, and no call waits for one. Main thread only.
 #pragma once
 
+#include <deque>
 #include <functional>
 #include <map>
 #include <memory>
@@ -19,10 +20,19 @@ namespace millrace {
 // The longest time in which a launcher works or waits without a line for the user.
 inline constexpr double kNoticeS = 9;
 
+// Shows other hosts that they can reach this one. Nothing is accepted or read there.
+struct TrialPort {
+  std::shared_ptr<void> listener;  // a TcpSocket, which this folder may not include
+  int number = 0;
+};
+
 struct OwnWorker {
   std::string identity;  // equal for programs that can work together
   Sha256 sha256;
-  std::map<bool, WorkerFiles> files{};  // with and without CUDA, once they are needed
+  std::function<TrialPort(int port)> listen;  // as TcpSocket::listen(), on all interfaces
+  // These are made once a host needs them, and are shared.
+  std::map<WorkerVariant, WorkerFiles> files{};
+  std::weak_ptr<const TrialPort> trial_port{};
 };
 
 struct SetUpHost {
@@ -37,6 +47,8 @@ struct SetUpHost {
 
 // What to do about a host that has no usable worker, for a message.
 std::string install_remedy(const std::string& host);
+// The same for its cache folder.
+std::string cache_remedy(const PlannedProcess& process);
 
 class HostSetup;
 
@@ -45,11 +57,10 @@ class HostSetups {
   explicit HostSetups(OwnWorker own);
   ~HostSetups();
 
-  // Begins with the host of a remote process, unless it is under way. If it `is_quiet`, a slow
-  // login gets no line.
-  void begin(const WorkerPlan& plan, const PlannedProcess& process, bool is_quiet);
+  // Adds the remote hosts of `plan`, unless they are under way. If it `is_late`, the script runs
+  // already, and a slow login gets no line.
+  void begin(WorkerPlan plan, bool is_late);
   bool is_busy() const { return !setups_.empty(); }
-  bool has_begun(const std::string& host) const { return setups_.contains(host); }
   // Prints the progress, and returns the hosts that are done. Call it many times a second.
   std::vector<SetUpHost> advance();
 
@@ -59,8 +70,12 @@ class HostSetups {
                 const std::function<void(const SetUpHost&)>& on_fault);
 
  private:
+  void print_notice();
+
   OwnWorker own_;
   std::map<std::string, std::unique_ptr<HostSetup>> setups_;
+  std::deque<std::string> queue_;  // their hosts, of which only the first ones proceed
+  double noticed_s_ = 0;
 };
 
 }  // namespace millrace

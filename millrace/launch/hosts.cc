@@ -33,7 +33,11 @@ report started
 exec 3<&0
 "$@" </dev/null 3<&- &
 program=$!
-{ while read -r name; do kill -s "$name" "$program"; done; kill -s KILL "$program"; } <&3 >/dev/null 2>&1 &
+{ closing=KILL
+  while read -r name other; do
+    if [ -n "$other" ]; then closing=$other; else kill -s "$name" "$program"; fi
+  done
+  kill -s "$closing" "$program"; } <&3 >/dev/null 2>&1 &
 watcher=$!
 exec 3<&-
 wait "$program" 2>/dev/null
@@ -162,22 +166,23 @@ Host parse_host(const std::vector<std::string>& words) {
     std::ranges::transform(key, key.begin(), [](unsigned char c) { return std::tolower(c); });
     const std::string value = equals == std::string::npos ? "" : words[i].substr(equals + 1);
     const bool is_new = keys.insert(key).second;
+    const bool is_path = key == "program" || key == "cache";
     if (is_new && key == "slots") {
       host.slots = parse_slots(value, words[i]);
     } else if (is_new && key == "devices") {
       host.devices = parse_devices(value, words[i]);
-    } else if (is_new && key == "program" && value.starts_with('/')) {
-      host.program = value;
-    } else if (is_new && key == "program" && value.starts_with('~')) {
-      throw refuse(fmt::format(
-          "expected program=/PATH, found {}; `~` is not expanded, so write the whole path",
-          in_quotes(words[i])));
+    } else if (is_new && is_path && value.starts_with('/')) {
+      (key == "program" ? host.program : host.cache) = value;
+    } else if (is_new && is_path && value.starts_with('~')) {
+      throw refuse(
+          fmt::format("expected {}=/PATH, found {}; `~` is not expanded, so write the whole path",
+                      key, in_quotes(words[i])));
     } else if (is_new && key == "copy" && (value == "yes" || value == "no")) {
       host.may_copy = value == "yes";
     } else {
-      throw refuse(
-          fmt::format("expected slots=N, devices=A,B, program=/PATH or copy=no, found {}{}",
-                      in_quotes(words[i]), i > 1 ? " too" : ""));
+      throw refuse(fmt::format(
+          "expected slots=N, devices=A,B, program=/PATH, cache=/PATH or copy=no, found {}{}",
+          in_quotes(words[i]), i > 1 ? " too" : ""));
     }
   }
   return host;

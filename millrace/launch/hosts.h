@@ -16,12 +16,13 @@ struct Host {
   std::vector<std::string> devices{};  // such as "cuda:0"
   std::string program{};               // the path of `millrace` there; empty: it is looked for
   bool may_copy = true;                // this machine's worker, if the host has no matching one
+  std::string cache{};                 // MILLRACE_CACHE there; empty: the host's own
 };
 
 // The bytes of a hosts file, in any encoding that decode_text accepts: one host per line,
-// optionally followed by `slots=N` or `:N`, `devices=A,B`, `program=PATH` and `copy=no`; `#` begins
-// a comment. Throws Error(kBadFile) with file and line for anything else, a host named twice, a
-// file without hosts, and more than 2^20 slots in all.
+// optionally followed by `slots=N` or `:N`, `devices=A,B`, `program=PATH`, `cache=PATH` and
+// `copy=no`; `#` begins a comment. Throws Error(kBadFile) with file and line for anything else, a
+// host named twice, a file without hosts, and more than 2^20 slots in all.
 std::vector<Host> parse_hosts(const std::string& bytes, const std::string& file);
 // Reads and parses the file that --hosts names.
 std::vector<Host> read_hosts(const std::string& file);
@@ -49,7 +50,8 @@ struct RemoteReport {
 // What the remote shell runs: the program, in `folder`, under a small shell that reads its standard
 // input, sends the program each signal named there (a line "TERM"), and kills it when the input
 // closes, so that nothing outlives the connection. Returns with the program's status, 128 plus the
-// signal for one that was killed. The input starts with variables_input() of remote_shell.h.
+// signal for one that was killed. The input starts with variables_input() of remote_shell.h, and
+// may hold closing_signal_input().
 std::string remote_command(const std::string& folder, const std::string& program,
                            const std::vector<std::string>& arguments);
 

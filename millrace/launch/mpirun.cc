@@ -15,6 +15,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/launch/remote_shell.h"
 
 namespace millrace {
 namespace {
@@ -49,7 +50,7 @@ std::vector<std::string> mpirun_command(const MpirunPlan& plan) {
       hosts.push_back(fmt::format("{}:{}", host.name, host.slots));
     }
     command.insert(command.end(), {"--host", join(hosts, ","), "--mca", "plm_rsh_agent",
-                                   plan.remote_shell + " -o BatchMode=yes"});
+                                   join(remote_shell_words(plan.remote_shell), " ")});
     // Open MPI 4.1's daemon on another host dies of SIGSEGV in one start of forty while it writes
     // the machine's topology into shared memory (250 starts without that: none). Processes that are
     // bound to nothing can do without.

@@ -89,8 +89,8 @@ void check_hosts_of_mpirun(const std::vector<Host>& hosts, const std::string& fi
 
 void check_hosts_of_run(const std::vector<Host>& hosts, const std::string& file) {
   for (const Host& host : hosts) {
-    if (!host.devices.empty() || !host.program.empty()) {
-      throw wrong(fmt::format("devices= and program= apply only to `millrace run` and "
+    if (!host.devices.empty() || !host.program.empty() || !host.cache.empty()) {
+      throw wrong(fmt::format("cache=, devices= and program= apply only to `millrace run` and "
                               "parallelize; remove them from the line of {}",
                               in_quotes(host.name)))
           .in_file(file);

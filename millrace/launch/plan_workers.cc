@@ -14,6 +14,8 @@
 #include "millrace/base/host_name.h"
 #include "millrace/base/loopback.h"
 #include "millrace/base/port_range.h"
+#include "millrace/base/text.h"
+#include "millrace/launch/environment.h"
 #include "millrace/launch/job_board.h"
 #include "millrace/launch/plan_launch.h"
 #include "millrace/launch/secret_warning.h"
@@ -72,9 +74,15 @@ std::vector<PlannedProcess> processes_on(const std::vector<Host>& hosts) {
   std::map<std::string, int> num_placed;  // by host; this one has no name
   for (const Host& host : hosts) {
     const bool is_remote = !is_this_host(host.name);
+    if (!is_remote && !host.cache.empty()) {
+      throw Error(ErrorCode::kInvalidArgument,
+                  fmt::format("cache= is for other hosts, but {} is this machine; set "
+                              "MILLRACE_CACHE instead",
+                              in_quotes(host.name)));
+    }
     for (int slot = 0; slot < host.slots; ++slot) {
       processes.push_back({host.name, is_remote, num_placed[is_remote ? host.name : ""]++,
-                           devices_of_slot(host, slot), host.program, host.may_copy});
+                           devices_of_slot(host, slot), host.program, host.may_copy, host.cache});
     }
   }
   const auto own = std::ranges::find(processes, false, &PlannedProcess::is_remote);
@@ -129,6 +137,14 @@ bool WorkerPlan::has_remote_hosts() const {
   return std::ranges::any_of(processes, &PlannedProcess::is_remote);
 }
 
+std::vector<std::string> WorkerPlan::variables_of(const PlannedProcess& process) const {
+  std::vector<std::string> all = process.is_remote ? forwarded_variables(variables) : variables;
+  if (!process.cache.empty()) {
+    all.push_back("MILLRACE_CACHE=" + process.cache);  // of two values, the later holds
+  }
+  return all;
+}
+
 void WorkerPlan::remove_workers_on(const std::string& host) {
   const auto is_there = [host](const PlannedProcess& each) { return each.host == host; };
   processes.erase(std::remove_if(processes.begin() + 1, processes.end(), is_there),
@@ -168,6 +184,13 @@ std::string interface_in_use(const WorkerPlan& plan) {
   return addresses.size() == 1 && !is_loopback(address) && own_addresses().contains(address)
              ? address
              : "";
+}
+
+std::string no_route_message(int port, const std::vector<std::string>& failures) {
+  return fmt::format(
+      "it cannot reach port {} of the script's host at {}; {}, or set MASTER_ADDR to an address "
+      "that it can reach",
+      port, join(failures, " or "), firewall_remedy());
 }
 
 WorkerPlan plan_workers(const LaunchOptions& options, const std::vector<std::string>& host_lines,

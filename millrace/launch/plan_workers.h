@@ -18,8 +18,9 @@ struct PlannedProcess {
   bool is_remote = false;
   int local_process = 0;
   std::vector<std::string> devices{};  // empty: the process chooses
-  std::string program{};               // see Host, as for the next
+  std::string program{};               // see Host, as for the next two
   bool may_copy = true;
+  std::string cache{};
   // From launch/host_setup.
   std::vector<std::string> copied_worker{};  // the command that starts it; empty: none is needed
   std::string ssh_client{};                  // the address from which the host sees ssh connect
@@ -36,6 +37,7 @@ struct WorkerPlan {
   double start_s = 120;                // for all workers to connect
 
   bool has_remote_hosts() const;
+  std::vector<std::string> variables_of(const PlannedProcess& process) const;
   void remove_workers_on(const std::string& host);
 };
 
@@ -51,6 +53,9 @@ WorkerPlan plan_workers(const LaunchOptions& options, const std::vector<std::str
 // Returns the one address of this machine at which the plan's workers can reach it: MASTER_ADDR's,
 // or else the one that ssh uses for all of them. Empty if there is none, as behind NAT.
 std::string interface_in_use(const WorkerPlan& plan);
+
+// Says that a worker cannot reach the script's host. `failures` are "ADDRESS (CAUSE)".
+std::string no_route_message(int port, const std::vector<std::string>& failures);
 
 // find_world() for a script and its workers. They always use Gloo, and need a secret: without one
 // it throws Error(kInvalidArgument) with the remedy for the launcher.

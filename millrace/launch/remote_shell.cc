@@ -16,13 +16,26 @@ namespace {
 // Starts each line of variables_input(). A line with nothing else ends them.
 constexpr std::string_view kVariableMark = "millrace-variable";
 
-// These commands are built into the shell. The dot protects a value's last newlines.
+// These commands are built into the shell. The line's dot protects a value's last spaces and
+// newlines.
 constexpr const char* kReadVariables =
     R"sh(while IFS=' ' read -r millrace_line millrace_line && [ -n "$millrace_line" ]; do
-  millrace_line=$(printf '%b.' "$millrace_line")
+  millrace_line=$(printf %b "$millrace_line")
   export "${millrace_line%.}"
 done
 exec "$@")sh";
+
+// One line that `printf %b` turns into `text`. Between single quotes, every login shell takes it
+// literally. tcsh would act on a newline and on `!`, and fish on two backslashes.
+std::string printf_escaped(std::string_view text) {
+  std::string escaped;
+  for (const char letter : text) {
+    const auto byte = static_cast<unsigned char>(letter);
+    const bool is_plain = byte >= ' ' && byte <= '~' && byte != '\\' && byte != '\'' && byte != '!';
+    escaped += is_plain ? std::string(1, letter) : fmt::format("\\0{:03o}", byte);
+  }
+  return escaped;
+}
 
 }  // namespace
 
@@ -35,13 +48,7 @@ std::vector<std::string> with_input_variables(const std::vector<std::string>& co
 Pipe variables_input(const std::vector<std::string>& variables) {
   std::string text;
   for (const std::string& variable : variables) {
-    text += fmt::format("{} ", kVariableMark);
-    for (const char letter : variable) {
-      const auto byte = static_cast<unsigned char>(letter);
-      const bool is_plain = byte > ' ' && byte <= '~' && byte != '\\';
-      text += is_plain ? std::string(1, letter) : fmt::format("\\0{:03o}", byte);
-    }
-    text += '\n';
+    text += fmt::format("{} {}.\n", kVariableMark, printf_escaped(variable));
   }
   text += fmt::format("{}\n", kVariableMark);
   Pipe pipe = make_pipe();
@@ -56,15 +63,29 @@ Pipe variables_input(const std::vector<std::string>& variables) {
   return pipe;
 }
 
+std::string closing_signal_input(std::string_view signal) {
+  return fmt::format("{} {}\n", kVariableMark, signal);
+}
+
 bool is_echoed_variable(std::string_view line) { return line.starts_with(kVariableMark); }
+
+std::vector<std::string> remote_shell_words(const std::string& shell) {
+  std::vector<std::string> words = {shell, "-o", "BatchMode=yes"};
+  if (shell == "ssh") {
+    // The user's configuration may be meant for a terminal. Probes keep NAT from forgetting an idle
+    // connection, but only Millrace's heartbeats decide when a silent host is lost.
+    words.insert(words.end(), {"-T", "-o", "RemoteCommand=none", "-o", "ServerAliveInterval=30",
+                               "-o", "ServerAliveCountMax=1000000"});
+  }
+  return words;
+}
 
 std::vector<std::string> remote_shell_argv(const std::string& shell, const std::string& host,
                                            const std::string& command) {
-  std::vector<std::string> argv = {shell, "-o", "BatchMode=yes"};
-  if (shell == "ssh") {  // heartbeats decide when a sleeping host is lost
-    argv.insert(argv.end(), {"-o", "ServerAliveInterval=0"});
-  }
-  argv.insert(argv.end(), {host, command});
+  std::vector<std::string> argv = remote_shell_words(shell);
+  argv.push_back(host);
+  argv.push_back(
+      fmt::format(R"sh(exec sh -c 'eval "$(printf %b "$1")"' sh '{}')sh", printf_escaped(command)));
   return argv;
 }
 

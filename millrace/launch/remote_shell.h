@@ -12,7 +12,9 @@
 
 namespace millrace {
 
-// `shell` is "ssh" or the value of MILLRACE_SSH. `command` is for the host's shell.
+// `shell`, which is "ssh" or the value of MILLRACE_SSH, and its options.
+std::vector<std::string> remote_shell_words(const std::string& shell);
+// Runs `command` in the host's `sh`, whatever the user's login shell is.
 std::vector<std::string> remote_shell_argv(const std::string& shell, const std::string& host,
                                            const std::string& command);
 
@@ -21,6 +23,8 @@ std::vector<std::string> remote_shell_argv(const std::string& shell, const std::
 // executes `command` with the rest of its input. variables_input() returns that input.
 std::vector<std::string> with_input_variables(const std::vector<std::string>& command);
 Pipe variables_input(const std::vector<std::string>& variables);
+// A later line of input, which replaces the signal that remote_command() sends when its input ends.
+std::string closing_signal_input(std::string_view signal);
 // Whether a line of output is such input, which a remote shell with a terminal echoes.
 bool is_echoed_variable(std::string_view line);
 

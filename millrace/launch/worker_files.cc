@@ -104,19 +104,28 @@ std::optional<DottedVersion> parse_dotted_version(std::string_view text) {
   return version;
 }
 
-WorkerFiles::WorkerFiles(const std::string& program, bool has_gpu) {
+bool names_runtime_library(std::string_view text) {
+  return text.find("libstdc++.so") != std::string::npos ||
+         text.find("libgcc_s.so") != std::string::npos;
+}
+
+WorkerFiles::WorkerFiles(const std::string& program, WorkerVariant variant) : variant_(variant) {
   add("millrace-torch", program);
   add_dependencies(program);
-  if (has_gpu) {
+  if (variant.has_gpu) {
     add_cuda_libraries();
   }
+}
+
+bool WorkerFiles::is_copied(std::string_view name) const {
+  return !has_prefix_among(name, kHostLibraries) &&
+         !(variant_.uses_host_runtime && names_runtime_library(name));
 }
 
 void WorkerFiles::add(const std::string& name, const std::string& path) {
   std::error_code error;
   const auto bytes = static_cast<int64_t>(fs::file_size(path, error));
-  if (!error && !has_prefix_among(name, kHostLibraries) &&
-      std::ranges::count(files_, name, &WorkerFile::name) == 0) {
+  if (!error && is_copied(name) && std::ranges::count(files_, name, &WorkerFile::name) == 0) {
     files_.push_back({name, path, bytes});
   }
 }
@@ -126,7 +135,7 @@ void WorkerFiles::add(const std::string& name, const std::string& path) {
 void WorkerFiles::add_dependencies(const std::string& path) {
   constexpr std::string_view kArrow = " => ";
   constexpr std::string_view kGlibc = " (GLIBC_";
-  bool is_copied = false;  // the file whose versions follow
+  bool counts_versions = false;  // of the file whose list follows
   for (const std::string& line : ldd_lines(path)) {
     const std::size_t arrow = line.find(kArrow);
     const std::size_t address = line.rfind(" (0x");
@@ -135,8 +144,8 @@ void WorkerFiles::add_dependencies(const std::string& path) {
       const std::size_t begin = arrow + kArrow.size();
       add(line.substr(0, arrow), line.substr(begin, address - begin));
     } else if (line.ends_with(':')) {
-      is_copied = !has_prefix_among(fs::path(line).filename().string(), kHostLibraries);
-    } else if (is_copied && version != std::string::npos) {
+      counts_versions = is_copied(fs::path(line).filename().string());
+    } else if (counts_versions && version != std::string::npos) {
       const auto needed =
           parse_dotted_version(std::string_view(line).substr(version + kGlibc.size()));
       oldest_glibc_ = std::max(oldest_glibc_, needed.value_or(DottedVersion()));

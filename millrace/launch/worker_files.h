@@ -31,11 +31,20 @@ struct WorkerFile {
 // The SHA-256 of these bytes, in hexadecimal digits.
 using Sha256 = std::function<std::string(std::string_view)>;
 
+struct WorkerVariant {
+  bool has_gpu = false;  // libtorch's CUDA libraries are included
+  // The host's libstdc++ and libgcc_s serve. Ours often need a newer glibc than all other files.
+  bool uses_host_runtime = false;
+  auto operator<=>(const WorkerVariant&) const = default;
+};
+
+// Whether the text, such as a name or the loader's complaint, mentions libstdc++ or libgcc_s.
+bool names_runtime_library(std::string_view text);
+
 class WorkerFiles {
  public:
-  // Asks `ldd` about `program`. With `has_gpu`, libtorch's CUDA libraries are included. Throws
-  // Error(kUnsupported).
-  WorkerFiles(const std::string& program, bool has_gpu);
+  // Asks `ldd` about `program`. Throws Error(kUnsupported).
+  WorkerFiles(const std::string& program, WorkerVariant variant);
 
   const std::vector<WorkerFile>& files() const { return files_; }  // the program first
   DottedVersion oldest_glibc() const { return oldest_glibc_; }
@@ -46,10 +55,12 @@ class WorkerFiles {
   std::string checksum_of_all(const Sha256& sha256) const;
 
  private:
+  bool is_copied(std::string_view name) const;
   void add(const std::string& name, const std::string& path);
   void add_dependencies(const std::string& path);
   void add_cuda_libraries();
 
+  WorkerVariant variant_;
   std::vector<WorkerFile> files_;
   DottedVersion oldest_glibc_;
 };

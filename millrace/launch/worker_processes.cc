@@ -2,9 +2,11 @@
 
 #include <fmt/format.h>
 #include <sys/wait.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <csignal>
+#include <tuple>
 #include <utility>
 
 #include "millrace/base/clock.h"
@@ -69,7 +71,7 @@ void WorkerProcesses::start(int process, const WorldPlace& script) {
   request.program = request.argv.front();
   request.argv.emplace_back(kWorkerCommand);
   request.argv.insert(request.argv.end(), planned.devices.begin(), planned.devices.end());
-  request.variables = planned.is_remote ? forwarded_variables(plan_.variables) : plan_.variables;
+  request.variables = plan_.variables_of(planned);
   // A worker must outwait this process, which knows who is missing.
   std::erase_if(request.variables, [](const std::string& variable) {
     return variable_name(variable) == kJoinTimeoutVariable;
@@ -105,6 +107,12 @@ std::vector<HostFault> WorkerProcesses::take_faults() {
     worker.child.forward_lines();
     if (const std::optional<int> status = worker.child.reap()) {
       worker.child.set_end(*status);
+      worker.has_outlived_ssh = worker.is_watched && !worker.child.report->status;
+      if (worker.has_outlived_ssh) {
+        print_launcher_line(
+            fmt::format("{} lost its ssh connection{}; it stays for as long as it answers",
+                        title_of(worker), in_parentheses(worker.last_line)));
+      }
     }
     if (const std::optional<Error> fault = worker.is_reported ? std::nullopt : fault_of(worker)) {
       worker.is_reported = true;
@@ -116,12 +124,22 @@ std::vector<HostFault> WorkerProcesses::take_faults() {
   return faults;
 }
 
+std::string WorkerProcesses::title_of(const Started& worker) const {
+  const int process = worker.child.end.process;
+  return fmt::format("the worker on {} (process {})",
+                     plan_.processes.at(static_cast<std::size_t>(process)).host, process);
+}
+
 std::optional<Error> WorkerProcesses::fault_of(const Started& worker) const {
   const ProcessEnd& end = worker.child.end;
   const std::string& host = plan_.processes.at(static_cast<std::size_t>(end.process)).host;
-  const std::string who = fmt::format("the worker on {} (process {})", host, end.process);
+  const std::string who = title_of(worker);
   if (const std::optional<JobFailure> failure = board_.failure(end.process)) {
     return Error(failure->error.code(), fmt::format("{} failed: {}", who, failure->error.what()));
+  }
+  if (worker.has_outlived_ssh) {
+    return worker.is_watched ? std::nullopt
+                             : std::optional(Error(ErrorCode::kPeerLost, who + " was lost"));
   }
   const bool has_logged_in = !end.by_ssh || worker.child.report->started;
   if (!has_logged_in && (!worker.child.running() || monotonic_s() - began_s_ > plan_.login_s)) {
@@ -144,11 +162,8 @@ std::optional<Error> WorkerProcesses::fault_of(const Started& worker) const {
                  fmt::format("{} was killed by {}", who, describe_kill(end.value)));
   }
   if (lost_connection(end)) {
-    const char* remedy = worker.last_line.starts_with("Timeout, server")
-                             ? "; to wait longer, make MILLRACE_SSH pass -o ServerAliveInterval=0"
-                             : "";
-    return Error(ErrorCode::kPeerLost, fmt::format("{} lost its ssh connection{}{}", who,
-                                                   in_parentheses(worker.last_line), remedy));
+    return Error(ErrorCode::kPeerLost, fmt::format("{} lost its ssh connection{}", who,
+                                                   in_parentheses(worker.last_line)));
   }
   if (end.by_ssh && !shows_output_) {
     return start_failure(worker);
@@ -172,6 +187,16 @@ Error WorkerProcesses::start_failure(const Started& worker) const {
   return {ErrorCode::kUnsupported, fmt::format("{}; {}", problem, install_remedy(end.host))};
 }
 
+void WorkerProcesses::set_watched(int process, bool is_watched) {
+  Started& worker = workers_.at(static_cast<std::size_t>(process - 1));
+  if (worker.child.commands.open()) {
+    worker.is_watched = is_watched;
+    // A watched worker ends by itself when the supervisor does, unless it is stopped.
+    const std::string line = closing_signal_input(is_watched ? "CONT" : "KILL");
+    std::ignore = ::write(worker.child.commands.get(), line.data(), line.size());
+  }
+}
+
 void WorkerProcesses::kill(int process) {
   Started& worker = workers_.at(static_cast<std::size_t>(process - 1));
   worker.is_reported = true;
@@ -180,6 +205,9 @@ void WorkerProcesses::kill(int process) {
 
 void WorkerProcesses::stop(double grace_s) {
   constexpr double kRemoteKillS = 2;
+  for (const Started& worker : workers_) {
+    set_watched(worker.child.end.process, false);
+  }
   wait_for_ends(grace_s);
   for (Started& worker : workers_) {
     worker.child.commands.close();  // the remote shell then kills its program

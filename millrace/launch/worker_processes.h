@@ -42,6 +42,9 @@ class WorkerProcesses {
   std::vector<pollfd> descriptors() const;
   // Returns the workers that have failed since the last call. Does not wait.
   std::vector<HostFault> take_faults();
+  // While a worker's heartbeats are watched, the end of its ssh connection neither ends it nor is a
+  // fault. NAT, a jump host or a long outage may end that connection.
+  void set_watched(int process, bool is_watched);
   // Ends one worker, if its host answers. That is no fault.
   void kill(int process);
   // Gives the workers `grace_s` to end, and then kills them. Returns within a few seconds more.
@@ -52,9 +55,12 @@ class WorkerProcesses {
     LaunchedChild child;
     std::string last_line;
     bool is_reported = false;
+    bool is_watched = false;
+    bool has_outlived_ssh = false;
   };
 
   void start(int process, const WorldPlace& script);
+  std::string title_of(const Started& worker) const;
   std::optional<Error> fault_of(const Started& worker) const;
   Error start_failure(const Started& worker) const;
   void wait_for_ends(double seconds);

@@ -11,6 +11,7 @@
 
 #include <array>
 #include <chrono>
+#include <cstdio>
 #include <system_error>
 #include <utility>
 
@@ -24,6 +25,15 @@
 
 namespace millrace::remote {
 namespace {
+
+// Ignores a failure to print, because a worker may outlive its ssh connection.
+void warn_of_folder(const std::string& problem) {
+  const std::string line = fmt::format(
+      "millrace: {}; choose another folder with cache=PATH in the host file, or without ssh with "
+      "MILLRACE_CACHE\n",
+      problem);
+  std::fputs(line.c_str(), stderr);
+}
 
 namespace fs = std::filesystem;
 
@@ -149,21 +159,21 @@ bool WeightCache::make_room_within_limit(int64_t bytes) {
 
 void WeightCache::warn_if_disk_is_full() {
   if (!std::exchange(has_lacked_room_, true)) {
-    fmt::print(stderr,
-               "millrace: {} cannot cache all its weights, so every run sends them again: the disk "
-               "of {} has {} free, and {} stay spare; set MILLRACE_CACHE there to another folder\n",
-               own_host_name(), folder_.string(),
-               format_bytes(static_cast<double>(writable_bytes(folder_))),
-               format_bytes(static_cast<double>(kSpareDiskBytes)));
+    warn_of_folder(
+        fmt::format("{} cannot cache all its weights, so every run sends them again: the disk "
+                    "of {} has {} free, and {} stay spare",
+                    own_host_name(), folder_.string(),
+                    format_bytes(static_cast<double>(writable_bytes(folder_))),
+                    format_bytes(static_cast<double>(kSpareDiskBytes))));
   }
 }
 
 void WeightCache::warn_if_memory_backed() {
   if (!std::exchange(has_added_, true) && is_memory_backed(folder_)) {
-    fmt::print(stderr,
-               "millrace: the cache folder {} of {} is in memory (tmpfs), so its weights take "
-               "memory that no plan counts; set MILLRACE_CACHE there to a folder on a disk\n",
-               folder_.string(), own_host_name());
+    warn_of_folder(
+        fmt::format("the cache folder {} of {} is in memory (tmpfs), so its weights take "
+                    "memory that no plan counts",
+                    folder_.string(), own_host_name()));
   }
 }
 

@@ -145,10 +145,12 @@ std::shared_ptr<WorkerPool> Recruiter::recruit(const Roster& roster,
   std::set<std::string> unready;
   for (const PlannedProcess& process : plan.processes) {
     unready.insert(process.host);
-    if (retries_[process.host].due_s <= monotonic_s()) {
-      setups_.begin(plan, process, /*is_quiet=*/true);
-    }
   }
+  WorkerPlan due = plan;
+  std::erase_if(due.processes, [this](const PlannedProcess& each) {
+    return retries_[each.host].due_s > monotonic_s();
+  });
+  setups_.begin(std::move(due), /*is_late=*/true);
   for (const SetUpHost& done : setups_.advance()) {
     if (done.fault) {
       note_failure(done.host, *done.fault);

@@ -35,6 +35,9 @@ void Roster::add(const std::shared_ptr<WorkerPool>& pool) {
   for (int process = 1; process < std::ssize(names); ++process) {
     const int slot = pool->planned().empty() ? 0 : pool->planned().at(process).local_process;
     workers_.push_back({++last_id_, names[process], slot, pool, process, monotonic_s()});
+    if (WorkerProcesses* processes = pool->processes()) {
+      processes->set_watched(process, true);
+    }
   }
 }
 
@@ -130,6 +133,9 @@ void Roster::mark_gone(RosterWorker& worker) {
   if (!worker.is_gone()) {
     worker.gone_s = monotonic_s();
     worker.pool->standby()->dismiss(worker.process);
+    if (WorkerProcesses* processes = worker.pool->processes()) {
+      processes->set_watched(worker.process, false);
+    }
     on_loss_(worker);
   }
 }

@@ -8,9 +8,9 @@
 #include <csignal>
 #include <cstdlib>
 #include <exception>
+#include <memory>
 
 #include "millrace/base/cuda.h"
-#include "millrace/base/port_range.h"
 #include "millrace/base/text.h"
 #include "millrace/comm/frame.h"
 #include "millrace/launch/host_scripts.h"
@@ -44,10 +44,7 @@ std::string reachable_address(const WorldPlace& place) {
     }
     failures.push_back(fmt::format("{} ({})", address, problem));
   }
-  throw Error(ErrorCode::kTimeout,
-              fmt::format("it cannot reach port {} of the script's host at {}; {}, or set "
-                          "MASTER_ADDR to an address that it can reach",
-                          place.store_port, join(failures, " or "), firewall_remedy()));
+  throw Error(ErrorCode::kTimeout, no_route_message(place.store_port, failures));
 }
 
 // A worker that is computing, or waiting for another, may not notice that the script has ended.
@@ -97,6 +94,10 @@ OwnWorker own_worker() {
           [](std::string_view bytes) {
             return remote::checksum_of(
                 at::from_blob(const_cast<char*>(bytes.data()), {std::ssize(bytes)}, at::kByte));
+          },
+          [](int port) {
+            const auto listener = std::make_shared<TcpSocket>(TcpSocket::listen("", port));
+            return TrialPort{listener, listener->local_port()};
           }};
 }
 

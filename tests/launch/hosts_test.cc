@@ -42,6 +42,8 @@ TEST(HostsTest, WhatIsWrongIsNamedWithItsLine) {
   EXPECT_THAT(refusal("b slots="), HasSubstr("hosts.txt:1: "));
   EXPECT_THAT(refusal("b 2"), HasSubstr("found `2`"));
   EXPECT_THAT(refusal("b slots=2 c"), HasSubstr("found `c` too"));
+  EXPECT_THAT(refusal("b cache=~/c"), HasSubstr("expected cache=/PATH, found `cache=~/c`"));
+  EXPECT_THAT(refusal("b cache=c"), HasSubstr("cache=/PATH or copy=no, found `cache=c`"));
   EXPECT_THAT(refusal("slots=2"), HasSubstr("a host's name, found `slots=2`"));
   EXPECT_THAT(refusal("-oProxyCommand"), HasSubstr("a host's name"));
   EXPECT_THAT(refusal("a\n#\na"), HasSubstr("hosts.txt:3: the host `a` is listed twice"));

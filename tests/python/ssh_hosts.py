@@ -119,7 +119,8 @@ class SshHosts(contextlib.ExitStack):
         if not key.exists():
             subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
         (self.folder / "known").write_text(f"* {key.with_suffix('.pub').read_text()}")
-        options = f"-F none -i '{key}' -o UserKnownHostsFile='{self.folder}/known' -o ServerAliveInterval=0"
+        options = f"-F none -i '{key}' -o UserKnownHostsFile='{self.folder}/known'"
+        options += " -o ServerAliveInterval=30 -o ServerAliveCountMax=1000000"
         (self.folder / "ssh").write_text(f'#!/bin/sh\nexec ssh {options} "$@"\n')
         (self.folder / "ssh").chmod(0o755)
         names = "".join(f"{LAN}{host} node{host}\n" for host in self.numbers)

@@ -163,7 +163,8 @@ def test_a_dead_worker_ends_the_wait_at_once(hosts):
     assert run.process.wait(20) == 1 and "the only copy of a tensor was on node2" in run.text
 
 
-def test_the_loss_of_a_silent_hosts_ssh_connection_ends_the_wait(hosts):
+def test_a_silent_host_returns_without_its_ssh_connection(hosts):
+    """The kernel gives that connection up when its probes stay unanswered for 15 minutes."""
     run = start_training(hosts, "full")
     with hosts.asleep(2):
         run.await_line("waiting for node2")
@@ -171,7 +172,9 @@ def test_the_loss_of_a_silent_hosts_ssh_connection_ends_the_wait(hosts):
             each for each in hosts.processes(1, "-F") if "node2" in Path(f"/proc/{each}/cmdline").read_text()
         )
         hosts.signal(clients, signal.SIGTERM)
-        assert run.process.wait(30) == 1 and "the only copy of a tensor was on node2" in run.text
+        run.await_line("node2 .* lost its ssh connection")
+    await_steps(run)
+    assert "lost the worker" not in finish_training(hosts, run)
 
 
 def test_a_vpn_carries_all_traffic_and_nothing_listens_elsewhere(hosts):

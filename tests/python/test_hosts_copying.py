@@ -2,6 +2,7 @@
 
 import os
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ from hosting import LanguageModel, tokens, worker_processes
 from launching import fake_ssh, hide_millrace_from, write_program  # noqa: F401
 
 import millrace
-from millrace import _hosts
+from millrace import _hosts, _installation
 
 pytestmark = pytest.mark.usefixtures("fake_ssh")
 
@@ -26,6 +27,7 @@ def test_the_worker_is_copied_once_and_a_damaged_file_again(capfd):
     assert {each for each in mapped if not each.startswith(str(cache)) and not OF_GLIBC.search(each)} == set()
     assert not list(cache.rglob("libtorch_cuda*"))
     millrace.release(model)
+    assert Path("ssh.log").read_text().count("BatchMode") == 3  # a look, the copy and the start
     assert re.search(
         r"ssh://bare has no matching Millrace, so \d+.* MB .* are copied", capfd.readouterr().err
     )
@@ -42,7 +44,8 @@ def test_the_worker_is_copied_once_and_a_damaged_file_again(capfd):
 
 
 def test_an_interrupted_copy_leaves_nothing_to_run():
-    cache = hide_millrace_from("bare", 'case $command in *mktemp*) command="head -c 999 | ($command)"; esac')
+    cache = hide_millrace_from("bare")
+    write_program("bare.bin/head", "#!/bin/sh\nexec /usr/bin/head -c 999\n")
     with pytest.raises(millrace.Error, match=r"on ssh://bare \(the checksum of millrace-torch is wrong\)"):
         _hosts.start(HOSTS)
     assert not [each for each in cache.rglob("*") if not each.is_dir()]
@@ -64,6 +67,43 @@ def test_a_host_that_cannot_run_it_gets_one_line(program, answer, reason):
     ):
         _hosts.start(HOSTS)
     assert not cache.exists()
+
+
+def test_nothing_is_copied_to_a_host_that_cannot_connect_back():
+    cache = hide_millrace_from("bare")
+    write_program("bare.bin/bash", "#!/bin/sh\necho 'bash: connect: No route to host' >&2\nexit 1\n")
+    with pytest.raises(
+        millrace.Error,
+        match=r"ssh://bare: it cannot reach port \d+ .* 127.0.0.1 \(No route to host\).*MASTER_ADDR",
+    ):
+        _hosts.start(HOSTS)
+    assert not [each for each in cache.rglob("*") if not each.is_dir()]
+
+
+def needed_versions(file, name):
+    """Of the symbols that the file takes from other libraries, such as (2, 34) for GLIBC_2.34."""
+    symbols = subprocess.check_output(["nm", "--dynamic", "--undefined-only", file], text=True)
+    return {tuple(map(int, each.split("."))) for each in re.findall(rf"@{name}_([\d.]+)", symbols)}
+
+
+def test_a_host_with_an_older_glibc_uses_its_own_cpp_runtime():
+    mapped = set(re.findall(r"(?m) r-xp .*? (/.*)$", Path("/proc/self/maps").read_text()))
+    (runtime,) = (each for each in mapped if "libstdc++" in each)
+    package = Path(_installation.PROGRAM).parents[1]
+    own = [
+        package / "bin/millrace-torch",
+        package / "lib/libmillrace.so",
+        package / "lib/libmillrace_core.so",
+    ]
+    oldest = max(version for each in own for version in needed_versions(each, "GLIBC"))
+    if max(needed_versions(runtime, "GLIBC")) <= oldest:
+        pytest.skip("this libstdc++ needs no newer glibc than Millrace")
+    assert all((3, 4, 30) not in needed_versions(each, "GLIBCXX") for each in own)  # which RHEL 9 lacks
+    cache = hide_millrace_from("bare")
+    write_program("bare.bin/getconf", f"#!/bin/sh\necho glibc {oldest[0]}.{oldest[1]}\n")
+    _hosts.start(HOSTS).stop()
+    copied = {each.name for each in cache.rglob("*.so*")}
+    assert "libc10.so" in copied and not copied & {"libstdc++.so.6", "libgcc_s.so.1"}
 
 
 def test_a_key_forbids_copying():

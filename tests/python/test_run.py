@@ -40,6 +40,13 @@ def supervisor_of(script):
     raise AssertionError(f"process {script} has no supervisor")
 
 
+def kill_worker_of(script):
+    (process,) = children(supervisor_of(script))
+    while Path(f"/proc/{process}/cmdline").read_text().split("\0")[1] != "internal-worker":
+        process = children(process)[0]
+    os.kill(process, signal.SIGKILL)
+
+
 def open_process(pid):
     """Returns a descriptor of the process. Conda's builds of Python lack os.pidfd_open."""
     pidfd_open = 434  # on x86-64 and aarch64
@@ -337,8 +344,7 @@ def test_a_worker_is_started_again_after_the_program_was_reinstalled():
         assert script.stdout.readline() == "running\n"
         assert "the same machine" in script.stderr.readline()
         Path(shutil.copy(program, "new")).replace(program)
-        (ssh,) = children(supervisor_of(script.pid))
-        os.kill(ssh, signal.SIGKILL)
+        kill_worker_of(script.pid)
         assert "the script continues without it" in script.stderr.readline()
         assert "the same machine" in script.stderr.readline()  # which is said of each new worker
         assert finish(script)[0] == 0

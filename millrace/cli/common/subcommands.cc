@@ -445,7 +445,7 @@ void Subcommands::add_script() {
              "world size set by torchrun, mpirun or Slurm")
       .text("--hosts", script.launch.hosts, "FILE",
             "start the workers over ssh; one host per line, optionally with slots=N, "
-            "devices=cuda:0,cuda:1, program=PATH or copy=no")
+            "devices=cuda:0,cuda:1, program=PATH, cache=PATH or copy=no")
       .texts("--env", script.launch.env, "NAME[=VALUE]",
              "with --hosts: pass an environment variable to every worker; may be repeated")
       .option("--max-restarts", &script.max_restarts, "N",

@@ -159,15 +159,13 @@ class HostsDoctor {
     }
     if (report.free_cache_bytes == 0 && process.local_process == 0) {
       faults_.emplace_back(
-          process.host, fmt::format("the cache folder of {}, {}, is full or cannot be written; set "
-                                    "MILLRACE_CACHE there to another folder",
-                                    process.host, in_quotes(report.cache)));
+          process.host, fmt::format("the cache folder of {}, {}, is full or cannot be written; {}",
+                                    process.host, in_quotes(report.cache), cache_remedy(process)));
     } else if (report.free_cache_bytes < remote::kSpareDiskBytes && process.is_remote &&
                process.local_process == 0) {
       notes_.push_back(
-          fmt::format("{} will cache no weights, because its disk has less than {} free; set "
-                      "MILLRACE_CACHE there to another folder",
-                      process.host, format_bytes(remote::kSpareDiskBytes)));
+          fmt::format("{} will cache no weights, because its disk has less than {} free; {}",
+                      process.host, format_bytes(remote::kSpareDiskBytes), cache_remedy(process)));
     }
   }
 

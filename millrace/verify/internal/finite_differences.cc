@@ -85,7 +85,8 @@ std::optional<FiniteDifferences::Probe> FiniteDifferences::probe(
     signs[k] = normal(slope.sizes()).sign_().masked_fill_(kinks, 0);
     const at::Tensor terms = slope.mul(signs[k]);
     numeric += terms.sum().item<double>();
-    result.scale = std::hypot(result.scale, norm_of(terms));
+    const double norm = norm_of(terms);  // std::hypot would need glibc 2.35
+    result.scale = std::sqrt(result.scale * result.scale + norm * norm);
     result.rounding += rounding * std::sqrt(static_cast<double>(slope.numel()));
   }
 
