@@ -168,8 +168,8 @@ void Executor::run(const AddToCache& command) {
   if (!mapped.defined() && command.is_required) {
     store_.forget(command.storage);
     throw Error(ErrorCode::kNoSpace,
-                "its weights do not fit in memory, and its cache cannot take them either; set "
-                "MILLRACE_CACHE there to a folder with more room");
+                "its weights do not fit in memory, and its cache cannot take them either; give "
+                "its host a folder with more room, by cache=PATH or MILLRACE_CACHE");
   }
   if (mapped.defined() && bytes.is_cpu()) {
     store_.put_bytes(command.storage, mapped);
