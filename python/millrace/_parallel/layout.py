@@ -254,7 +254,8 @@ def _rule_keys(for_launcher: Table, parallel: Table) -> dict[str, Any]:
             code="unsupported",
             key=f"parallel.{key}",
         )
-    return {key: parallel[key] for key in ("rule", "codec", "timeout_s", "encrypt") if for_launcher and key in parallel}
+    keys = ("rule", "codec", "timeout_s", "encrypt")
+    return {key: parallel[key] for key in keys if for_launcher and key in parallel}
 
 
 def _optimizer_memory(needs: OptimizerNeeds) -> tuple[int, int, int]:
