@@ -66,6 +66,8 @@ class LibraryState:
     def _read_attribute(self, label: str, variables: _Variables, kind: type | None, name: str) -> None:
         if kind is Tensor and name == "data":  # Millrace wraps it when it needs to
             return
+        if name == "__getattribute__" or (kind is Module and name == "__setattr__"):  # the watcher's own
+            return
         if name in variables or (kind and _has(kind, name)):  # a patch would hide the inherited one
             self._read(f"{label}.{name}", variables, name, self._names.get(name, False))
 
