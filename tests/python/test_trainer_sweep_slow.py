@@ -51,7 +51,7 @@ SCRIPT = """
 import trainer_scripts as scripts
 
 for change in scripts.CHANGES:
-    scripts.assert_script_matches(change, "step", **scripts.STAGES)
+    scripts.assert_script_matches(change, "step", live=True, **scripts.STAGES)
 scripts.assert_optimizer_resumes(scripts.OPTIMIZERS["adadelta"], **scripts.REPLICAS)
 scripts.assert_failures_lose_nothing(live=True, **scripts.STAGES)
 with scripts.trainer_of(scripts.mlp(), live=True, **scripts.STAGES) as trainer:

@@ -103,6 +103,9 @@ class DrawHistory:
         if len(self._choices) > _REMEMBERED_CALLS:
             self._choices.popitem(last=False)
 
+    def clear(self) -> None:
+        self._choices.clear()
+
 
 class Choices:
     """A module's choices within each checkpoint that is still alive."""

@@ -213,11 +213,20 @@ class AttachedBackend(Backend):
             )
         return loss, samples, lr, norm if "clip_norm" in self._train else None, skipped
 
+    @contextlib.contextmanager
+    def _trial(self) -> Iterator[None]:
+        """Undoes a pass. The next one starts from the same generator state, but is no repetition of it."""
+        try:
+            with self._eager.restoring_all():
+                yield
+        finally:
+            self._attachment.draws.clear()
+
     def _try_step(self, batch: object) -> tuple[float, dict[str, Tensor]]:
         """Returns the loss and the gradients of the next step, and leaves the model as it was."""
         with contextlib.ExitStack() as stack:
             stack.callback(self._model.zero_grad)
-            stack.enter_context(self._eager.restoring_all())
+            stack.enter_context(self._trial())
             loss = self._backward(independent_copy(batch), self._run.position.step)
             parameters = self._model.named_parameters()
             return loss, {name: each.grad.to_dense() for name, each in parameters if each.grad is not None}
@@ -230,7 +239,7 @@ class AttachedBackend(Backend):
         """
         for _ in range(_MAX_WARM_UPS):
             before = self._report.explanation().conversions
-            with self._eager.restoring_all(), self._training(step):
+            with self._trial(), self._training(step):
                 self._eager.output_on(independent_copy(batch))
             if self._report.explanation().conversions == before:
                 return
