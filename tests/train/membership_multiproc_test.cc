@@ -478,10 +478,10 @@ TEST(MembershipNetwork, AProcessConnectsOnlyToWhomItTalks) {
     membership.leave();
     return std::to_string(sockets);
   });
-  // Gloo's listener, the control connection, and two to each neighbour in the ring.
-  EXPECT_EQ(job.answer(4), "6");
-  // The listener, seven control connections, and two to each of processes 1, 2 and 7.
-  EXPECT_EQ(job.answer(0), "14");
+  // Two descriptors of the listener, the control connection, and two to each neighbour in the ring.
+  EXPECT_EQ(job.answer(4), "7");
+  // The listener's two, seven control connections, and two to each of processes 1, 2 and 7.
+  EXPECT_EQ(job.answer(0), "15");
 }
 
 TEST(MembershipNetwork, TheLimitOnOpenFilesIsRaisedOrNamed) {
