@@ -120,6 +120,8 @@ class Phase:
 
 class Program:
     def runs_on_caller(self) -> bool: ...
+    def microbatches_by_rank(self) -> dict[int, set[int]]:
+        """Returns the microbatches that each rank with a stage runs, in any process."""
 
 class Call:
     sends_weights: bool

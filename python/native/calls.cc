@@ -4,6 +4,7 @@
 #include <ATen/ops/from_blob.h>
 
 #include <algorithm>
+#include <map>
 #include <memory>
 #include <optional>
 #include <set>
@@ -17,6 +18,7 @@
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/model/convert/called_model.h"
 #include "millrace/model/convert/signature.h"
+#include "millrace/runtime/dealer.h"
 #include "python/native/arguments.h"
 #include "python/native/bindings.h"
 
@@ -109,7 +111,18 @@ void bind_calls(py::module_& module) {
       .value("BACKWARD", CallPhase::kBackward)
       .value("BOTH", CallPhase::kBoth);
   py::class_<CallProgram, std::shared_ptr<CallProgram>>(module, "Program")
-      .def("runs_on_caller", &runs_on_caller);
+      .def("runs_on_caller", &runs_on_caller)
+      .def("microbatches_by_rank", [](const CallProgram& program) {
+        const LoweredSchedule& schedule = program.schedule();
+        std::map<int, std::set<int64_t>> found;
+        for (int stage = 0; stage < schedule.num_stages; ++stage) {
+          auto rank = schedule.stage_ranks[stage].begin();
+          for (const std::vector<int64_t>& own : microbatches_by_replica(schedule, stage)) {
+            found[*rank++].insert(own.begin(), own.end());
+          }
+        }
+        return found;
+      });
   py::class_<Call, std::shared_ptr<Call>>(module, "Call")
       .def(py::init([](std::shared_ptr<CallProgram> program, const py::dict& tensors,
                        const Batch& batch, const std::vector<int64_t>& shares, uint64_t seed,

@@ -222,6 +222,26 @@ def test_a_replica_sees_a_write_to_a_frozen_weight_and_gets_no_other_again(fleet
     assert_same_on_four(script, {"replicas": 4})
 
 
+@pytest.mark.parametrize("replicas", [4, [3, 1], [1, 3]], ids=str)
+def test_a_large_input_is_sent_once(fleet, monkeypatch, replicas):
+    def script(wrap):
+        model = wrap(nn.Sequential(nn.Linear(4096, 2), nn.Tanh(), nn.Linear(2, 2)).double())
+        optimizer = torch.optim.SGD(model.parameters(), 1e-4)
+
+        def step(images):
+            (loss := model(images).square().mean()).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            return loss
+
+        yield from (step(torch.randn(samples, 4096).double()) for samples in (96, 96, 7, 2, 96))
+        traffic, images = Traffic(fleet, monkeypatch), torch.randn(96, 4096).double()
+        yield step(images)
+        assert traffic.tensor_bytes < 1.1 * images.nbytes
+
+    assert_same_on_four(script, {"replicas": replicas, "microbatches": 6}, train={"fallback": "error"})
+
+
 @pytest.mark.parametrize(("replicas", "computing"), [(4, 4), ([3, 1], 1)], ids=str)
 def test_batch_norm_has_the_statistics_of_the_whole_batch(replicas, computing):
     def script(wrap):

@@ -5,7 +5,7 @@ import ctypes
 import itertools
 import weakref
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Protocol
 
 import torch
@@ -332,12 +332,13 @@ def _open_cached(link: WorkerLink, checksums: dict[RemoteStorage, str]) -> None:
         storage.number = number if is_cached else 0
 
 
-def upload_part(storage: RemoteStorage, part: range) -> None:
+def upload_parts(storage: RemoteStorage, parts: Sequence[range]) -> None:
     """Creates a storage on its worker with only these bytes of its copy. The others are undefined."""
     assert storage.site.link is not None
     storage.check()
     number = next(storage.fleet.numbers)
-    deque(_write(storage.site.link, storage, number, part), maxlen=0)
+    for part in parts or [range(0)]:
+        deque(_write(storage.site.link, storage, number, part), maxlen=0)
     storage.number, storage.copy = number, None
 
 

@@ -44,6 +44,14 @@ def _lanes_of(groups: Sequence[Group], fleet: Fleet) -> dict[int, Lane]:
     return lanes
 
 
+def _samples_of(microbatches: set[int], sizes: list[int]) -> list[range]:
+    """Returns one range of samples for each run of consecutive microbatches."""
+    bounds = [0, *itertools.accumulate(sizes)]
+    starts = sorted(bounds[each] for each in microbatches if each - 1 not in microbatches)
+    stops = sorted(bounds[each + 1] for each in microbatches if each + 1 not in microbatches)
+    return list(map(range, starts, stops))
+
+
 class PlacedProgram(FleetProgram):
     """A program in the processes of its layers, and in those that own its weights."""
 
@@ -63,12 +71,10 @@ class PlacedProgram(FleetProgram):
             index for index, value in enumerate(graphs.trace.inputs) if value.shape[:1] == ("B",)
         }
         self._inputs: dict[Process, set[int]] = defaultdict(set)
-        self._copies: dict[Process, set[int]] = defaultdict(set)  # of the pipeline, in which it has a rank
         for group, layer in zip(plan.groups, graphs.manifest["layers"], strict=True):
             read = set[int]().union(*map(inputs_read, graphs_of(layer)))
-            for copy, site in enumerate(group):
+            for site in group:
                 self._inputs[site.link] |= read
-                self._copies[site.link].add(copy)
         ranks = [0 if site.is_lost else site.rank for site in plan.ranks]  # a lost one has no stage
         super().__init__(
             fleet,
@@ -82,6 +88,10 @@ class PlacedProgram(FleetProgram):
             plan.link_ratios,
             operands.shared_rows(),
         )
+        self.microbatches: dict[Process, set[int]] = defaultdict(set)  # those that a process runs
+        by_rank = self.native.microbatches_by_rank()
+        for site in plan.ranks:
+            self.microbatches[site.link].update(by_rank.get(site.rank, ()))
 
     def check_usable(self) -> None:
         if not self.is_usable:
@@ -103,18 +113,9 @@ class PlacedProgram(FleetProgram):
         self.fleet.job.await_passes(most_pending)
         self.plan.meter.add_wait(time.monotonic() - start_s)
 
-    def microbatches_of(self, link: WorkerLink, count: int) -> range:
-        """Returns a range of the ``count`` microbatches that includes all which a worker runs."""
-        copies, each = self._copies[link], self.plan.fields["microbatches"]
-        if not self.plan.has_equal_copies or not copies:
-            return range(count)
-        return range(min(copies) * each, (max(copies) + 1) * each)
-
     def send_inputs(self, link: WorkerLink, inputs: list[Tensor], sizes: list[int]) -> dict[int, StoredView]:
         """Sends the inputs that a worker reads. Of large ones a replica gets only its own samples."""
-        own = self.microbatches_of(link, len(sizes))
-        samples = range(sum(sizes[: own.start]), sum(sizes[: own.stop]))
-        sent = {}
+        samples, sent = _samples_of(self.microbatches[link], sizes), {}
         for index in sorted(self._of_statistics | self._inputs[link]):
             is_divided = index in self._divisible and index not in self._of_statistics
             rows = samples if is_divided and inputs[index].nbytes >= _LEAST_DIVIDED_BYTES else None
@@ -210,9 +211,8 @@ class PlacedCall(FleetCall):
         sent: dict[tuple[WorkerLink, int], StoredView] = {}
         arguments: dict[WorkerLink, Command] = {link: {"gradients": []} for link in program.links}
         for link, site in {site.link: site for site in last if site.link and gradients}.items():
-            own = program.microbatches_of(link, len(gradients))
             refs: list[list[Ref | None]] = [[None] * len(part) for part in gradients]
-            for microbatch in own:
+            for microbatch in program.microbatches[link]:
                 for index, each in enumerate(gradients[microbatch]):
                     if each is not None:
                         if (link, id(each)) not in sent:
