@@ -1,7 +1,7 @@
 # Millrace's build. The millrace_folder() lines are also the include table: each names every folder
 # that its sources may include, besides base and core. LAYERS orders its subfolders: each may include
 # only those before it. scripts/check_includes.sh enforces both.
-cmake_minimum_required(VERSION 3.22)
+cmake_minimum_required(VERSION 4.4)
 project(millrace VERSION 0.4.0 LANGUAGES CXX)
 
 set(MILLRACE_TORCH ON CACHE STRING "Build the library that needs libtorch: ON, OFF, AUTO (if found)")
@@ -14,7 +14,7 @@ option(MILLRACE_BENCH "Build the micro-benchmarks (needs Google Benchmark)" OFF)
 option(MILLRACE_UNITY "Compile sources in batches" ON)
 # On by default only for the compiler that ./check uses: a first build must not fail on the warnings of
 # another one.
-if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION MATCHES "^12\\.")
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION MATCHES "^16\\.")
   set(werror_default ON)
 endif()
 option(MILLRACE_WERROR "Treat compiler warnings as errors" ${werror_default})

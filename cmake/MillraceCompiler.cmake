@@ -1,6 +1,11 @@
 # Flags that hold for every target, output folders, and the compiler cache.
 
-set(CMAKE_CXX_STANDARD 20)
+if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU" AND CMAKE_CXX_COMPILER_VERSION VERSION_LESS 16)
+  message(FATAL_ERROR " Millrace needs GCC 16 or later, and ${CMAKE_CXX_COMPILER} is ${CMAKE_CXX_COMPILER_VERSION}. "
+                      "Set CXX to a newer one, and use a new build folder.")
+endif()
+
+set(CMAKE_CXX_STANDARD 23)
 set(CMAKE_CXX_STANDARD_REQUIRED ON)
 set(CMAKE_CXX_EXTENSIONS OFF)
 set(CMAKE_CXX_SCAN_FOR_MODULES OFF)
@@ -26,13 +31,10 @@ add_compile_options(-Wall -Wextra -Wpedantic -ffp-contract=off -fno-math-errno)
 if(CMAKE_CXX_COMPILER_ID STREQUAL "GNU")
   # In a unity build every source counts as a header, so this would flag each file-local member type.
   add_compile_options(-Wno-subobject-linkage)
+  # This would flag each lookup in a registry that is given a temporary name.
+  add_compile_options(-Wno-dangling-reference)
   # GCC first collects its garbage at twice this many kB. Its default compiles more slowly.
   add_compile_options(--param=ggc-min-heapsize=700000)
-  # GCC 12 reports overlapping and out-of-bounds copies in std::string that are not there (its bug
-  # 105329).
-  if(CMAKE_CXX_COMPILER_VERSION MATCHES "^12\\.")
-    add_compile_options(-Wno-restrict -Wno-array-bounds -Wno-stringop-overread)
-  endif()
 endif()
 # In a unity build one source's locals would shadow another's constants. scripts/tidy.py checks it then.
 if(NOT MILLRACE_UNITY)

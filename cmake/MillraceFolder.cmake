@@ -2,9 +2,6 @@
 
 add_library(millrace_core SHARED)
 target_link_libraries(millrace_core PRIVATE millrace_common ZLIB::ZLIB ${CMAKE_DL_LIBS})
-# See millrace/launch/condition_wait.cc.
-target_link_options(millrace_core PUBLIC
-  $<BUILD_INTERFACE:LINKER:--wrap=_ZNSt18condition_variable4waitERSt11unique_lockISt5mutexE>)
 if(MILLRACE_HAVE_TORCH)
   add_library(millrace_library SHARED)
   add_library(millrace::millrace ALIAS millrace_library)

@@ -26,7 +26,7 @@ function(millrace_precompiled target)
     set(options -O0)  # optimizing assertions takes far longer than running them
   elseif(arg_VECTORIZE)
     string(APPEND holder _vectorized)
-    set(options $<$<CONFIG:Release>:-O3>)  # GCC 12 leaves most loops scalar at -O2
+    set(options $<$<CONFIG:Release>:-O3>)  # GCC leaves many loops scalar at -O2
   elseif(arg_TORCH)
     # Such code only sets up work. -Og inlines little, and takes a quarter less time than -O1.
     set(options $<$<CONFIG:Release>:-Og>)

@@ -71,9 +71,11 @@ if(MILLRACE_TESTS)
 endif()
 
 # The flags with which scripts/tidy.py reads any one file.
+set(standard_library ${CMAKE_CXX_IMPLICIT_INCLUDE_DIRECTORIES})  # Clang may find another GCC's
+list(FILTER standard_library INCLUDE REGEX "/c\\+\\+")
 set(includes $<TARGET_PROPERTY:millrace_torch,INTERFACE_INCLUDE_DIRECTORIES> ${MPI_CXX_INCLUDE_DIRS}
-             ${Python_INCLUDE_DIRS} ${cuda_includes})
+             ${Python_INCLUDE_DIRS} ${cuda_includes} ${standard_library})
 set(definitions $<TARGET_PROPERTY:millrace_torch,INTERFACE_COMPILE_DEFINITIONS> USE_C10D_NCCL)
-file(GENERATE OUTPUT tidy_flags.txt CONTENT "-std=c++20\n-Wshadow\n-I.
+file(GENERATE OUTPUT tidy_flags.txt CONTENT "-std=c++${CMAKE_CXX_STANDARD}\n-nostdinc++\n-Wshadow\n-I.
 -isystem$<JOIN:$<FILTER:${includes},EXCLUDE,^(${PROJECT_SOURCE_DIR}|/usr/include)$>,\n-isystem>
 -D$<JOIN:${definitions},\n-D>\n")

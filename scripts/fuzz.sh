@@ -2,7 +2,7 @@
 # Usage: scripts/fuzz.sh SECONDS [TARGET...]
 #
 # Runs each libFuzzer target of tests/fuzz (default: all) for SECONDS, under the address and
-# undefined-behaviour sanitizers. Needs clang and an up-to-date ordinary build. Corpora, logs and failing
+# undefined-behaviour sanitizers. Needs clang-22 and an up-to-date ordinary build. Corpora, logs and failing
 # inputs stay in build/fuzz/runs/TARGET. After a fix, copy the input to tests/fuzz/inputs/TARGET.
 #
 #   MILLRACE_BUILD   the ordinary build (default: build/release)
@@ -34,11 +34,7 @@ if ! { cmake --preset fuzz -DMILLRACE_FUZZ_LIBRARIES="$libraries" &&
 fi
 
 export OMP_NUM_THREADS=1 UBSAN_OPTIONS=print_stacktrace=1
-# clang 14's address sanitizer cannot map its shadow where the kernel randomizes addresses widely.
 fuzzer=build/fuzz/bin/millrace_fuzz
-if setarch -R true 2> /dev/null; then
-  fuzzer="setarch -R $fuzzer"
-fi
 all=$($fuzzer --prepare=build/fuzz/runs)
 for target in "$@"; do
   if ! grep -qxF -e "$target" <<< "$all"; then

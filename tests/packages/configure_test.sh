@@ -8,7 +8,7 @@ cd "$work"
 
 # An optional library that stops compiling is left out of the installation.
 cat > CMakeLists.txt << END
-cmake_minimum_required(VERSION 3.22)
+cmake_minimum_required(VERSION 4.4)
 project(optional CXX)
 include("$root/cmake/MillraceOptional.cmake")
 add_library(extra SHARED extra.cc)

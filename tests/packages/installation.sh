@@ -7,7 +7,7 @@ export MILLRACE_CACHE=$work/cache
 cd "$work"
 cp "$root"/tests/released/af943dd/own_layer.{cc,toml} "$root/examples/fashion_mnist.toml" .
 cat > CMakeLists.txt << 'END'
-cmake_minimum_required(VERSION 3.22)
+cmake_minimum_required(VERSION 4.4)
 project(own CXX)
 find_package(millrace REQUIRED)
 add_executable(own_layer own_layer.cc)
