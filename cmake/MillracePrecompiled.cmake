@@ -27,6 +27,9 @@ function(millrace_precompiled target)
   elseif(arg_VECTORIZE)
     string(APPEND holder _vectorized)
     set(options $<$<CONFIG:Release>:-O3>)  # GCC leaves many loops scalar at -O2
+    if(arg_TORCH)  # GCC takes the address of a c10::SmallVector's own buffer for a read of it
+      list(APPEND options $<$<CXX_COMPILER_ID:GNU>:-Wno-maybe-uninitialized>)
+    endif()
   elseif(arg_TORCH)
     # Such code only sets up work. -Og inlines little, and takes a quarter less time than -O1.
     set(options $<$<CONFIG:Release>:-Og>)
