@@ -80,25 +80,27 @@ def test_nothing_is_copied_to_a_host_that_cannot_connect_back():
     assert not [each for each in cache.rglob("*") if not each.is_dir()]
 
 
-def needed_versions(file, name):
-    """Of the symbols that the file takes from other libraries, such as (2, 34) for GLIBC_2.34."""
+def needed_glibc(file):
+    """The newest version among the symbols that the file takes from glibc, such as (2, 34)."""
     symbols = subprocess.check_output(["nm", "--dynamic", "--undefined-only", file], text=True)
-    return {tuple(map(int, each.split("."))) for each in re.findall(rf"@{name}_([\d.]+)", symbols)}
+    return max(tuple(map(int, each.split("."))) for each in re.findall(r"@GLIBC_([\d.]+)", symbols))
 
 
-def test_a_host_with_an_older_glibc_uses_its_own_cpp_runtime():
-    mapped = set(re.findall(r"(?m) r-xp .*? (/.*)$", Path("/proc/self/maps").read_text()))
-    (runtime,) = (each for each in mapped if "libstdc++" in each)
+def test_a_host_with_an_older_glibc_uses_its_own_cpp_runtime(monkeypatch):
     package = Path(_installation.PROGRAM).parents[1]
     own = [
         package / "bin/millrace-torch",
         package / "lib/libmillrace.so",
         package / "lib/libmillrace_core.so",
     ]
-    oldest = max(version for each in own for version in needed_versions(each, "GLIBC"))
-    if max(needed_versions(runtime, "GLIBC")) <= oldest:
-        pytest.skip("this libstdc++ needs no newer glibc than Millrace")
-    assert all((3, 4, 30) not in needed_versions(each, "GLIBCXX") for each in own)  # which RHEL 9 lacks
+    oldest = max(map(needed_glibc, own))
+    known = subprocess.check_output(["/sbin/ldconfig", "-p"], text=True)
+    runtime = max(re.findall(r"libgcc_s\.so\.1 \(libc6,.* => (.*)", known), key=needed_glibc)
+    if needed_glibc(runtime) <= oldest:
+        pytest.skip("no libgcc_s here needs a newer glibc than Millrace")
+    Path("runtime").mkdir()
+    Path("runtime/libgcc_s.so.1").symlink_to(runtime)
+    monkeypatch.setenv("LD_LIBRARY_PATH", str(Path("runtime").resolve()), prepend=":")
     cache = hide_millrace_from("bare")
     write_program("bare.bin/getconf", f"#!/bin/sh\necho glibc {oldest[0]}.{oldest[1]}\n")
     _hosts.start(HOSTS).stop()

@@ -51,7 +51,7 @@ def repository(tmp_path, monkeypatch):
     append("old.cc", BAD_NAME)
     append("scripts/tidy_exempt.txt", "old.cc\n")
     append("build/include/library.h", "namespace library { void call(); }\n")
-    append("build/tidy_flags.txt", "-std=c++20\n-Wshadow\n-I.\n-isystembuild/include\n")
+    append("build/tidy_flags.txt", "-std=c++23\n-Wshadow\n-I.\n-isystembuild/include\n")
     append(
         "build/Unity/0.cxx", "".join(f'#include "{tmp_path / name}"\n' for name in ("a.cc", "b.cc", "old.cc"))
     )
