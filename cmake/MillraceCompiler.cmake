@@ -23,6 +23,9 @@ set(CMAKE_LIBRARY_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}/lib")
 # let calls within a shared library be inlined and bound as they would be in a static one.
 add_compile_options(-fPIC -fno-semantic-interposition)
 add_link_options(LINKER:-Bsymbolic-functions)
+# Writes RUNPATH, which not every linker does by default. A copied worker finds its libraries by
+# LD_LIBRARY_PATH, and RPATH would put the host's own PyTorch before them.
+add_link_options(LINKER:--enable-new-dtags)
 
 # A fused multiply-add rounds once where two operations round twice: with contraction on, the same
 # formula in two places could differ in its last bit, and runs are compared bit for bit. A square
