@@ -23,7 +23,8 @@ use_toolchain() {
   local packages
   mapfile -t packages < <(grep -v '^#' requirements/toolchain.txt)
   conda_environment current "${packages[@]}"
-  export PATH=$toolchain/bin:$PATH CMAKE_PREFIX_PATH=$toolchain
+  conda_environment cmake cmake=4.4  # apart, because it needs an older OpenSSL
+  export PATH=$toolchain/bin:$toolchain/../cmake/bin:$PATH CMAKE_PREFIX_PATH=$toolchain
   export CXX=$toolchain/bin/x86_64-conda-linux-gnu-$1 CXXFLAGS='' LDFLAGS=-Wl,-rpath-link,$toolchain/lib
 }
 
