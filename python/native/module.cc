@@ -105,10 +105,14 @@ void raise_error(std::exception_ptr thrown) {
   try {
     std::rethrow_exception(std::move(thrown));
   } catch (const Error& error) {
-    const py::module_ errors = py::module_::import("millrace._errors");
-    const py::object fields =
-        py::module_::import("json").attr("loads")(to_json(to_value(error), -1));
-    py::set_error(errors.attr("Error"), errors.attr("native_error")(fields["error"]));
+    try {
+      const py::module_ errors = py::module_::import("millrace._errors");
+      const py::object fields =
+          py::module_::import("json").attr("loads")(to_json(to_value(error), -1));
+      py::set_error(errors.attr("Error"), errors.attr("native_error")(fields["error"]));
+    } catch (py::error_already_set& raised) {
+      raised.restore();  // such as a pending KeyboardInterrupt, which pybind11 would drop
+    }
   }
 }
 
