@@ -23,6 +23,7 @@ use_toolchain() {
   local packages
   mapfile -t packages < <(grep -v '^#' requirements/toolchain.txt)
   conda_environment current "${packages[@]}"
+  rm -f "$toolchain/include/iconv.h"  # libiconv's, which would hide glibc's
   conda_environment cmake cmake=4.4  # apart, because it needs an older OpenSSL
   export PATH=$toolchain/bin:$toolchain/../cmake/bin:$PATH CMAKE_PREFIX_PATH=$toolchain
   export CXX=$toolchain/bin/x86_64-conda-linux-gnu-$1 CXXFLAGS='' LDFLAGS=-Wl,-rpath-link,$toolchain/lib
