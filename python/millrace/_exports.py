@@ -24,6 +24,7 @@ from torch import Tensor
 
 from . import _torch
 
+_CAPSULE = type(torch.to_dlpack(torch.empty(0)))  # type: ignore[attr-defined]
 _holders: dict[int, set[int]] = {}  # by a storage's id, the ids of the living objects that share it
 
 
@@ -40,8 +41,21 @@ def has_own_memory(tensor: object) -> bool:
 
 def plain_tensors() -> list[Tensor]:
     """Returns all that this process has."""
-    objects, kinds = gc.get_objects(), {Tensor, torch.nn.Parameter}
+    return [each for each in all_tensors() if type(each) in (Tensor, torch.nn.Parameter)]
+
+
+def all_tensors() -> list[Tensor]:
+    """Returns the instances of subclasses too."""
+    objects = gc.get_objects()
+    kinds = {kind for kind in set(map(type, objects)) if issubclass(kind, Tensor)}
     return list(itertools.compress(objects, map(kinds.__contains__, map(type, objects))))
+
+
+def is_storage_kept(tensor: Tensor) -> bool:
+    """Whether the script holds the storage itself. Readers of files hold those that they have mapped."""
+    new = torch.empty(0)
+    storage, unkept = tensor.untyped_storage(), new.untyped_storage()
+    return storage.resizable() and sys.getrefcount(storage) > sys.getrefcount(unkept)
 
 
 def has_aliases(tensor: Tensor) -> bool:
@@ -113,6 +127,11 @@ def note_earlier_exports(tensors: Sequence[Tensor]) -> None:
     if not _may_be_exported(tensors, others):
         return
     for array in _arrays():
+        if not isinstance(array, numpy.ndarray):  # a capsule, which does not tell whose memory it has
+            for tensor in tensors:
+                if _may_be_exported([tensor], others):
+                    _note(tensor.untyped_storage(), tensor)
+            continue
         while isinstance(array.base, numpy.ndarray):
             array = array.base
         note_overlapping(array, array.__array_interface__["data"][0], array.nbytes)
@@ -142,7 +161,10 @@ def _may_be_exported(tensors: Sequence[Tensor], everything: Sequence[Tensor]) ->
 
 
 def _arrays() -> Iterator[Any]:
-    """The garbage collector lists neither arrays, nor local variables, nor containers of only arrays."""
+    """Yields the arrays, and DLPack's capsules that are still unused.
+
+    The garbage collector lists neither these, nor local variables, nor containers of only these.
+    """
     found = gc.get_referents(*gc.get_objects())
     callers = traceback.walk_stack(sys._getframe(1))  # with this frame, `found` would keep itself alive
     found += [each for frame, _ in callers for each in _local_values(frame)]
@@ -150,6 +172,8 @@ def _arrays() -> Iterator[Any]:
         kinds = list(map(type, found))
         arrays = {kind for kind in set(kinds) if issubclass(kind, numpy.ndarray)}
         yield from itertools.compress(found, map(arrays.__contains__, kinds))
+        capsules = itertools.compress(found, map({_CAPSULE}.__contains__, kinds))
+        yield from (each for each in capsules if '"dltensor' in repr(each))
         containers = itertools.compress(found, map({dict, tuple}.__contains__, kinds))
         unlisted = list(itertools.filterfalse(gc.is_tracked, containers))
         found = gc.get_referents(*dict(zip(map(id, unlisted), unlisted, strict=True)).values())

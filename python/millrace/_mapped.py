@@ -266,10 +266,11 @@ def in_foreign_memory(tensors: Mapping[str, Tensor]) -> list[str]:
 
 
 def shared_storages(tensors: Sequence[Tensor]) -> set[int]:
-    """Returns the ids of the storages that an array or another process shares. These must not move."""
+    """Returns the ids of the storages that an array, the script or another process holds. These must stay."""
     named = {str(index): each for index, each in enumerate(tensors)}
     mapped = [named[name] for name, place in _places_of_borrowed(named).items() if _is_open_to_others(place)]
-    return set(map(_torch.storage_id, (*mapped, *filter(_exports.is_exported, tensors))))
+    others = (each for each in tensors if _exports.is_exported(each) or _exports.is_storage_kept(each))
+    return set(map(_torch.storage_id, (*mapped, *others)))
 
 
 def watch_sharing(model: torch.nn.Module) -> None:

@@ -143,6 +143,33 @@ def test_earlier_aliases_of_weights_stay_aliases(place):
         assert not model[-1].bias.any()
 
 
+class Tagged(torch.Tensor):
+    pass
+
+
+HOLDERS = {
+    "subclass": (lambda weight: weight.as_subclass(Tagged), lambda kept: kept.as_subclass(torch.Tensor)),
+    "storage": (torch.Tensor.untyped_storage, lambda kept: torch.empty(0, dtype=torch.uint8).set_(kept)),
+    "capsule": (torch._C._to_dlpack, torch.from_dlpack),  # as it is before the first `parallelize`
+}
+
+
+@pytest.mark.filterwarnings("ignore:.*stay in the script's memory")
+@pytest.mark.parametrize("name", HOLDERS)
+def test_other_holders_of_a_weights_memory_stay_aliases(name, place):
+    keep, read = HOLDERS[name]
+
+    def script(wrap):
+        model = mlp()
+        kept = [keep(each.detach()) for each in model.parameters()]
+        wrap(model)
+        yield from (descend(model, model(x).square().mean()) for x in randn(2, 8, 4))
+        for each, weight in zip(kept, model.parameters(), strict=True):
+            yield torch.tensor(read(each).view(weight.dtype).tolist())
+
+    assert assert_same_script(script, **place)[0].native_share == 1
+
+
 def test_a_graph_from_before_keeps_no_weight_from_the_workers(fleet):  # noqa: F811
     model = mlp().requires_grad_(False)
     earlier = model(randn(8, 4).requires_grad_())

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from .. import _torch
-from .._exports import has_aliases, plain_tensors
+from .._exports import all_tensors, has_aliases, plain_tensors
 from .._indirect import assign_data, swap_contents, with_role_of
 from .._mapped import in_file, shared_storages
 from .._quantized import codes_of
@@ -87,10 +87,10 @@ def _move_handle(handle: Handle, site: Site) -> None:
 
 
 def aliases_by_storage(tensors: Sequence[Tensor]) -> dict[int, list[Tensor]]:
-    """Finds all plain tensors in the storages of these. It searches only if a storage has other users."""
+    """Finds all tensors in the storages of these. It searches only if a storage has other users."""
     found = defaultdict(list)
     wanted = set(map(_torch.storage_id, tensors))
-    for each in plain_tensors() if any(map(has_aliases, tensors)) else tensors:
+    for each in all_tensors() if any(map(has_aliases, tensors)) else tensors:
         if _torch.has_storage(each) and _torch.storage_id(each) in wanted:
             found[_torch.storage_id(each)].append(each)
     return found

@@ -81,7 +81,8 @@ def _movable_aliases(weights: Sequence[Tensor]) -> list[list[Tensor]]:
     return [
         group
         for storage, group in aliases_by_storage(weights).items()
-        if storage not in shared and not any(each.is_conj() or each.is_neg() for each in group)
+        if storage not in shared
+        and all(has_own_memory(each) and not (each.is_conj() or each.is_neg()) for each in group)
     ]
 
 
