@@ -96,6 +96,10 @@ def patching(owner, name, value):
     return lambda patch: patch.setattr(owner, name, value)
 
 
+def with_alpha(module, name):
+    return 3.0 if name == "alpha" else object.__getattribute__(module, name)
+
+
 OPERAND, OPTIONS = Operand(), argparse.Namespace(gain=1)
 EDITS = {
     "an option": (lambda x: x * OPTIONS.gain, patching(OPTIONS, "gain", 3)),
@@ -103,6 +107,8 @@ EDITS = {
     "a function of PyTorch": (lambda x: F.gelu(x), patching(F, "gelu", torch.sin)),
     "a function that a layer calls": (nn.GELU(), patching(F, "gelu", lambda x, approximate: x.sin())),
     "a layer's class": (nn.Tanh(), patching(nn.Tanh, "forward", lambda self, x: x.sin())),
+    "how a layer's attributes are read": (nn.ELU(), patching(nn.ELU, "__getattribute__", with_alpha)),
+    "how all modules' attributes are read": (nn.ELU(), patching(nn.Module, "__getattribute__", with_alpha)),
     "a method of Tensor": (activation, patching(torch.Tensor, "tanh", lambda x: x.sin())),
     "an operator of Tensor": (lambda x: -x, patching(torch.Tensor, "__neg__", lambda x: x.sin())),
     "an enum's method": (lambda x: Scale.ONE.apply(x), set_gain),

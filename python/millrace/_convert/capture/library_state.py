@@ -23,7 +23,7 @@ _Variables = dict[str, Any]
 _CONSTANTS = (bool, int, float, str, enum.Enum, type(None))
 # Operators and calls reach these methods without naming them.
 _OPERATORS = [name for name in dir(Tensor) if name.startswith("__") and callable(getattr(Tensor, name))]
-_SPECIAL = ["__call__", "__getattr__", "__getitem__"]
+_SPECIAL = ["__call__", "__getattr__", "__getattribute__", "__getitem__"]
 
 
 class LibraryState:
@@ -66,7 +66,9 @@ class LibraryState:
     def _read_attribute(self, label: str, variables: _Variables, kind: type | None, name: str) -> None:
         if kind is Tensor and name == "data":  # Millrace wraps it when it needs to
             return
-        if name == "__getattribute__" or (kind is Module and name == "__setattr__"):  # the watcher's own
+        if kind is Module and name in ("__getattribute__", "__setattr__"):  # the watcher guards its own
+            return
+        if name == "__getattribute__" and not (kind and issubclass(kind, Module)):
             return
         if name in variables or (kind and _has(kind, name)):  # a patch would hide the inherited one
             self._read(f"{label}.{name}", variables, name, self._names.get(name, False))

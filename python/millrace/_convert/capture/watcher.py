@@ -49,6 +49,7 @@ _NAMESPACES = {
 _READS_ALL = {"__dict__", "attrgetter", "eval", "globals", "vars"}  # names through which any other is read
 _BY_NAME = {"getattr", "hasattr"}
 _MAX_PACKAGE_ITEMS = 64  # a package's larger containers are registries
+_HIDDEN = "millrace_hides"  # the attribute of a watcher's method that has the class's own
 _CACHED_FUNCTION = type(functools.cache(len))
 _DICT_VIEWS = (types.MappingProxyType, *map(type, ({0: 0}.keys(), {0: 0}.values(), {0: 0}.items())))
 
@@ -63,6 +64,14 @@ class Read(NamedTuple):
 
 def distinct(reads: Iterable[Read]) -> list[Read]:
     return list({(id(read.owner), read.name, read.is_by_name): read for read in reads}.values())
+
+
+def _own_method(kind: type, name: str, default: object) -> object:
+    """Returns what the class has under this name when no watcher is active."""
+    method = vars(kind).get(name, default)
+    while hasattr(method, _HIDDEN):
+        method = getattr(method, _HIDDEN)
+    return method
 
 
 class Watcher:
@@ -192,6 +201,8 @@ class Watcher:
             patches.callback(type.__setattr__, kind, name, vars(kind)[name])
         else:
             patches.callback(type.__delattr__, kind, name)
+        self._guards.add(f"{kind.__name__}.{name}", Computed(functools.partial(_own_method, kind)), name)
+        vars(method)[_HIDDEN] = vars(kind).get(name, MISSING)
         type.__setattr__(kind, name, method)
 
     def _intercept(self, kind: type) -> None:
