@@ -124,6 +124,23 @@ def test_checkpointed_batch_norm_is_updated_in_each_backward_pass_that_reaches_i
     assert ran.stages == 2 and ran.native_share == 1
 
 
+SIDE_OUTPUTS = {
+    "outside": lambda net, x: (recomputed(net.inner, x), net.inner[0](x)),
+    "inside": lambda net, x: recomputed(lambda x: (net.inner(x), x.sin()), x),
+    "inside, saving nothing": lambda net, x: recomputed(lambda x: (net.inner(x), x + 1), x),
+}
+
+
+@pytest.mark.parametrize("name", SIDE_OUTPUTS)
+def test_a_backward_pass_beside_a_checkpointed_batch_norm(name):
+    def script(wrap):
+        model = wrap(Net(lambda net, x: SIDE_OUTPUTS[name](net, net.a(x)), inner=normalized()))
+        yield from (descend(model, model(x)[1].square().sum()) for x in randn(2, 8, 4))
+
+    (ran,) = assert_same_script(script, train=None)
+    assert name != "outside" or ran.native_share == 1
+
+
 class Averaging(nn.Module):
     def __init__(self):
         super().__init__()
@@ -132,6 +149,26 @@ class Averaging(nn.Module):
     def forward(self, x):
         self.mean.lerp_(x.detach().mean(0), 0.5)
         return x - self.mean
+
+
+class UnconvertedAveraging(Averaging):
+    def forward(self, x):
+        self.mean.data.lerp_(x.new_tensor(x.mean(0).tolist()), 0.5)
+        return x - self.mean
+
+
+class AveragingAround(UnconvertedAveraging):
+    def __init__(self):
+        super().__init__()
+        self.layer = nn.Linear(6, 6)
+
+    def forward(self, x):
+        return recomputed(lambda x: self.layer(UnconvertedAveraging.forward(self, x)), x)
+
+
+class Counting(Averaging):
+    def forward(self, x):
+        return x + self.mean.add_(1)
 
 
 def recomputed(function, *args):
@@ -148,6 +185,9 @@ UPDATES = {
     "block": (normalized, in_blocks),
     "average": (Averaging, lambda net, x: recomputed(lambda x: net.c(net.inner(x)), x)),
     "average in blocks": (Averaging, in_blocks),
+    "unconverted average": (UnconvertedAveraging, in_blocks),
+    "unconverted average around a block": (AveragingAround, lambda net, x: net.inner(x)),
+    "counter": (Counting, in_blocks),
     "spectral norm": (lambda: nn.utils.parametrizations.spectral_norm(nn.Linear(6, 6)), in_blocks),
 }
 

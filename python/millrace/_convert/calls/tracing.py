@@ -321,7 +321,7 @@ class _TracedCall:
             done.settings,
             violations,
             done.checkpoints,
-            done.recomputed,
+            done.recomputed.found([value for value, flag in outputs.items() if flag]),
             recorder.symbols.chunk_sizes,
             use,
             task.casts,

@@ -18,7 +18,7 @@ from ..module.guards import Guards
 from ..rejection import clear_frames, unsupported
 from . import budget
 from .changes import Setting
-from .checkpoints import CheckpointedUpdates, CheckpointFinder
+from .checkpoints import CheckpointFinder
 from .leftovers import Leftovers
 from .tracer import Traceable, Tracer
 from .watcher import Watcher
@@ -33,7 +33,7 @@ class ForwardPass:
     output: object
     assigned: list[tuple[Module, str]]
     settings: list[Setting]
-    recomputed: list[CheckpointedUpdates]
+    recomputed: CheckpointFinder
     checkpoints: bool
     label_of: Callable[[object], str | None]
 
@@ -83,7 +83,7 @@ def run(
     changed += filter(None, map(watcher.label_of, tracer.written_constants()))
     report_changes(tracer, changed)
     assigned = list(watcher.assigned.values())
-    return ForwardPass(output, assigned, settings, finder.found, checkpoints.is_set(), watcher.label_of)
+    return ForwardPass(output, assigned, settings, finder, checkpoints.is_set(), watcher.label_of)
 
 
 def report_changes(tracer: Tracer, labels: Sequence[str]) -> None:

@@ -20,17 +20,20 @@ class Recomputed(NamedTuple):
     """The batch norms of one checkpoint. An update keeps the share ``decays`` of each buffer's old value."""
 
     decays: dict[str, float]
-    sources: dict[Value, set[Value]]  # the leaves before each norm's output, and before each trained weight
+    sources: dict[Value, set[Value]]  # by each norm's output, the leaves before it and in the checkpoint
 
 
 def recomputed_statistics(
     variant: Variant, checkpoints: Iterable[CheckpointedUpdates]
 ) -> list[Recomputed] | None:
-    """Returns None if they update anything but batch norms that get a gradient, or a buffer twice."""
+    """Returns None if they update anything but batch norms that get a gradient, or a buffer twice.
+
+    So it does for a side output, whose backward pass repeats a checkpoint only if it reads a saved tensor.
+    """
     trace, found, seen = variant.computation.trace, [], set[str]()
     uses, flows = readers(trace.nodes), dependents(trace.nodes, variant.leaves, carries_gradient)
     for checkpoint in checkpoints:
-        own = Recomputed({}, {leaf: {leaf} for leaf in variant.leaves if leaf.name in checkpoint.reads})
+        own, read = Recomputed({}, {}), {leaf for leaf in variant.leaves if leaf.name in checkpoint.reads}
         for name in checkpoint.updates:
             old, new = trace.sources.get(name), trace.updates.get(name)
             node = new.node if new else None
@@ -41,10 +44,10 @@ def recomputed_statistics(
                 own.decays[name] = 1  # the count of batches
             elif node.op is aten._native_batch_norm_legit_functional.default and node.results[0] in flows:
                 own.decays[name] = 1 - node.named["momentum"]
-                own.sources[node.results[0]] = _leaves_before(trace, node.results[0], variant.leaves)
+                own.sources[node.results[0]] = read | _leaves_before(trace, node.results[0], variant.leaves)
             else:
                 return None
-        if not any(value.node for value in own.sources):
+        if checkpoint.has_side_output or not own.sources:
             return None
         found.append(own)
     return found

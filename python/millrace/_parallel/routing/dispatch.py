@@ -97,7 +97,7 @@ class Dispatcher:
             self.runtime.chains.start_call()
             measures = report.measures(self._path, trains)
             with PythonCall(self.runtime, trains, measures) as around, alignment.aligned(gpus):
-                around.takes_checkpointed = str(fallback) != _RECOMPUTED_UPDATES
+                around.takes_checkpointed = not _may_update(module, fallback)
                 output = module.forward(*args, **kwargs)
             report.count_around_blocks(self._path, tensors, trains, around.python_flops)
             self._lacks_blocks = not around.has_blocks
@@ -122,7 +122,9 @@ class Dispatcher:
             )
             if fallback is None:
                 return output
-            around.takes_checkpointed &= str(fallback) != _RECOMPUTED_UPDATES
+            is_checkpointed = choice.is_checkpointed or str(fallback) == _RECOMPUTED_UPDATES
+            may_update = _may_update(module, fallback)
+            around.takes_checkpointed &= not (may_update and is_checkpointed)
             is_heavy = has_matrices(module)
             opens = choice.keep_opening(fallback.opens and self.runtime.workers.may_open(self._path, module))
             # While blocks wait, PyTorch's encoder would not take its path for padded batches.
@@ -130,6 +132,7 @@ class Dispatcher:
                 around.flush()
         with (
             state.patched(around, "takes_blocks", opens),
+            state.patched(around, "takes_checkpointed", False) if may_update else contextlib.nullcontext(),
             alignment.aligned(self.runtime.layout.gpus),
             _repeating_draws(choice),
         ):
@@ -185,11 +188,12 @@ class Dispatcher:
             raise InPython(_RECOMPUTED_UPDATES)
         follows = any(isinstance(tensor, Placeholder) for tensor in tensors_among(args, kwargs))
         follows = follows and not around.surroundings().checkpoints
-        if not (
-            follows or has_matrices(module) or self._is_placed_dropout(module) or _may_update(choice, module)
-        ):
+        may_update = choice.is_checkpointed and _has_other_buffers(module)  # only a conversion can tell
+        if not (follows or has_matrices(module) or self._is_placed_dropout(module) or may_update):
             raise InPython("")
         invocation = self._find(choice, module, args, kwargs, around)
+        if may_update:
+            self._statistics(choice, invocation)
         self._check_repeatable(module, invocation)
         with self._drawing(choice, module, invocation):
             if invocation.flops or self._is_placed_dropout(module):
@@ -338,11 +342,14 @@ def _repeating_draws(choice: Choice) -> contextlib.AbstractContextManager[None]:
     return choice.draws.in_python(str(choice.fallback)) if choice.draws else contextlib.nullcontext()
 
 
-def _may_update(choice: Choice, module: Module) -> bool:
-    """Whether only a conversion can show if a checkpoint must repeat this module. Batch norm sees to that."""
-    return (
-        choice.is_checkpointed and bool(_torch.buffers(module)) and not isinstance(module, _torch.BatchNorm)
-    )
+def _has_other_buffers(module: Module) -> bool:
+    """Batch norm does not count, because it makes a checkpoint repeat it."""
+    return bool(_torch.buffers(module)) and not isinstance(module, _torch.BatchNorm)
+
+
+def _may_update(module: Module, fallback: InPython) -> bool:
+    """Whether a module that runs in Python may update a buffer within a checkpoint."""
+    return str(fallback) == _RECOMPUTED_UPDATES or (bool(str(fallback)) and _has_other_buffers(module))
 
 
 def _with_values(tensor: Tensor) -> Tensor:
