@@ -36,6 +36,7 @@ class Config:
         train: Table | None,
         processes: int,
         may_delay: bool = False,
+        replaces_ddp: bool = False,
     ) -> None:
         self.parallel, self.rule, self.train = (
             _table(parallel, "parallel"),
@@ -59,6 +60,8 @@ class Config:
         tables = self.without_model()
         if may_delay and self.parallel.get("schedule") == DELAYED_SCHEDULE:
             tables["parallel"] = {key: each for key, each in tables["parallel"].items() if key != "schedule"}
+        if replaces_ddp and self.parallel.get("rule", "bsp") != "bsp":
+            tables["rule"] = {}  # `rule_config` checks them, with the number of processes
         _native.check_config(json.dumps(tables))
         if tables["parallel"]["workers"] < processes:
             raise invalid(f"{processes} processes need at least as many workers", "parallel.workers")

@@ -342,6 +342,9 @@ if __name__ == "__main__":
         check_frozen_weights()
         check_other_checkpoints()
     others = {name: {} for name in ("cdd", "daso", "swap", "server-async", "downpour", "dssp", "slim")}
+    millrace.release(parallelized(new_model(), "daso", {"node_size": dist.get_world_size()}))
+    with pytest.raises(millrace.Error, match="a divisor of the number of replicas"):
+        parallelized(new_model(), "daso", {"node_size": dist.get_world_size() + 1})
     check_that_no_rule_is_ignored(others | {"gosgd": {"probability": 0.5}, "powersgd": {"rank": 1}})
     with pytest.raises(millrace.Error, match=r"needs millrace\.Trainer"):
         parallelized(new_model(), "gradient-flow", {"density": 0.5})

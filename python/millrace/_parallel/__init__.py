@@ -108,7 +108,7 @@ def parallelize(
     if (keeps_map or names not in ([], ["cpu"])) and processes > 1:
         raise invalid("devices cannot be combined with processes; for several pipelines, use torchrun")
     processes = 1 if is_launched() else processes
-    config = Config(parallel, rule, train, processes, may_delay=True)
+    config = Config(parallel, rule, train, processes, may_delay=True, replaces_ddp=world.size() > 1)
     will_be_placed = hosts is not None or is_launched() or keeps_map or names not in ([], ["cpu"])
     splits_sequence = config.parallel.get("split") == "sequence"
     if splits_sequence and will_be_placed:
