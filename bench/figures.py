@@ -57,6 +57,7 @@ def sections() -> dict[Path, Sections]:
             **against_pytorch.sections(),
             "start_up": summaries.start_up(),
             "every_host": every_host.table(raw_results("every_host")),
+            "sealing": summaries.sealing(),
             "inexact_training": summaries.inexact_training(),
             "larger_than_memory": summaries.larger_than_memory(),
             "planned_memory": summaries.planned_memory(),

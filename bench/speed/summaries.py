@@ -67,6 +67,10 @@ def product_kernels() -> str:
     return table("", rows, "Model", pad=False)
 
 
+def sealing() -> str:
+    return f"{statistics.median(raw_results('sealing')['ns_per_byte']):.1f} ns"
+
+
 def long_sequence() -> str:
     found = raw_results("long_sequence")
     speed, growth = found["speed"], found["memory"]["step_bytes"]
