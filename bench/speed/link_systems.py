@@ -15,7 +15,7 @@ LAYOUTS: dict[str, list[str]] = {
     "zero-3": ["parallel.plan=data-parallel", "parallel.shard=zero-3"],
     "planned": [],  # Trainer's default, which has a flush and rule bsp
     "zero-3-recompute": ["parallel.plan=data-parallel", "parallel.shard=zero-3", "parallel.recompute=layer"],
-    "native": ["parallel.plan=data-parallel", "parallel.collective=native"],
+    "native": ["parallel.plan=data-parallel", "parallel.collective=native", "parallel.encrypt=false"],
 }
 COMPUTE_BOUND_LAYOUTS = ["data-parallel", "zero-3"]
 

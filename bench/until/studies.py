@@ -67,7 +67,7 @@ def _vgg16_testbed(hosts: int) -> Testbed:
         replicated(
             "overlapped bsp with fp16", "parallel.bucket_bytes=1048576", "parallel.collective=ring", fp16
         ),
-        replicated("blocking all-reduce", blocking, "parallel.collective=native"),
+        replicated("blocking all-reduce", blocking, "parallel.collective=native", "parallel.encrypt=false"),
         replicated("ASA", blocking, asa),
         replicated("ASA with fp16", blocking, asa, fp16),
     )
