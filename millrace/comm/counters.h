@@ -8,6 +8,7 @@
 #include <cstdint>
 
 #include "millrace/base/document.h"
+#include "millrace/comm/arrival_log.h"
 
 namespace millrace {
 
@@ -42,7 +43,10 @@ class ProcessCounters {
   // Sets bytes and messages to 0, for example to leave out the measurements before training.
   void restart();
 
+  ArrivalLog& arrivals() { return arrivals_; }
+
  private:
+  ArrivalLog arrivals_;
   std::array<std::atomic<int64_t>, kNumCounters> values_{};
 };
 

@@ -46,7 +46,7 @@ bool shape_fits_payload(const Frame& frame) {
 }  // namespace
 
 std::string frame_layout() {
-  return fmt::format("protocol 5, frames {:#x} of {} bytes, {}", Frame::kMagic, sizeof(Frame),
+  return fmt::format("protocol 6, frames {:#x} of {} bytes, {}", Frame::kMagic, sizeof(Frame),
                      std::endian::native == std::endian::little ? "little-endian" : "big-endian");
 }
 

@@ -50,6 +50,7 @@ struct Frame {
   std::array<int64_t, 6> sizes{};
   uint64_t sequence = 0;  // of frames from this process to that one, from 0
   uint64_t bytes = 0;     // of the payload
+  double sent_s = 0;      // when it was queued, by the sender's clock
   uint16_t lane = 0;
   Content content = Content::kTensor;
   alignas(16) std::array<std::byte, kInlineBytes> inlined;

@@ -99,6 +99,24 @@ RankTrace rank_from(Reader& reader) {
   return trace;
 }
 
+TraceTransfer transfer_from(Reader& reader) {
+  const auto rank = [&reader](const char* key) {
+    return static_cast<int>(
+        std::min<int64_t>(reader.count(key, 0), std::numeric_limits<int>::max()));
+  };
+  TraceTransfer transfer{rank("from"),
+                         rank("to"),
+                         reader.text("content"),
+                         reader.count("bytes", 0),
+                         reader.quantity("start_s"),
+                         reader.quantity("end_s")};
+  if (transfer.end_s < transfer.start_s) {
+    throw reader.error("end_s", "a transfer ends before it starts");
+  }
+  reader.finish();
+  return transfer;
+}
+
 Value to_value(const std::vector<TraceEvent>& events) {
   Value list = Value::list();
   for (const TraceEvent& event : events) {
@@ -158,8 +176,24 @@ Trace trace_from(const Document& document) {
       throw item.error("rank", fmt::format("rank {} is listed twice", trace.ranks.back().rank));
     }
   }
+  if (reader.has("transfers")) {
+    for (Reader& item : reader.objects("transfers")) {
+      trace.transfers.push_back(transfer_from(item));
+    }
+  }
   reader.finish();
   return trace;
+}
+
+Value to_value(const TraceTransfer& transfer) {
+  Value item = Value::map();
+  item.set("from", Value::of(transfer.from));
+  item.set("to", Value::of(transfer.to));
+  item.set("content", Value::of(transfer.content));
+  item.set("bytes", Value::of(transfer.bytes));
+  item.set("start_s", Value::of(transfer.start_s));
+  item.set("end_s", Value::of(transfer.end_s));
+  return item;
 }
 
 Value to_value(const Trace& trace) {
@@ -202,6 +236,10 @@ Value to_value(const Trace& trace) {
     ranks.push(std::move(item));
   }
   root.set("ranks", std::move(ranks));
+  if (!trace.transfers.empty()) {
+    root.set("transfers",
+             value_list(trace.transfers, [](const TraceTransfer& each) { return to_value(each); }));
+  }
   return root;
 }
 

@@ -64,6 +64,17 @@ struct RankTrace {
   void count(ActionKind kind, double active_s, double waited_s);
 };
 
+// A message between two processes, from when it was queued until it had arrived.
+struct TraceTransfer {
+  int from = 0;  // these two are the processes' first ranks
+  int to = 0;
+  std::string content;  // such as "inputs" or "weights"
+  int64_t bytes = 0;
+  double start_s = 0;
+  double end_s = 0;
+  bool operator==(const TraceTransfer&) const = default;
+};
+
 struct Trace {
   std::string source = "measured";  // or "simulated"
   int64_t num_steps = 0;            // steps that the totals cover
@@ -73,11 +84,13 @@ struct Trace {
   std::vector<RankTrace> ranks;
   // Of a prediction: the upper end of the range that starts at step_s; 0 where it has none.
   double slow_step_s = 0;
+  std::vector<TraceTransfer> transfers{};  // of a script's calls across hosts
   bool operator==(const Trace&) const = default;
 };
 
 Trace trace_from(const Document& document);
 Value to_value(const Trace& trace);
+Value to_value(const TraceTransfer& transfer);
 
 bool has_gap(const Trace& trace);
 // The trace without the events before its gap, which then comes first.

@@ -29,6 +29,10 @@ inline constexpr uint8_t kFirstEngineKind = 100;
 // A message between the replicas of a stage; `tensor` is the number that its exchange rule gives
 // such messages.
 inline constexpr uint8_t kRuleMessage = 112;
+// Between the processes of a script's call: shared weights, their gradients, and large inputs.
+inline constexpr uint8_t kWeightMessage = 123;
+inline constexpr uint8_t kGradientMessage = 124;
+inline constexpr uint8_t kInputMessage = 125;
 // From here on: batches and state, which pass between processes whatever their place in the plan.
 inline constexpr uint8_t kFirstProcessKind = 200;
 

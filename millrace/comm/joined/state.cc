@@ -169,7 +169,8 @@ uint64_t JoinedWorld::State::send_frame(const Envelope& envelope, const at::Tens
   return send_counted(process_of(to), frame, std::move(payload));
 }
 
-uint64_t JoinedWorld::State::send_counted(int process, const Frame& frame, at::Tensor payload) {
+uint64_t JoinedWorld::State::send_counted(int process, Frame frame, at::Tensor payload) {
+  frame.sent_s = monotonic_s();
   count(process, frame, /*sent=*/true);
   return wire->send(process, frame, std::move(payload));
 }
@@ -252,8 +253,14 @@ at::Tensor JoinedWorld::State::landing(const Frame& frame) {
 }
 
 void JoinedWorld::State::on_frame(int from_process, const Frame& frame, at::Tensor payload) {
-  last_heard_s[static_cast<std::size_t>(from_process)] = monotonic_s();
+  const double now_s = monotonic_s();
+  last_heard_s[static_cast<std::size_t>(from_process)] = now_s;
   count(from_process, frame, /*sent=*/false);
+  if (const bool is_note = frame.kind == Frame::Kind::kNote;
+      is_note || frame.kind == Frame::Kind::kMessage) {
+    counters.arrivals().add({frame.sent_s, now_s, static_cast<int64_t>(frame.bytes), from_process,
+                             is_note ? FrameArrival::kNote : frame.tag_kind});
+  }
   switch (frame.kind) {
     case Frame::Kind::kMessage:
       try {

@@ -44,7 +44,7 @@ struct JoinedWorld::State final : public WireListener {
   // for Wire::wait_sent().
   uint64_t send(int from, int to, const MessageTag& tag, const at::Tensor& tensor);
   uint64_t send_frame(const Envelope& envelope, const at::Tensor& tensor, Frame::Content content);
-  uint64_t send_counted(int process, const Frame& frame, at::Tensor payload);
+  uint64_t send_counted(int process, Frame frame, at::Tensor payload);
   void count(int process, const Frame& frame, bool sent);
   void take_message(int from_process, const Frame& frame, at::Tensor payload);
   void deliver(const Envelope& envelope, at::Tensor tensor);
