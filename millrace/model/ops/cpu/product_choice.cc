@@ -148,31 +148,33 @@ std::optional<ProductChoice> read_product_choice(const std::string& path) {
   }
 }
 
-// The kernels round differently, so every run on a machine uses the first measurement's winners.
-ProductChoice cached_or_measured_products(const std::vector<ProductKernel>& candidates) {
-  const std::string folder = default_cache_dir();
+std::string products_file_name() {
   const std::string key = fmt::format("{} {} {} {}", processor_name(),
                                       kernels::name_of(kernels::instruction_sets().back()),
-                                      product_names(candidates), TORCH_VERSION);
-  const std::string path =
-      fmt::format("{}/products-{:08x}.json", folder, crc32_of(key.data(), key.size()));
-  const auto cached = [&] { return folder.empty() ? std::nullopt : read_product_choice(path); };
-  if (const auto choice = cached()) {
+                                      product_names(product_candidates()), TORCH_VERSION);
+  return fmt::format("products-{:08x}.json", crc32_of(key.data(), key.size()));
+}
+
+std::optional<ProductChoice> cached_product_choice() {
+  const std::string folder = default_cache_dir();
+  return folder.empty() ? std::nullopt : read_product_choice(folder + "/" + products_file_name());
+}
+
+std::string text_of_choice(const ProductChoice& choice) {
+  return to_json(to_value(
+      KernelChoices{.products = choice.kernel, .library_products = choice.library_classes}));
+}
+
+// The kernels round differently, so every run on a machine uses the first measurement's winners.
+ProductChoice cached_or_measured_products(const std::vector<ProductKernel>& candidates) {
+  if (const auto choice = cached_product_choice()) {
     return *choice;
   }
   ProductChoice fastest;
   run_on_one_thread([&] { fastest = measure_products(candidates); });
-  if (!folder.empty() && !cached()) {  // another process may have finished first
-    try {
-      make_directories(folder);
-      const KernelChoices stored{.products = fastest.kernel,
-                                 .library_products = fastest.library_classes};
-      write_file_atomically(path, to_json(to_value(stored)));
-    } catch (const Error&) {
-      return fastest;  // training needs no cache
-    }
-  }
-  return cached().value_or(fastest);
+  // Another process may have finished first.
+  adopt_cached_products({products_file_name(), text_of_choice(fastest)});
+  return cached_product_choice().value_or(fastest);
 }
 
 ProductChoice choose_products() {
@@ -199,6 +201,23 @@ bool ProductChoice::uses_library(const ProductShape& shape) const {
   }
   const std::optional<std::size_t> own = product_class_of(shape);
   return own && library_classes.test(*own);
+}
+
+CachedProducts cached_products() {
+  const std::optional<ProductChoice> choice = cached_product_choice();
+  return choice ? CachedProducts(products_file_name(), text_of_choice(*choice)) : CachedProducts();
+}
+
+void adopt_cached_products(const CachedProducts& other) {
+  const std::string folder = default_cache_dir();
+  if (folder.empty() || other.first != products_file_name() || cached_product_choice()) {
+    return;
+  }
+  try {
+    make_directories(folder);
+    write_file_atomically(folder + "/" + other.first, other.second);
+  } catch (const Error&) {  // NOLINT(bugprone-empty-catch): training needs no cache
+  }
 }
 
 ProductChoice product_choice_of(const KernelTuning* tuning) {
