@@ -72,7 +72,7 @@ millrace_folder(profiler TORCH DEPS device collective sim model data optim comm 
 millrace_folder(checkpoint TORCH DEPS device model data optim)
 millrace_folder(train TORCH DEPS device kernels tune collective schedule rule sim planner config launch model data optim comm exchange runtime profiler checkpoint)
 millrace_folder(call TORCH DEPS collective schedule model comm runtime profiler train exchange transport)
-millrace_folder(remote TORCH DEPS schedule planner config model comm runtime profiler train call)
+millrace_folder(remote TORCH DEPS transport schedule planner config model comm runtime profiler train call)
 millrace_folder(supervisor TORCH DEPS launch report comm train remote)
 millrace_folder(verify TORCH DEPS device collective schedule rule model data optim comm runtime profiler checkpoint train)
 millrace_folder(bench TORCH DEPS kernels transport collective schedule rule planner replay report config launch model optim comm exchange runtime profiler train)

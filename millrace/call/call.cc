@@ -38,10 +38,13 @@ std::vector<int64_t> sizes_by_shares(const std::vector<int64_t>& shares, int64_t
 
 }  // namespace
 
-Call::Call(std::shared_ptr<const CallProgram> called, StateDict model_tensors,
-           const Tensors& inputs, std::vector<int64_t> sizes, uint64_t draw_seed,
-           std::optional<int64_t> max_filled, const std::vector<int64_t>& shares)
-    : program(std::move(called)), tensors(std::move(model_tensors)), seed(draw_seed) {
+Call::Call(std::shared_ptr<const CallProgram> called, StateDict model_tensors, Tensors whole_inputs,
+           std::vector<int64_t> sizes, uint64_t draw_seed, std::optional<int64_t> max_filled,
+           const std::vector<int64_t>& shares)
+    : program(std::move(called)),
+      tensors(std::move(model_tensors)),
+      inputs(std::move(whole_inputs)),
+      seed(draw_seed) {
   const Batch whole = batch_of(inputs);
   const Model& model = program->model();
   const int64_t parts = program->num_microbatches();
@@ -68,8 +71,9 @@ Call::Call(std::shared_ptr<const CallProgram> called, StateDict model_tensors,
   }
   int64_t first = 0;
   for (const int64_t samples : sizes) {
+    const bool runs_here = samples > 0 && program->runs_microbatch(std::ssize(microbatches));
     microbatches.push_back(
-        {first, samples, samples > 0 ? microbatch_of(model, whole, first, samples) : Batch{}});
+        {first, samples, runs_here ? microbatch_of(model, whole, first, samples) : Batch{}});
     first += samples;
   }
 }

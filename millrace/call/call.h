@@ -25,12 +25,19 @@ enum class CallPhase {
   kBoth,      // interleaved as the schedule says
 };
 
+// The samples of some inputs that the script streams to a worker (call/input_stream.h).
+struct InputRoute {
+  int rank = 0;  // the worker's first
+  std::vector<int> inputs{};
+  std::vector<int64_t> microbatches{};  // ascending
+};
+
 struct Call {
   // `sizes` has the samples of each of the program's microbatches, which may be 0. If it is empty,
   // the batch is divided by `shares`, by the plan's sizes, or else as in training, and at most
   // `max_filled` microbatches get samples. Throws Error(kInvalidArgument) if the sizes or the
   // inputs do not fit the program.
-  Call(std::shared_ptr<const CallProgram> called, StateDict model_tensors, const Tensors& inputs,
+  Call(std::shared_ptr<const CallProgram> called, StateDict model_tensors, Tensors whole_inputs,
        std::vector<int64_t> sizes, uint64_t draw_seed, std::optional<int64_t> max_filled = {},
        const std::vector<int64_t>& shares = {});
   ~Call();
@@ -40,14 +47,17 @@ struct Call {
   struct Microbatch {
     int64_t first = 0;
     int64_t samples = 0;
-    Batch batch{};
+    Batch batch{};  // empty unless this process runs it
   };
 
   std::shared_ptr<const CallProgram> program;
   StateDict tensors;  // weights and constants; only the copies of shared weights are written
+  Tensors inputs;
   uint64_t seed;
   std::vector<Microbatch> microbatches;
   std::optional<CallPhase> last_phase;
+  // For the first phase. The script has those of all workers, and a worker its own.
+  std::vector<InputRoute> input_routes;
   // Whether the first phase renews the copies of shared weights.
   bool sends_weights = false;
   // Whether a rank waits for its GPU after each pass, so that its trace shows how long that took.

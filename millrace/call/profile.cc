@@ -6,11 +6,10 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/base/clock.h"
-#include "millrace/base/cores.h"
 #include "millrace/base/median.h"
 #include "millrace/model/device.h"
 #include "millrace/profiler/fixed_costs.h"
+#include "millrace/profiler/measure_peak.h"
 #include "millrace/profiler/profile_model.h"
 #include "millrace/profiler/rank_memory.h"
 #include "millrace/runtime/feed.h"
@@ -77,16 +76,6 @@ void pool_equal_layers(Profile& profile) {
   }
 }
 
-// Returns the share of a core that a busy thread gets, under a quota or beside other work.
-double share_of_core() {
-  constexpr double kSpinS = 0.2;  // two periods of the usual quota
-  const double start_s = monotonic_s();
-  const double start_cpu_s = thread_cpu_s();
-  while (monotonic_s() < start_s + kSpinS) {
-  }
-  return std::clamp((thread_cpu_s() - start_cpu_s) / (monotonic_s() - start_s), 0.01, 1.0);
-}
-
 void stretch_times(Profile& profile, double factor) {
   for (LayerProfile& layer : profile.layers) {
     for (double* seconds :
@@ -99,7 +88,7 @@ void stretch_times(Profile& profile, double factor) {
 }  // namespace
 
 Profile profile_call(const Model& model, const Batch& example, int64_t samples, int threads,
-                     const TrainConfig& train) {
+                     double flops_per_s, const TrainConfig& train) {
   ProfileRequest request;
   request.model = &model;
   request.make_batch = [&](int64_t count) { return microbatch_of(model, example, 0, count); };
@@ -116,7 +105,11 @@ Profile profile_call(const Model& model, const Batch& example, int64_t samples, 
         std::clamp<int64_t>(static_cast<int64_t>(kGroupShare * *free), 1, request.group_bytes);
   }
   const bool is_divisible = samples < example.samples();
-  const auto measure = [&request, is_divisible](int64_t count) {
+  // Under a quota or beside other work, a second of processor time takes longer than a second.
+  const double stretch = request.timed && request.takes_processor_time
+                             ? std::max(1.0, measure_flops_per_processor_s() / flops_per_s)
+                             : 1;
+  const auto measure = [&request, is_divisible, stretch](int64_t count) {
     request.samples = count;
     request.fewer_samples = count > 1 && is_divisible ? fewer_samples(count) : 0;
     Profile measured = profile_model(request);
@@ -124,6 +117,7 @@ Profile profile_call(const Model& model, const Batch& example, int64_t samples, 
       return with_fixed_costs(std::move(measured));
     }
     pool_equal_layers(measured);
+    stretch_times(measured, stretch);
     return measured;
   };
   Profile profile = measure(samples);
@@ -139,9 +133,6 @@ Profile profile_call(const Model& model, const Batch& example, int64_t samples, 
   }
   if (request.fewer_samples > 0 && !request.timed) {
     note_fixed_shares(profile, measure(fewer_samples(samples)));
-  }
-  if (request.timed && request.takes_processor_time) {
-    stretch_times(profile, 1 / share_of_core());
   }
   return profile;
 }

@@ -11,8 +11,8 @@
 namespace millrace {
 
 // For microbatches of `samples` samples of `example`. If that is not all of it, fewer samples are
-// measured too, for each layer's fixed share.
+// measured too, for each layer's fixed share. `flops_per_s` is this process's sustained speed.
 Profile profile_call(const Model& model, const Batch& example, int64_t samples, int threads,
-                     const TrainConfig& train);
+                     double flops_per_s, const TrainConfig& train);
 
 }  // namespace millrace

@@ -4,6 +4,7 @@
 #include <ATen/ops/zeros.h>
 
 #include <algorithm>
+#include <ranges>
 #include <string_view>
 
 #include "millrace/base/text.h"
@@ -60,6 +61,19 @@ std::vector<FrozenTensor> streamed_tensors(const Stage& stage, const std::set<st
   return streamed;
 }
 
+std::vector<SharedWeight> with_sizes(std::vector<SharedWeight> weights, const Model& model) {
+  for (SharedWeight& weight : weights) {
+    const auto found = model.converted->tensors.find(weight.name);
+    if (found == model.converted->tensors.end()) {
+      throw Error(ErrorCode::kInvalidArgument, "the model has no tensor " + in_quotes(weight.name));
+    }
+    weight.elements = found->second.value.numel();
+    weight.element_bytes = static_cast<int64_t>(c10::elementSize(found->second.dtype));
+    weight.dtype = static_cast<int>(found->second.dtype);
+  }
+  return weights;
+}
+
 }  // namespace
 
 CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_ranks,
@@ -92,7 +106,8 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
 
   const std::vector<std::vector<int>> layers = stage_layers(plan_, model_);
   make_codecs(options, layers);
-  weight_buckets_ = make_weight_buckets(options.shared_weights, model_);
+  weight_buckets_ =
+      make_weight_buckets(with_sizes(options.shared_weights, model_), plan_.bucket_bytes);
   gradient_codec_ = options.gradient_codec;
   const std::vector<int> stage_of_layer = stages_of_layers(plan_, model_);
   for (const int rank : local_ranks) {
@@ -150,6 +165,12 @@ void CallProgram::make_codecs(const CallOptions& options,
     const std::lock_guard lock(warning_mutex_);
     codec_warning_ = text;
   });
+}
+
+bool CallProgram::runs_microbatch(int64_t microbatch) const {
+  return std::ranges::any_of(
+      stages_ | std::views::values | std::views::join | std::views::values,
+      [microbatch](const CallStage& stage) { return stage.microbatches.contains(microbatch); });
 }
 
 std::string CallProgram::codec_warning() const {

@@ -12,9 +12,9 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/call/weight_buckets.h"
 #include "millrace/core/plan.h"
 #include "millrace/core/schedule.h"
+#include "millrace/core/weight_buckets.h"
 #include "millrace/model/device.h"
 #include "millrace/model/frozen_tensors.h"
 #include "millrace/model/stage.h"
@@ -54,6 +54,7 @@ struct CallOptions {
   // link of ratio 1 stays uncompressed.
   std::vector<int64_t> link_ratios{};
   // The weights that processes exchange, and the codec of their gradients, which may be null.
+  // The model gives the weights their sizes and dtypes.
   std::vector<SharedWeight> shared_weights{};
   std::shared_ptr<const Codec> gradient_codec{};
 };
@@ -87,6 +88,7 @@ class CallProgram {
   bool has_extensions() const { return has_extensions_; }
   const std::vector<int>& ranks() const { return ranks_; }  // local ones that hold a stage
   const std::map<int, CallStage>& stages_of(int rank) const { return stages_.at(rank); }
+  bool runs_microbatch(int64_t microbatch) const;  // on a local rank
 
   // While this lives, the graphs read their constants from `tensors`. Throws
   // Error(kInvalidArgument) unless these are contiguous and have the manifest's shapes and dtypes,

@@ -149,16 +149,22 @@ CallResult CallRunner::run(Call& call, CallPhase phase, const std::vector<Tensor
   team_.set_threads(program.plan().threads, {});
   const std::vector<int> sharing = sharing_ranks(call);
   internal::ReplicaGradients shared(static_cast<int>(sharing.size()));
-  internal::LaneCommunicator of_process(*communicators_.begin()->second, lane_);
-  internal::WeightExchange exchange(program, of_process);
+  Communicator& of_process = *communicators_.begin()->second;
+  internal::WeightExchange exchange(program, of_process, lane_, phase_relays_);
+  InputStream inputs(call, of_process);
   const bool shares_weights = !program.weight_buckets().empty();
   const bool exchanges = shares_weights && phase != CallPhase::kForward && !call.keeps_gradients;
-  // A rank that is alone in its process exchanges each layer's weights and gradients between its
-  // other layers.
+  // A rank that is alone in its process receives inputs and weights, and sends gradients, between
+  // its layers.
   const bool is_alone = ranks.size() == 1;
   const bool receives = shares_weights && std::exchange(call.sends_weights, false);
+  inputs.send_first();
   if (receives) {
     exchange.send_weights(call.tensors);
+  }
+  inputs.send_rest();
+  if (!is_alone) {
+    inputs.await_all();
   }
   if (!is_alone || !program.gpus().empty()) {
     exchange.await_all_weights();
@@ -175,6 +181,7 @@ CallResult CallRunner::run(Call& call, CallPhase phase, const std::vector<Tensor
                               .peers = peers_of(program, rank),
                               .sharing = sink,
                               .arriving = receives && is_alone ? &exchange : nullptr,
+                              .inputs = is_alone ? &inputs : nullptr,
                               .turns = is_alone ? turns_ : nullptr});
   };
   if (runs_on_caller(program)) {
@@ -228,9 +235,9 @@ CallResult CallRunner::join_ranks(const CallProgram& program, std::vector<CallRe
 }
 
 StateDict CallRunner::exchange_gradients(const CallProgram& program, StateDict terms,
-                                         uint16_t lane) const {
-  internal::LaneCommunicator of_process(*communicators_.begin()->second, lane);
-  return internal::WeightExchange(program, of_process).sum_gradients(std::move(terms));
+                                         uint16_t lane) {
+  return internal::WeightExchange(program, *communicators_.begin()->second, lane, exchange_relays_)
+      .sum_gradients(std::move(terms));
 }
 
 }  // namespace millrace

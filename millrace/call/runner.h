@@ -20,6 +20,7 @@
 #include "millrace/call/call.h"
 #include "millrace/call/core_turns.h"
 #include "millrace/comm/world.h"
+#include "millrace/exchange/background.h"
 #include "millrace/runtime/stage_peers.h"
 #include "millrace/runtime/team.h"
 
@@ -48,7 +49,7 @@ class CallRunner {
 
   // Sums gradients that calls have kept, as a phase does. All of the program's processes call it.
   // With a lane of its own, another thread may run a phase meanwhile.
-  StateDict exchange_gradients(const CallProgram& program, StateDict terms, uint16_t lane) const;
+  StateDict exchange_gradients(const CallProgram& program, StateDict terms, uint16_t lane);
 
  private:
   CallResult join_ranks(const CallProgram& program, std::vector<CallResult> parts);
@@ -67,6 +68,8 @@ class CallRunner {
   // By rank, and then by the stage and its group. A pending call's activations refer to them.
   std::map<int, std::map<std::pair<int, std::vector<int>>, StagePeers>> peers_;
   Team team_;
+  Background phase_relays_;  // these two pass on other processes' weights and gradients
+  Background exchange_relays_;
 };
 
 }  // namespace millrace

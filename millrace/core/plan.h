@@ -98,9 +98,11 @@ struct Plan {
   int split_parts = 1;
   // If not empty, these layers are divided as listed, and all others are replicated.
   LayerSplits layer_splits{};
-  int64_t bucket_bytes = 0;  // of the all-reduce that overlaps with the backward; 0: no overlap
-  int workers = 1;           // ranks there are; a plan may leave some idle
-  int threads = 1;           // intra-op threads of each rank
+  // Of the all-reduce that overlaps with the backward; 0: no overlap. For the calls of a script,
+  // see core/weight_buckets.h.
+  int64_t bucket_bytes = 0;
+  int workers = 1;  // ranks there are; a plan may leave some idle
+  int threads = 1;  // intra-op threads of each rank
   std::vector<PlanStage> stages;
   // What the planner minimised, by its own formula, and PipeDream's formula for this plan and two
   // others; seconds per minibatch, 0 when unknown.

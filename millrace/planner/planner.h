@@ -47,6 +47,10 @@ struct PlacementOptions {
   int most_devices = 1 << 18;
   int most_replicas = 1 << 18;  // of a stage, unless the request names them
   bool needs_equal_replicas = false;
+  // Where the weights are now, if moving them takes time; it outlives the request. That time is
+  // spread over `horizon_steps`.
+  const Plan* present = nullptr;
+  double horizon_steps = 100;
 };
 
 // A planner's question. Restrictions left empty are the planner's to choose.

@@ -205,21 +205,33 @@ std::vector<NetworkLevel> measure_between(World& world, bool even, const std::st
 
 }  // namespace
 
-NetworkLevel measure_link(World& world, int from, int to) {
-  std::vector<double> own;
-  barrier(world, kTurnS);
-  if (const bool serves = world.process() == from; serves || world.process() == to) {
-    const std::unique_ptr<Communicator> comm = world.communicator(world.local_ranks().front());
-    internal::ProcessPair pair(*comm, first_rank_of(world, serves ? to : from), serves, at::kCPU);
-    pair.latency_s();  // connections and threads warm up
-    own.push_back(pair.latency_s());
-    own.push_back(pair.bandwidth(own.front()));
+std::vector<NetworkLevel> measure_ring(World& world) {
+  const int count = world.num_processes();
+  const int own = world.process();
+  const int previous = (own + count - 1) % count;
+  const std::unique_ptr<Communicator> comm = world.communicator(world.local_ranks().front());
+  const auto measure = [&](int other, bool serves) {
+    return internal::ProcessPair(*comm, first_rank_of(world, other), serves, at::kCPU).probe();
+  };
+  // Even processes send first. Two processes have only one link.
+  std::pair<double, double> found;
+  for (const bool sends : {own % 2 == 0, own % 2 != 0}) {
+    if (sends && (count > 2 || own == 0)) {
+      found = measure((own + 1) % count, true);
+    } else if (!sends && (count > 2 || own == 1)) {
+      measure(previous, false);
+    }
   }
-  const std::vector<double> found = all_gather(world, own, kTurnS).at(from);
-  NetworkLevel level;
-  level.latency_s = found.at(0);
-  level.bandwidth_bytes_per_s = found.at(1);
-  return level;
+  std::vector<NetworkLevel> links;
+  for (const auto& [latency_s, bytes_per_s] : all_gather(world, found, kTurnS)) {
+    NetworkLevel& link = links.emplace_back();
+    link.latency_s = latency_s;
+    link.bandwidth_bytes_per_s = bytes_per_s;
+  }
+  if (count == 2) {
+    links.back() = links.front();
+  }
+  return links;
 }
 
 std::string machine_name() {

@@ -24,9 +24,9 @@ Cluster measure_cluster(int workers, const std::string& machine, const std::stri
 Cluster measure_cluster(World& world, const std::string& machine,
                         const std::string& device = "cpu");
 
-// The latency and bandwidth of host tensors between two processes. Collective over all processes,
-// which get the same answer.
-NetworkLevel measure_link(World& world, int from, int to);
+// The latency and bandwidth of host tensors from each process to the next one in a ring. Links with
+// different ends are measured at the same time. Collective; all processes get the same answer.
+std::vector<NetworkLevel> measure_ring(World& world);
 
 // Processor name, cores and memory of this machine: "AMD EPYC 7763, 2 cores".
 std::string machine_name();

@@ -18,6 +18,7 @@
 #include <vector>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/cores.h"
 #include "millrace/base/error.h"
 #include "millrace/base/median.h"
 #include "millrace/model/device.h"
@@ -29,6 +30,7 @@ namespace {
 // Of float32, three matrices take 0.75, 3 and 12 MiB: what one core's second level holds, and what
 // the third does.
 constexpr std::array<int64_t, 3> kSizes = {256, 512, 1024};
+constexpr int64_t kSustainedSide = 512;
 
 // Runs work(rank), which does not throw, in a thread each of `ranks`.
 void run_busy(int ranks, const std::function<void(int)>& work) {
@@ -111,7 +113,7 @@ double measure_sustained_flops_per_s(c10::Device device, int threads, double sec
     return (monotonic_s() - start_s) / products;
   };
   const auto multiply = [&] {
-    int64_t side = 512;
+    int64_t side = kSustainedSide;
     while (!device.is_cpu() && side < kMostSide && product_s(side, 0) < kLongProductS) {
       side *= 2;
     }
@@ -120,6 +122,23 @@ double measure_sustained_flops_per_s(c10::Device device, int threads, double sec
   internal::run_among_busy(
       1, [&] { DeviceStream(device).run(multiply); }, {}, [] {}, threads);
   return flops_per_s;
+}
+
+double measure_flops_per_processor_s() {
+  constexpr int kProducts = 12;
+  double processor_s = 0;
+  const auto multiply = [&processor_s] {
+    const at::Tensor matrix = at::full({kSustainedSide, kSustainedSide}, 1.0F);
+    at::Tensor product = matrix.mm(matrix);
+    const double start_s = thread_cpu_s();
+    for (int count = 0; count < kProducts; ++count) {
+      at::mm_out(product, matrix, matrix);
+    }
+    processor_s = thread_cpu_s() - start_s;
+  };
+  internal::run_among_busy(
+      1, multiply, {}, [] {}, 1);
+  return 2.0 * kSustainedSide * kSustainedSide * kSustainedSide * kProducts / processor_s;
 }
 
 double measure_launch_s(c10::Device device) {

@@ -22,6 +22,10 @@ double measure_gemm_flops_per_s(int ranks, at::ScalarType dtype, double seconds)
 double measure_sustained_flops_per_s(c10::Device device, int threads, double seconds,
                                      at::ScalarType dtype = at::kFloat);
 
+// FLOPs of the same products per second of one thread's processor time, which a quota and other
+// programs do not change.
+double measure_flops_per_processor_s();
+
 // The time in which this thread launches one operator on the device; 0 on the CPU.
 double measure_launch_s(c10::Device device);
 

@@ -184,6 +184,11 @@ StartCall read_call(Reader& reader) {
                     .sends_weights = reader.boolean("sends_weights", false),
                     .is_timed = reader.boolean("is_timed", false),
                     .pending = reader.count("pending", 0, 0)};
+  if (const Value* inputs = reader.raw("streamed_inputs")) {
+    std::ranges::transform(items_of(inputs), std::back_inserter(command.streamed.inputs),
+                           small_number_in);
+    command.streamed.microbatches = reader.integers("microbatches");
+  }
   const Value* tensors = reader.raw("tensors");
   if (tensors == nullptr || tensors->kind != Value::Kind::kObject) {
     reject_message("a call without tensors");
@@ -265,6 +270,17 @@ Command read_other_command(const std::string& kind, Reader& reader, std::string_
   }
   if (kind == "measure") {
     return SettleSpeeds{};
+  }
+  if (kind == "arrivals") {
+    return ListArrivals{reader.quantity("seconds")};
+  }
+  if (kind == "give") {
+    return GiveStorage{reader.integer("storage"), reader.count("rank", 0),
+                       reader.integer("transfer")};
+  }
+  if (kind == "get") {
+    return GetStorage{reader.integer("storage"), reader.count("rank", 0), read_device(reader),
+                      size_at(reader, "size")};
   }
   if (kind != "exit") {
     reject_message("the unknown command " + in_quotes(kind));

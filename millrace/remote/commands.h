@@ -118,7 +118,7 @@ struct LoadProgram {
 
 // "call": starts a call of a program, once at most `pending` of the accumulator's additions are
 // unfinished. `tensors` are those that differ from the program's previous call. The other fields
-// are those of Call.
+// are those of Call, whose one input route has the "streamed_inputs" and their "microbatches".
 struct StartCall {
   int64_t call = 0;
   int64_t program = 0;
@@ -129,6 +129,7 @@ struct StartCall {
   bool sends_weights = false;
   bool is_timed = false;
   int64_t pending = 0;
+  InputRoute streamed{};
 };
 
 // "run": runs a phase of a call. The answer says where the parts of its CallResult are. Small
@@ -164,13 +165,32 @@ struct SetPrecision {
 // "measure": see Job::settle_speeds().
 struct SettleSpeeds {};
 
+// "arrivals": appends the FrameArrivals of the last so many seconds to the reply's payload.
+struct ListArrivals {
+  double seconds = 0;
+};
+
+// "give" and "get" move a storage from one worker to another, as messages between their first
+// ranks. The giver keeps it until the script has the getter's reply.
+struct GiveStorage {
+  int64_t storage = 0;
+  int64_t rank = 0;      // the getter's
+  int64_t transfer = 0;  // the storage's number there
+};
+struct GetStorage {
+  int64_t storage = 0;
+  int64_t rank = 0;  // the giver's
+  int device = 0;
+  int64_t size = 0;
+};
+
 // "exit": the script is ending.
 struct Exit {};
 
-using Command =
-    std::variant<WriteBytes, ReadBytes, Forget, OpenCached, MapShared, AddToCache, RunOperator,
-                 RejectedOperator, LoadProgram, StartCall, RunPhase, AccumulateGradients,
-                 ExchangeGradients, TakeGradients, SetPrecision, SettleSpeeds, Exit>;
+using Command = std::variant<WriteBytes, ReadBytes, Forget, OpenCached, MapShared, AddToCache,
+                             RunOperator, RejectedOperator, LoadProgram, StartCall, RunPhase,
+                             AccumulateGradients, ExchangeGradients, TakeGradients, SetPrecision,
+                             SettleSpeeds, ListArrivals, GiveStorage, GetStorage, Exit>;
 
 struct CommandBatch {
   int64_t number = 0;      // ascending; a batch may be sent again after a regrouping

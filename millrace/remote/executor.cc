@@ -51,7 +51,9 @@ bool is_collective(const Command& command) {
          std::holds_alternative<AccumulateGradients>(command) ||
          std::holds_alternative<ExchangeGradients>(command) ||
          std::holds_alternative<TakeGradients>(command) ||
-         std::holds_alternative<SettleSpeeds>(command);
+         std::holds_alternative<SettleSpeeds>(command) ||
+         std::holds_alternative<GiveStorage>(command) ||
+         std::holds_alternative<GetStorage>(command);
 }
 
 bool belongs_to_world(const Command& command) {
@@ -211,10 +213,12 @@ void Executor::run(const StartCall& command) {
   for (const TensorRef& ref : command.inputs) {
     inputs.push_back(store_.view(ref));
   }
-  auto call =
-      std::make_shared<Call>(held.program, std::move(tensors), inputs, command.sizes, command.seed);
+  auto call = std::make_shared<Call>(held.program, std::move(tensors), std::move(inputs),
+                                     command.sizes, command.seed);
   call->sends_weights = command.sends_weights;
   call->is_timed = command.is_timed;
+  call->input_routes = {command.streamed};
+  call->input_routes.front().rank = job_.first_rank();
   calls_[command.call] = std::move(call);
 }
 
@@ -315,6 +319,23 @@ void Executor::run(const TakeGradients& command) {
 void Executor::run(const SetPrecision& command) { set_float32_mode(command.mode); }
 
 void Executor::run(const SettleSpeeds& /*command*/) { job_.settle_speeds(); }
+
+void Executor::run(const ListArrivals& command) {
+  for (const FrameArrival& each : job_.arrivals(command.seconds)) {
+    payload_.append(reinterpret_cast<const char*>(&each), sizeof each);
+  }
+}
+
+void Executor::run(const GiveStorage& command) {
+  prepare_or_abort(
+      [&] { job_.give(store_.bytes(command.storage), command.rank, command.transfer); });
+}
+
+void Executor::run(const GetStorage& command) {
+  store_.put_bytes(
+      command.storage,
+      job_.get(command.size, command.rank, command.storage).to(job_.device(command.device)));
+}
 
 void Executor::run(const Exit& /*command*/) { is_dismissed_ = true; }
 

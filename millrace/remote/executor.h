@@ -51,6 +51,9 @@ class Executor {
   void run(const TakeGradients& command);
   static void run(const SetPrecision& command);
   void run(const SettleSpeeds& command);
+  void run(const ListArrivals& command);
+  void run(const GiveStorage& command);
+  void run(const GetStorage& command);
   void run(const Exit& command);
   void finish_reads();
   void await_passes_reading(int64_t storage);

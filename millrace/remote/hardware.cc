@@ -10,6 +10,7 @@
 #include <map>
 #include <memory>
 #include <optional>
+#include <ranges>
 #include <set>
 #include <string>
 #include <thread>
@@ -30,6 +31,7 @@
 #include "millrace/model/device.h"
 #include "millrace/model/float32_mode.h"
 #include "millrace/model/layer.h"
+#include "millrace/model/ops/cpu/product_choice.h"
 #include "millrace/profiler/device_links.h"
 #include "millrace/profiler/fixed_costs.h"
 #include "millrace/profiler/measure_cluster.h"
@@ -102,6 +104,11 @@ double speed_in(at::ScalarType dtype, at::Device device, int threads) {
     }
   }
   return measure_sustained_flops_per_s(device, threads, seconds);
+}
+
+bool is_equal_speed(double one, double other) {
+  constexpr double kNoise = 0.1;
+  return std::abs(one / other - 1) < kNoise;
 }
 
 int num_turns(const World& world) { return std::min(world.num_processes(), kMostTurnsPerRound); }
@@ -199,17 +206,15 @@ Value link_values(const GpuLinks& links) {
 
 Value ring_links(World& world, bool is_fixed) {
   const int processes = world.num_processes();
-  Value links = Value::list();
-  for (int from = 0; processes > 1 && from < processes; ++from) {
-    if (processes == 2 && from == 1) {
-      links.push(Value(links.array.front()));
-      break;
-    }
-    const NetworkLevel level = is_fixed ? fixed_cluster(processes, processes, 0).levels.back()
-                                        : measure_link(world, from, (from + 1) % processes);
-    links.push(link_value(level.bandwidth_bytes_per_s, level.latency_s));
+  if (processes == 1) {
+    return Value::list();
   }
-  return links;
+  const std::vector<NetworkLevel> links =
+      is_fixed ? std::vector(processes, fixed_cluster(processes, processes, 0).levels.back())
+               : measure_ring(world);
+  return value_list(links, [](const NetworkLevel& link) {
+    return link_value(link.bandwidth_bytes_per_s, link.latency_s);
+  });
 }
 
 }  // namespace
@@ -327,11 +332,8 @@ int threads_of_process(World& world) {
 
 std::vector<double> settled_speeds(const std::function<std::vector<double>()>& measure,
                                    int most_rounds) {
-  constexpr double kNoise = 0.1;
   std::vector<double> best = measure();
-  const auto equals_first = [&best](double speed) {
-    return std::abs(speed / best.front() - 1) < kNoise;
-  };
+  const auto equals_first = [&best](double speed) { return is_equal_speed(speed, best.front()); };
   for (int round = 1; round < most_rounds && !std::ranges::all_of(best, equals_first); ++round) {
     std::ranges::transform(best, measure(), best.begin(), std::ranges::max);
   }
@@ -341,26 +343,59 @@ std::vector<double> settled_speeds(const std::function<std::vector<double>()>& m
 
 std::optional<double> measure_unattended(World& world, int threads) {
   constexpr double kTurnS = 1.25 * kFloatSeconds;
-  const auto cores = all_gather(world, usable_cores_id(), kPatienceS);
+  const auto machines = all_gather(world, machine_id(), kPatienceS);
   if (world.leads()) {
     return std::nullopt;
   }
-  const auto own = cores.begin() + world.process();
-  const int64_t turn = std::count(cores.begin() + 1, own, *own) % kMostTurnsPerRound;
-  std::this_thread::sleep_for(std::chrono::duration<double>(kTurnS * static_cast<double>(turn)));
-  return speed_in(at::kFloat, at::kCPU, threads);
+  const auto sleep_for_turns = [](int64_t turns) {
+    std::this_thread::sleep_for(std::chrono::duration<double>(kTurnS * static_cast<double>(turns)));
+  };
+  const auto own = machines.begin() + world.process();
+  const int64_t turn = std::count(machines.begin() + 1, own, *own) % kMostTurnsPerRound;
+  const int64_t turns = std::count(machines.begin() + 1, machines.end(), *own);
+  sleep_for_turns(turn);
+  const double speed = speed_in(at::kFloat, at::kCPU, threads);
+  sleep_for_turns(std::min<int64_t>(turns, kMostTurnsPerRound) - 1 - turn);
+  // Or the first microbatch would wait for this at each stage, one after another.
+  product_choice_of(nullptr);
+  return speed;
 }
 
-std::vector<double> settle_speeds(World& world, at::Device device, int threads,
-                                  std::optional<double> earlier) {
-  barrier(world, kPatienceS);  // all have finished measuring
-  bool is_first = true;
-  const auto measure = [&] {
-    return std::exchange(is_first, false)
-               ? gathered(world, {earlier ? *earlier : speed_in(at::kFloat, device, threads)})
-               : measure_in_turns(world, {device}, threads, at::kFloat);
-  };
-  return settled_speeds(measure, most_rounds(world) + 1);
+std::vector<ProcessSpeed> pooled_speeds(const std::vector<SpeedSamples>& samples) {
+  std::vector<double> best;
+  std::map<std::string, std::vector<int>> of_machine;
+  for (const auto& [machine, alone, together] : samples) {
+    of_machine[machine].push_back(static_cast<int>(best.size()));
+    best.push_back(std::max(alone, together));
+  }
+  const double typical = median(best);
+  std::vector<ProcessSpeed> speeds(samples.size());
+  for (const std::vector<int>& processes : std::views::values(of_machine)) {
+    double alone = 0;
+    double together = 0;
+    for (const int process : processes) {
+      alone += best[process];
+      together += std::get<2>(samples[process]);
+    }
+    const bool shares = processes.size() > 1 && !is_equal_speed(together, alone);
+    for (const int process : processes) {
+      speeds[process] = {is_equal_speed(best[process], typical) ? typical : best[process],
+                         processes.front(), shares ? together / alone : 1};
+    }
+  }
+  return speeds;
+}
+
+std::vector<ProcessSpeed> settle_speeds(World& world, at::Device device, int threads,
+                                        std::optional<double> earlier) {
+  // This also waits until the workers have finished measuring.
+  for (const CachedProducts& each : all_gather(world, cached_products(), kPatienceS)) {
+    adopt_cached_products(each);
+  }
+  const double alone = earlier ? *earlier : speed_in(at::kFloat, device, threads);
+  barrier(world, kPatienceS);
+  const SpeedSamples own(machine_id(), alone, speed_in(at::kFloat, device, threads));
+  return pooled_speeds(all_gather(world, own, kPatienceS));
 }
 
 Value measure_hardware(World& world, const UsableDevices& own, int threads, Measurement measurement,

@@ -7,6 +7,7 @@
 #include <functional>
 #include <optional>
 #include <string>
+#include <tuple>
 #include <vector>
 
 #include "millrace/base/document.h"
@@ -65,14 +66,27 @@ enum class Measurement {
   kSpeedsLater,
 };
 
-// In a worker, measures its CPU once those before it that share its cores have. The script returns
-// nothing, at once.
+// In a worker, measures its CPU in turn with the others on its machine, and chooses its kernels.
+// The script returns nothing, at once.
 std::optional<double> measure_unattended(World& world, int threads);
 
+// A process's machine, its FLOPs per second alone, and those while all processes compute.
+using SpeedSamples = std::tuple<std::string, double, double>;
+
+struct ProcessSpeed {
+  double flops_per_s = 0;
+  int machine = 0;  // the first process on its machine
+  // What the processes of its machine reach together, as a share of their speeds' sum.
+  double machine_share = 1;
+};
+
+// Takes each process's better sample. Speeds that differ only by noise become equal.
+std::vector<ProcessSpeed> pooled_speeds(const std::vector<SpeedSamples>& samples);
+
 // Returns the speed of each process's device. `earlier` is this one's from measure_unattended().
-// The script's work may have disturbed that, so unequal speeds are measured again.
-std::vector<double> settle_speeds(World& world, at::Device device, int threads,
-                                  std::optional<double> earlier);
+// The script takes over the choice of kernels of a worker with the same processor.
+std::vector<ProcessSpeed> settle_speeds(World& world, at::Device device, int threads,
+                                        std::optional<double> earlier);
 
 // Returns, in process 0:
 //   "devices": for each device of each process, in order, its "process", "index", "name", "host",

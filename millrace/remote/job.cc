@@ -60,6 +60,18 @@ Plan plan_on_world(const LoadProgram& command, int num_ranks) {
   return plan;
 }
 
+MessageTag storage_tag(int64_t transfer) {
+  constexpr uint8_t kStorageMessage = 126;
+  return {.kind = kStorageMessage, .microbatch = transfer};
+}
+
+int checked_rank(int64_t rank, const World& world) {
+  if (rank >= world.num_ranks()) {
+    throw Error(ErrorCode::kInvalidArgument, fmt::format("the job has no rank {}", rank));
+  }
+  return static_cast<int>(rank);
+}
+
 bool is_loss(const Error& error) {
   return error.code() == ErrorCode::kPeerLost || error.code() == ErrorCode::kTimeout;
 }
@@ -168,7 +180,7 @@ void Job::measure_newcomers() {
   }
 }
 
-std::vector<double> Job::settle_speeds() {
+std::vector<ProcessSpeed> Job::settle_speeds() {
   return remote::settle_speeds(world(), devices_.front(), threads_, unattended_speed_);
 }
 
@@ -215,6 +227,23 @@ std::optional<std::string> Job::receive(int process, double wait_s) {
     check();
   } while (monotonic_s() < until_s);
   return std::nullopt;
+}
+
+std::vector<FrameArrival> Job::arrivals(double seconds) const {
+  return world().counters().arrivals().since(monotonic_s() - seconds);
+}
+
+void Job::give(const at::Tensor& bytes, int64_t rank, int64_t transfer) {
+  world()
+      .communicator(first_rank())
+      ->send(checked_rank(rank, world()), storage_tag(transfer), bytes.cpu());
+}
+
+at::Tensor Job::get(int64_t size, int64_t rank, int64_t transfer) {
+  const Fingerprint expected{static_cast<uint8_t>(at::kByte), 1, {size}};
+  return world()
+      .communicator(first_rank())
+      ->receive(checked_rank(rank, world()), storage_tag(transfer), &expected, nullptr);
 }
 
 std::shared_ptr<CallProgram> Job::load(const LoadProgram& command) {

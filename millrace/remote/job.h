@@ -49,7 +49,7 @@ class Job {
   // of that time.
   const Value& hardware() const { return hardware_; }
   // Returns each process's speed, where hardware() has guessed them. Collective.
-  std::vector<double> settle_speeds();
+  std::vector<ProcessSpeed> settle_speeds();
   at::Device device(int index) const;
   int threads() const { return threads_; }  // this process's share of its host's cores
   int64_t generation() const { return generation_.number; }
@@ -64,6 +64,14 @@ class Job {
   // Throws Error(kPeerLost) or kTimeout if the world has failed.
   void check() const;
   void abort(const Error& cause) { world().abort(cause); }
+
+  // The frames that have reached this process in the last so many seconds.
+  std::vector<FrameArrival> arrivals(double seconds) const;
+
+  // Send and receive bytes between the first ranks of two processes. `transfer` names them.
+  int first_rank() const { return world().local_ranks().front(); }
+  void give(const at::Tensor& bytes, int64_t rank, int64_t transfer);
+  at::Tensor get(int64_t size, int64_t rank, int64_t transfer);
 
   std::shared_ptr<CallProgram> load(const LoadProgram& command);
   CallRunner& runner();

@@ -1,6 +1,5 @@
-// What a script's step costs beside the passes of its calls: the script's own time, the transfer of
-// inputs and outputs, the exchange of weights and gradients, and the owners' updates. The passes of
-// one call are simulated event by event, and these are added by formula. Pure functions.
+// What a script adds to the passes of its calls: its own time, inputs and outputs, and the owners'
+// memory. sim/script_step.h simulates the whole step. Pure functions.
 #pragma once
 
 #include <cstdint>
@@ -16,6 +15,18 @@ struct MessageCost {
   double per_byte_s = 0;
 };
 
+struct ScriptInput {
+  double bytes = 0;               // of a whole batch, as it is sent
+  bool is_streamed = false;       // by microbatch (call/input_stream.h)
+  std::vector<int64_t> layers{};  // that read it; empty: every process gets it
+};
+
+// Ranks on one machine. When all compute at once, they reach this share of their speeds together.
+struct SharedMachine {
+  std::vector<int64_t> ranks;
+  double share = 1;
+};
+
 struct ScriptCosts {
   double call_s = 0;                   // of the script itself, in each call
   double call_s_per_worker = 0;        // for each other process that takes part
@@ -26,22 +37,19 @@ struct ScriptCosts {
   bool sums_calls = false;
   bool may_overlap_calls = false;  // see Plan::pending_calls
   bool delays = false;             // a step's backward passes and exchange run behind the next step
-  int64_t input_bytes = 0;         // of a whole batch
-  int64_t output_bytes = 0;        // that the script reads, with their gradients
-  double gradient_share = 1;       // of their bytes that a codec leaves
+  std::vector<ScriptInput> inputs{};
+  int64_t output_bytes = 0;             // of a whole batch, that the script reads
+  double gradient_share = 1;            // of their bytes that a codec leaves
   std::vector<MessageCost> messages{};  // by rank; empty: none
+  std::vector<SharedMachine> machines{};
 };
 
 // Returns the load of a plan's unequal microbatches, or none.
 PlanLoad load_of_sizes(const Plan& plan, const Profile& profile, const LoweredSchedule& lowered,
                        int64_t batch);
 
-// Turns the simulation of one call's passes into that of a step, in step_s and in memory.
-void add_script_costs(Simulation& simulation, const Plan& plan, const Profile& profile,
-                      const Cluster& cluster, const PlanSimulation& run);
-
-// Returns the bytes of weights and gradients that each rank sends to other processes in a step.
-std::vector<double> exchanged_bytes_by_rank(const Plan& plan, const Profile& profile,
-                                            const PlanSimulation& run);
+// Adds the owners' memory, and that of overlapping calls, to the simulation of one call's passes.
+void add_script_memory(Simulation& simulation, const Plan& plan, const Profile& profile,
+                       const PlanSimulation& run);
 
 }  // namespace millrace

@@ -26,6 +26,7 @@
 #include "millrace/sim/internal/run_list.h"
 #include "millrace/sim/link_codecs.h"
 #include "millrace/sim/script_costs.h"
+#include "millrace/sim/script_step.h"
 #include "millrace/sim/split.h"
 
 namespace millrace {
@@ -417,7 +418,7 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
     if (!run.overlaps) {
       cost.pieces.clear();
     }
-    if (run.script != nullptr) {  // add_script_costs() counts the update
+    if (run.script != nullptr) {  // simulate_script_step() counts the update
       cost.update_s = cost.shared_update_s = 0;
     }
     if (run.keeps_weight_casts && plan.shard != Shard::kZero3) {
@@ -439,6 +440,8 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
   input.all_reduce_s = run.all_reduce_s;
   if (run.script != nullptr) {  // and the exchange of gradients
     input.all_reduce_s = [](const std::vector<int>&, double) { return 0.0; };
+    input.bucket_bytes = 0;
+    input.num_steps = 1;
   }
   input.pairwise_shards = run.pairwise_shards;
   input.on_demand = run.on_demand;
@@ -447,7 +450,8 @@ Simulation simulate_plan(const Plan& plan, const Profile& profile, const Cluster
   Simulation simulation = simulate(input);
   correct_peaks(simulation, plan, profile, run);
   if (run.script != nullptr) {
-    add_script_costs(simulation, plan, profile, cluster, run);
+    simulate_script_step(simulation, plan, profile, cluster, run);
+    add_script_memory(simulation, plan, profile, run);
   }
   return simulation;
 }

@@ -139,6 +139,7 @@ struct RankSimulation {
   int peak_in_flight = 0;        // (stage, microbatch) pairs whose F ran and whose B (W) has not
   int peak_weight_versions = 0;  // of the stage that needs most
   MemoryUse memory;              // each part's own peak
+  double sent_bytes = 0;         // to other ranks in a script's step; see sim/script_step.h
 };
 
 // Bytes alive on a rank after a change, for the report's memory curve; times never fall.

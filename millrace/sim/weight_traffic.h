@@ -3,21 +3,21 @@
 #pragma once
 
 #include <cstdint>
-#include <map>
-#include <utility>
 #include <vector>
 
+#include "millrace/core/weight_buckets.h"
 #include "millrace/sim/simulate.h"
 
 namespace millrace {
 
-// Trained weights with one owner, which the same ranks read.
+// The trained weights of one layer that the same ranks read.
 struct OwnedWeights {
   int owner = 0;
   std::vector<int> readers;  // ascending
   int64_t bytes = 0;
   int64_t largest_bytes = 0;
-  int64_t layers = 0;
+  int layer = 0;
+  bool is_tied = false;
   double update_s = 0;
 };
 
@@ -25,19 +25,26 @@ struct OwnedWeights {
 std::vector<OwnedWeights> owned_weights(const Plan& plan, const Profile& profile,
                                         const std::vector<TiedWeight>& ties);
 
-struct Flow {
-  double bytes = 0;
-  double messages = 0;
-};
-using Flows = std::map<std::pair<int, int>, Flow>;  // by sender and receiver
+// Returns the number of each layer's stage.
+std::vector<int> stage_of_each_layer(const Plan& plan, const Profile& profile);
 
-// The way of the weights to their readers. Their gradients take the opposite way.
+// Returns, by rank, the first rank of its process.
+std::vector<int> first_ranks_of_processes(const Plan& plan, const PlanSimulation& run);
+
+// Weights that a GPU copies from another one of its process, in every call.
+struct LocalCopy {
+  int holder = 0;
+  int reader = 0;
+  double bytes = 0;
+  bool has_gradient = false;
+};
+
 struct WeightTraffic {
-  Flows between_processes;
-  bool has_relays = false;
-  // Between the GPUs of one process, where every call copies what another GPU holds.
-  Flows within_processes;
-  Flows frozen_within_processes;
+  // Between processes. They are few, so that they are quick to simulate, and each stands for
+  // messages of `message_bytes`.
+  std::vector<WeightBucket> buckets;
+  double message_bytes = 1;
+  std::vector<LocalCopy> local_copies;
 };
 
 WeightTraffic weight_traffic(const Plan& plan, const Profile& profile, const PlanSimulation& run);

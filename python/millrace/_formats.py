@@ -29,6 +29,7 @@ class PlanFile(TypedDict, total=False):
     weight_owners: list[int]  # by layer
     idle_ranks: list[int]
     pending_calls: int
+    bucket_bytes: int
     memory: list[dict[str, int]]  # by rank
     notes: list[str]
 

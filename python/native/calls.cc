@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "millrace/base/heap.h"
+#include "millrace/call/input_stream.h"
 #include "millrace/call/runner.h"
 #include "millrace/call/snapshot.h"
 #include "millrace/comm/inproc/inproc.h"
@@ -131,6 +132,10 @@ void bind_calls(py::module_& module) {
                                       tensors_of(batch), std::vector<int64_t>(), seed, max_filled,
                                       shares);
       }))
+      .def("stream_inputs",
+           [](Call& call, int rank, std::vector<int> inputs, std::vector<int64_t> microbatches) {
+             call.input_routes.push_back({rank, std::move(inputs), std::move(microbatches)});
+           })
       .def_readwrite("sends_weights", &Call::sends_weights)
       .def_readwrite("is_timed", &Call::is_timed)
       .def_readwrite("keeps_gradients", &Call::keeps_gradients)
@@ -152,6 +157,9 @@ void bind_calls(py::module_& module) {
       .def_static("unwatchable_bytes", [](const py::dict& tensors) {
         return Snapshot::unwatchable_bytes(originals(tensors));
       });
+  module.def("input_message_bytes", [](const py::handle& samples) {
+    return input_message(borrowed_tensor(samples)).nbytes();
+  });
   module.def("write_stamps", [](const py::list& tensors) {
     std::vector<int64_t> stamps;
     for (const py::handle& tensor : tensors) {

@@ -5,11 +5,14 @@
 #include <optional>
 #include <string>
 #include <tuple>
+#include <utility>
 #include <vector>
 
 #include "millrace/base/value_list.h"
 #include "millrace/config/parse.h"
+#include "millrace/planner/corrections.h"
 #include "millrace/planner/placement/candidate.h"
+#include "millrace/planner/placement/move_time.h"
 #include "millrace/planner/placement/traffic.h"
 #include "millrace/planner/plan_run.h"
 #include "millrace/sim/script_costs.h"
@@ -24,17 +27,24 @@ using TieRows = std::vector<std::tuple<std::string, std::string, std::string, in
 int small_integer(Reader& reader, const char* key) { return static_cast<int>(reader.integer(key)); }
 
 ScriptCosts read_script_costs(Reader reader, const ParallelConfig& keys) {
-  return {.call_s = reader.number("call_s"),
-          .call_s_per_worker = reader.number("call_s_per_worker"),
-          .step_s_per_handle_layer = reader.number("step_s_per_handle_layer"),
-          .update_factor = reader.number("update_factor"),
-          .calls = small_integer(reader, "calls"),
-          .sums_calls = reader.boolean("sums_calls"),
-          .may_overlap_calls = reader.boolean("may_overlap_calls"),
-          .delays = reader.boolean("delays"),
-          .input_bytes = reader.integer("input_bytes"),
-          .output_bytes = reader.integer("output_bytes"),
-          .gradient_share = 1 / compression_ratio(*make_codec(keys))};
+  ScriptCosts costs{.call_s = reader.number("call_s"),
+                    .call_s_per_worker = reader.number("call_s_per_worker"),
+                    .step_s_per_handle_layer = reader.number("step_s_per_handle_layer"),
+                    .update_factor = reader.number("update_factor"),
+                    .calls = small_integer(reader, "calls"),
+                    .sums_calls = reader.boolean("sums_calls"),
+                    .may_overlap_calls = reader.boolean("may_overlap_calls"),
+                    .delays = reader.boolean("delays"),
+                    .output_bytes = reader.integer("output_bytes"),
+                    .gradient_share = 1 / compression_ratio(*make_codec(keys))};
+  for (Reader& input : reader.objects("inputs")) {
+    costs.inputs.push_back(
+        {input.number("bytes"), input.boolean("is_streamed"), input.integers("layers")});
+  }
+  for (Reader& machine : reader.objects("machines")) {
+    costs.machines.push_back({machine.integers("ranks"), machine.number("share")});
+  }
+  return costs;
 }
 
 PlacementOptions read_placement_options(Reader reader) {
@@ -72,6 +82,11 @@ struct PlacedQuestion {
     if (reader.has("stages")) {
       limits.stages = plan_from(part("stages"));
     }
+    if (reader.has("present")) {
+      present = std::make_unique<const Plan>(plan_from(part("present")));
+      limits.placement.present = present.get();
+      limits.placement.horizon_steps = reader.number("horizon_steps");
+    }
     PlanSimulation& run = limits.run;
     run.borrows_weights = true;
     run.optimizer_buffers = small_integer(reader, "optimizer_buffers");
@@ -97,23 +112,25 @@ struct PlacedQuestion {
                                    small_integer(device, "weight_copies")});
   }
 
-  // Returns the plan with its prediction: the seconds of a step and the script's part of them, each
-  // rank's computing in a call and its bytes in a step, and an adaptive codec's ratios.
+  // Returns the plan with its prediction: the seconds of a step and the script's part of them,
+  // those of moving the weights there, each rank's computing in a call and its bytes in a step, and
+  // an adaptive codec's ratios.
   std::string answer(Plan plan) const {
     const Simulation simulation =
         simulate_plan(plan, profile, cluster, profile.samples_per_microbatch, limits.run);
     plan.memory = memory_by_rank(simulation);
-    std::vector<double> sent = exchanged_bytes_by_rank(plan, profile, limits.run);
-    const std::vector<double> of_stages = sent_bytes_by_rank(plan, profile, simulation.link_codecs);
+    std::vector<double> sent;
     std::vector<double> busy_s;
-    for (std::size_t rank = 0; rank < sent.size(); ++rank) {
-      sent[rank] += limits.run.script->calls * of_stages[rank];
-      busy_s.push_back(simulation.ranks[rank].busy_s);
+    for (const RankSimulation& rank : simulation.ranks) {
+      sent.push_back(rank.sent_bytes);
+      busy_s.push_back(rank.busy_s);
     }
     Value found;
     found.set("plan", to_value(plan));
     found.set("step_s", Value::of(simulation.step_s));
     found.set("script_s", Value::of(simulation.script_s));
+    const PlanRequest request = plan_request(profile, cluster, keys, limits);
+    found.set("move_s", Value::of(present ? move_s(*present, plan, request) : 0.0));
     found.set("busy_s", value_list(busy_s));
     found.set("sent_bytes", value_list(sent));
     found.set("link_ratios", value_list(limits.run.boundary_codec.is_adaptive()
@@ -125,6 +142,7 @@ struct PlacedQuestion {
   Profile profile;
   Cluster cluster;
   ParallelConfig keys;
+  std::unique_ptr<const Plan> present;
   PlanLimits limits;
 };
 
@@ -154,6 +172,16 @@ std::string placed_stages(const std::vector<std::string>& layers, const RankGrou
   return to_json(to_value(plan), -1);
 }
 
+// Returns the factor on each device's link, and the added latency. `trace` has the transfers.
+std::pair<std::vector<double>, double> corrected_links(const std::string& cluster,
+                                                       std::vector<double> factors,
+                                                       double latency_s, const std::string& trace) {
+  LinkCorrections found = link_corrections(
+      cluster_from(parse_json(cluster, "the hosts")), {std::move(factors), latency_s},
+      trace_from(parse_json(trace, "the transfers")).transfers);
+  return {std::move(found.factors), found.extra_latency_s};
+}
+
 }  // namespace
 
 void bind_placement(py::module_& module) {
@@ -165,6 +193,8 @@ void bind_placement(py::module_& module) {
   module.def("plan_placed_calls", &plan_placed_calls, without_gil);
   module.def("predict_placed_calls", &predict_placed_calls, without_gil);
   module.def("predict_one_device", &predict_one_device, without_gil);
+  module.def("speed_corrections", &speed_corrections);
+  module.def("link_corrections", &corrected_links, without_gil);
   module.def("placed_stages", &placed_stages);
 }
 

@@ -74,7 +74,7 @@ HostPlan plan_on_cores(const LayoutRequest& request, const ModelLimits& limits,
 
 // Returns the profile as JSON, and the tied weights.
 auto profile_graphs(const CallGraphs& graphs, const py::dict& tensors, const Batch& example,
-                    int64_t samples, int threads, const std::string& config) {
+                    int64_t samples, int threads, double flops_per_s, const std::string& config) {
   const py::gil_scoped_release released;
   const RunConfig keys = config_from_json(config);
   Model model = model_of(graphs, tensors);
@@ -84,7 +84,9 @@ auto profile_graphs(const CallGraphs& graphs, const py::dict& tensors, const Bat
     ties.emplace_back(tie.owner, tie.name, tie.user, tie.bytes);
   }
   return std::pair(
-      to_json(to_value(profile_call(model, example, samples, threads, keys.train)), -1), ties);
+      to_json(to_value(profile_call(model, example, samples, threads, flops_per_s, keys.train)),
+              -1),
+      ties);
 }
 
 // Returns a cluster file as JSON, and the bandwidth and latency between any two of its devices.

@@ -1,6 +1,7 @@
 // _native.Job: a script's connection to its workers. Its waits do not hold the GIL.
 #include <ATen/ops/from_blob.h>
 
+#include <algorithm>
 #include <map>
 #include <memory>
 #include <optional>
@@ -10,6 +11,7 @@
 
 #include "millrace/base/dtypes.h"
 #include "millrace/remote/job.h"
+#include "millrace/remote/transfers.h"
 #include "millrace/remote/weight_cache.h"
 #include "python/native/arguments.h"
 #include "python/native/bindings.h"
@@ -91,6 +93,26 @@ std::pair<StateDict, std::vector<std::string>> take_sum(remote::Job& job, int64_
   }
 }
 
+// `payloads` are the workers' answers to the command "arrivals", in the order of their processes.
+// The transfers' ends get the `ranks` of their processes.
+Trace transfers_with_workers(const remote::Job& job, const std::vector<py::object>& payloads,
+                             double seconds, const std::vector<int>& ranks) {
+  std::vector<std::vector<FrameArrival>> logs = {job.arrivals(seconds)};
+  for (const py::object& payload : payloads) {
+    const at::Tensor bytes = borrowed_tensor(payload);
+    std::vector<FrameArrival>& log = logs.emplace_back(bytes.nbytes() / sizeof(FrameArrival));
+    std::copy_n(static_cast<const char*>(bytes.const_data_ptr()), log.size() * sizeof(FrameArrival),
+                reinterpret_cast<char*>(log.data()));
+  }
+  Trace trace;
+  trace.transfers = remote::join_arrivals(logs);
+  for (TraceTransfer& each : trace.transfers) {
+    each.from = ranks.at(each.from);
+    each.to = ranks.at(each.to);
+  }
+  return trace;
+}
+
 }  // namespace
 
 void bind_remote(py::module_& module) {
@@ -109,6 +131,10 @@ void bind_remote(py::module_& module) {
     const py::gil_scoped_release released;
     return remote::checksum_of(bytes);
   });
+  py::class_<remote::ProcessSpeed>(module, "ProcessSpeed")
+      .def_readonly("flops_per_s", &remote::ProcessSpeed::flops_per_s)
+      .def_readonly("machine", &remote::ProcessSpeed::machine)
+      .def_readonly("machine_share", &remote::ProcessSpeed::machine_share);
   py::class_<remote::Job>(module, "Job")
       .def(py::init([](const std::optional<WorldPlace>& place,
                        const std::vector<std::string>& devices, const std::string& config,
@@ -125,6 +151,7 @@ void bind_remote(py::module_& module) {
       .def("settle_speeds", &remote::Job::settle_speeds, without_gil)
       .def("send", &remote::Job::send, without_gil)
       .def("receive", &receive_reply, without_gil)
+      .def("transfers", &transfers_with_workers)
       .def("check", &remote::Job::check)
       .def("load", &load_here, without_gil)
       .def("run", &run_with_workers)

@@ -7,6 +7,7 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/planner/placement/move_time.h"
 #include "millrace/sim/script_costs.h"
 #include "tests/planner/planner_testing.h"
 
@@ -35,7 +36,7 @@ Profile searched_llama(bool has_adapters, int blocks = 16) {
 }
 
 PlanRequest search_request(const Profile& profile, const Cluster& cluster,
-                           const ScriptCosts& script = {.call_s = 0.01, .input_bytes = 8192}) {
+                           const ScriptCosts& script = {.call_s = 0.01, .inputs = {{8192}}}) {
   PlanRequest request{profile, cluster, cluster.num_devices(), {}, {}};
   request.schedule = "1f1b";
   request.run.optimizer_buffers = 2;
@@ -151,8 +152,59 @@ TEST(LayoutSearch, ADelayGainsLessThanTheTwoStepsThatItOverlaps) {
     deep.stages = 8;
     deep.microbatches = microbatches;
     const LayerPlacement overlapped = search_layouts(deep);
-    EXPECT_GE(2 * overlapped.step_s, with_other_stages(exact, overlapped, overlapped.plan).step_s);
+    PlacementRanking ranking(exact);
+    EXPECT_GE(2 * overlapped.step_s, ranking.simulate(overlapped.plan, overlapped.owners).step_s);
   }
+}
+
+// As in VGG-16, the convolutions have the work and the large activations, and the classifier has
+// the weights.
+TEST(LayoutSearch, OnPipeDreamsLinkSevenHostsShareTheConvolutions) {
+  std::vector<testing::Layer> layers;
+  layers.reserve(16);
+  for (int layer = 0; layer < 13; ++layer) {
+    layers.push_back({1.2e-3, 70'000, layer == 12 ? 2304 : 300'000 / (1 + layer)});
+  }
+  layers.insert(layers.end(),
+                {{2e-4, 2'400'000, 4096}, {4e-4, 4'200'000, 4096}, {1e-5, 40'000, 4}});
+  const Profile profile = with_samples(testing::chain(layers), 256);
+  const Cluster cluster = testing::flat(8, 5.6e6);
+  const ScriptCosts script{.inputs = {{.bytes = 2.4e6, .is_streamed = true, .layers = {0}}}};
+  EXPECT_EQ(testing::shape(search_layouts(search_request(profile, cluster, script)).plan),
+            "13x7 3x1");
+}
+
+TEST(LayoutSearch, OfEquallyFastPlansItTakesTheSimplest) {
+  const Profile profile = with_samples(searched_llama(true), 256);
+  Cluster cluster = testing::flat(3, 1.25e9);
+  for (const auto& [speed, hosts] : {std::pair(0.04, 2), std::pair(0.12, 3)}) {
+    cluster.relative_speed = {1, 1, speed};
+    const Plan plan = search_layouts(search_request(profile, cluster)).plan;
+    EXPECT_EQ(plan.num_used_ranks(), hosts);
+    EXPECT_EQ(plan.microbatches, 1);
+  }
+}
+
+TEST(LayoutSearch, PlacedWeightsStayOnEqualHostsAndShiftAwayFromASlowOne) {
+  const Profile profile = searched_llama(false, 24);
+  Cluster cluster = testing::flat(4, 1.25e7);
+  PlanRequest request = search_request(profile, cluster);
+  Plan present = search_layouts(request).plan;
+  ASSERT_EQ(present.max_replicas(), 1);
+  present.weight_owners.clear();
+  for (PlanStage& stage : present.stages) {  // an order that a search from nothing never takes
+    stage.ranks[0] = std::vector{0, 2, 1, 3}[stage.ranks[0]];
+  }
+  PlanRequest from_present = search_request(profile, cluster);
+  from_present.placement.present = &present;
+  EXPECT_EQ(search_layouts(from_present).plan.stages, present.stages);
+
+  cluster.relative_speed = {1, 0.5, 1, 1};
+  const LayerPlacement shifted = search_layouts(from_present);
+  const LayerPlacement anew = search_layouts(request);
+  EXPECT_LT(shifted.step_s, 1.05 * anew.step_s);
+  EXPECT_GT(move_s(present, shifted.plan, request), 0);
+  EXPECT_LT(move_s(present, shifted.plan, request), 0.6 * move_s(present, anew.plan, request));
 }
 
 TEST(LayoutSearch, SixtyFourHostsAreFasterThanEight) {

@@ -25,8 +25,7 @@ from torch.utils.checkpoint import checkpoint
 
 import millrace
 from millrace import _self_test
-from millrace._parallel.workers import placed_plans
-from millrace._parallel.workers.placed_corrections import Corrections
+from millrace._parallel.workers import replanner
 
 gpus = mock_device if mock_device.is_loaded() else simulated_gpus
 GPUS = [f"{gpus.NAME}:{index}" for index in range(2)]
@@ -566,11 +565,11 @@ def workers_see_the_updates_of_list_operators():
 
 @scenario(ON_HOSTS)
 def only_the_steps_that_correct_the_plan_wait_for_each_pass():
-    measuring = SimpleNamespace(**vars(placed_plans._native) | {"uses_fixed_costs": lambda: False})
+    measuring = SimpleNamespace(**vars(replanner._native) | {"uses_fixed_costs": lambda: False})
     plain, waits = LanguageModel(), []
     with (
-        mock.patch.multiple(placed_plans, _native=measuring, _WORTH_LOADING=0),
-        mock.patch.object(Corrections, "steps_until_moving", return_value=math.inf) as judged,
+        mock.patch.multiple(replanner, _native=measuring, _differs=lambda *_: True, _SLOWDOWN=math.inf),
+        mock.patch.object(replanner.Replanner, "_change_plan", return_value=False) as judged,
         pair(plain, **one_device_on_each_host(stages=2, microbatches=3)) as model,
     ):
         optimizers = adamw(model), adamw(plain)

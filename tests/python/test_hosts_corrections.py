@@ -1,7 +1,8 @@
 """Made-up measurements of steps correct a plan for made-up hosts."""
 
 import json
-import math
+from collections import Counter
+from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -9,10 +10,10 @@ import pytest
 import torch
 
 from millrace import _native
-from millrace._parallel.workers.placed_corrections import Corrections
 from millrace._parallel.workers.placed_limit import step_limit
-from millrace._parallel.workers.placed_plans import MainPlan, PlacedPlans
+from millrace._parallel.workers.placed_plans import MainPlan
 from millrace._parallel.workers.placed_status import PlacedStatus
+from millrace._parallel.workers.replanner import Replanner
 from millrace._parallel.workers.step_meter import StepMeter
 from millrace._remote.cluster import FleetCluster
 from millrace._remote.fleet import Site
@@ -20,15 +21,21 @@ from millrace._remote.planning import SitePlanner
 from millrace._remote.structure import LayerCosts
 
 
-class Hosts:
-    """Two equal hosts, and a pipeline through both."""
+@pytest.fixture(autouse=True)
+def timed(monkeypatch):
+    monkeypatch.setattr(_native, "uses_fixed_costs", lambda: False)
 
-    def __init__(self, bytes_per_s=125e6, output_bytes=1000):
+
+class Hosts:
+    """Two equal hosts, and a pipeline through both. A second planner plays the real ones, as `truth`."""
+
+    def __init__(self, bytes_per_s=125e6, output_bytes=1000, keys=None):
         links = None, type("Worker", (), {"member": 1, "is_lost": False})()
         self.sites = [Site(f"host{n}", torch.device("cpu"), 0, 1, 1e11, 1e11, links[n]) for n in range(2)]
         link = {"bandwidth_bytes_per_s": bytes_per_s, "latency_s": 1e-4}
-        fleet = SimpleNamespace(home=self.sites[0], sites=self.sites, live_sites=self.sites, gpus=[])
-        fleet.links, fleet.link_between = links[1:], lambda *_: link
+        fleet = SimpleNamespace(home=self.sites[0], sites=self.sites, live_sites=self.sites, gpus=[], epoch=0)
+        fleet.links, fleet.link_between, fleet.shared_machines = links[1:], lambda *_: link, list
+        fleet.transfers, fleet.joining_s = self.transfers, 0
         times = dict.fromkeys(("forward_s", "input_gradient_s", "weight_gradient_s"), 0.01)
         layers = [
             {"name": f"l{n}", "output_bytes": output_bytes, "stash_bytes": 0, "parameter_bytes": 10**7}
@@ -38,111 +45,142 @@ class Hosts:
         profile = {"artifact": "profile", "version": 1, "model": "", "samples_per_microbatch": 1}
         weights = [[torch.empty(2_500_000, device="meta", requires_grad=True)] for _ in layers]
         self.costs = LayerCosts(profile | {"layers": layers}, [each["name"] for each in layers], weights, 16)
-        self.planner = SitePlanner(fleet, FleetCluster(fleet, {}), json.dumps({"parallel": {}}), "none")
-        ledger = SimpleNamespace(taken_beside=lambda _: {})
-        self.placement = SimpleNamespace(planner=self.planner, fleet=fleet, ledger=ledger)
-        self.corrections = Corrections(self.placement)
-        self.plan = self.best()
+        self.planner, self.truth = (
+            SitePlanner(fleet, FleetCluster(fleet, {}), json.dumps({"parallel": {}}), "none")
+            for _ in range(2)
+        )
+        self.keys, self.output_bytes = {"plan": "auto"} | (keys or {"stages": 2}), output_bytes
+        self.placement = SimpleNamespace(planner=self.planner, fleet=fleet, reviewed=self.costs)
+        self.placement.ledger = SimpleNamespace(taken_beside=lambda _: {}, reserved=Counter())
+        self.placement.staying_current, self.placement.may_move_for_speed = nullcontext, True
+        self.placement.profiled_plan = lambda costs, keys, stages, present: self.planner.plan(
+            costs, {}, keys, stages=stages, present=present
+        )
+        self.placement.move_to = lambda _, __, plan: self.moves.append(self.steps) or self.adopt(plan)
+        self.reviews, self.may_change, self.steps, self.moves, self.said, self.fits = 0, True, 0, [], [], []
+        self.adopt(self.planner.plan(self.costs, {}, self.keys))
+        report = SimpleNamespace(say=self.said.append)
+        report.timeline = SimpleNamespace(extra_work=0, note_extra_work=lambda: self.fits.append(self.steps))
+        self.replanner = Replanner(self.placement, self, report)
+        self.status = PlacedStatus(self.placement, self, self.replanner)
 
-    def best(self):
-        return self.planner.plan(self.costs, {}, {"plan": "auto", "stages": 2})
+    def adopt(self, plan):
+        placed = SimpleNamespace(meter=StepMeter(), streamed=False, fields=plan.fields, replicas=1)
+        self.main = MainPlan(placed, plan, self.costs, self.keys)
 
-    def step(self, slowness=(1, 1), pause_s=0):
-        busy_s = dict(enumerate(map(math.prod, zip(self.plan.busy_s.values(), slowness, strict=True))))
-        passes_s = max(slowness) * (self.plan.step_s - self.plan.script_s)
-        seconds = passes_s + self.plan.script_s + pause_s
-        return SimpleNamespace(seconds=seconds, passes_s=passes_s, calls=1, busy_s=lambda: busy_s)
+    def is_reviewed(self, _):
+        return True
 
-    def steps_until_moving(self, *steps):
-        self.fitted = self.corrections.fit(self.costs, self.plan, steps)
-        return self.corrections.steps_until_moving(self.costs, self.fitted, self.best())
+    def describe_main(self):
+        pass
+
+    def replace_plans(self):
+        self.adopt(self.planner.plan(self.costs, {}, self.keys, stages=self.main.prediction.stages()))
+
+    def transfers(self, _):
+        seconds = self.output_bytes / self.truth.cluster.link(*self.sites)["bandwidth_bytes_per_s"] + 1e-4
+        count = 8 * (len(self.main.prediction.used_sites) > 1)
+        transfers = [
+            {"from": n % 2, "to": 1 - n % 2, "content": "", "bytes": self.output_bytes}
+            | {"start_s": 2 * n * seconds, "end_s": (2 * n + 1) * seconds}
+            for n in range(count)
+        ]
+        totals = {"num_steps": 0, "step_s": 0, "window_s": 0, "complete": True, "ranks": []}
+        return json.dumps(
+            {"artifact": "trace", "version": 1, "source": "measured", "transfers": transfers} | totals
+        )
+
+    def train(self, count, slowness=(1, 1), link_slowness=1, pause_s=0, wait_s=lambda: 0):
+        """`wait_s` returns the time in the calls that no host or link explains."""
+        self.truth.cluster.speed_factors |= {
+            site: 1 / each for site, each in zip(self.sites, slowness, strict=True)
+        }
+        self.truth.cluster.link_factors[self.sites[1]] = 1 / link_slowness
+        for _ in range(count):
+            self.replanner.correct()
+            self.real = real = self.truth.predict(self.costs, {}, self.main.prediction.fields)
+            passes_s, busy_s = real.step_s - real.script_s + wait_s(), dict(enumerate(real.busy_s.values()))
+            step = SimpleNamespace(seconds=passes_s + real.script_s + pause_s, passes_s=passes_s, calls=1)
+            step.busy_s = busy_s.copy
+            self.replanner.end_step()
+            self.main.placed.meter.steps.append(step)
+            self.main.placed.meter.count += 1
+            self.steps += 1
+
+    @property
+    def layers_of_worker(self):
+        return self.main.prediction.groups.count((self.sites[1],))
 
 
-def test_a_slow_host_loses_layers_once_the_move_would_have_paid():
-    waits = []
-    for bytes_per_s in (125e6, 1.25e6):
-        hosts = Hosts(bytes_per_s)
-        step = hosts.step(slowness=(1, 3))
-        waits.append(hosts.steps_until_moving(step, step))
-        assert hosts.fitted.step_s == pytest.approx(step.seconds, rel=0.1)
-        assert hosts.best().groups.count((hosts.sites[1],)) == 3
-    assert 0 < waits[0] < 2 and 10 < waits[1] < 30
+def test_a_slow_host_loses_layers_at_once_if_the_move_is_cheap_and_else_when_it_would_pay():
+    fast, slow = Hosts(), Hosts(bytes_per_s=2.5e5)
+    for hosts in (fast, slow):
+        hosts.train(150, slowness=(1, 3))
+        assert hosts.layers_of_worker == 3
+        assert hosts.main.prediction.step_s == pytest.approx(hosts.real.step_s, rel=0.02)
+    assert fast.moves == [2] and slow.moves[-1] > 64
 
 
-def test_noise_and_a_pause_of_the_script_move_nothing():
+def test_noise_and_pauses_of_the_script_move_nothing():
     hosts = Hosts()
-    assert hosts.steps_until_moving(hosts.step((1, 1.05)), hosts.step((1, 1.05), pause_s=600)) == math.inf
-    assert hosts.fitted.step_s == pytest.approx(hosts.plan.step_s, rel=0.1)
-
-
-def test_pauses_in_most_steps_change_no_prediction():
-    hosts = Hosts()
-    hosts.steps_until_moving(*[hosts.step(pause_s=20), hosts.step()] * 4, hosts.step(pause_s=20))
-    assert hosts.fitted.step_s == pytest.approx(hosts.plan.step_s, rel=0.02)
+    first = hosts.main.prediction
+    for _ in range(40):
+        hosts.train(1, (1, 1.05))
+        hosts.train(1, (1, 1.05), pause_s=600)
+    assert not hosts.moves and hosts.fits == [2, 8, 72]
+    assert hosts.main.prediction.step_s == pytest.approx(first.step_s, rel=0.1)
 
 
 def test_a_host_that_is_slow_in_half_of_the_steps_keeps_its_layers():
     hosts = Hosts()
-    assert hosts.steps_until_moving(*[hosts.step((1, 2)), hosts.step()] * 4) == math.inf
-    assert hosts.best().groups == hosts.plan.groups
+    for _ in range(40):
+        hosts.train(1, (1, 2))
+        hosts.train(1)
+    assert not hosts.moves
 
 
-def test_a_layout_that_has_run_faster_is_taken_again():
+def test_a_move_that_has_not_paid_is_undone_for_good():
     hosts = Hosts()
-    first, step = hosts.plan, hosts.step(slowness=(1, 2))
-    hosts.steps_until_moving(step, step)
-    hosts.plan = hosts.best()
-    step = hosts.step(slowness=(3, 3))
-    hosts.steps_until_moving(step, step)
-    earlier = hosts.corrections.best_other(hosts.fitted, hosts.best())
-    assert earlier.groups == first.groups != hosts.plan.groups
-    assert hosts.corrections.steps_until_moving(hosts.costs, hosts.fitted, earlier) < 3
+    first = hosts.main.prediction.groups
+    hosts.train(100, slowness=(1, 2), wait_s=lambda: 5 * (hosts.main.prediction.groups != first))
+    assert hosts.moves == [2, 4]
+    assert hosts.main.prediction.groups == first
 
 
-@pytest.mark.parametrize(("output_bytes", "slowness"), [(5_000_000, 2), (5_000_000, 5), (600_000, 1.6)])
-def test_a_link_that_has_slowed_is_noticed_and_fitted(output_bytes, slowness):
-    hosts = Hosts(output_bytes=output_bytes)
-    usual, slow = hosts.step(), hosts.step()
-    slow.seconds += (slowness - 1) * slow.passes_s
-    slow.passes_s *= slowness
-
-    def before(*steps):
-        return hosts.corrections.step_before_slowdown(hosts.plan, steps)
-
-    assert before(slow) is None
-    hosts.steps_until_moving(usual, usual)
-    assert before() is before(usual, usual, slow) is before(hosts.step(pause_s=600), usual) is None
-    assert before(usual, slow, slow) == pytest.approx(usual.seconds)
-    hosts.steps_until_moving(slow, slow)
-    assert hosts.fitted.step_s == pytest.approx(slow.seconds, rel=0.1)
-    assert before(slow, slow) is None
-
-
-@pytest.mark.parametrize("slowness", [100, 4000, 100_000])
-def test_a_fast_link_that_becomes_slow_is_named_and_its_bandwidth_found(slowness):
-    slowed, always_slow = (Hosts(1e6 * factor, output_bytes=1_000_000) for factor in (slowness, 1))
-    slowed.steps_until_moving(slowed.step(), slowed.step())
-    always_slow.plan = always_slow.planner.predict(always_slow.costs, {}, slowed.plan.fields)
-    step = always_slow.step()
-    for _ in range(2):  # a later correction keeps the result
-        fitted = slowed.corrections.fit(slowed.costs, slowed.plan, [step] * 2)
-        assert fitted.step_s == pytest.approx(step.seconds, rel=0.1)
-        assert slowed.planner.cluster.transfer_factor == pytest.approx(slowness, rel=0.2)
-    main = SimpleNamespace(prediction=fitted, costs=slowed.costs, keys={"plan": "auto", "stages": 2})
-    assert "host1's link limits the step" in step_limit(slowed.placement, main, step.seconds)
-
-
-def test_a_slowdown_of_a_plan_on_one_host_does_not_count_against_the_links():
+def test_a_host_that_slows_is_named_and_planned_around_within_five_steps():
     hosts = Hosts()
-    hosts.plan = hosts.planner.plan(hosts.costs, {}, {"plan": "auto", "workers": 1})
-    usual, slow = (hosts.step(slowness=[1] * len(hosts.plan.busy_s)) for _ in range(2))
-    slow.seconds, slow.passes_s = slow.seconds + 3 * slow.passes_s, 4 * slow.passes_s
-    for step in (usual, slow):
-        hosts.corrections.fit(hosts.costs, hosts.plan, [step] * 2)
-    assert hosts.planner.cluster.transfer_factor == 1
+    hosts.train(20)
+    assert "computing limits the step" in hosts.status.conclusion()
+    hosts.train(3, slowness=(1, 4))
+    assert "has slowed the step" in hosts.status.conclusion()
+    hosts.train(2, slowness=(1, 4))
+    assert hosts.said == ["host1 has slowed to 25% of its speed"] and hosts.moves == [24]
+    assert hosts.layers_of_worker in (2, 3) and "has slowed" not in hosts.status.conclusion()
 
 
-@pytest.mark.parametrize(("calls", "delays"), [(1, True), (8, True), (8, False)])
+@pytest.mark.parametrize("slowness", [4, 100, 4000])
+def test_a_link_that_slows_is_named_within_five_steps_and_its_bandwidth_found(slowness):
+    hosts = Hosts(output_bytes=10_000_000)
+    hosts.may_change = False
+    hosts.train(20)
+    hosts.train(5, link_slowness=slowness)
+    assert hosts.said == [f"the links have slowed to {1 / slowness:.0%} of their bandwidth"]
+    link = hosts.planner.cluster.link(*hosts.sites)
+    assert link["bandwidth_bytes_per_s"] == pytest.approx(125e6 / slowness, rel=0.01)
+    assert hosts.main.prediction.step_s == pytest.approx(hosts.real.step_s, rel=0.02)
+    assert "host1's link limits the step" in hosts.status.conclusion()
+
+
+def test_waits_that_no_transfer_explains_count_against_no_link():
+    hosts = Hosts(output_bytes=5_000_000)
+    hosts.train(10)
+    hosts.train(10, wait_s=lambda: 20)
+    assert list(hosts.planner.cluster.link_factors.values()) == pytest.approx([1, 1])
+    assert not hosts.moves and not hosts.said
+    assert "unexplained waits" in step_limit(hosts.placement, hosts.main, hosts.real.step_s + 20)
+
+
+@pytest.mark.parametrize(("calls", "delays"), [(1, True), (8, True), (8, False), (40, False)])
 def test_overlapping_calls_are_predicted_no_faster_than_their_link(calls, delays):
     hosts = Hosts(bytes_per_s := 1e6, output_bytes=(output_bytes := 1_000_000))
     planner, (home, worker) = hosts.planner, hosts.sites
@@ -153,52 +191,12 @@ def test_overlapping_calls_are_predicted_no_faster_than_their_link(calls, delays
     assert plan.step_s >= calls * 2 * hosts.costs.batch * output_bytes / bytes_per_s
 
 
-def test_a_slowdown_brings_the_correction_forward_and_shows_in_the_status(monkeypatch):
-    monkeypatch.setattr(_native, "uses_fixed_costs", lambda: False)
-    hosts = Hosts(output_bytes=5_000_000)
-    hosts.placement.reviewed = hosts.costs
-    report = SimpleNamespace(timeline=SimpleNamespace(extra_work=0))
-    plans = PlacedPlans(SimpleNamespace(parallel={}), hosts.placement, report, None)
-    placed = SimpleNamespace(ranks=hosts.sites, meter=StepMeter(), streamed=False)
-    plans._main = MainPlan(placed, hosts.plan, hosts.costs, {"plan": "auto", "stages": 2})
-    status, steps, corrected = PlacedStatus(hosts.placement, plans), [], []
-
-    def fit(main):
-        main.prediction = plans._corrections.fit(main.costs, main.prediction, placed.meter.steps)
-        corrected.append(len(steps))
-
-    def train(count, wait_s=0):
-        for _ in range(count):
-            steps.append(step := hosts.step())
-            step.seconds, step.passes_s = step.seconds + wait_s, step.passes_s + wait_s
-            placed.meter.steps.append(step)
-            placed.meter.count += 1
-            plans.correct()
-
-    monkeypatch.setattr(plans, "_correct", fit)
-    train(80)
-    assert corrected == [2, 10, 74] and "computing limits the step" in status.conclusion()
-    train(5, wait_s=4 * hosts.plan.step_s)  # most of the nine latest steps
-    assert "has slowed the step" in status.conclusion()
-    train(9, wait_s=4 * hosts.plan.step_s)
-    assert corrected == [2, 10, 74, 94] and "link" in status.conclusion()
-    assert "has slowed the step" not in status.conclusion()
-
-
-def test_computing_is_not_blamed_for_a_step_far_above_the_prediction():
-    hosts = Hosts()
-    main = SimpleNamespace(prediction=hosts.plan, costs=hosts.costs, keys={"plan": "auto", "stages": 2})
-    assert "computing limits the step" in step_limit(hosts.placement, main, hosts.plan.step_s)
-    assert "unexplained waits limit the step" in step_limit(hosts.placement, main, 3 * hosts.plan.step_s)
-
-
 def test_moving_over_a_link_that_has_slowed_is_priced_at_its_present_speed():
-    slowed, always_slow = (Hosts(bytes_per_s, output_bytes=5_000_000) for bytes_per_s in (125e6, 125e6 / 20))
-    slowed.steps_until_moving(slowed.step(), slowed.step())
-    always_slow.plan = always_slow.planner.predict(always_slow.costs, {}, slowed.plan.fields)
-    waits = []
-    for hosts in (slowed, always_slow):
-        fitted = hosts.corrections.fit(hosts.costs, hosts.plan, [always_slow.step()] * 2)
-        alone = hosts.planner.plan(hosts.costs, {}, {"plan": "auto", "workers": 1})
-        waits.append(hosts.corrections.steps_until_moving(hosts.costs, fitted, alone))
-    assert waits[0] == pytest.approx(waits[1], rel=0.3) and 3 < waits[1] < math.inf
+    hosts, times = Hosts(output_bytes=5_000_000), []
+    hosts.may_change = False
+    for slowness in (1, 20):
+        hosts.train(10, link_slowness=slowness)
+        alone = hosts.planner.stages(hosts.costs.names, [hosts.sites[:1]] * 12)
+        present = hosts.main.prediction, 30
+        times.append(hosts.planner.plan(hosts.costs, {}, {}, stages=alone, present=present).move_s)
+    assert times[0] > 0 and times[1] == pytest.approx(20 * times[0], rel=0.01)

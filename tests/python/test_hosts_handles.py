@@ -225,7 +225,7 @@ def test_aliases_from_before_the_line_stay_aliases(fleet):  # noqa: F811
     weight = model.blocks[2].up.weight
     state, row, seen = model.state_dict(), weight.detach()[1], []
     weight.register_hook(seen.append)
-    millrace.parallelize(model, hosts=HOSTS)
+    millrace.parallelize(model, hosts=HOSTS, parallel={"stages": 3, "plan": "equal-layers"})
     model(tokens())[0].backward()
     assert remote_sites([weight]) and weight is model.blocks[2].up.weight and len(seen) == 1
     with torch.no_grad():

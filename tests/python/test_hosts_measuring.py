@@ -1,5 +1,8 @@
 """Workers measure their speeds while the script converts its model."""
 
+import json
+import re
+
 import pytest
 import torch
 from hosting import HOSTS, LanguageModel, fleet_of, kill_worker, tokens, with_adapters
@@ -35,3 +38,21 @@ def test_a_later_model_of_the_same_kind_takes_the_stored_profile(isolated, measu
     assert len(profiles) == 1
     for model in models:
         millrace.release(model)
+
+
+def test_explain_counts_the_traffic_of_measured_steps(isolated, measured_costs, tmp_path):
+    model = LanguageModel(blocks=2)
+    millrace.parallelize(model, hosts=HOSTS[:2], parallel={"stages": 2}, verbose=False)
+    optimizer = torch.optim.SGD(model.parameters(), 1e-3)
+    with pytest.raises(millrace.Error, match="no transfers have been measured"):
+        millrace.explain(model).save_transfers(tmp_path / "transfers.json")
+    for _ in range(8):
+        model(tokens())[0].backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    explanation = millrace.explain(model)
+    transfers = json.loads(explanation.save_transfers(tmp_path / "transfers.json").read_text())["transfers"]
+    assert {"activations", "activation gradients"} <= {each["content"] for each in transfers}
+    assert all(each["start_s"] <= each["end_s"] for each in transfers)
+    assert re.search(r"^traffic .* of activations", str(explanation), re.MULTILINE)
+    millrace.release(model)

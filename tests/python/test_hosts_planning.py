@@ -25,6 +25,7 @@ def plan_for(memory_bytes, batch=4, head_s=0.03, parallel=None):
     fleet = SimpleNamespace(
         home=sites[0], sites=sites, live_sites=sites, links=[], gpus=[], link_between=lambda *_: link
     )
+    fleet.shared_machines = list
     layers = [layer("embedding", 0.001, 164), *(layer(f"block{n}", 0.02, 76) for n in range(24))]
     layers.append(layer("head", head_s, 0))
     profile = {"artifact": "profile", "version": 1, "model": "", "samples_per_microbatch": 1}

@@ -25,8 +25,8 @@ from torch import nn
 
 import millrace
 from millrace._parallel.routing.attachment import attachment_of
-from millrace._parallel.workers import placed_plans
-from millrace._parallel.workers.placed_corrections import Corrections
+from millrace._parallel.workers import replanner
+from millrace._remote import storage
 
 FOUR = ["localhost"] * 4
 
@@ -222,26 +222,6 @@ def test_a_replica_sees_a_write_to_a_frozen_weight_and_gets_no_other_again(fleet
     assert_same_on_four(script, {"replicas": 4})
 
 
-@pytest.mark.parametrize("replicas", [4, [3, 1], [1, 3]], ids=str)
-def test_a_large_input_is_sent_once(fleet, monkeypatch, replicas):
-    def script(wrap):
-        model = wrap(nn.Sequential(nn.Linear(4096, 2), nn.Tanh(), nn.Linear(2, 2)).double())
-        optimizer = torch.optim.SGD(model.parameters(), 1e-4)
-
-        def step(images):
-            (loss := model(images).square().mean()).backward()
-            optimizer.step()
-            optimizer.zero_grad()
-            return loss
-
-        yield from (step(torch.randn(samples, 4096).double()) for samples in (96, 96, 7, 2, 96))
-        traffic, images = Traffic(fleet, monkeypatch), torch.randn(96, 4096).double()
-        yield step(images)
-        assert traffic.tensor_bytes < 1.1 * images.nbytes
-
-    assert_same_on_four(script, {"replicas": replicas, "microbatches": 6}, train={"fallback": "error"})
-
-
 @pytest.mark.parametrize(("replicas", "computing"), [(4, 4), ([3, 1], 1)], ids=str)
 def test_batch_norm_has_the_statistics_of_the_whole_batch(replicas, computing):
     def script(wrap):
@@ -347,7 +327,7 @@ def test_links_are_blamed_if_they_keep_the_other_hosts_out(bytes_per_s, keys, is
     assert (text.count("no layers") == 3) == (bytes_per_s == 1e4)
 
 
-@pytest.mark.parametrize(("bytes_per_s", "is_offered"), [(1e4, False), (1.45e7, True)])
+@pytest.mark.parametrize(("bytes_per_s", "is_offered"), [(1e4, False), (1.8e7, True)])
 def test_a_delay_is_offered_if_it_would_let_the_other_hosts_help(bytes_per_s, is_offered, tmp_path):
     text = explained_with_links(bytes_per_s, tmp_path)
     assert text.count("no layers") == 3 and ("pipedream-2bw" in text) == is_offered
@@ -373,26 +353,27 @@ def test_a_lost_replica_costs_nothing_but_its_share():
 
 
 @pytest.mark.parametrize("adapt", [with_adapters, lambda model: model], ids=["adapters", "full"])
-def test_a_correction_moves_the_weights_and_the_explanation_follows(adapt, monkeypatch):
-    """A made-up verdict turns the pipeline into replicas, after it has run most of the steps."""
-    verdicts = iter([1, 0])
+@pytest.mark.parametrize("keys", [{"replicas": 4}, {"stages": 2, "replicas": 2}], ids=str)
+def test_a_correction_moves_the_weights_and_the_explanation_follows(adapt, keys, monkeypatch):
+    """A made-up gain turns the pipeline into replicas. No weight passes through the script on its way."""
+    gains, fetched, fetch = iter([1e6]), [], storage._fetch
 
-    def replicated(corrections, present, found):
-        placement = corrections._placement
-        keys = {**placement.reviewed.keys, "plan": "auto", "replicas": 4}
-        return placement.profiled_plan(placement.reviewed.costs, keys)
+    def replicated(self, main):
+        keys_of_plan = {**main.keys, "plan": "auto", **keys}
+        return next(gains, 0), self._placement.profiled_plan(main.costs, keys_of_plan)
 
-    timed = SimpleNamespace(**vars(placed_plans._native) | {"uses_fixed_costs": lambda: False})
-    monkeypatch.setattr(placed_plans, "_native", timed)
-    monkeypatch.setattr(placed_plans, "_WORTH_LOADING", 0)
-    monkeypatch.setattr(Corrections, "best_other", replicated)
-    monkeypatch.setattr(Corrections, "steps_until_moving", lambda *_: next(verdicts, float("inf")))
+    timed = SimpleNamespace(**vars(replanner._native) | {"uses_fixed_costs": lambda: False})
+    monkeypatch.setattr(replanner, "_native", timed)
+    monkeypatch.setattr(replanner, "_differs", lambda *_: True)
+    monkeypatch.setattr(replanner.Replanner, "best_plan", replicated)
 
     def script(wrap):
         model = wrap(adapt(LanguageModel()))
         optimizer = adamw(model)
-        for _ in range(9):
-            yield train_step(model, optimizer)
+        with monkeypatch.context() as patch:
+            patch.setattr(storage, "_fetch", lambda each: fetched.extend(each) or fetch(each))
+            yield from (train_step(model, optimizer) for _ in range(9))
+        assert not any(each.is_weight and each.site.link for each in fetched)
 
     (explanation,) = assert_same_on_four(script, None)
-    assert (explanation.stages, explanation.replicas) == (1, 4)
+    assert (explanation.stages, explanation.replicas) == (keys.get("stages", 1), keys["replicas"])

@@ -340,7 +340,8 @@ def test_the_summary_names_each_host_and_a_small_batch(capsys):
     )
     assert [process for process, *_ in rows] == ["0", "1", "2"], text
     assert rows[0][1].startswith("embedding") and rows[0][1].endswith("head")
-    assert {sent for *_, sent in rows} == {"1.3"}  # activations and gradients of 2 x 5 x 8 doubles
+    # Activations and gradients of 2 x 5 x 8 doubles. The script also sends the inputs.
+    assert [sent for *_, sent in rows] == ["1.4", "1.3", "1.3"]
     assert "a batch of 2 samples is too small to fill the pipeline" in text and "sending weights" in text
     assert rows[1][1] in str(millrace.explain(model))
     millrace.release(model)

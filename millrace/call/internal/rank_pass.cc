@@ -210,6 +210,9 @@ void RankPass::compute(const Action& action,
   }
   const double start_s = monotonic_s();
   await_weights(action);
+  for (int64_t m = action.first; surroundings_->inputs != nullptr && m <= action.last; ++m) {
+    surroundings_->inputs->await(m);
+  }
   turn_.emplace(surroundings_->turns, surroundings_->lane == 0);
   waited_s_ = stream_ || surroundings_->turns != nullptr ? monotonic_s() - start_s : 0;
   for (int64_t microbatch = action.first; microbatch <= action.last; ++microbatch) {

@@ -15,6 +15,7 @@
 
 #include "millrace/call/call.h"
 #include "millrace/call/core_turns.h"
+#include "millrace/call/input_stream.h"
 #include "millrace/call/internal/call_gradients.h"
 #include "millrace/call/internal/lane_communicator.h"
 #include "millrace/call/internal/weight_exchange.h"
@@ -36,6 +37,7 @@ class RankPass final : public ActionHandler, public RankMicrobatches {
     // If set, the weight gradients go there, and not into the results.
     CallParameters::Sharing sharing{};
     WeightExchange* arriving = nullptr;  // has weights that are still on their way
+    InputStream* inputs = nullptr;       // has inputs that are
     CoreTurns* turns = nullptr;          // on lane 0 they are urgent
   };
 

@@ -2,28 +2,36 @@
 // readers, and their gradients back. It lives for one phase.
 //
 // Each owner has a share of a stage's weights, sums their gradients, and sends the updated weights.
-// That is Theano-MPI's "alltoall-sum-allgather", and sends the bytes of an all-reduce. An owner of
-// most weights, such as the script, sends and receives them once, through the readers as relays.
+// That is Theano-MPI's "alltoall-sum-allgather", and sends the bytes of an all-reduce. Some buckets
+// go through a reader (core/weight_buckets.h), which passes them on from a second thread.
 //
-// Terms are added in the order of the ranks, whatever their timing. A process without a term, or
-// one that has failed, sends empty messages. One thread at a time may use the object.
+// Terms are added in the order of the ranks, whatever their timing and route. A process without a
+// term, or one that has failed, sends empty messages. One thread at a time may use the object.
 #pragma once
 
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <map>
+#include <optional>
 #include <string>
 #include <vector>
 
 #include "millrace/call/internal/call_gradients.h"
 #include "millrace/comm/communicator.h"
+#include "millrace/exchange/background.h"
 
 namespace millrace::internal {
 
 class WeightExchange final : public GradientSink {
  public:
-  // `communicator` is that of the process's first rank. Both outlive the object.
-  WeightExchange(const CallProgram& program, Communicator& communicator);
+  // `communicator` is that of the process's first rank. The arguments outlive the object.
+  WeightExchange(const CallProgram& program, Communicator& communicator, uint16_t lane,
+                 Background& relays);
+  // Ends the world if it has not finished relaying, because the others would wait for it.
+  ~WeightExchange() override;
+  WeightExchange(const WeightExchange&) = delete;
+  WeightExchange& operator=(const WeightExchange&) = delete;
 
   // Sends this process's own weights. The others' will be copied into `tensors`, which outlive the
   // object.
@@ -39,29 +47,38 @@ class WeightExchange final : public GradientSink {
   StateDict sum_gradients(StateDict terms);
 
  private:
-  enum class Hop : int32_t { kWeightsToRelay, kWeights, kGradients, kGradientsFromRelay };
+  enum class Hop : int32_t { kWeightsToHub, kWeights, kGradients, kGradientsFromHub };
+
+  struct Weight {
+    std::vector<std::size_t> buckets;
+    std::size_t num_sent = 0;  // of their gradients
+  };
 
   bool reads(const WeightBucket& bucket) const;
-  void send(int to, Hop hop, std::size_t bucket, const at::Tensor& values);
-  at::Tensor receive(int from, Hop hop, std::size_t bucket, int64_t elements);
-  void relay_weights(std::size_t bucket);
-  void copy_weights(const WeightBucket& bucket, const at::Tensor& values) const;
+  MessageTag tag_of(Hop hop, std::size_t bucket) const;
+  void send(int to, Hop hop, std::size_t bucket, const at::Tensor& values) const;
+  at::Tensor receive(int from, Hop hop, std::size_t bucket) const;
+  void send_to_readers(std::size_t bucket, const at::Tensor& values) const;
+  void relay(std::function<void()> work);
+  void await_relays();
   void keep_terms(StateDict terms);
   void send_gradients(std::size_t bucket);
-  void relay_gradients(std::size_t bucket);
+  at::Tensor sum_of_readers(std::size_t bucket, const at::Tensor& own) const;
   void finish_gradients(std::size_t bucket);
 
   const CallProgram& program_;
   const std::vector<WeightBucket>& buckets_;
   Communicator& communicator_;
   const int rank_;
+  const uint16_t lane_;
+  Background& relays_;
+  std::optional<int64_t> last_relay_;   // until it has been awaited
   const StateDict* tensors_ = nullptr;  // null unless weights are on their way
   std::size_t awaited_ = 0;             // the buckets before it have arrived
   StateDict terms_;
-  std::map<std::string, std::size_t> bucket_of_;  // by weight
-  std::vector<int> missing_terms_;                // by bucket
+  std::map<std::string, Weight> weights_;
+  std::vector<int> missing_terms_;  // by bucket
   std::vector<bool> is_sent_;
-  std::map<std::size_t, at::Tensor> own_parts_;  // of relayed buckets' gradients
 };
 
 }  // namespace millrace::internal

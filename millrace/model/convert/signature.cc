@@ -269,7 +269,7 @@ Tensors BatchSignature::run_statistics(const Tensors& inputs,
   Tensors values = statistics_values_;
   for (std::size_t i = 0; i < inputs.size(); ++i) {
     if (values[i].defined()) {
-      values[i] = inputs[i];
+      values[i] = inputs[i].to(inputs_[i].dtype).contiguous();
     }
   }
   const auto away = std::ranges::find_if(
@@ -288,7 +288,6 @@ Batch BatchSignature::microbatch(const Batch& whole, int64_t first, int64_t coun
   const internal::NativeGuard guard;
   Tensors tensors = tensors_of(whole);
   std::vector<int64_t> sizes = sizes_of(tensors);
-  tensors = as_inputs(std::move(tensors));
   const Tensors statistics = run_statistics(tensors, sizes);
   for (std::size_t i = 0; i < inputs_.size(); ++i) {
     if (has_samples(i)) {
@@ -296,7 +295,7 @@ Batch BatchSignature::microbatch(const Batch& whole, int64_t first, int64_t coun
     }
   }
   sizes[kMicrobatchSymbol] = count;
-  return assemble_microbatch(std::move(tensors), statistics, sizes);
+  return assemble_microbatch(as_inputs(std::move(tensors)), statistics, sizes);
 }
 
 std::vector<int64_t> BatchSignature::symbols_of_rows(const Batch& rows) const {
@@ -317,7 +316,7 @@ Tensors BatchSignature::statistics_of(const Batch& rows) const {
   const internal::NativeGuard guard;
   const Tensors tensors = tensors_of(rows);
   const std::vector<int64_t> sizes = bind(tensors);
-  return run_statistics(as_inputs(tensors), sizes);
+  return run_statistics(tensors, sizes);
 }
 
 Batch BatchSignature::microbatch_of_rows(const Batch& rows, const Tensors& statistics,

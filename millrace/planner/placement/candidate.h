@@ -1,5 +1,4 @@
-// Completes and simulates one candidate of a placement, whose layers have their ranks. Pure
-// functions.
+// The candidates of a placement, whose layers have their ranks. Pure functions.
 #pragma once
 
 #include <cstdint>
@@ -12,13 +11,21 @@ namespace millrace {
 
 using RankGroups = std::vector<std::vector<int>>;
 
+// Who owns the trained weights of a script's stage.
+enum class WeightOwners {
+  kReplicas,
+  kWorkers,  // the replicas outside the script's process, if there are any
+  kScript,
+};
+
 // A candidate, after its simulation.
 struct LayerPlacement {
   std::vector<int> devices;  // by layer; the first replica's
   Plan plan;                 // with its memory; ranks are devices
   double step_s = 0;
   double missing_bytes = 0;  // a weighted sum over all devices; 0 if the plan fits
-  bool script_owns = false;  // the trained weights
+  WeightOwners owners = WeightOwners::kReplicas;
+  double cost_s = 0;  // the step, with a share of moving the weights there; see PlacementRanking
 };
 
 // Returns a plan with one stage for each run of layers that have the same ranks. A `streamed` layer
@@ -32,21 +39,7 @@ Plan plan_with_ranks(const std::vector<std::string>& layers, const std::vector<i
 // Returns the form of 1f1b or gpipe that runs these stages. Any other name stays as it is.
 std::string schedule_for_stages(const Plan& plan, const std::string& schedule);
 
-enum class SearchEffort { kScreening, kFull };
-
-// Chooses what the request leaves open: the microbatches and their sizes, the recomputation, the
-// schedule's form, and the weights' owners unless `stages` has them. If no choice fits, it returns
-// the one that lacks the least memory.
-LayerPlacement schedule_stages(const PlanRequest& request, const Plan& stages,
-                               SearchEffort effort = SearchEffort::kFull);
-LayerPlacement schedule_placed_layers(const PlanRequest& request, const std::vector<int>& devices,
-                                      const std::vector<bool>& streamed = {});
-
-// Simulates other stages with the choices of `earlier`.
-LayerPlacement with_other_stages(const PlanRequest& request, const LayerPlacement& earlier,
-                                 Plan stages);
-
-// Compares by missing memory, and then by time, of which `one` must gain this share.
-bool is_better_placement(const LayerPlacement& one, const LayerPlacement& other, double gain);
+// Whether a rank is in the script's process.
+bool is_with_script(const PlanRequest& request, int rank);
 
 }  // namespace millrace

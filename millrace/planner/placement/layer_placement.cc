@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "millrace/planner/device_chain/device_clusters.h"
+#include "millrace/sim/script_step.h"
 
 namespace millrace {
 namespace {
@@ -18,8 +19,10 @@ using RunLengths = std::vector<int>;
 
 class CutSearch {
  public:
-  CutSearch(const PlanRequest& request, const DeviceChain& chain, double most_actions)
+  CutSearch(const PlanRequest& request, const DeviceChain& chain, PlacementRanking& ranking,
+            double most_actions)
       : request_(request),
+        ranking_(ranking),
         names_(layer_names(request.profile)),
         groups_(chain.groups),
         has_first_run_(chain.ends == DeviceChain::Ends::kTogether),
@@ -40,21 +43,22 @@ class CutSearch {
                                                                layer.parameter_bytes +
                                                            layer.frozen_bytes));
     }
+    first_ = chain.stage_layers;
+    if (first_.empty()) {
+      first_ = balanced(all_cuts());
+    } else if (!has_first_run_) {
+      first_.insert(first_.begin(), 0);
+    }
   }
 
   LayerPlacement screened() const {
-    return schedule_stages(request_, stages_of(balanced(all_cuts())), SearchEffort::kScreening);
+    return offer_schedules(request_, stages_of(first_), ranking_, SearchEffort::kScreening);
   }
 
   LayerPlacement best() {
-    constexpr double kGainOverBalanced = 0.02;
-    const RunLengths first = balanced(all_cuts());
-    LayerPlacement found = improved(first);
-    if (const std::optional<RunLengths> runs = balanced_with_less_traffic(first)) {
-      LayerPlacement other = improved(*runs);
-      if (is_better_placement(other, found, kGainOverBalanced)) {
-        found = std::move(other);
-      }
+    LayerPlacement found = improved(first_);
+    if (const std::optional<RunLengths> runs = balanced_with_less_traffic(first_)) {
+      return std::ranges::min(found, improved(*runs), is_better_placement);
     }
     return found;
   }
@@ -164,8 +168,8 @@ class CutSearch {
         break;
       }
       runs = balanced(cuts);
-      LayerPlacement found = schedule_stages(request_, stages_of(runs));
-      if (!best || is_better_placement(found, *best, 0)) {
+      LayerPlacement found = offer_schedules(request_, stages_of(runs), ranking_);
+      if (!best || is_better_placement(found, *best)) {
         best = std::move(found);
         best_runs = runs;
       }
@@ -192,9 +196,11 @@ class CutSearch {
   // Moves a few layers at a time from one run to another while that improves `best`, whose other
   // choices stay. Returns whether anything moved.
   bool move_layers(RunLengths& runs, LayerPlacement& best) {
-    constexpr double kLeastGain = 0.002;
     constexpr double kActionsPerLayer = 20;  // that take as long as preparing its simulation
-    const double actions = simulated_actions(best.plan) + kActionsPerLayer * num_layers();
+    const ScriptCosts* script = request_.run.script.get();
+    const double actions = simulated_actions(best.plan) *
+                               (script == nullptr ? 1 : 1 + simulated_calls(best.plan, *script)) +
+                           kActionsPerLayer * num_layers();
     bool has_moved = false;
     for (int count = 1; count <= 2;) {
       const RunLengths before = runs;
@@ -208,9 +214,9 @@ class CutSearch {
         RunLengths changed = runs;
         changed[from] -= count;
         changed[to] += count;
-        LayerPlacement found = with_other_stages(request_, best, stages_of(changed));
+        LayerPlacement found = offer_other_stages(best, stages_of(changed), ranking_);
         actions_left_ -= actions;
-        if (is_better_placement(found, best, kLeastGain)) {
+        if (is_better_placement(found, best)) {
           best = std::move(found);
           runs = std::move(changed);
           has_moved = true;
@@ -224,21 +230,23 @@ class CutSearch {
   // Alternates between moving layers and choosing how they run.
   LayerPlacement improved(RunLengths runs) {
     constexpr int kMostRounds = 3;
-    LayerPlacement best = schedule_stages(request_, stages_of(runs));
+    LayerPlacement best = offer_schedules(request_, stages_of(runs), ranking_);
     for (int round = 0; groups_.size() > 2 && round < kMostRounds && move_layers(runs, best);
          ++round) {
-      best = schedule_stages(request_, stages_of(runs));
+      best = offer_schedules(request_, stages_of(runs), ranking_);
     }
     return best;
   }
 
   const PlanRequest& request_;
+  PlacementRanking& ranking_;
   const std::vector<std::string> names_;
   RankGroups groups_;  // these three and `least_` are by run
   std::vector<double> speeds_;
   std::vector<double> memory_;
   const bool has_first_run_;
   RunLengths least_;
+  RunLengths first_;                   // where the search starts
   std::vector<double> seconds_ = {0};  // of all layers before each cut
   std::vector<double> bytes_ = {0};
   double actions_left_;
@@ -246,17 +254,19 @@ class CutSearch {
 
 }  // namespace
 
-LayerPlacement first_cut(const PlanRequest& request, const DeviceChain& chain) {
-  return CutSearch(request, chain, 0).screened();
+LayerPlacement first_cut(const PlanRequest& request, const DeviceChain& chain,
+                         PlacementRanking& ranking) {
+  return CutSearch(request, chain, ranking, 0).screened();
 }
 
-LayerPlacement best_cut(const PlanRequest& request, const DeviceChain& chain, double most_actions) {
-  LayerPlacement best = CutSearch(request, chain, most_actions).best();
+LayerPlacement best_cut(const PlanRequest& request, const DeviceChain& chain,
+                        PlacementRanking& ranking, double most_actions) {
+  LayerPlacement best = CutSearch(request, chain, ranking, most_actions).best();
   if (best.plan.recompute != Recompute::kNothing && !request.recompute) {
     PlanRequest without = request;  // another cut may fit without it
     without.recompute = Recompute::kNothing;
-    LayerPlacement other = best_cut(without, chain, most_actions);
-    return is_better_placement(other, best, 0) ? other : best;
+    return std::ranges::min(best, best_cut(without, chain, ranking, most_actions),
+                            is_better_placement);
   }
   return best;
 }
@@ -277,7 +287,9 @@ LayerPlacement place_layers(const PlanRequest& request) {
   for (const int device : order) {
     chain.groups.push_back({device});
   }
-  return best_cut(request, chain, kMostActions);
+  PlacementRanking ranking(request);
+  best_cut(request, chain, ranking, kMostActions);
+  return ranking.chosen();
 }
 
 }  // namespace millrace

@@ -4,7 +4,7 @@
 
 #include <cstdint>
 
-#include "millrace/planner/placement/candidate.h"
+#include "millrace/planner/placement/stage_scheduler.h"
 
 namespace millrace {
 
@@ -17,15 +17,19 @@ struct DeviceChain {
 
   RankGroups groups;
   Ends ends = Ends::kApart;
+  std::vector<int> stage_layers{};  // how many each stage has in a promising cut, if one is known
 
   auto operator<=>(const DeviceChain&) const = default;
 };
 
-// Returns the cut that balances the layers' time and their weights' memory, after screening.
-LayerPlacement first_cut(const PlanRequest& request, const DeviceChain& chain);
-
+// These two offer what they simulate to the ranking, and return the fastest.
+//
+// Screens the chain's own cut, or else the one that balances the layers' time and memory.
+LayerPlacement first_cut(const PlanRequest& request, const DeviceChain& chain,
+                         PlacementRanking& ranking);
 // Searches for the best cut. It stops when it has simulated about `most_actions`.
-LayerPlacement best_cut(const PlanRequest& request, const DeviceChain& chain, double most_actions);
+LayerPlacement best_cut(const PlanRequest& request, const DeviceChain& chain,
+                        PlacementRanking& ranking, double most_actions);
 
 // Returns one pipeline through all devices that there are layers for. Device 0 keeps both ends.
 LayerPlacement place_layers(const PlanRequest& request);

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <bit>
 #include <functional>
 #include <limits>
 #include <numeric>
@@ -18,6 +19,16 @@
 
 namespace millrace {
 namespace {
+
+constexpr double kActionsPerChain = 1.5e5;  // that the search for a chain's cut may simulate
+
+std::vector<int> layers_of_stages(const Plan& plan) {
+  std::vector<int> counts;
+  for (const PlanStage& stage : plan.stages) {
+    counts.push_back(static_cast<int>(stage.layers.size()));
+  }
+  return counts;
+}
 
 // Returns the devices by a key, the largest first. Equal ones keep their order.
 std::vector<int> devices_by(const PlanRequest& request, const std::function<double(int)>& key) {
@@ -55,7 +66,7 @@ std::set<std::vector<int>> orders_of_devices(const PlanRequest& request) {
 class LayoutSearch {
  public:
   explicit LayoutSearch(const PlanRequest& request)
-      : request_(request), options_(request.placement) {
+      : request_(request), options_(request.placement), ranking_(request) {
     for (const LayerProfile& layer : request.profile.layers) {
       compute_s_ += layer.compute_s();
     }
@@ -77,14 +88,19 @@ class LayoutSearch {
                   fmt::format("{} and {} are too few for these stages and replicas",
                               counted(request_.workers, "device"), counted(num_layers(), "layer")));
     }
-    return best_of_screened();
+    search_best_chains();
+    if (options_.present != nullptr && options_.present->streamed_layers.empty()) {
+      search_from(*options_.present);
+    }
+    return ranking_.chosen();
   }
 
  private:
   int num_layers() const { return static_cast<int>(request_.profile.layers.size()); }
   bool has_given_layout() const { return request_.stages || !request_.replicas.empty(); }
 
-  // Returns the numbers of devices to try, descending: all up to eight, and then ever fewer.
+  // Returns the numbers of devices to try, descending: the largest, every one up to 8, and above
+  // that only 2^k and 3 x 2^k.
   std::vector<int> device_counts() const {
     constexpr int kAllUpTo = 8;
     const std::vector<int>& replicas = request_.replicas;
@@ -95,7 +111,7 @@ class LayoutSearch {
     std::vector<int> counts;
     for (int count = most / step * step; count >= std::max(1, options_.least_devices);
          count -= step) {
-      const int odd_part = count / (count & -count);
+      const int odd_part = count >> std::countr_zero(static_cast<unsigned>(count));
       if (counts.empty() || count <= kAllUpTo || odd_part <= 3 || has_given_layout()) {
         counts.push_back(count);
       }
@@ -116,7 +132,7 @@ class LayoutSearch {
     for (const int device : devices) {
       speed += request_.cluster.speed_of(device);
     }
-    if (compute_s_ / speed > fastest_s_) {
+    if (compute_s_ / speed > (1 + kEquallyFast) * fastest_s_) {
       return;
     }
     std::ranges::sort(devices);
@@ -125,6 +141,7 @@ class LayoutSearch {
     const std::vector<int>& given = request_.replicas;
     if (given.size() > 1) {
       screen_replicas(devices, given);
+      screen_partitioned(devices);
       return;
     }
     for (int replicas = count; replicas >= 1; --replicas) {
@@ -136,7 +153,7 @@ class LayoutSearch {
       }
     }
     if (given.empty() && !options_.needs_equal_replicas && count > 2) {
-      screen_replicas(devices, partitioned_replicas(count));
+      screen_partitioned(devices);
     }
   }
 
@@ -166,12 +183,13 @@ class LayoutSearch {
   }
 
   // Screens a pipeline whose stages have these numbers of replicas.
-  void screen_replicas(const std::vector<int>& devices, const std::vector<int>& replicas) {
+  void screen_replicas(const std::vector<int>& devices, const std::vector<int>& replicas,
+                       std::vector<int> stage_layers = {}) {
     if (replicas.empty() || std::ssize(replicas) > num_layers() ||
         std::reduce(replicas.begin(), replicas.end()) != std::ssize(devices)) {
       return;
     }
-    DeviceChain chain;
+    DeviceChain chain{.groups = {}, .stage_layers = std::move(stage_layers)};
     auto next = devices.begin();
     for (const int count : replicas) {
       chain.groups.emplace_back(next, next + count);
@@ -180,63 +198,74 @@ class LayoutSearch {
     screen(chain);
   }
 
-  // Returns the replicas of each stage that PipeDream's partitioner gives so many equal devices.
-  // Empty if they are equal, which screen_copies() covers.
-  std::vector<int> partitioned_replicas(int count) const {
+  // Screens the replicas and the cut that PipeDream's partitioner gives so many equal devices.
+  // screen_copies() covers equal numbers of replicas.
+  void screen_partitioned(const std::vector<int>& devices) {
     constexpr int kMostPartitioned = 16;
-    if (count > kMostPartitioned || request_.stages.value_or(1) > std::min(count, num_layers())) {
-      return {};
+    const int count = static_cast<int>(devices.size());
+    const int stages = request_.stages.value_or(static_cast<int>(request_.replicas.size()));
+    if (count > kMostPartitioned || stages > std::min(count, num_layers()) ||
+        (!request_.replicas.empty() && stages != std::ssize(request_.replicas))) {
+      return;
     }
     Cluster equal = without_memory_limit(request_.cluster);
     equal.links.clear();
     equal.relative_speed = {std::ranges::max(equal.relative_speed)};
-    const Plan plan = make_plan("pipedream", {request_.profile, equal, count, request_.stages, {}});
+    const Plan plan = make_plan(
+        "pipedream", {request_.profile, equal, count, request_.stages, request_.replicas});
     std::vector<int> replicas;
     for (const PlanStage& stage : plan.stages) {
       replicas.push_back(static_cast<int>(stage.ranks.size()));
     }
     const auto [fewest, most] = std::ranges::minmax(replicas);
-    return fewest == most || most > most_replicas() ? std::vector<int>() : replicas;
+    if (fewest != most && (most <= most_replicas() || !request_.replicas.empty())) {
+      screen_replicas(devices, replicas, layers_of_stages(plan));
+    }
   }
 
   void screen(const DeviceChain& chain) {
     if (!seen_.insert(chain).second) {
       return;
     }
-    LayerPlacement found = first_cut(request_, chain);
+    LayerPlacement found = first_cut(request_, chain, ranking_);
     if (found.missing_bytes == 0) {
       fastest_s_ = std::min(fastest_s_, found.step_s);
     }
     screened_.emplace_back(chain, std::move(found));
   }
 
-  // Searches the cuts of the best chains. More devices must gain something over fewer.
-  LayerPlacement best_of_screened() {
+  // Searches the cuts of the best chains, and the microbatches of those with one stage.
+  void search_best_chains() {
     constexpr std::size_t kSearchedChains = 4;
-    constexpr double kActionsPerChain = 1.5e5;
-    constexpr double kGainOfMoreDevices = 0.03;
-    std::ranges::stable_sort(screened_, [](const auto& one, const auto& other) {
-      return is_better_placement(one.second, other.second, 0);
-    });
-    std::vector<LayerPlacement> found;
+    std::ranges::stable_sort(screened_, is_better_placement,
+                             &std::pair<DeviceChain, LayerPlacement>::second);
     for (std::size_t index = 0; index < screened_.size(); ++index) {
-      const auto& [chain, first] = screened_[index];
-      if (index < kSearchedChains || chain.groups.size() == 1) {
-        found.push_back(best_cut(request_, chain, kActionsPerChain));
+      if (const DeviceChain& chain = screened_[index].first;
+          index < kSearchedChains || chain.groups.size() == 1) {
+        best_cut(request_, chain, ranking_, kActionsPerChain);
       }
     }
-    std::ranges::stable_sort(found, {},
-                             [](const LayerPlacement& each) { return each.plan.num_used_ranks(); });
-    LayerPlacement* best = &found.front();
-    for (LayerPlacement& each : found) {
-      const bool has_more = each.plan.num_used_ranks() > best->plan.num_used_ranks();
-      best = is_better_placement(each, *best, has_more ? kGainOfMoreDevices : 0) ? &each : best;
+  }
+
+  // Offers the present stages, and shifts their boundaries if they form a chain.
+  void search_from(const Plan& present) {
+    offer_schedules(request_, present, ranking_);
+    DeviceChain chain{.groups = {}, .stage_layers = layers_of_stages(present)};
+    for (const PlanStage& stage : present.stages) {
+      chain.groups.push_back(stage.ranks);
     }
-    return std::move(*best);
+    if (chain.groups.size() > 2 && chain.groups.front() == chain.groups.back()) {
+      chain.groups.erase(chain.groups.begin());
+      chain.ends = DeviceChain::Ends::kTogether;
+    }
+    if (std::set(chain.groups.begin(), chain.groups.end()).size() == chain.groups.size()) {
+      best_cut(request_, chain, ranking_, kActionsPerChain);
+    }
   }
 
   const PlanRequest& request_;
   const PlacementOptions& options_;
+  PlacementRanking ranking_;
   double compute_s_ = 0;  // of a step, on one device of speed 1
   double fastest_s_ = std::numeric_limits<double>::infinity();
   std::set<DeviceChain> seen_;
@@ -252,14 +281,12 @@ std::optional<LayerPlacement> best_single_device(const PlanRequest& request) {
   for (const std::vector<int>& order : orders_of_devices(request)) {
     devices.insert(order.front());
   }
-  std::optional<LayerPlacement> best;
+  PlacementRanking ranking(request);
   for (const int device : devices) {
-    LayerPlacement found = best_cut(request, {.groups = {{device}}}, 0);
-    if (found.missing_bytes == 0 && (!best || is_better_placement(found, *best, 0))) {
-      best = std::move(found);
-    }
+    best_cut(request, {.groups = {{device}}}, ranking, 0);
   }
-  return best;
+  LayerPlacement best = ranking.chosen();
+  return best.missing_bytes == 0 ? std::optional(std::move(best)) : std::nullopt;
 }
 
 }  // namespace millrace

@@ -3,16 +3,17 @@
 //
 // It screens many chains of devices with one cut each, and then searches the cuts of the best few.
 // The chains take the fastest devices, or those with the fastest links. They are equal copies of a
-// pipeline, or have the replicas that PipeDream's partitioner proposes. Pure functions.
+// pipeline, or have the replicas that PipeDream's partitioner proposes. Weights that are
+// placed already add their own chain, whose boundaries it shifts. Pure functions.
 #pragma once
 
 #include <optional>
 
-#include "millrace/planner/placement/candidate.h"
+#include "millrace/planner/placement/stage_scheduler.h"
 
 namespace millrace {
 
-// Returns the fastest plan that fits, or else the one that lacks the least memory. Throws
+// Returns what PlacementRanking chooses. Throws
 // Error(kInvalidArgument) if the devices or layers are too few for the request's stages and
 // replicas.
 LayerPlacement search_layouts(const PlanRequest& request);

@@ -82,14 +82,11 @@ LayerPlacement fitted_placement(PlanRequest request, const PlanLimits& limits, c
   return placed;
 }
 
-// Whether the weights should move from their `present` devices to the `best` ones.
-bool is_worth_moving(const LayerPlacement& present, const LayerPlacement& best,
-                     StageChanges changes) {
-  constexpr double kWorthMoving = 0.9;  // of the present step's time
-  const bool streams_needlessly =
-      !present.plan.streamed_layers.empty() && best.plan.streamed_layers.empty();
-  return present.missing_bytes > 0 || streams_needlessly ||
-         (changes == StageChanges::kIfShortOrSlow && best.step_s < kWorthMoving * present.step_s);
+LayerPlacement chosen_of(const PlanRequest& request, LayerPlacement one, LayerPlacement other) {
+  PlacementRanking ranking(request);
+  ranking.offer(one);
+  ranking.offer(other);
+  return ranking.chosen();
 }
 
 // Whether a GPU would finish its share of the batch before the host has launched the operators.
@@ -107,7 +104,6 @@ bool is_bound_by_launches(const PlanRequest& request) {
 // Returns `present`, or a faster plan in which every device is a replica. Its weights stay where
 // they are, so each device reads copies of the others'.
 LayerPlacement replicated_if_faster(const PlanRequest& request, LayerPlacement present) {
-  constexpr double kGainOfReplicas = 0.05;
   const int64_t least_samples = int64_t{request.workers} * request.microbatches.value_or(1);
   if (!request.placement.chooses_layout || request.placement.most_replicas < request.workers ||
       request.profile.samples_per_microbatch < least_samples || is_bound_by_launches(request)) {
@@ -118,10 +114,7 @@ LayerPlacement replicated_if_faster(const PlanRequest& request, LayerPlacement p
   plan.stages = {{layer_names(request.profile), std::vector<int>(request.workers)}};
   std::iota(plan.stages[0].ranks.begin(), plan.stages[0].ranks.end(), 0);
   plan.weight_owners = present.plan.weight_owners;
-  LayerPlacement replicated = schedule_stages(request, plan);
-  const bool pays =
-      replicated.missing_bytes == 0 && is_better_placement(replicated, present, kGainOfReplicas);
-  return pays ? replicated : present;
+  return chosen_of(request, std::move(present), schedule_stages(request, plan));
 }
 
 }  // namespace
@@ -134,7 +127,7 @@ std::optional<double> single_device_step_s(const PlanRequest& request, const Pla
 
 Plan place_weights(const PlanRequest& request, const PlanLimits& limits) {
   const Cluster left = with_memory_left(request.cluster, limits);
-  const PlanRequest within = on_cluster(request, left);
+  PlanRequest within = on_cluster(request, left);
   if (!limits.stages) {
     return fitted_placement(within, limits, nullptr).plan;
   }
@@ -143,12 +136,15 @@ Plan place_weights(const PlanRequest& request, const PlanLimits& limits) {
   if (limits.changes == StageChanges::kNone || limits.changes == StageChanges::kKeys) {
     return present.plan;
   }
+  within.placement.present = &present.plan;
   const LayerPlacement best = fitted_placement(within, limits, nullptr);
-  if (is_worth_moving(present, best, limits.changes)) {
+  const bool streams_needlessly =
+      !present.plan.streamed_layers.empty() && best.plan.streamed_layers.empty();
+  if (present.missing_bytes > 0 || streams_needlessly) {
     return best.plan;
   }
   return limits.changes == StageChanges::kIfShort ? replicated_if_faster(within, present).plan
-                                                  : present.plan;
+                                                  : chosen_of(within, present, best).plan;
 }
 
 }  // namespace millrace::internal

@@ -24,7 +24,8 @@ std::vector<double> seconds_of_copies(const Plan& plan, const PlanRequest& reque
     for (const std::string& layer : stage.layers) {
       seconds += of_layer.at(layer);
     }
-    for (std::size_t copy = 0; copy < of_copy.size(); ++copy) {
+    for (std::size_t copy = 0; stage.ranks.size() == of_copy.size() && copy < of_copy.size();
+         ++copy) {
       const int rank = stage.ranks[copy];
       of_rank[rank] += seconds / request.cluster.speed_of(rank);
       of_copy[copy] = std::max(of_copy[copy], of_rank[rank]);
@@ -60,34 +61,38 @@ std::vector<int64_t> samples_of_copies(const std::vector<double>& seconds, int64
 }
 
 // Returns the ranks among which a stage's trained weights are spread.
-std::vector<int> possible_owners(const PlanStage& stage, const PlanRequest& request,
-                                 bool script_owns) {
+std::vector<int> owning_ranks(const PlanStage& stage, const PlanRequest& request,
+                              WeightOwners owners) {
   std::vector<int> ranks = stage.ranks;
-  const std::vector<int>& processes = request.run.node_of_rank;
   std::erase_if(ranks, [&](int rank) {
-    return script_owns && rank != 0 && (processes.empty() || processes[rank] != processes[0]);
+    return owners ==
+           (is_with_script(request, rank) ? WeightOwners::kWorkers : WeightOwners::kScript);
   });
-  return ranks.empty() ? std::vector{0} : ranks;
+  return !ranks.empty() ? ranks : owners == WeightOwners::kScript ? std::vector{0} : stage.ranks;
 }
 
 }  // namespace
 
 std::vector<int64_t> sizes_by_speed(const Plan& plan, const PlanRequest& request) {
-  if (!is_placed_schedule(plan.schedule) || plan.max_replicas() == 1) {
+  const bool is_dealt = plan.schedule == "1f1b" || plan.schedule == "gpipe";  // in turn
+  const int copies = plan.max_replicas();
+  if (!(is_dealt || is_placed_schedule(plan.schedule)) || copies == 1) {
     return {};
   }
-  std::vector<int64_t> sizes;
-  for (const int64_t samples : samples_of_copies(seconds_of_copies(plan, request),
-                                                 request.profile.samples_per_microbatch)) {
-    for (int microbatch = 0; microbatch < plan.microbatches; ++microbatch) {
-      sizes.push_back((samples + plan.microbatches - 1 - microbatch) / plan.microbatches);
+  const std::vector<int64_t> samples =
+      samples_of_copies(seconds_of_copies(plan, request), request.profile.samples_per_microbatch);
+  std::vector<int64_t> sizes(samples.size() * plan.microbatches);
+  for (int copy = 0; copy < copies; ++copy) {
+    for (int turn = 0; turn < plan.microbatches; ++turn) {
+      sizes[is_dealt ? turn * copies + copy : copy * plan.microbatches + turn] =
+          (samples[copy] + plan.microbatches - 1 - turn) / plan.microbatches;
     }
   }
   const bool are_equal = std::ranges::adjacent_find(sizes, std::not_equal_to()) == sizes.end();
   return are_equal ? std::vector<int64_t>() : sizes;
 }
 
-std::vector<int> choose_owners(const Plan& plan, const PlanRequest& request, bool script_owns) {
+std::vector<int> choose_owners(const Plan& plan, const PlanRequest& request, WeightOwners owners) {
   std::map<std::string_view, double> bytes_of;
   for (const LayerProfile& layer : request.profile.layers) {
     bytes_of[layer.name] = static_cast<double>(layer.parameter_bytes);
@@ -97,8 +102,7 @@ std::vector<int> choose_owners(const Plan& plan, const PlanRequest& request, boo
   }
   std::map<std::vector<int>, std::vector<std::string_view>> layers_of_ranks;
   for (const PlanStage& stage : plan.stages) {
-    std::vector<std::string_view>& layers =
-        layers_of_ranks[possible_owners(stage, request, script_owns)];
+    std::vector<std::string_view>& layers = layers_of_ranks[owning_ranks(stage, request, owners)];
     layers.insert(layers.end(), stage.layers.begin(), stage.layers.end());
   }
   std::map<std::string_view, int> owner_of;
@@ -123,11 +127,11 @@ std::vector<int> choose_owners(const Plan& plan, const PlanRequest& request, boo
       before += bytes_of.at(layer);
     }
   }
-  std::vector<int> owners;
+  std::vector<int> by_layer;
   for (const LayerProfile& layer : request.profile.layers) {
-    owners.push_back(owner_of.at(layer.name));
+    by_layer.push_back(owner_of.at(layer.name));
   }
-  return owners;
+  return by_layer;
 }
 
 }  // namespace millrace

@@ -5,16 +5,16 @@
 #include <cstdint>
 #include <vector>
 
-#include "millrace/planner/planner.h"
+#include "millrace/planner/placement/candidate.h"
 
 namespace millrace {
 
-// Returns Plan::microbatch_sizes under which the copies of a placed pipeline end together. Empty if
-// they would all be equal, or the plan has no such copies.
+// Returns Plan::microbatch_sizes under which the copies of a placed pipeline end together, or else
+// the replicas of the most replicated stage. Empty if they would all be equal.
 std::vector<int64_t> sizes_by_speed(const Plan& plan, const PlanRequest& request);
 
-// Returns Plan::weight_owners. Each replica owns a run of its stage's layers, in proportion to its
-// speed. With `script_owns`, only the ranks of the script's process own any.
-std::vector<int> choose_owners(const Plan& plan, const PlanRequest& request, bool script_owns);
+// Returns Plan::weight_owners. Each owner gets a run of its stage's layers, in proportion to its
+// speed.
+std::vector<int> choose_owners(const Plan& plan, const PlanRequest& request, WeightOwners owners);
 
 }  // namespace millrace

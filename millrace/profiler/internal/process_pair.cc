@@ -64,7 +64,20 @@ double ProcessPair::latency_s() {
   return median(results);
 }
 
-double ProcessPair::bandwidth(double latency_s) {
+std::pair<double, double> ProcessPair::probe() {
+  constexpr int kRoundTrips = 7;
+  constexpr int kTransfers = 3;
+  std::vector<double> round_trips;
+  for (int round = 0; round < kRoundTrips; ++round) {
+    round_trips.push_back(round_trips_s(ones(1), 1, true));
+  }
+  const double latency_s = median(round_trips) / 2;
+  return {latency_s, median_bandwidth(latency_s, kTransfers)};
+}
+
+double ProcessPair::bandwidth(double latency_s) { return median_bandwidth(latency_s, kRepeats); }
+
+double ProcessPair::median_bandwidth(double latency_s, int repeats) {
   // Long enough that the start of a transfer does not count, and that a slow link is not kept
   // busy for seconds.
   constexpr double kLongEnoughS = 0.02;
@@ -72,7 +85,7 @@ double ProcessPair::bandwidth(double latency_s) {
   for (int64_t elements = 1 << 16;; elements *= 4) {
     const at::Tensor load = ones(elements);
     std::vector<double> results;
-    for (int repeat = 0; repeat < kRepeats; ++repeat) {
+    for (int repeat = 0; repeat < repeats; ++repeat) {
       results.push_back(round_trips_s(load, 1, false) - 2 * latency_s);
     }
     const double seconds = agree(std::max(median(results), 1e-9), false);

@@ -4,6 +4,7 @@
 #pragma once
 
 #include <cstdint>
+#include <utility>
 
 #include "millrace/comm/communicator.h"
 
@@ -29,8 +30,11 @@ class ProcessPair {
   };
   // Both compute all the while, as ranks of a run do.
   SendCost send_cost(double bandwidth_bytes_per_s);
+  // The latency and the bandwidth, from few messages.
+  std::pair<double, double> probe();
 
  private:
+  double median_bandwidth(double latency_s, int repeats);
   // Only kinds below 200 take a device backend.
   MessageTag next_tag() {
     return device_.is_cpu() ? MessageTag{200, 0, number_++} : MessageTag{123, 0, number_++};

@@ -18,7 +18,7 @@ from .handle import Handle, View
 from .link import WorkerLink
 from .operands import StoredView, current_values
 from .sites import size_of
-from .storage import Progress, RemoteStorage, upload, upload_parts
+from .storage import Progress, RemoteStorage, allocate, upload
 
 # Stays equal while a tensor's values do. That of a handle is its storage, the writes, and its place on the
 # worker. None: its changes cannot be seen.
@@ -76,7 +76,7 @@ class TrainedCopies:
         held = self.memory.get((key, site))
         if not isinstance(held, RemoteStorage) or held.size != size_of(like):
             held = RemoteStorage(self._fleet, site, size_of(like))
-            upload_parts(held, [])
+            allocate(held)
             self.memory[key, site] = held
             self.delivered.pop(key, None)
         return StoredView(held, View.of(like)._replace(offset=0))

@@ -10,8 +10,9 @@ import math
 import os
 import statistics
 import threading
+import time
 import weakref
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -48,6 +49,7 @@ class Site:
     capability: tuple[int, ...] = ()
     process: ProcessMemory = field(default_factory=ProcessMemory)  # what a CPU holds beside a plan's tensors
     gpu_links: Sequence["Link"] = ()  # to the process's earlier sites, if they were measured
+    shared_machine: tuple[int, float] | None = None  # its number, and the share of its sites' summed speeds
 
     def speed_in(self, dtype: torch.dtype) -> float:
         return self.half_flops_per_s.get(dtype, self.flops_per_s)
@@ -85,6 +87,7 @@ class Fleet:
     were used last. ``sites`` has the lost ones too, until another worker joins.
     ``gpus`` are those of the script's process, which has either these or its CPU as sites.
     While it ``guesses_speeds``, the workers measure theirs, and the script converts its model.
+    ``joining_s`` is the time that it took to meet and measure them.
     """
 
     _MEASURES = True  # the speeds of the devices and links
@@ -92,6 +95,7 @@ class Fleet:
     def __init__(
         self, hosts: StartedHosts | None, devices: Sequence[str], config: str, timeout_s: float | None
     ) -> None:
+        start_s = time.monotonic()
         try:
             with in_phase(hosts, "measuring the hosts and their links"):
                 place = hosts.first.place if hosts else None
@@ -101,7 +105,7 @@ class Fleet:
             if hosts:
                 hosts.stop()
             raise explained from None
-        self.hosts = hosts
+        self.hosts, self.joining_s = hosts, time.monotonic() - start_s
         # By member: the host's name, and the supervisor's number.
         self.names, self.ids = (list(hosts.first.names), list(hosts.first.ids)) if hosts else ([""], [0])
         self.links: list[WorkerLink] = []
@@ -156,12 +160,33 @@ class Fleet:
             speeds = dict(zip(self.job.members(), self.job.settle_speeds(), strict=True))
             for site in self.live_sites:
                 if site.device.type == "cpu":
-                    site.flops_per_s = speeds[site.member]
+                    own = speeds[site.member]
+                    site.flops_per_s = own.flops_per_s
+                    site.shared_machine = (own.machine, own.machine_share) if own.machine_share < 1 else None
             self.guesses_speeds = False
 
     @property
     def live_sites(self) -> list[Site]:
         return [site for site in self.sites if not site.is_lost]
+
+    def shared_machines(self) -> list[tuple[list[Site], float]]:
+        """Returns the live sites that slow each other, with the share of their speeds that they then have."""
+        groups = defaultdict(list)
+        for site in self.live_sites:
+            if site.shared_machine is not None:
+                groups[site.shared_machine].append(site)
+        return [(sites, share) for (_, share), sites in groups.items() if len(sites) > 1]
+
+    def transfers(self, seconds: float) -> str:
+        """Returns a trace of the transfers of the last so many seconds. Its ranks number the live sites."""
+        links, regroupings = [link for link in self.links if not link.is_lost], self.regroupings
+        for link in links:
+            self.start_asking(link, {"do": "arrivals", "seconds": seconds})
+        start_s, logs = time.monotonic(), [self.reply(link).payload for link in links]
+        if regroupings != self.regroupings:
+            raise Regrouped("the workers have regrouped", code="peer-lost")
+        ranks = [rank for rank, site in enumerate(self.live_sites) if site.index == 0]
+        return str(self.job.transfers(logs, seconds + time.monotonic() - start_s, ranks))
 
     def link_between(self, one: Site, other: Site) -> Link | None:
         """Returns the measured link, or else that of the slower end. None within a process."""

@@ -46,6 +46,11 @@ class WorkerLink:
         self._last_batch = self.awaited = 0  # the second is the last that wants a reply
         self.may_have_failed = False  # whether an operator has been queued since then
 
+    @property
+    def rank(self) -> int:
+        """The worker's first."""
+        return self.process * _native.RANKS_PER_PROCESS
+
     def queue(self, command: Command, payload: bytes | None = None) -> None:
         self._queue_forgotten()
         if (mode := _native.float32_mode()) != self._float32_mode:

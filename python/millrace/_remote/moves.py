@@ -15,6 +15,7 @@ from .._mapped import in_file, shared_storages
 from .._quantized import codes_of
 from .fleet import Fleet, Site
 from .handle import DTYPE_NAMES, Handle, View, bytes_of, site_of
+from .handover import hand_over
 from .operators import accumulators
 from .storage import RemoteStorage, fetch, upload
 from .tensor import RemoteTensor, fetched
@@ -41,6 +42,10 @@ def move(fleet: Fleet, moves: Sequence[Move]) -> list[Tensor]:
     """
     with torch.inference_mode(False), torch.no_grad():
         leaving, local = list[Move](), list[Move]()
+        held = [
+            (each.held, site) for each, site in moves if isinstance(each, Handle) and each.held.fleet is fleet
+        ]
+        hand_over(fleet, {each: site for own, site in held for each in (own, *own.followers())})
         for tensor, site in moves:
             if isinstance(tensor, Handle):
                 own = tensor.held.fleet

@@ -13,7 +13,7 @@ from .fleet import Fleet, Site
 from .handle import DTYPE_NAMES, Handle, Ref, View, bytes_of
 from .history import Contents
 from .sites import copied_weights, size_of
-from .storage import RemoteStorage, fetch, upload, upload_parts
+from .storage import RemoteStorage, fetch, upload
 
 _LEAST_KEPT_BYTES = 1 << 10  # a smaller tensor is sent each time
 _RECENT_COPIES, _RECENT_BYTES = 256, 32 << 20  # of tensors other than weights, such as a mask
@@ -63,16 +63,6 @@ def operands_at(
     if not all(each.held.number for each in operands):
         upload(each.held for each in operands)
     return operands
-
-
-def input_at(fleet: Fleet, site: Site, tensor: Tensor, rows: Sequence[range] | None) -> StoredView:
-    """Sends a call's contiguous input to the worker's host memory. Rows outside ``rows`` are undefined."""
-    if rows is None or not tensor.is_cpu or tensor.untyped_storage().nbytes() != size_of(tensor):
-        return operands_at(fleet, site, [tensor], keeps=False, on_host=True)[0]
-    held, row_bytes = RemoteStorage(fleet, site, size_of(tensor)), size_of(tensor) // len(tensor)
-    held.copy, held.is_in_host_memory = bytes_of(tensor), True
-    upload_parts(held, [range(each.start * row_bytes, each.stop * row_bytes) for each in rows])
-    return StoredView(held, View.of(tensor))
 
 
 def current_values(tensors: Sequence[Tensor]) -> list[Tensor]:

@@ -294,6 +294,7 @@ class Placement:
         keys: Mapping[str, object],
         stages: PlanFile | None = None,
         changes: StageChanges = StageChanges.NEVER,
+        present: tuple[SitePlan, int] | None = None,
     ) -> SitePlan:
         """Returns a plan that fits. The arguments are those of ``SitePlanner.plan``."""
         weights = _weights_in(costs)
@@ -306,6 +307,7 @@ class Placement:
                 stages=stages,
                 changes=changes,
                 can_stream=able,
+                present=present,
             )
         )
 

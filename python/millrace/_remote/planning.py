@@ -43,7 +43,9 @@ class SitePlan:
 
     ``script_s`` is the script's own part of ``step_s``, and ``busy_s`` a site's computing in one call.
     ``needed_bytes`` are those of all tensors at a site, without the optimizer's temporaries. Under an
-    adaptive codec, ``link_ratios`` has the compression of the link that leads to each layer.
+    adaptive codec, ``link_ratios`` has the compression of the link that leads to each layer. ``move_s`` is
+    the time of bringing the weights there from a present plan, and ``alone_s`` the step of the fastest site
+    alone, once a summary has needed it.
     """
 
     fields: PlanFile
@@ -57,6 +59,8 @@ class SitePlan:
     temporary_bytes: dict[Site, int]
     sent_bytes: dict[Site, float]
     link_ratios: list[int]
+    move_s: float = 0
+    alone_s: float | None = None
 
     @property
     def used_sites(self) -> set[Site]:
@@ -71,6 +75,7 @@ class SitePlan:
         """Returns its stages and owners, for planning the rest again."""
         fields = self.fields.copy()
         fields.pop("microbatch_sizes", None)
+        fields.pop("bucket_bytes", None)
         return fields
 
 
@@ -124,15 +129,19 @@ class SitePlanner:
         changes: StageChanges = StageChanges.NEVER,
         can_stream: Collection[Site] = (),
         keeps_layers: bool = True,
+        present: tuple[SitePlan, int] | None = None,
     ) -> SitePlan:
         """Plans with the ``keys`` of ``parallel``, beside the memory that others have ``taken``.
 
         The ``stages`` stay, as far as ``changes`` says. Either they name the streamed layers, or the sites
         that ``can_stream`` do so if they must. Unless it ``keeps_layers``, they then stream all their layers.
+        The time of moving from a ``present`` plan counts against a candidate, spread over so many steps.
         """
         request = self._request(costs, taken, keys, stages, can_stream) | {
             "keeps_layers_resident": keeps_layers
         }
+        if present is not None:
+            request |= {"present": present[0].stages(), "horizon_steps": present[1]}
         return self._read(_native.plan_placed_calls(json.dumps(request), costs.ties, changes), costs, taken)
 
     def predict(self, costs: LayerCosts, taken: Mapping[Site, float], fields: PlanFile) -> SitePlan:
@@ -209,8 +218,12 @@ class SitePlanner:
             "sums_calls": self.sums_calls(costs),
             "may_overlap_calls": self.sums_calls(costs) and can_overlap and not costs.mixes_samples,
             "delays": self.delays,
-            "input_bytes": costs.input_bytes,
+            "inputs": costs.inputs,
             "output_bytes": costs.output_bytes,
+            "machines": [
+                {"ranks": list(map(self._fleet.live_sites.index, sites)), "share": share}
+                for sites, share in self._fleet.shared_machines()
+            ],
         }
 
     def _read(self, answer: str, costs: LayerCosts, taken: Mapping[Site, float]) -> SitePlan:
@@ -232,6 +245,7 @@ class SitePlanner:
             temporary_bytes={site: parts.get("temporary_bytes", 0) for site, parts in memory.items()},
             sent_bytes=dict(zip(live, found["sent_bytes"], strict=True)),
             link_ratios=found["link_ratios"],
+            move_s=found["move_s"],
         )
 
     def _device(self, site: Site, taken: float, can_stream: bool) -> dict[str, object]:

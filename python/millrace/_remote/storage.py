@@ -5,7 +5,7 @@ import ctypes
 import itertools
 import weakref
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from typing import Protocol
 
 import torch
@@ -222,6 +222,13 @@ class RemoteStorage:
         assert self.copy is not None
         return self.copy
 
+    def note_handover(self, site: Site, number: int) -> None:
+        """Call it when another worker has received the bytes under this number."""
+        self._free()
+        self.site, self.number = site, number
+        if self.is_irreplaceable:
+            self._note_only_copy()
+
     def move(self, site: Site) -> None:
         """Gives it another site, through the script."""
         if site is self.site:
@@ -332,14 +339,13 @@ def _open_cached(link: WorkerLink, checksums: dict[RemoteStorage, str]) -> None:
         storage.number = number if is_cached else 0
 
 
-def upload_parts(storage: RemoteStorage, parts: Sequence[range]) -> None:
-    """Creates a storage on its worker with only these bytes of its copy. The others are undefined."""
+def allocate(storage: RemoteStorage) -> None:
+    """Creates a storage on its worker, with undefined bytes."""
     assert storage.site.link is not None
     storage.check()
     number = next(storage.fleet.numbers)
-    for part in parts or [range(0)]:
-        deque(_write(storage.site.link, storage, number, part), maxlen=0)
-    storage.number, storage.copy = number, None
+    deque(_write(storage.site.link, storage, number, range(0)), maxlen=0)
+    storage.number = number
 
 
 def _write(link: WorkerLink, storage: RemoteStorage, number: int, part: range) -> Iterator[int]:

@@ -5,6 +5,7 @@ import operator
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from typing import TypedDict
 
 import torch
 from torch import Tensor
@@ -18,6 +19,14 @@ from .sites import size_of
 
 _LEAST_BUFFER_BYTES = 1 << 20  # a smaller buffer stays with the script
 _TOKENS, _SAMPLES = 128, 64  # of the assumed batch
+
+
+class InputCosts(TypedDict):
+    """See ScriptInput in millrace/sim/script_costs.h."""
+
+    bytes: float
+    is_streamed: bool
+    layers: list[int]
 
 
 @dataclass
@@ -36,7 +45,7 @@ class LayerCosts:
     first_layers: int = 1
     last_layers: int = 1
     dtype: torch.dtype = torch.float32
-    input_bytes: int = 0
+    inputs: list[InputCosts] = field(default_factory=list)
     output_bytes: int = 0
     most_replicas: int = 1
     mixes_samples: bool = False

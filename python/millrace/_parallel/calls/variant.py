@@ -252,6 +252,7 @@ class Variant:
             outputs = [value for value in computation.trace.outputs if value not in deferred]
             outputs = list(dict.fromkeys([*outputs, *computation.trace.updates.values()]))
             splits = self.runtime.layout.parallel.get("split") == "sequence"
+            self.runtime.workers.before_kernels()
             try:
                 with rejecting_failures():
                     self._graphs[key] = built = computation.graphs(

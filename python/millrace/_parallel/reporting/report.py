@@ -55,12 +55,20 @@ class Explanation:
     _table: str
     _source: PageSource = field(default=PageSource(), compare=False)
     _plan: str = field(default="", compare=False)
+    _transfers: str = field(default="", compare=False)
 
     def save_plan(self, path: str | os.PathLike[str] = "plan.json") -> Path:
         """Writes a parallelized module's plan, for use as ``parallel={"plan": path}``. Returns its path."""
         if not self._plan:
             raise invalid("there is no plan, because no call has run on Millrace's workers")
         Path(path).write_text(self._plan, encoding="utf-8")
+        return Path(path)
+
+    def save_transfers(self, path: str | os.PathLike[str] = "transfers.json") -> Path:
+        """Writes a trace of the messages between hosts that the ``traffic`` row counts. Returns its path."""
+        if not self._transfers:
+            raise invalid("no transfers have been measured; that takes a few training steps across hosts")
+        Path(path).write_text(self._transfers, encoding="utf-8")
         return Path(path)
 
     def save_report(self, path: str | os.PathLike[str] = "report.html") -> Path:
@@ -84,6 +92,7 @@ class HostRows(NamedTuple):
 
     rows: Sequence[tuple[str, str]] = ()
     conclusion: str = ""
+    transfers: str = ""  # a trace
 
 
 @dataclass
@@ -333,13 +342,15 @@ class Report:
             rows.append(
                 ("converted", "again for " + ", ".join(f"{cause} ({count}x)" for cause, count in again))
             )
-        of_hosts, conclusion = self.describe_hosts()
+        of_hosts, conclusion, transfers = self.describe_hosts()
         rows += [*of_hosts, *(("note", note) for note in self._notes)]
         rows += [("limit", conclusion)] if conclusion else []
         fallbacks = {path: "\n".join(reasons) for path, reasons in self._fallbacks.items()}
         source = PageSource(self._name, self.timeline.calls(self.has_trained), conclusion=conclusion)
         conversions, document = self._conversions.total(), plan.document if plan else ""
-        return Explanation(*layout, work.calls, conversions, share, fallbacks, table(rows), source, document)
+        return Explanation(
+            *layout, work.calls, conversions, share, fallbacks, table(rows), source, document, transfers
+        )
 
 
 def _print_line(text: str) -> None:

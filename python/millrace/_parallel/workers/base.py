@@ -155,6 +155,9 @@ class Workers:
         """Returns what a call's passes read in place of these aliases of the ``weights``."""
         return tensors
 
+    def before_kernels(self) -> None:
+        """Precedes the check of new graphs, which is the first work of the script's own kernels."""
+
     def before_python(self) -> None:
         """Precedes a call that runs in Python."""
 

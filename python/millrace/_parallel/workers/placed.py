@@ -44,6 +44,7 @@ from .placed_keys import LayoutKeys
 from .placed_operands import ProgramOperands
 from .placed_plans import PlacedPlan, PlacedPlans
 from .placed_status import PlacedStatus
+from .replanner import Replanner
 from .weight_versions import WeightVersions
 
 _R = TypeVar("_R")
@@ -97,7 +98,8 @@ class PlacedWorkers(Workers):
             )
             self.placement = Placement(model, fleet, planner, overrule)
         self._plans = PlacedPlans(layout, self.placement, report, keys)
-        self._status = PlacedStatus(self.placement, self._plans)
+        self._replanner = Replanner(self.placement, self._plans, report)
+        self._status = PlacedStatus(self.placement, self._plans, self._replanner)
         self._has_optimizer, self._is_between_steps = False, True
         if fleet.hosts is not None:
             report.hosts, report.describe_hosts = fleet.hosts, self._describe_hosts
@@ -113,7 +115,8 @@ class PlacedWorkers(Workers):
 
     def _describe_hosts(self) -> HostRows:
         with self.lock:
-            return HostRows(self._status.rows(), self._status.conclusion())
+            transfers, _ = self._replanner.transfers or ("", 0)
+            return HostRows(self._status.rows(), self._status.conclusion(), transfers)
 
     def _update_device_map(self) -> None:
         def name_of_site(weight: Tensor) -> str | None:
@@ -160,7 +163,7 @@ class PlacedWorkers(Workers):
         if torch.is_grad_enabled() and not self.why_unavailable():
             with self.lock:
                 self._admit_newcomers()
-                self._plans.correct()
+                self._replanner.correct()
 
     def _admit_newcomers(self) -> None:
         """Takes in the hosts that have returned or are new, unless a step has begun."""
@@ -185,6 +188,7 @@ class PlacedWorkers(Workers):
             self.accumulation.end_step()
             self._versions.keep(self.placement.weights.by_id.keys())
             self._plans.end_step()
+            self._replanner.end_step()
             self._has_optimizer = self._is_between_steps = True
             with self.lock:
                 self._status.end_step()
@@ -208,6 +212,10 @@ class PlacedWorkers(Workers):
     def _use_optimizer(self, needs: OptimizerNeeds) -> None:
         with self.lock:
             self._plans.use_optimizer(needs)
+
+    def before_kernels(self) -> None:
+        with self.lock, self._status.preparing():
+            self.repeating(self._fleet.settle_speeds)
 
     def before_python(self) -> None:
         if self.accumulation.delays and torch.is_grad_enabled():
@@ -271,7 +279,7 @@ class PlacedWorkers(Workers):
         inputs: Sequence[Tensor],
         weights: Mapping[str, Tensor],
     ) -> CallPlan:
-        with self.placement.staying_current():
+        with self.placement.staying_current(), self._status.preparing():
             self.placement.follow_speeds()
             if order is None:
                 self._follow_layout(weights)
@@ -308,6 +316,7 @@ class PlacedWorkers(Workers):
         with (
             self.placement.staying_current(),
             in_phase(self._fleet.hosts, "loading the layers on their hosts"),
+            self._status.preparing(),
         ):
             program = self._load(graphs, tensors, plan, weights)
         if (hosts := self._fleet.hosts) is not None and hosts.present_phase:

@@ -8,7 +8,6 @@ from ..._remote.fleet import Site
 from ..._remote.planning import SitePlan, SitePlanner, names_layout, without_layout
 from ..._remote.structure import LayerCosts
 
-_FAST_LINKS = 1e-6  # the factor on the time of every message
 _WORTH_SAYING = 1.2  # the least speedup that is reported
 
 
@@ -16,7 +15,7 @@ def with_fast_links(planner: SitePlanner) -> SitePlanner:
     """Returns a planner for which messages take almost no time."""
     changed = copy.copy(planner)
     changed.cluster = copy.copy(planner.cluster)
-    changed.cluster.transfer_factor = _FAST_LINKS
+    changed.cluster.has_free_links = True
     return changed
 
 

@@ -10,21 +10,19 @@ from torch import Tensor
 
 from ... import _native
 from ..._convert.calls.graphs import CallGraphs
-from ..._convert.ir.model_format import graphs_of, inputs_read
 from ..._remote.copies import Stamp
 from ..._remote.fleet import Fleet, Group, Regrouped, Reply, Site
 from ..._remote.handle import Handle, Ref, View, site_of
 from ..._remote.link import Command, WorkerLink
-from ..._remote.operands import StoredView, current_values, input_at, operands_at
+from ..._remote.operands import StoredView, current_values, operands_at
 from ..._remote.storage import fetch
 from ..._remote.tensor import RemoteTensor
 from ..reporting.timeline import Lane
 from .base import Gradients
+from .placed_inputs import InputReaders
 from .placed_operands import Process, ProgramOperands
 from .placed_plans import PlacedPlan
 from .programs import FleetCall, FleetProgram, JoinedResult, forget_with
-
-_LEAST_DIVIDED_BYTES = 1 << 16  # of an input, from which a replica gets only its own samples
 
 
 def _in_reach(tensor: Tensor, fleet: Fleet) -> Tensor:
@@ -44,14 +42,6 @@ def _lanes_of(groups: Sequence[Group], fleet: Fleet) -> dict[int, Lane]:
     return lanes
 
 
-def _samples_of(microbatches: set[int], sizes: list[int]) -> list[range]:
-    """Returns one range of samples for each run of consecutive microbatches."""
-    bounds = [0, *itertools.accumulate(sizes)]
-    starts = sorted(bounds[each] for each in microbatches if each - 1 not in microbatches)
-    stops = sorted(bounds[each + 1] for each in microbatches if each + 1 not in microbatches)
-    return list(map(range, starts, stops))
-
-
 class PlacedProgram(FleetProgram):
     """A program in the processes of its layers, and in those that own its weights."""
 
@@ -66,15 +56,11 @@ class PlacedProgram(FleetProgram):
     ) -> None:
         self.plan, self.operands, self.lanes = plan, operands, _lanes_of(plan.groups, fleet)
         self._regroupings = fleet.regroupings
-        self._of_statistics = inputs_read(graphs.manifest["statistics"])
-        self._divisible = {
-            index for index, value in enumerate(graphs.trace.inputs) if value.shape[:1] == ("B",)
-        }
-        self._inputs: dict[Process, set[int]] = defaultdict(set)
-        for group, layer in zip(plan.groups, graphs.manifest["layers"], strict=True):
-            read = set[int]().union(*map(inputs_read, graphs_of(layer)))
+        self.readers = InputReaders(graphs)
+        self.inputs: dict[Process, set[int]] = defaultdict(self.readers.of_statistics.copy)  # that it reads
+        for group, read in zip(plan.groups, self.readers.of_layers, strict=True):
             for site in group:
-                self._inputs[site.link] |= read
+                self.inputs[site.link] |= read
         ranks = [0 if site.is_lost else site.rank for site in plan.ranks]  # a lost one has no stage
         super().__init__(
             fleet,
@@ -112,15 +98,6 @@ class PlacedProgram(FleetProgram):
         start_s = time.monotonic()
         self.fleet.job.await_passes(most_pending)
         self.plan.meter.add_wait(time.monotonic() - start_s)
-
-    def send_inputs(self, link: WorkerLink, inputs: list[Tensor], sizes: list[int]) -> dict[int, StoredView]:
-        """Sends the inputs that a worker reads. Of large ones a replica gets only its own samples."""
-        samples, sent = _samples_of(self.microbatches[link], sizes), {}
-        for index in sorted(self._of_statistics | self._inputs[link]):
-            is_divided = index in self._divisible and index not in self._of_statistics
-            rows = samples if is_divided and inputs[index].nbytes >= _LEAST_DIVIDED_BYTES else None
-            sent[index] = input_at(self.fleet, self.operands.first_sites[link], inputs[index], rows)
-        return sent
 
     def handle(self, link: WorkerLink, ref: Ref, site: Site | None = None) -> Tensor:
         return RemoteTensor.from_worker(self.fleet, site or self.operands.first_sites[link], ref)
@@ -172,15 +149,22 @@ class PlacedCall(FleetCall):
         super().__init__(program, binding.own, inputs, seed, max_filled, shares)
         self._native.sends_weights = binding.sends_weights
         self._native.is_timed = program.plan.meter.is_timed
-        flags = {"sends_weights": binding.sends_weights, "is_timed": self._native.is_timed}
+        flags: dict[str, object] = {"sends_weights": binding.sends_weights, "is_timed": self._native.is_timed}
+        streamed = program.readers.streamed(inputs)
         for link in program.links:
-            sent = program.send_inputs(link, inputs, self.sizes)
-            refs = [
-                sent[index].ref if index in sent else View.of(each).ref(0)
-                for index, each in enumerate(inputs)
-            ]
+            site, read = program.operands.first_sites[link], program.inputs[link]
+            whole = sorted(read - streamed)
+            sent = operands_at(fleet, site, [inputs[index] for index in whole], keeps=False, on_host=True)
+            refs = [View.of(each).ref(0) for each in inputs]
+            for index, each in zip(whole, sent, strict=True):
+                refs[index] = each.ref
+            own = flags | {"pending": self._most_pending(link)}
+            if arriving := sorted(read & streamed):
+                microbatches = sorted(program.microbatches[link])
+                self._native.stream_inputs(link.rank, arriving, microbatches)
+                own |= {"streamed_inputs": arriving, "microbatches": microbatches}
             program.check_usable()
-            self._queue_start(link, binding.refs[link], refs, pending=self._most_pending(link), **flags)
+            self._queue_start(link, binding.refs[link], refs, **own)
         program.operands.confirm(binding)
         program.plan.meter.count_call()
 

@@ -48,7 +48,9 @@ class LayoutKeys:
         elif max(*used, *plan.get("weight_owners", ()), 0) >= sites:
             self.drop(f"it has more ranks than the {sites} hosts or GPUs")
         else:
-            kept = {key: plan[key] for key in ("microbatch_sizes", "weight_owners") if key in plan}
+            kept = {
+                key: plan[key] for key in ("microbatch_sizes", "weight_owners", "bucket_bytes") if key in plan
+            }
             idle = sorted(set(range(sites)) - used)
             header = {key: plan[key] for key in ("artifact", "version", "stages")}
             self.file = header | kept | {"workers": sites, "idle_ranks": idle}  # type: ignore[assignment]

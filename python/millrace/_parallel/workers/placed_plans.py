@@ -1,4 +1,4 @@
-"""Profiles the calls of a placed model, and keeps their plans."""
+"""Makes and keeps the plans of a placed model's calls."""
 
 import contextlib
 import itertools
@@ -9,16 +9,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-import torch
 from torch import Tensor
 
-from ... import _native
-from ..._convert import cache
 from ..._convert.calls.graphs import CallGraphs
-from ..._convert.ir import half
 from ..._convert.ir.model_format import Manifest, graphs_of, tensors_read
-from ..._convert.module.elsewhere import with_examples
-from ..._devices import moved
 from ..._errors import Error, warn
 from ..._remote.fleet import Group, Site
 from ..._remote.placement import Placement
@@ -28,20 +22,15 @@ from ..._remote.structure import LayerCosts
 from ..._script_memory import OptimizerNeeds, process_memory
 from ..layout import CallPlan, Layout, elements
 from ..reporting.report import Report
-from .placed_corrections import Corrections
 from .placed_keys import LayoutKeys
+from .placed_profiles import CallProfile, costs_of, profile_of
 from .placed_summary import spans_of, summary_rows
-from .step_meter import KEPT_STEPS, StepMeter
+from .step_meter import StepMeter
 
 _SHORT_OF_MEMORY = 0.75  # the share of a site's memory from which longer inputs are planned again
 _GROWTH_IN_SHORT_MEMORY = 1.2
 _WORTH_PLANNING = 0.95  # of the assumed memory, below which a plan that was short of it is made again
-_WORTH_LOADING = 0.95  # of the present step's time, below which other microbatches are taken
-_STEPS_BETWEEN_CORRECTIONS = (2, 8, 64)  # the last one repeats
-_LOADED_KEYS = ("schedule", "microbatches", "recompute", "pending_calls")  # those that a program depends on
 _PLANNING_ERRORS = ("invalid-argument", "unsupported", "out-of-memory")
-
-_Profile = tuple[dict[str, Any], list[tuple[str, str, str, int]]]  # with the tied weights
 
 
 @dataclass(eq=False, kw_only=True)
@@ -80,20 +69,20 @@ def tensors_of_layers(manifest: Manifest) -> list[set[str]]:
 
 
 class PlacedPlans:
-    """``spare_bytes`` is as for ``Workers``."""
+    """``spare_bytes`` is as for ``Workers``.
+
+    ``reviews`` counts the events after which earlier steps say nothing about the main plan's.
+    """
 
     def __init__(self, layout: Layout, placement: Placement, report: Report, keys: LayoutKeys) -> None:
-        self.spare_bytes = 0
+        self.spare_bytes = self.reviews = 0
         self._layout, self._placement, self._report = layout, placement, report
         self._fleet, self._keys = placement.fleet, keys
         self._threads: int = layout.parallel.get("threads", self._fleet.home.threads)
         # Each profile has the first plan that was made of it, which tells the inputs that it suits.
-        self._profiles: dict[object, tuple[CallPlan, _Profile]] = {}
+        self._profiles: dict[object, tuple[CallPlan, CallProfile]] = {}
         self._plans: dict[object, PlacedPlan] = {}
         self._main: MainPlan | None = None
-        self._corrections, self._waits = Corrections(placement), iter(_STEPS_BETWEEN_CORRECTIONS)
-        self._steps_to_measure: float = next(self._waits)  # of the main plan, until the next correction
-        self._extra_work = report.timeline.extra_work
         self._described, self._has_warned = list[object](), False
         self._sites = self._fleet.live_sites  # those of the kept plans
 
@@ -103,11 +92,9 @@ class PlacedPlans:
         return self._main if self._main and self._main.placed.ranks == self._fleet.live_sites else None
 
     @property
-    def step_before_slowdown(self) -> float | None:
-        """The main plan's step at its last correction, if the steps have become much slower since."""
-        if (main := self.main) is None:
-            return None
-        return self._corrections.step_before_slowdown(main.prediction, main.placed.meter.steps)
+    def may_change(self) -> bool:
+        """False if the user has given a plan file."""
+        return self._keys.file is None
 
     def for_evaluation(self, graphs: CallGraphs, samples: int, weights: Mapping[str, Tensor]) -> PlacedPlan:
         """Returns the plan of a call without a backward pass, which needs no profile."""
@@ -141,8 +128,8 @@ class PlacedPlans:
         if self._sites != self._fleet.live_sites:
             self._sites, self._described = self._fleet.live_sites, []
             self._keys.restore()
-            self._replace_plans()
-            self._measure_anew()
+            self.replace_plans()
+            self.reviews += 1
         placement, manifest, samples = self._placement, graphs.manifest, len(inputs[0])
         (names, layers), own = _layers_of(graphs, weights), list(weights.values())
         of_call, note = self._layout.placed_keys(graphs, order, checkpoints, samples, self._fleet.sites)
@@ -150,8 +137,11 @@ class PlacedPlans:
         kind = json.dumps([names, shapes, manifest["whole_batch"], manifest["inputs"]])
         earlier, profile = self._profiles.get(kind, (None, ({}, [])))
         if is_new := earlier is None or not earlier.suits(inputs):
-            profile = self._profile(graphs, inputs, weights, of_call.get("microbatches") == 1)
-        costs = _costs_of(graphs, profile, layers, inputs, of_call)
+            config, is_whole = self._layout.runner_config, of_call.get("microbatches") == 1
+            profile = profile_of(graphs, inputs, weights, self._fleet, config, self._threads, is_whole)
+            if self._fleet.home.device.type == "cpu" and not self._profiles:  # before the optimizer's state
+                self._fleet.home.process = process_memory(placement.ledger.all_placed())
+        costs = costs_of(graphs, profile, layers, inputs, of_call)
 
         def cache_key() -> object:
             return kind, json.dumps(of_call), frozenset(self._streamed(weights)), *self._groups_of(layers)
@@ -180,8 +170,8 @@ class PlacedPlans:
             placed.most_elements = _GROWTH_IN_SHORT_MEMORY * elements(inputs)
         if is_new:
             self._profiles[kind] = placed, profile
-            self._corrections.forget_layouts()
-        is_main = self._is_reviewed(costs)
+            self.reviews += 1
+        is_main = self.is_reviewed(costs)
         placed.details = self._describe(costs, plan, keys, predicts=is_main)
         if is_main or placement.reviewed is None:
             self._main = MainPlan(placed, plan, placement.own_costs(costs), keys)
@@ -192,7 +182,7 @@ class PlacedPlans:
         placement, given = self._placement, self._keys.stages_for(costs.names)
         present = placement.planner.stages(costs.names, self._groups_of(costs.weights))
         self._plans.clear()
-        self._corrections.forget_layouts()
+        self.reviews += 1
         try:
             placement.review(costs, self._keys.beside(of_call), given or present, is_fixed=given is not None)
         except Error as error:
@@ -201,7 +191,7 @@ class PlacedPlans:
             self._keys.drop(error.message)
             self._review(costs, of_call)
 
-    def _is_reviewed(self, costs: LayerCosts) -> bool:
+    def is_reviewed(self, costs: LayerCosts) -> bool:
         """Whether the call has the layers and weights of the one that has decided the placement."""
         reviewed, by_id = self._placement.reviewed, self._placement.weights.by_id
         return (
@@ -222,7 +212,7 @@ class PlacedPlans:
         if only_owners := is_whole and len(set(map(len, groups))) > 1:
             owners = map(self._owner_rank, costs.weights, groups)
             groups = [(self._fleet.live_sites[rank],) for rank in owners]
-        if placement.reviewed is not None and self._is_reviewed(costs) and not only_owners:
+        if placement.reviewed is not None and self.is_reviewed(costs) and not only_owners:
             keys = (
                 self._keys.beside(of_call)
                 if names_layout(placement.reviewed.keys) or self._keys.file
@@ -256,73 +246,21 @@ class PlacedPlans:
             placement.forget_review()
         else:
             main.prediction = plan
-            main.placed.details = self._describe(main.costs, plan, main.keys, self._is_reviewed(main.costs))
+            self.describe_main()
+
+    def describe_main(self) -> None:
+        """Renews the main plan's summary, after its prediction has changed."""
+        if (main := self._main) is not None:
+            predicts = self.is_reviewed(main.costs)
+            main.placed.details = self._describe(main.costs, main.prediction, main.keys, predicts)
 
     def end_step(self) -> None:
         """Follows each optimizer step."""
-        extra_work, self._extra_work = self._extra_work, self._report.timeline.extra_work
-        self._corrections.steps += 1
-        if self._main is not None:
-            self._main.placed.meter.end_step(is_typical=extra_work == self._extra_work)
         if self._placement.reviewed is None and (self._keys.file or names_layout(self._keys.keys)):
             self._keys.drop("no converted call reads most of the weights")
 
-    def correct(self) -> None:
-        """Corrects a plan across hosts by its measured steps, if that is due. Call it between two steps."""
-        main = self.main
-        if main is None or not self._fleet.links or _native.uses_fixed_costs():
-            return
-        if self.step_before_slowdown:
-            due = main.placed.meter.count + KEPT_STEPS  # so that all of them are timed
-            self._steps_to_measure = min(self._steps_to_measure, due)
-        if main.placed.meter.count >= self._steps_to_measure:
-            self._steps_to_measure = next(self._waits, _STEPS_BETWEEN_CORRECTIONS[-1])
-            main.placed.meter.count = 0
-            self._correct(main)
-        main.placed.meter.expect_reading(self._steps_to_measure)
-
-    def _correct(self, main: MainPlan) -> None:
-        if not self._is_reviewed(main.costs) or main.placed.streamed:
-            return
-        self._report.timeline.note_extra_work()
-        main.prediction = self._corrections.fit(main.costs, main.prediction, main.placed.meter.steps)
-        if self._keys.file is None:
-            with contextlib.suppress(Error):  # no plan fits any more, so this one stays
-                if self._change_plan(main):
-                    return
-        main.placed.details = self._describe(main.costs, main.prediction, main.keys, predicts=True)
-
-    def _change_plan(self, main: MainPlan) -> bool:
-        """Takes a better plan if that pays. Returns whether the next call must load its program again."""
-        placement, present = self._placement, main.prediction
-        rescheduled = placement.profiled_plan(main.costs, main.keys, present.stages())
-        best = present
-        if placement.may_move_for_speed:
-            best = self._corrections.best_other(present, placement.profiled_plan(main.costs, main.keys))
-        steps = self._corrections.steps_until_moving(main.costs, rescheduled, best)
-        if steps <= 0:
-            placement.ledger.reserved = Counter()
-            placement.move_to(main.costs, main.keys, best)
-            self._measure_anew()
-        else:
-            self._steps_to_measure = min(self._steps_to_measure, steps)
-            if rescheduled.step_s > _WORTH_LOADING * present.step_s:
-                return False
-            if all(rescheduled.fields.get(key) == present.fields.get(key) for key in _LOADED_KEYS):
-                equal = [1] * present.fields["microbatches"] * main.placed.replicas
-                main.placed.fields["microbatch_sizes"] = rescheduled.fields.get("microbatch_sizes", equal)
-                main.prediction = rescheduled
-                main.placed.meter.steps.clear()
-                return False
-        self._replace_plans()
-        self._fleet.epoch += 1
-        return True
-
-    def _measure_anew(self) -> None:
-        self._corrections.steps, self._waits = 0, iter(_STEPS_BETWEEN_CORRECTIONS)
-        self._steps_to_measure = next(self._waits)
-
-    def _replace_plans(self) -> None:
+    def replace_plans(self) -> None:
+        """Makes the next calls plan again."""
         for plan in (*([self._main.placed] if self._main else ()), *self._plans.values()):
             plan.is_replaced = True
         self._plans.clear()
@@ -346,34 +284,6 @@ class PlacedPlans:
             found.append(max(sizes, key=sizes.__getitem__, default=()))
         first = next(filter(None, found), (self._fleet.home,))
         return list(itertools.accumulate(found, lambda before, own: own or before, initial=first))[1:]
-
-    def _profile(
-        self, graphs: CallGraphs, inputs: Sequence[Tensor], weights: Mapping[str, Tensor], is_whole: bool
-    ) -> _Profile:
-        batch = len(inputs[0])
-        samples = batch if is_whole else min(batch, max(2, batch // (4 * len(self._fleet.sites))))
-        tensors = {name: each.detach().contiguous() for name, each in with_examples(dict(weights)).items()}
-        config, example = json.loads(self._layout.runner_config), moved(list(inputs), "cpu")
-        home = self._fleet.home.device
-        config["train"]["device"] = str(home) if home.type == "cuda" else home.type
-        native = graphs.native
-
-        def measure() -> tuple[str, list[tuple[str, str, str, int]]]:
-            return _native.profile_call(native, tensors, example, samples, self._threads, json.dumps(config))
-
-        if home.type == "cpu" and not _native.uses_fixed_costs():
-            # The speed tells processors and quotas apart.
-            speed = round(math.log2(self._fleet.home.flops_per_s))
-            settings = [samples, self._threads, config, speed, sorted(_native.pass_switches()[0])]
-            key = cache.digest([cache.converter_digest(), native, [each.shape for each in example], settings])
-            if (stored := cache.load(key)) is None:
-                cache.store(key, stored := measure())
-            profile, ties = stored
-        else:
-            profile, ties = measure()
-        if home.type == "cpu" and not self._profiles:  # later, the optimizer's state would count too
-            self._fleet.home.process = process_memory(self._placement.ledger.all_placed())
-        return json.loads(profile), list(map(tuple, ties))
 
     def _describe(
         self, costs: LayerCosts, plan: SitePlan, keys: Mapping[str, object], predicts: bool
@@ -405,33 +315,6 @@ def _layers_of(graphs: CallGraphs, weights: Mapping[str, Tensor]) -> tuple[list[
     """Returns the names of the layers, and the weights that each reads."""
     names = [layer["name"] for layer in graphs.manifest["layers"]]
     return names, [[weights[name] for name in sorted(read)] for read in tensors_of_layers(graphs.manifest)]
-
-
-def _costs_of(
-    graphs: CallGraphs,
-    profile: _Profile,
-    layers: list[list[Tensor]],
-    inputs: Sequence[Tensor],
-    of_call: Mapping[str, Any],
-) -> LayerCosts:
-    (document, ties), samples = profile, len(inputs[0])
-    most_replicas = 1 if graphs.manifest["whole_batch"] else samples
-    if graphs.mixes_samples:  # replicas share their statistics only with one microbatch each
-        most_replicas = min(most_replicas, samples // 2 if of_call.get("microbatches") == 1 else 1)
-    output_bytes = document["layers"][-1]["output_bytes"] * samples // document["samples_per_microbatch"]
-    return LayerCosts(
-        document,
-        [layer["name"] for layer in graphs.manifest["layers"]],
-        layers,
-        samples,
-        ties,
-        dtype=half.compute_dtype(graphs.trace) or torch.float32,
-        input_bytes=sum(map(size_of, inputs)),
-        output_bytes=output_bytes * (2 if of_call["schedule"] == "gpipe" else 1),
-        most_replicas=max(1, most_replicas),
-        mixes_samples=graphs.mixes_samples,
-        can_sum_calls=not graphs.trace.differentiated and not half.has_float16(graphs.trace),
-    )
 
 
 def _divides(plan: SitePlan, costs: LayerCosts) -> bool:

@@ -1,34 +1,48 @@
 """What a placed model's hosts are doing, for ``millrace status``, ``explain`` and the report."""
 
+import contextlib
 import itertools
+import json
+import math
 import resource
 import statistics
 import time
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterator
 from typing import Any
 
 from ..._remote.fleet import Site
 from ..._remote.placement import Placement
 from ..._remote.planning import SitePlan
-from ..._wording import byte_count
+from ..._wording import byte_count, counted
 from .placed_limit import step_limit
 from .placed_plans import MainPlan, PlacedPlans
 from .placed_summary import layers_at, spans_of
+from .replanner import Replanner
 
 _KEPT_STEPS = 9
 _LEAST_PAUSE_S, _LONGEST_PAUSE_S = 1, 10  # between two messages to the supervisor
 _PAUSE_FACTOR = 200  # times the cost of the last one
+_NOTABLE_SHARE = 0.01  # of the traffic
 _CHANGED_STEP = 1.2  # the factor from which the limit is described again
 
 
 class PlacedStatus:
     """Hold the fleet's lock while using it."""
 
-    def __init__(self, placement: Placement, plans: PlacedPlans) -> None:
+    def __init__(self, placement: Placement, plans: PlacedPlans, replanner: Replanner) -> None:
         self._placement, self._plans, self._fleet = placement, plans, placement.fleet
-        self._steps, self._due_s = 0, 0.0
+        self._replanner, self._steps, self._due_s = replanner, 0, 0.0
+        self._start_s = self._fleet.joining_s  # with measuring, planning and sending weights
         self._step_ends = deque[float](maxlen=_KEPT_STEPS + 1)  # under the present plan
         self._limit: tuple[SitePlan, float, str] | None = None  # with the prediction and step that it is for
+
+    @contextlib.contextmanager
+    def preparing(self) -> Iterator[None]:
+        """Counts the time of work that the script would not do without its hosts."""
+        start_s = time.monotonic()
+        yield
+        self._start_s += time.monotonic() - start_s
 
     def note_plan(self) -> None:
         self._step_ends.clear()
@@ -59,7 +73,7 @@ class PlacedStatus:
         """Returns what limits the step, or an empty text without a plan for the present hosts."""
         if (main := self._plans.main) is None or main.placed.streamed or self._placement.reviewed is None:
             return ""
-        if earlier_s := self._plans.step_before_slowdown:
+        if earlier_s := self._replanner.step_before_slowdown:
             return f"a host, a link or the script has slowed the step from {earlier_s:.2g} s; measuring which"
         step_s = self.step_s or main.prediction.step_s
         prediction, known_s, text = self._limit or (None, 0.0, "")
@@ -82,10 +96,38 @@ class PlacedStatus:
         measured = [f"{self.step_s:.3g} s per step"] if self.step_s else []
         measured += [f"peak memory: {', '.join(peaks)}"] if peaks else []
         rows = [("measured", "; ".join(measured))] if measured else []
+        rows += [*self._traffic_row(), *self._start_row()]
         latest = {link.name: link for link in fleet.links}
         for name in dict.fromkeys(link.name for link in fleet.links if link.is_lost):
             rows.append(("lost", name if latest[name].is_lost else f"{name}, which has returned"))
         return rows
+
+    def _traffic_row(self) -> Iterator[tuple[str, str]]:
+        """Says what has crossed the links in the steps of the last correction."""
+        if self._replanner.transfers is None:
+            return
+        (trace, steps), sizes = self._replanner.transfers, Counter[str]()
+        for each in json.loads(trace).get("transfers", ()):
+            sizes[each["content"]] += each["bytes"]
+        largest = [
+            (name, size) for name, size in sizes.most_common() if size > _NOTABLE_SHARE * sizes.total()
+        ]
+        if largest:
+            parts = (f"{byte_count(size / steps)} of {name}" for name, size in largest)
+            yield "traffic", f"{', '.join(parts)} per step"
+
+    def _start_row(self) -> Iterator[tuple[str, str]]:
+        """Says after how many steps the hosts have made up for their start."""
+        main, step_s = self._plans.main, self.step_s
+        if main is None or step_s is None or not self._fleet.links or len(main.prediction.used_sites) < 2:
+            return
+        if (alone_s := main.prediction.alone_s) is not None:
+            text = f"{self._start_s:.2g} s for the hosts, which"
+            if alone_s > step_s:
+                text += f" repay it after {counted(math.ceil(self._start_s / (alone_s - step_s)), 'step')}"
+            else:
+                text += " do not repay it"
+            yield "start", f"{text} if one host takes the predicted {alone_s:.3g} s per step"
 
     def _publish(self) -> None:
         fleet, main, spans = self._fleet, self._plans.main, spans_of(self._placement)
@@ -97,7 +139,8 @@ class PlacedStatus:
             if site.device.type == "cpu":
                 row["peak_memory_bytes"] = self._peak_bytes(site)
                 row["memory_bytes"] = site.memory_bytes + sum(site.process)
-            if link := fleet.link_between(fleet.home, site):
+            if site.link is not None:
+                link = self._placement.planner.cluster.link(fleet.home, site)
                 row |= {
                     "link_bytes_per_s": link["bandwidth_bytes_per_s"],
                     "link_latency_s": link["latency_s"],

@@ -43,7 +43,7 @@ def summary_rows(
         rows.append((kind, "; ".join([f"{site.name}: {layers_at(spans, site)}", *figures])))
     rows += [("link", text) for text in _links_of(placement, plan)]
     notes = [*_memory_notes(placement, plan, keys), *_small_hosts(placement, plan, costs)]
-    notes += [*_speed_notes(placement, plan, costs), *_survival_notes(placement)]
+    notes += [*_speed_notes(placement, plan, costs), *_sharing_notes(placement), *_survival_notes(placement)]
     if predicts and len(plan.needed_bytes) > 1 and not any(plan.streamed):
         taken = placement.ledger.taken_beside(each for layer in costs.weights for each in layer)
         rows.append(("step", _prediction(placement, costs, plan, taken, keys, kind)))
@@ -81,8 +81,9 @@ def _share_of(plan: SitePlan, site: Site, samples: int) -> Iterator[str]:
     group = next((group for group in plan.groups if site in group), ())
     if len(group) > 1:
         sizes, each = plan.fields.get("microbatch_sizes"), plan.fields["microbatches"]
-        first = group.index(site) * each
-        share = sum(sizes[first : first + each]) / sum(sizes) if sizes else 1 / len(group)
+        first, is_dealt = group.index(site), not plan.fields["schedule"].endswith("-placed")
+        own = slice(first, None, len(group)) if is_dealt else slice(first * each, (first + 1) * each)
+        share = sum(sizes[own]) / sum(sizes) if sizes else 1 / len(group)
         yield f"{share * samples:.3g} of {counted(samples, 'sample')}"
 
 
@@ -103,11 +104,11 @@ def _prediction(
     text, used = f"{plan.step_s:.3g} s predicted", len(plan.used_sites)
     if used == 1:
         return f"{text}; more {kind}s would not shorten it"
-    alone_s = placement.planner.one_site_s(costs, taken, without_layout(keys))
+    alone_s = plan.alone_s = placement.planner.one_site_s(costs, taken, without_layout(keys))
     if alone_s is None:
         return f"{text}; the model fits no single {kind}"
     one = "one of these processes" if _shares_a_host(placement, plan) else f"one {kind}"
-    return f"{text}, {alone_s / plan.step_s:.1f}x as fast as {one}"
+    return f"{text}, which would be {alone_s / plan.step_s:.1f}x as fast as {one}"
 
 
 def _figures_of(placement: Placement, plan: SitePlan, site: Site) -> Iterator[str]:
@@ -153,6 +154,12 @@ def _speed_notes(placement: Placement, plan: SitePlan, costs: LayerCosts) -> lis
     elif plan.fields["microbatches"] == 1 and len(plan.used_sites) == stages > 1:
         notes.append("there is one microbatch, so the stages take turns")
     return notes
+
+
+def _sharing_notes(placement: Placement) -> Iterator[str]:
+    for sites, share in placement.fleet.shared_machines():
+        names = ", ".join(site.name for site in sites)
+        yield f"{names} share one machine, and have {share:.0%} of their speed when all compute"
 
 
 def _survival_notes(placement: Placement) -> Iterator[str]:

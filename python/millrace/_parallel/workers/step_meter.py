@@ -2,7 +2,7 @@
 
 import json
 import time
-from collections import Counter, deque
+from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -21,9 +21,9 @@ class MeasuredStep:
     calls: int = 0
     phases: list[tuple[Sequence[object], Mapping[int, Lane]]] = field(default_factory=list)
 
-    def busy_s(self) -> Counter[int]:
+    def busy_s(self) -> defaultdict[int, float]:
         """Returns the computing of each of the plan's ranks in one call."""
-        seconds = Counter[int]()
+        seconds = defaultdict[int, float](float)
         for traces, lanes in self.phases:
             for rank in (rank for trace in traces for rank in json.loads(str(trace))["ranks"]):
                 seconds[lanes[rank["rank"]].rank] += rank["compute_s"] / self.calls

@@ -1,0 +1,119 @@
+#include "millrace/core/weight_buckets.h"
+
+#include <algorithm>
+#include <bit>
+#include <map>
+#include <ranges>
+#include <tuple>
+#include <utility>
+
+namespace millrace {
+namespace {
+
+constexpr int64_t kSmallestBucketBytes = 16 << 10;
+constexpr int64_t kLargestBucketBytes = 1 << 20;
+
+// The weights that the same processes read.
+struct ReaderGroup {
+  int64_t bytes = 0;
+  std::map<int, int64_t> owned_bytes;  // by owner
+  std::map<int, int64_t> sent_bytes;   // by process; it receives as many bytes of gradients
+  std::vector<std::size_t> relayable;  // buckets of the owners that would send too much
+};
+
+int64_t bytes_of_weight(const SharedWeight& weight) {
+  return weight.elements * weight.element_bytes;
+}
+
+std::vector<int> readers_beside_owner(const SharedWeight& weight) {
+  std::vector<int> readers = weight.readers;
+  std::erase(readers, weight.owner);
+  return readers;
+}
+
+// Gives buckets to the least busy reader while their owner sends more than the group's bytes, which
+// every reader has to receive anyway. The first layers keep the short route, because a step waits
+// for them at both ends. The script's link also carries the inputs, so it relays nothing.
+void choose_hubs(ReaderGroup& group, std::vector<WeightBucket>& buckets) {
+  std::map<int, int64_t>& sent = group.sent_bytes;
+  // The buckets that an owner keeps are spread over their layer, so that the hubs start at once.
+  std::ranges::stable_sort(group.relayable, {}, [&buckets](std::size_t index) {
+    return std::pair(buckets[index].first_layer, index % buckets[index].readers.size());
+  });
+  for (const std::size_t index : std::views::reverse(group.relayable)) {
+    WeightBucket& bucket = buckets[index];
+    const int hub = std::ranges::min(
+        bucket.readers, {}, [&sent](int each) { return std::pair(each == 0, sent[each]); });
+    const int64_t passed_on = bucket.bytes * (std::ssize(bucket.readers) - 1);
+    if (sent[bucket.owner] > group.bytes && sent[hub] + passed_on < sent[bucket.owner]) {
+      bucket.hub = hub;
+      sent[hub] += passed_on;
+      sent[bucket.owner] -= passed_on;
+    }
+  }
+}
+
+}  // namespace
+
+int64_t bucket_bytes_for(double bytes_per_s) {
+  constexpr double kBucketS = 0.01;
+  // A power of two, so that the noise of a measurement seldom changes it.
+  return static_cast<int64_t>(std::bit_floor(static_cast<uint64_t>(
+      std::clamp<double>(kBucketS * bytes_per_s, kSmallestBucketBytes, kLargestBucketBytes))));
+}
+
+std::vector<WeightBucket> make_weight_buckets(std::vector<SharedWeight> weights,
+                                              int64_t bucket_bytes, int64_t most_buckets) {
+  std::map<std::vector<int>, ReaderGroup> groups;
+  int64_t all_bytes = 0;
+  for (const SharedWeight& weight : weights) {
+    ReaderGroup& group = groups[weight.readers];
+    const int64_t bytes = bytes_of_weight(weight);
+    all_bytes += bytes;
+    group.bytes += bytes;
+    group.owned_bytes[weight.owner] += bytes;
+    group.sent_bytes[weight.owner] += bytes * std::ssize(readers_beside_owner(weight));
+  }
+  bucket_bytes =
+      std::max(bucket_bytes > 0 ? bucket_bytes : kLargestBucketBytes, all_bytes / most_buckets);
+  std::ranges::stable_sort(weights, {}, &SharedWeight::first_layer);
+  std::vector<WeightBucket> buckets;
+  std::map<std::tuple<int, const ReaderGroup*, bool, int>, std::size_t> open;  // those with room
+  for (const SharedWeight& weight : weights) {
+    ReaderGroup& group = groups.at(weight.readers);
+    const std::vector<int> readers = readers_beside_owner(weight);
+    const bool may_relay =
+        readers.size() > 1 && group.sent_bytes[weight.owner] > std::max(group.bytes, bucket_bytes);
+    // Each reader should be able to relay an equal part.
+    const int64_t parts = may_relay ? std::ssize(readers) : 1;
+    const int64_t capacity = std::min(bucket_bytes, group.owned_bytes[weight.owner] / parts + 1);
+    int64_t begin = 0;
+    do {
+      const auto [place, is_new] = open.try_emplace(
+          {weight.owner, &group, weight.has_gradient, weight.dtype}, buckets.size());
+      if (is_new) {
+        buckets.push_back({weight.owner, weight.owner, readers, weight.has_gradient, weight.dtype,
+                           weight.first_layer});
+      }
+      if (is_new && may_relay) {
+        group.relayable.push_back(place->second);
+      }
+      WeightBucket& bucket = buckets[place->second];
+      const int64_t room = (capacity - bucket.bytes - 1) / weight.element_bytes + 1;
+      const int64_t elements = std::min(room, weight.elements - begin);
+      bucket.slices.push_back({weight.name, begin, elements});
+      bucket.elements += elements;
+      bucket.bytes += elements * weight.element_bytes;
+      begin += elements;
+      if (bucket.bytes >= capacity) {
+        open.erase(place);
+      }
+    } while (begin < weight.elements);
+  }
+  for (ReaderGroup& group : std::views::values(groups)) {
+    choose_hubs(group, buckets);
+  }
+  return buckets;
+}
+
+}  // namespace millrace

@@ -1,0 +1,46 @@
+#include "millrace/planner/placement/move_time.h"
+
+#include <algorithm>
+#include <vector>
+
+#include "millrace/sim/script_costs.h"
+#include "millrace/sim/weight_traffic.h"
+
+namespace millrace {
+
+double move_s(const Plan& from, const Plan& to, const PlanRequest& request) {
+  const ScriptCosts* script = request.run.script.get();
+  std::vector<double> sending_s(request.workers);
+  std::vector<double> receiving_s(request.workers);
+  const auto add = [&](int sender, int receiver, int64_t bytes) {
+    if (sender == receiver) {
+      return;
+    }
+    double byte_s = 1 / request.cluster.bandwidth_between(sender, receiver);
+    if (script != nullptr && !script->messages.empty()) {
+      byte_s = std::max(
+          {byte_s, script->messages[sender].per_byte_s, script->messages[receiver].per_byte_s});
+    }
+    sending_s[sender] += byte_s * static_cast<double>(bytes);
+    receiving_s[receiver] += byte_s * static_cast<double>(bytes);
+  };
+  const Profile& profile = request.profile;
+  const std::vector<OwnedWeights> before = owned_weights(from, profile, request.run.ties);
+  const std::vector<OwnedWeights> after = owned_weights(to, profile, request.run.ties);
+  for (std::size_t index = 0; index < before.size(); ++index) {
+    add(before[index].owner, after[index].owner,
+        (1 + request.run.optimizer_buffers) * before[index].bytes);
+  }
+  const std::vector<int> old_stages = stage_of_each_layer(from, profile);
+  const std::vector<int> new_stages = stage_of_each_layer(to, profile);
+  for (std::size_t layer = 0; layer < profile.layers.size(); ++layer) {
+    for (const int rank : to.stages[new_stages[layer]].ranks) {
+      if (!std::ranges::contains(from.stages[old_stages[layer]].ranks, rank)) {
+        add(0, rank, profile.layers[layer].frozen_bytes);
+      }
+    }
+  }
+  return std::max(std::ranges::max(sending_s), std::ranges::max(receiving_s));
+}
+
+}  // namespace millrace

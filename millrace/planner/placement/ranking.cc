@@ -1,0 +1,117 @@
+#include "millrace/planner/placement/ranking.h"
+
+#include <algorithm>
+#include <limits>
+#include <ranges>
+#include <utility>
+
+#include "millrace/core/weight_buckets.h"
+#include "millrace/planner/placement/move_time.h"
+#include "millrace/planner/placement/shares.h"
+#include "millrace/schedule/placed_schedules.h"
+#include "millrace/schedule/registry.h"
+#include "millrace/sim/held_memory.h"
+
+namespace millrace {
+namespace {
+
+// The share of a step that it is worth to keep few trained weights with the script. Then no worker
+// has the only copy of anything, and training survives the loss of one.
+constexpr double kWorthOfSurviving = 0.1;
+
+// Returns the bandwidth of the slowest link from the script to a rank of the plan.
+double slowest_link_of(const Plan& plan, const Cluster& cluster) {
+  double bytes_per_s = std::numeric_limits<double>::infinity();
+  for (const PlanStage& stage : plan.stages) {
+    for (const int rank : stage.ranks) {
+      if (rank != 0) {
+        bytes_per_s = std::min(bytes_per_s, cluster.bandwidth_between(0, rank));
+      }
+    }
+  }
+  return bytes_per_s;
+}
+
+}  // namespace
+
+PlacementRanking::PlacementRanking(const PlanRequest& request) : request_(request) {
+  int64_t trained = 0;
+  int64_t frozen = 0;
+  for (const LayerProfile& layer : request.profile.layers) {
+    trained += layer.parameter_bytes;
+    frozen += layer.frozen_bytes;
+  }
+  are_few_trained_ = frozen > 0 && trained <= frozen;
+}
+
+LayerPlacement PlacementRanking::simulate(Plan plan, WeightOwners owners) {
+  plan.planner = "placement";
+  if (request_.run.script != nullptr) {
+    if (std::ssize(plan.microbatch_sizes) != schedule_config(plan).num_parts()) {
+      plan.microbatch_sizes = sizes_by_speed(plan, request_);
+    }
+    if (plan.weight_owners.empty()) {
+      plan.weight_owners = choose_owners(plan, request_, owners);
+    }
+    if (plan.bucket_bytes == 0) {
+      plan.bucket_bytes = bucket_bytes_for(slowest_link_of(plan, request_.cluster));
+    }
+  }
+  const Simulation simulation =
+      simulate_plan(plan, request_.profile, request_.cluster,
+                    request_.profile.samples_per_microbatch, request_.run);
+  plan.memory = memory_by_rank(simulation);
+  const std::vector<bool>& can_stream = request_.placement.can_stream;
+  double missing_bytes = 0;
+  for (int device = 0; device < std::ssize(plan.memory); ++device) {
+    const double weight = can_stream.empty() || can_stream[device] ? 1 : 2;
+    missing_bytes += weight * std::max(0.0, static_cast<double>(plan.memory[device].total()) -
+                                                request_.cluster.memory_of(device));
+  }
+  std::vector<int> devices = ranks_of_layers(plan, request_.profile);
+  LayerPlacement found{std::move(devices), std::move(plan), simulation.step_s, missing_bytes,
+                       owners};
+  offer(found);
+  return found;
+}
+
+bool PlacementRanking::risks_few_weights(const Plan& plan) const {
+  const TrainedWeights mode = request_.placement.trained_weights;
+  return are_few_trained_ &&
+         (mode == TrainedWeights::kScriptIfFew || mode == TrainedWeights::kScriptIfFewOrFaster) &&
+         !std::ranges::all_of(plan.weight_owners,
+                              [this](int rank) { return is_with_script(request_, rank); });
+}
+
+void PlacementRanking::offer(LayerPlacement& candidate) {
+  const Plan& plan = candidate.plan;
+  const Plan* present = request_.placement.present;
+  const double moving_s = present == nullptr ? 0 : move_s(*present, plan, request_);
+  candidate.cost_s = candidate.step_s * (risks_few_weights(plan) ? 1 + kWorthOfSurviving : 1) +
+                     moving_s / request_.placement.horizon_steps;
+  const Complexity complexity(
+      present != nullptr && (moving_s > 0 || plan.stages != present->stages), plan.num_used_ranks(),
+      plan.recompute != Recompute::kNothing, plan.pending_calls > 0,
+      plan.schedule == kPlacedSplitOneFOneB || plan.schedule == kPlacedSplitGpipe,
+      plan.num_stages(), plan.microbatches,
+      candidate.owners != WeightOwners::kReplicas && !are_few_trained_);
+  if (const auto [place, is_new] = best_.try_emplace(complexity, candidate);
+      !is_new && is_better_placement(candidate, place->second)) {
+    place->second = candidate;
+  }
+}
+
+LayerPlacement PlacementRanking::chosen() const {
+  const auto candidates = std::views::values(best_);
+  const LayerPlacement& fastest = *std::ranges::min_element(candidates, is_better_placement);
+  return *std::ranges::find_if(candidates, [&fastest](const LayerPlacement& each) {
+    return each.missing_bytes == fastest.missing_bytes &&
+           each.cost_s <= (1 + kEquallyFast) * fastest.cost_s;
+  });
+}
+
+bool is_better_placement(const LayerPlacement& one, const LayerPlacement& other) {
+  return std::pair(one.missing_bytes, one.cost_s) < std::pair(other.missing_bytes, other.cost_s);
+}
+
+}  // namespace millrace

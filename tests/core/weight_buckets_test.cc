@@ -1,0 +1,85 @@
+#include "millrace/core/weight_buckets.h"
+
+#include <gmock/gmock.h>
+
+#include <algorithm>
+#include <map>
+#include <numeric>
+#include <string>
+#include <vector>
+
+namespace millrace {
+namespace {
+
+// Float32 weights of these sizes and owners, one per layer, that all `processes` read.
+std::vector<SharedWeight> weights_of_replicas(const std::vector<int64_t>& elements,
+                                              const std::vector<int>& owners, int processes) {
+  std::vector<int> readers(processes);
+  std::iota(readers.begin(), readers.end(), 0);
+  std::vector<SharedWeight> weights;
+  for (int layer = 0; layer < std::ssize(elements); ++layer) {
+    weights.push_back(
+        {std::to_string(layer), owners[layer], readers, layer, true, elements[layer], 4});
+  }
+  return weights;
+}
+
+// Returns the bytes of weights that each process sends.
+std::vector<int64_t> sent_by_process(const std::vector<WeightBucket>& buckets, int processes) {
+  std::vector<int64_t> sent(processes);
+  for (const WeightBucket& bucket : buckets) {
+    const bool is_relayed = bucket.hub != bucket.owner;
+    sent[bucket.owner] += is_relayed ? bucket.bytes : 0;
+    sent[bucket.hub] += bucket.bytes * (std::ssize(bucket.readers) - (is_relayed ? 1 : 0));
+  }
+  return sent;
+}
+
+TEST(WeightBuckets, HoldEveryElementOnceAndInTheOrderOfTheLayers) {
+  const std::vector<int64_t> elements = {7, 100'003, 0, 1, 40'000, 12};
+  for (const int64_t bucket_bytes : {1, 1000, 65536, 0}) {
+    const std::vector<WeightBucket> buckets =
+        make_weight_buckets(weights_of_replicas(elements, {0, 0, 1, 2, 2, 2}, 3), bucket_bytes);
+    EXPECT_TRUE(std::ranges::is_sorted(buckets, {}, &WeightBucket::first_layer));
+    std::map<std::string, int64_t> covered;
+    for (const WeightBucket& bucket : buckets) {
+      for (const WeightBucket::Slice& slice : bucket.slices) {
+        EXPECT_EQ(slice.begin, covered[slice.name]);
+        EXPECT_LE(bucket.first_layer, std::stoi(slice.name));
+        covered[slice.name] += slice.elements;
+      }
+    }
+    for (std::size_t layer = 0; layer < elements.size(); ++layer) {
+      EXPECT_EQ(covered.at(std::to_string(layer)), elements[layer]) << bucket_bytes;
+    }
+  }
+}
+
+TEST(WeightBuckets, EqualOwnersSendDirectly) {
+  const std::vector<int64_t> elements(4, 1'000'000);
+  for (const WeightBucket& bucket :
+       make_weight_buckets(weights_of_replicas(elements, {0, 1, 2, 3}, 4), 0)) {
+    EXPECT_EQ(bucket.hub, bucket.owner);
+  }
+}
+
+// The first has the shares of VGG-16's classifier, and the second those of adapters in the script.
+TEST(WeightBuckets, NoLinkCarriesMuchMoreThanAllWeights) {
+  const std::vector<int64_t> elements = {50'000, 180'000, 590'000, 1'050'000, 10'000};
+  const int64_t all_bytes = 4 * std::reduce(elements.begin(), elements.end());
+  for (const std::vector<int>& owners : {std::vector{0, 1, 3, 6, 7}, {0, 0, 0, 0, 0}}) {
+    const std::vector<int64_t> sent =
+        sent_by_process(make_weight_buckets(weights_of_replicas(elements, owners, 8), 32768), 8);
+    EXPECT_EQ(std::reduce(sent.begin(), sent.end()), 7 * all_bytes);
+    EXPECT_LE(std::ranges::max(sent), all_bytes * 11 / 10);
+  }
+}
+
+TEST(WeightBuckets, AHugeModelOnASlowLinkHasFewEnough) {
+  const std::vector<SharedWeight> weights =
+      weights_of_replicas({4'000'000'000, 4'000'000'000}, {0, 1}, 2);
+  EXPECT_LE(make_weight_buckets(weights, bucket_bytes_for(1e5)).size(), 2048U);
+}
+
+}  // namespace
+}  // namespace millrace
