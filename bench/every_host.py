@@ -15,8 +15,8 @@ import signal
 import statistics
 import sys
 import tempfile
-from collections.abc import Iterator
-from dataclasses import replace
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,7 +25,7 @@ from hosts.limits import cpu_quota
 from hosts.network import Network
 from hosts.settings import SETTINGS, USUAL_RATE, Setting, Side
 from hosts.shapes import TINY
-from speed.link import linked_namespaces
+from speed.link import linked_namespaces, set_rates
 from speed.machine import describe_machine
 from speed.processes import RunError
 from speed.report import paired_ratios
@@ -33,11 +33,16 @@ from speed.resident import ResidentJob
 from speed.sections import update
 from speed.timing import alternate
 
-RESULTS = Path(__file__).with_suffix(".json")
 PAGE = Path(__file__).absolute().parents[1] / "docs/performance.md"
 HEADER = "| Training | Hosts (cores each) | Step, s | Predicted, s | Speedup over |"
 WARM_STEPS = 6  # after which Millrace has corrected its plan
+PIPEDREAM_DDP_SPEEDUP = 1.4
 LOSS_TOLERANCE = 2e-3  # relative; DDP rounds its gradients to float16
+
+
+def setup_of(setting: Setting, side: Side) -> dict[str, object]:
+    setup = {key: getattr(setting, key) for key in ("shape", "lora", "calls", "task")}
+    return setup | {"script": "scaling", "kind": side.kind, "parallel": side.parallel}
 
 
 @contextlib.contextmanager
@@ -52,8 +57,7 @@ def started(
     with contextlib.ExitStack() as stack:
         quotas = [stack.enter_context(cpu_quota(f"{tag}{host}")) for host in range(len(side.cores))]
         job = stack.enter_context(network.job(len(quotas), is_millrace, quotas))
-        setup = {key: getattr(setting, key) for key in ("shape", "lora", "calls")}
-        job.ask(setup | {"script": "scaling", "kind": side.kind, "parallel": side.parallel})
+        job.ask(setup_of(setting, side))
         is_planned = is_millrace and len(quotas) > 1
         replies = [] if is_planned else job.ask(WARM_STEPS)
         for quota, cores in zip(quotas, side.cores, strict=True):
@@ -68,10 +72,27 @@ def mean_losses(replies: list[Any]) -> list[float]:
     return list(map(statistics.mean, zip(*known, strict=True)))
 
 
+def check_losses(sides: list[list[float]]) -> None:
+    for losses in zip(*sides, strict=False):
+        if not math.isclose(min(losses), max(losses), rel_tol=LOSS_TOLERANCE):
+            raise RunError(f"the losses differ: {sides}")
+
+
+def find_rate(spaces: list[str], turns: Mapping[str, Callable[[], float]]) -> str:
+    """Slows the links until float32 DDP has PipeDream's speedup over one host. Returns their rate."""
+    wanted_s, mbit = turns["PyTorch on one host"]() / PIPEDREAM_DDP_SPEEDUP, 40.0
+    for _ in range(2):
+        set_rates(spaces, f"{mbit:.1f}mbit")
+        mbit *= turns["float32 DDP"]() / wanted_s
+    set_rates(spaces, rate := f"{mbit:.1f}mbit")
+    return rate
+
+
 def measure(setting: Setting, rounds: int, folder: Path) -> dict[str, Any]:
     """The hosts keep their caches in ``folder``, so that later settings start sooner."""
     hosts = max(len(side.cores) for side in setting.sides.values())
-    found: dict[str, dict[str, Any]] = {}
+    found: dict[str, dict[str, Any]] = {name: {} for name in setting.sides}
+    rate = setting.rate
 
     def turn(name: str, job: ResidentJob) -> float:
         # The first step after a pause starts with empty pipelines and caches. That does not matter for one
@@ -83,12 +104,16 @@ def measure(setting: Setting, rounds: int, folder: Path) -> dict[str, Any]:
         return float(statistics.mean(each for reply in replies for each in reply["seconds"][untimed:]))
 
     with contextlib.ExitStack() as stack:
-        spaces = stack.enter_context(linked_namespaces(setting.rate, hosts))
-        network, turns, placed = Network(spaces, folder), {}, {}
-        for name, side in setting.sides.items():
+        spaces = stack.enter_context(linked_namespaces(rate or USUAL_RATE, hosts))
+        network, placed = Network(spaces, folder), {}
+        turns: dict[str, Callable[[], float]] = {}
+        for name, side in reversed(list(setting.sides.items())):
+            if side.kind == "millrace" and rate is None:  # before it measures the links
+                rate = find_rate(spaces, turns)
             job, replies = stack.enter_context(started(network, setting, name, side))
             found[name], turns[name] = {"losses": mean_losses(replies)}, partial(turn, name, job)
             if side.kind == "millrace" and len(side.cores) > 1:
+                found[name]["first_steps_s"] = replies[0]["seconds"]
                 placed[name] = job
         for name, seconds in alternate(turns, rounds).items():
             found[name]["step_s"] = seconds
@@ -99,10 +124,15 @@ def measure(setting: Setting, rounds: int, folder: Path) -> dict[str, Any]:
         for name, job in placed.items():
             (found[name]["trace"],) = job.ask(None)
     exact = [found[name]["losses"] for name, side in setting.sides.items() if "schedule" not in side.parallel]
-    for losses in zip(*exact, strict=False):
-        if not math.isclose(min(losses), max(losses), rel_tol=LOSS_TOLERANCE):
-            raise RunError(f"the losses differ: {exact}")
-    return {"machine": describe_machine(len(os.sched_getaffinity(0))), "sides": found}
+    check_losses(exact)
+    return {"machine": describe_machine(len(os.sched_getaffinity(0))), "rate": rate, "sides": found}
+
+
+def describe_hosts(cores: tuple[float, ...], rate: str | None) -> str:
+    hosts = f"{len(cores)} ({', '.join(map(str, cores if len(set(cores)) > 1 else cores[:1]))})"
+    if rate in (USUAL_RATE, None):
+        return hosts
+    return f"{hosts}, {str(rate).replace('gbit', ' Gbit/s').replace('mbit', ' Mbit/s')}"
 
 
 def row(setting: Setting, found: dict[str, Any]) -> str:
@@ -114,51 +144,64 @@ def row(setting: Setting, found: dict[str, Any]) -> str:
         label = f"`{name.split()[0]}={len(cores)}`" if name.endswith("by hand") else name
         speedups.append(f"{label} {statistics.median(ratios):.2f}")
     predicted = next((line.split()[1] for line in own["layout"].splitlines() if line.startswith("step")), "")
-    hosts = f"{len(cores)} ({', '.join(map(str, cores if len(set(cores)) > 1 else cores[:1]))})"
-    if setting.rate != USUAL_RATE:
-        hosts += ", " + setting.rate.replace("gbit", " Gbit/s").replace("mbit", " Mbit/s")
+    hosts = describe_hosts(cores, found.get("rate", setting.rate))
     step = f"{statistics.median(own['step_s']):.3g}"
     return f"| {' | '.join([setting.title, hosts, step, predicted, ', '.join(speedups)])} |"
 
 
-def table(results: dict[str, Any]) -> str:
-    rows = [row(setting, results[name]) for name, setting in SETTINGS.items() if name in results]
-    return "\n".join([HEADER, "| --- " * 5 + "|", *rows]) + "\n"
+@dataclass(frozen=True)
+class Benchmark:
+    """``name`` is that of its results, and of its section in the page."""
+
+    name: str
+    header: str
+    settings: Mapping[str, Setting]
+    measure: Callable[[Setting, int, Path], dict[str, Any]]
+    row: Callable[[Setting, dict[str, Any]], str]
+
+    def table(self, results: dict[str, Any]) -> str:
+        rows = [
+            self.row(setting, results[name]) for name, setting in self.settings.items() if name in results
+        ]
+        return "\n".join([self.header, "| --- " * (self.header.count("|") - 1) + "|", *rows]) + "\n"
+
+    def main(self, description: str) -> None:
+        parser = argparse.ArgumentParser(description=description)
+        parser.add_argument("settings", nargs="*", metavar="SETTING", help=f"of: {', '.join(self.settings)}")
+        parser.add_argument("--rounds", type=int, default=5)
+        parser.add_argument(
+            "--tiny", action="store_true", help="use a tiny Llama, to try the benchmark itself"
+        )
+        parser.add_argument(
+            "--json", type=Path, help="keep the results in this file, and leave the page as it is"
+        )
+        args = parser.parse_args()
+        if unknown := set(args.settings) - set(self.settings):
+            parser.error(f"unknown setting: {', '.join(sorted(unknown))}")
+        if args.tiny and not args.json:
+            parser.error("--tiny needs --json")
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the namespaces are removed
+        path = args.json or Path(__file__).with_name(f"{self.name}.json")
+        results = json.loads(path.read_text()) if path.exists() else {}
+        failed = []
+        with tempfile.TemporaryDirectory() as folder:
+            for name in args.settings:
+                setting = replace(self.settings[name], shape=TINY) if args.tiny else self.settings[name]
+                try:
+                    results[name] = self.measure(setting, args.rounds, Path(folder))
+                except RunError as error:
+                    print(f"{name}: {error}", file=sys.stderr, flush=True)
+                    failed.append(name)
+                    continue
+                path.write_text(json.dumps(results, indent=1) + "\n")
+                print(self.row(setting, results[name]), flush=True)
+        if not args.json:
+            update(PAGE, {self.name: self.table(results)})
+        if failed:
+            sys.exit(f"failed: {', '.join(failed)}")
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("settings", nargs="*", metavar="SETTING", help=f"of: {', '.join(SETTINGS)}")
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--tiny", action="store_true", help="use a tiny Llama, to try the benchmark itself")
-    parser.add_argument(
-        "--json", type=Path, help="keep the results in this file, and leave the page as it is"
-    )
-    args = parser.parse_args()
-    if unknown := set(args.settings) - set(SETTINGS):
-        parser.error(f"unknown setting: {', '.join(sorted(unknown))}")
-    if args.tiny and not args.json:
-        parser.error("--tiny needs --json")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the namespaces are removed
-    path = args.json or RESULTS
-    results = json.loads(path.read_text()) if path.exists() else {}
-    failed = []
-    with tempfile.TemporaryDirectory() as folder:
-        for name in args.settings:
-            setting = replace(SETTINGS[name], shape=TINY) if args.tiny else SETTINGS[name]
-            try:
-                results[name] = measure(setting, args.rounds, Path(folder))
-            except RunError as error:
-                print(f"{name}: {error}", file=sys.stderr, flush=True)
-                failed.append(name)
-                continue
-            path.write_text(json.dumps(results, indent=1) + "\n")
-            print(row(setting, results[name]), flush=True)
-    if not args.json:
-        update(PAGE, {"every_host": table(results)})
-    if failed:
-        sys.exit(f"failed: {', '.join(failed)}")
-
+BENCHMARK = Benchmark("every_host", HEADER, SETTINGS, measure, row)
 
 if __name__ == "__main__":
-    main()
+    BENCHMARK.main(__doc__)

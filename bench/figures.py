@@ -56,7 +56,7 @@ def sections() -> dict[Path, Sections]:
         docs / "performance.md": {
             **against_pytorch.sections(),
             "start_up": summaries.start_up(),
-            "every_host": every_host.table(raw_results("every_host")),
+            "every_host": every_host.BENCHMARK.table(raw_results("every_host")),
             "sealing": summaries.sealing(),
             "inexact_training": summaries.inexact_training(),
             "larger_than_memory": summaries.larger_than_memory(),

@@ -1,4 +1,4 @@
-"""The settings of bench/every_host.py. The first side of each is compared with the others."""
+"""The settings of every_host.py and whole_runs.py. The first side of each is compared with the others."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -12,7 +12,7 @@ _ONE_THREAD = {"workers": 1, "threads": 1}  # what Millrace chooses under such a
 
 @dataclass(frozen=True)
 class Side:
-    """``kind`` is "millrace", "eager", "ddp" or "pipeline". ``cores`` are each host's quota."""
+    """``kind`` is "millrace", "eager", "ddp", "ddp-float32" or "pipeline". ``cores`` are the quotas."""
 
     kind: str
     cores: tuple[float, ...]
@@ -21,15 +21,20 @@ class Side:
 
 @dataclass(frozen=True)
 class Setting:
-    """A ``shape`` of None stands for VGG-16. A step has ``calls`` calls, and a turn ``steps`` timed steps."""
+    """The model is a ``task`` of scripts/tasks.py, or else a Llama. A ``shape`` of None stands for VGG-16.
+
+    A step has ``calls`` calls, and a turn ``steps`` timed steps. Without a ``rate``, the link is that of
+    PipeDream's VGG-16, on which DDP in float32 is 1.4 times as fast as one host.
+    """
 
     title: str
     sides: Mapping[str, Side]
     shape: Shape | None = LLAMA_14M
     lora: bool = False
     calls: int = 1
-    rate: str = USUAL_RATE
+    rate: str | None = USUAL_RATE
     steps: int = 2
+    task: str | None = None
 
 
 def _sides(hosts: int, cores: float, *others: str, **parallel: object) -> dict[str, Side]:
@@ -43,6 +48,7 @@ def _unequal_sides(every: tuple[float, ...], *others: str, **parallel: object) -
         "one host": Side("millrace", (cores,), _ONE_THREAD),
         "PyTorch on one host": Side("eager", (cores,)),
         "DDP": Side("ddp", every),
+        "float32 DDP": Side("ddp-float32", every),
         "pipelining": Side("pipeline", every),
         "unencrypted": Side("millrace", every, parallel | {"encrypt": False}),
         "the exact plan": Side("millrace", every),
@@ -108,6 +114,21 @@ SETTINGS = {
         "full, SmolLM2-135M's shape", _sides(2, 1, "one host", "pipelining"), SMOLLM2_135M, steps=1
     ),
     "vgg-16": Setting("VGG-16, `stages=2`", _sides(2, 1, "pipelining", stages=2), None, steps=1),
+    "pipedream": Setting(
+        "VGG-16 with an eighth of the channels",
+        _sides(8, _SLOW, "float32 DDP", "DDP", "PyTorch on one host"),
+        rate=None,
+        task="vgg",
+    ),
+    "pipedream-replicas": Setting(
+        "the same, `replicas=8`",
+        _sides(8, _SLOW, "float32 DDP", "PyTorch on one host", replicas=8),
+        rate=None,
+        task="vgg",
+    ),
+    "resnet": Setting("ResNet-18", _sides(4, 0.44, "DDP", *_BY_HAND), rate="300mbit", steps=1, task="resnet"),
+    "vit": Setting("ViT-tiny", _sides(4, 0.44, "DDP", *_BY_HAND), rate="100mbit", steps=1, task="vit"),
+    "t5": Setting("a small T5", _unequal_sides((0.44, 0.66, 0.44, 0.22), *_BY_HAND), steps=1, task="t5"),
     "delay": Setting("full, one step of delay", _sides(8, _SLOW, "the exact plan", **_DELAY)),
     "delay-slow": Setting(
         "LoRA, one step of delay", _sides(8, _SLOW, "the exact plan", **_DELAY), lora=True, rate="10mbit"
@@ -120,4 +141,10 @@ SETTINGS = {
     "too-large": Setting(
         "full, fits no host", _sides(3, 0.6, "stages by hand", memory_bytes=2e8), rate="100mbit", steps=1
     ),
+}
+
+WHOLE_RUNS = {
+    "full-4": Setting("full", _sides(4, 0.44, "DDP", "pipelining"), steps=100),
+    "full-8": Setting("full", _sides(8, _SLOW, "DDP", "pipelining"), steps=100),
+    "lora-4": Setting("LoRA", _sides(4, 0.44, "DDP"), lora=True, steps=100),
 }

@@ -1,4 +1,4 @@
-"""The script of bench/every_host.py. It reports once it has a model, and then after each turn of steps."""
+"""The script of every_host.py and whole_runs.py. It reports once it has a model, and after each turn."""
 
 import itertools
 import json
@@ -18,14 +18,19 @@ from torch.nn import functional as F
 from .common import LEARNING_RATE, Report, Setup, llama, lora_config, parallelized, tokens
 from .images import ImagePipeline, images, vgg16
 from .pipeline import Pipeline
+from .tasks import TASKS
 
 Step = Callable[[int], float | None]  # computes a step's gradients, and returns its loss if it has it
 
 _LORA_RANK = 4
+_BATCHES = 4  # of a task; they are made beforehand, as a loader's processes would
 _DDP_BUCKET_MB = 4  # so that the exchange overlaps with the backward pass of a small model
 
 
 def _model(setup: Setup) -> Any:
+    if setup["task"]:
+        torch.manual_seed(0)
+        return TASKS[setup["task"]].model().train()
     if setup["shape"] is None:
         return vgg16()
     model = llama(setup["shape"])
@@ -56,6 +61,17 @@ def _own_loop(model: Any, setup: Setup, rank: int = 0, copies: int = 1) -> Step:
             total += loss.item()
         return total
 
+    def of_task(step: int) -> float:
+        batch = batches[step % len(batches)]
+        loss = model(**{name: each.chunk(copies)[rank] for name, each in batch.items()})["loss"]
+        loss.backward()
+        return float(loss.item())
+
+    if setup["task"]:
+        batches = [
+            TASKS[setup["task"]].batch(torch.Generator().manual_seed(seed)) for seed in range(_BATCHES)
+        ]
+        return of_task
     return of_images if setup["shape"] is None else of_tokens
 
 
@@ -67,11 +83,12 @@ def _side(model: Any, setup: Setup) -> tuple[Any, Step]:
     if setup["kind"] == "eager":
         return model, _own_loop(model, setup)
     dist.init_process_group("gloo")
-    if setup["kind"] == "ddp":
+    if setup["kind"].startswith("ddp"):
         wrapped = torch.nn.parallel.DistributedDataParallel(
             model, gradient_as_bucket_view=True, bucket_cap_mb=_DDP_BUCKET_MB
         )
-        wrapped.register_comm_hook(None, fp16_compress_hook)
+        if setup["kind"] == "ddp":
+            wrapped.register_comm_hook(None, fp16_compress_hook)
         return wrapped, _own_loop(wrapped, setup, dist.get_rank(), dist.get_world_size())
     if setup["shape"] is None:
         stage = ImagePipeline(model)
@@ -86,7 +103,11 @@ def _layout(module: Any, setup: Setup) -> dict[str, str]:
     import millrace
 
     rows = str(millrace.explain(module)).splitlines()
-    return {"layout": "\n".join(row for row in rows if row.split()[0] in ("plan", "host", "step"))}
+    return {
+        "layout": "\n".join(
+            row for row in rows if row.split()[0] in ("plan", "host", "step", "traffic", "start")
+        )
+    }
 
 
 def _traced_step() -> dict[str, Any]:
@@ -116,6 +137,6 @@ def train(setup: Setup, report: Report) -> None:
             optimizer.zero_grad()
             ends_s.append(time.perf_counter())
         seconds = [end_s - start_s for start_s, end_s in itertools.pairwise(ends_s)]
-        count = report(seconds=seconds, losses=losses, **_layout(module, setup))
+        count = report(start_s=ends_s[0], seconds=seconds, losses=losses, **_layout(module, setup))
         while count is None:
             count = report(**_traced_step())

@@ -1,0 +1,80 @@
+#!/usr/bin/env python3
+"""Times whole runs on several hosts, from the command to the last step, and rewrites their table.
+
+The hosts are those of every_host.py, and so are the requirements. Each run starts new processes with empty
+caches, under their quotas. The sides take turns. Without a setting, it only writes the table.
+"""
+
+import contextlib
+import itertools
+import os
+import statistics
+import tempfile
+import time
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import every_host
+from hosts.limits import cpu_quota
+from hosts.network import Network
+from hosts.settings import WHOLE_RUNS, Setting, Side
+from speed.link import linked_namespaces
+from speed.machine import describe_machine
+from speed.report import paired_ratios
+from speed.timing import alternate
+
+HEADER = "| Training | Hosts (cores each) | Runs | Third step, s | Last step, s | Speedup over |"
+
+
+def run_once(spaces: list[str], setting: Setting, side: Side, folder: Path) -> dict[str, Any]:
+    """Returns when each step has ended, in seconds since the command."""
+    with contextlib.ExitStack() as stack:
+        network = Network(spaces, Path(stack.enter_context(tempfile.TemporaryDirectory(dir=folder))))
+        quotas = [stack.enter_context(cpu_quota(f"whole{host}")) for host in range(len(side.cores))]
+        for quota, cores in zip(quotas, side.cores, strict=True):
+            quota.limit(cores)
+        start_s = time.perf_counter()
+        job = stack.enter_context(network.job(len(quotas), side.kind == "millrace", quotas))
+        job.ask(every_host.setup_of(setting, side))
+        replies = job.ask(setting.steps)
+        for quota in quotas:
+            quota.lift()
+    last = max(replies, key=lambda reply: reply["start_s"] + sum(reply["seconds"]))
+    _, *ends_s = itertools.accumulate(last["seconds"], initial=last["start_s"] - start_s)
+    losses = every_host.mean_losses(replies)
+    print(f"{side.kind}: {ends_s[0]:.1f} s to the first step, {ends_s[-1]:.1f} s to the last", flush=True)
+    return {"ends_s": [round(each, 2) for each in ends_s], "losses": losses, "layout": last["layout"]}
+
+
+def measure(setting: Setting, rounds: int, folder: Path) -> dict[str, Any]:
+    hosts = max(len(side.cores) for side in setting.sides.values())
+    assert setting.rate is not None
+    with linked_namespaces(setting.rate, hosts) as spaces:
+        turns = {
+            name: partial(run_once, spaces, setting, side, folder) for name, side in setting.sides.items()
+        }
+        runs = alternate(turns, rounds)
+    every_host.check_losses([run.pop("losses") for own in runs.values() for run in own])
+    return {"machine": describe_machine(len(os.sched_getaffinity(0))), "sides": runs}
+
+
+def row(setting: Setting, found: dict[str, Any]) -> str:
+    (first, own), *others = found["sides"].items()
+
+    def ends_s(runs: list[dict[str, Any]], step: int) -> list[float]:
+        return [run["ends_s"][step] for run in runs]
+
+    speedups = [
+        f"{name} {statistics.median(paired_ratios(ends_s(own, -1), ends_s(runs, -1))):.2f}"
+        for name, runs in others
+    ]
+    times = [f"{statistics.median(ends_s(own, step)):.0f}" for step in (2, -1)]
+    hosts = every_host.describe_hosts(setting.sides[first].cores, setting.rate)
+    return f"| {' | '.join([setting.title, hosts, str(len(own)), *times, ', '.join(speedups)])} |"
+
+
+BENCHMARK = every_host.Benchmark("whole_runs", HEADER, WHOLE_RUNS, measure, row)
+
+if __name__ == "__main__":
+    BENCHMARK.main(__doc__)
