@@ -101,7 +101,7 @@ class Hosts:
             self.real = real = self.truth.predict(self.costs, {}, self.main.prediction.fields)
             passes_s, busy_s = real.step_s - real.script_s + wait_s(), dict(enumerate(real.busy_s.values()))
             step = SimpleNamespace(seconds=passes_s + real.script_s + pause_s, passes_s=passes_s, calls=1)
-            step.busy_s = busy_s.copy
+            step.busy_s, step.start_s = busy_s.copy, 0
             self.replanner.end_step()
             self.main.placed.meter.steps.append(step)
             self.main.placed.meter.count += 1

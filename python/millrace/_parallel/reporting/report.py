@@ -65,7 +65,7 @@ class Explanation:
         return Path(path)
 
     def save_transfers(self, path: str | os.PathLike[str] = "transfers.json") -> Path:
-        """Writes a trace of the messages between hosts that the ``traffic`` row counts. Returns its path."""
+        """Writes a trace of the messages between hosts in the last measured steps, and returns its path."""
         if not self._transfers:
             raise invalid("no transfers have been measured; that takes a few training steps across hosts")
         Path(path).write_text(self._transfers, encoding="utf-8")

@@ -115,7 +115,7 @@ class PlacedWorkers(Workers):
 
     def _describe_hosts(self) -> HostRows:
         with self.lock:
-            transfers, _ = self._replanner.transfers or ("", 0)
+            transfers, _ = self._replanner.transfers or ("", ())
             return HostRows(self._status.rows(), self._status.conclusion(), transfers)
 
     def _update_device_map(self) -> None:

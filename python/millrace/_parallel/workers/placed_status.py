@@ -108,12 +108,13 @@ class PlacedStatus:
             return
         (trace, steps), sizes = self._replanner.transfers, Counter[str]()
         for each in json.loads(trace).get("transfers", ()):
-            sizes[each["content"]] += each["bytes"]
+            if any(0 <= each["end_s"] - step.start_s < step.seconds for step in steps):
+                sizes[each["content"]] += each["bytes"]
         largest = [
             (name, size) for name, size in sizes.most_common() if size > _NOTABLE_SHARE * sizes.total()
         ]
         if largest:
-            parts = (f"{byte_count(size / steps)} of {name}" for name, size in largest)
+            parts = (f"{byte_count(size / len(steps))} of {name}" for name, size in largest)
             yield "traffic", f"{', '.join(parts)} per step"
 
     def _start_row(self) -> Iterator[tuple[str, str]]:

@@ -28,13 +28,13 @@ _LOADED_KEYS = ("schedule", "microbatches", "recompute", "pending_calls")  # tho
 
 
 class Replanner:
-    """``transfers`` is the trace of the last correction, with the number of its steps.
+    """``transfers`` is the trace of the last correction, with the steps that it was taken for.
 
     ``step_before_slowdown`` is the step at that correction, while it measures what has slowed it since.
     """
 
     def __init__(self, placement: Placement, plans: PlacedPlans, report: Report) -> None:
-        self.transfers: tuple[str, int] | None = None
+        self.transfers: tuple[str, Sequence[MeasuredStep]] | None = None
         self.step_before_slowdown: float | None = None
         self._placement, self._plans, self._report = placement, plans, report
         self._extra_work, self._reviews = report.timeline.extra_work, plans.reviews
@@ -109,8 +109,8 @@ class Replanner:
         calls = statistics.median_low(step.calls for step in steps)
         planner.optimizer = replace(planner.optimizer, calls=calls)
         latest = steps[-_FEW_STEPS:]
-        trace = self._placement.fleet.transfers(sum(step.seconds for step in latest))
-        is_first, self.transfers = self.transfers is None, (trace, len(latest))
+        trace = self._placement.fleet.transfers(time.monotonic() - latest[0].start_s)
+        is_first, self.transfers = self.transfers is None, (trace, latest)
         slowed = cluster.correct_links(trace)
         plan = planner.predict(main.costs, taken, main.prediction.fields)
         measured = [

@@ -16,6 +16,7 @@ _MOST_PHASES = 512
 class MeasuredStep:
     """``passes_s`` is the time in which the script has waited for the plan's calls."""
 
+    start_s: float = 0
     seconds: float = 0
     passes_s: float = 0
     calls: int = 0
@@ -39,7 +40,7 @@ class StepMeter:
     def __init__(self) -> None:
         self.steps, self.count = deque[MeasuredStep](maxlen=KEPT_STEPS), 0
         self._step: MeasuredStep | None = None  # nothing is recorded before a step has ended
-        self._start_s, self.is_timed = 0.0, False
+        self.is_timed = False
 
     def expect_reading(self, count: float) -> None:
         """Times the next step if it will be among ``steps`` when there have been ``count``."""
@@ -65,7 +66,7 @@ class StepMeter:
         if step is not None and not step.calls:  # a second optimizer's
             return
         if step is not None and is_typical:
-            step.seconds = now_s - self._start_s
+            step.seconds = now_s - step.start_s
             self.steps.append(step)
             self.count += 1
-        self._step, self._start_s = MeasuredStep(), now_s
+        self._step = MeasuredStep(now_s)
