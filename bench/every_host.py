@@ -11,6 +11,7 @@ import contextlib
 import json
 import math
 import os
+import re
 import signal
 import statistics
 import sys
@@ -128,8 +129,9 @@ def measure(setting: Setting, rounds: int, folder: Path) -> dict[str, Any]:
     return {"machine": describe_machine(len(os.sched_getaffinity(0))), "rate": rate, "sides": found}
 
 
-def describe_hosts(cores: tuple[float, ...], rate: str | None) -> str:
-    hosts = f"{len(cores)} ({', '.join(map(str, cores if len(set(cores)) > 1 else cores[:1]))})"
+def describe_hosts(cores: tuple[float, ...], rate: str | None, machine: str) -> str:
+    kind = " ".join([str(len(cores)), *re.findall("Xeon|EPYC", machine)])
+    hosts = f"{kind} ({', '.join(map(str, cores if len(set(cores)) > 1 else cores[:1]))})"
     if rate in (USUAL_RATE, None):
         return hosts
     return f"{hosts}, {str(rate).replace('gbit', ' Gbit/s').replace('mbit', ' Mbit/s')}"
@@ -144,7 +146,7 @@ def row(setting: Setting, found: dict[str, Any]) -> str:
         label = f"`{name.split()[0]}={len(cores)}`" if name.endswith("by hand") else name
         speedups.append(f"{label} {statistics.median(ratios):.2f}")
     predicted = next((line.split()[1] for line in own["layout"].splitlines() if line.startswith("step")), "")
-    hosts = describe_hosts(cores, found.get("rate", setting.rate))
+    hosts = describe_hosts(cores, found.get("rate", setting.rate), found["machine"])
     step = f"{statistics.median(own['step_s']):.3g}"
     return f"| {' | '.join([setting.title, hosts, step, predicted, ', '.join(speedups)])} |"
 

@@ -9,6 +9,7 @@ import every_host
 import llama_link
 import lossy_codecs
 import scaling
+import whole_runs
 from experiments.harness import page as papers
 from hosts.settings import SETTINGS, USUAL_RATE
 from speed import page as against_pytorch
@@ -57,6 +58,7 @@ def sections() -> dict[Path, Sections]:
             **against_pytorch.sections(),
             "start_up": summaries.start_up(),
             "every_host": every_host.BENCHMARK.table(raw_results("every_host")),
+            "whole_runs": whole_runs.BENCHMARK.table(raw_results("whole_runs")),
             "sealing": summaries.sealing(),
             "inexact_training": summaries.inexact_training(),
             "larger_than_memory": summaries.larger_than_memory(),

@@ -70,7 +70,7 @@ def row(setting: Setting, found: dict[str, Any]) -> str:
         for name, runs in others
     ]
     times = [f"{statistics.median(ends_s(own, step)):.0f}" for step in (2, -1)]
-    hosts = every_host.describe_hosts(setting.sides[first].cores, setting.rate)
+    hosts = every_host.describe_hosts(setting.sides[first].cores, setting.rate, found["machine"])
     return f"| {' | '.join([setting.title, hosts, str(len(own)), *times, ', '.join(speedups)])} |"
 
 
