@@ -1,12 +1,19 @@
 #include "millrace/call/profile.h"
 
+#include <ATen/ops/arange.h>
+#include <ATen/ops/zeros.h>
+#include <c10/util/accumulate.h>
+
 #include <algorithm>
+#include <functional>
 #include <map>
+#include <string>
 #include <tuple>
 #include <utility>
 #include <vector>
 
 #include "millrace/base/median.h"
+#include "millrace/model/convert/signature.h"
 #include "millrace/model/device.h"
 #include "millrace/profiler/fixed_costs.h"
 #include "millrace/profiler/measure_peak.h"
@@ -103,6 +110,8 @@ Profile profile_call(const Model& model, const Batch& example, int64_t samples, 
     constexpr double kGroupShare = 0.25;
     request.group_bytes =
         std::clamp<int64_t>(static_cast<int64_t>(kGroupShare * *free), 1, request.group_bytes);
+  } else {
+    request.group_bytes = 0;  // so that each kind of layer is timed once
   }
   const bool is_divisible = samples < example.samples();
   // Under a quota or beside other work, a second of processor time takes longer than a second.
@@ -135,6 +144,40 @@ Profile profile_call(const Model& model, const Batch& example, int64_t samples, 
     note_fixed_shares(profile, measure(fewer_samples(samples)));
   }
   return profile;
+}
+
+StateDict with_made_up_weights(const Document& manifest, StateDict tensors) {
+  std::multimap<int64_t, std::tuple<std::string, at::ScalarType, std::vector<int64_t>>,
+                std::greater<>>
+      by_size;
+  for (Reader& entry : Reader(manifest).objects("tensors")) {
+    if (std::string name = entry.text("name"); !tensors.contains(name)) {
+      const std::vector<int64_t> shape = entry.integers("shape");
+      by_size.emplace(c10::multiply_integers(shape),
+                      std::tuple(std::move(name), read_dtype(entry), shape));
+    }
+  }
+  constexpr int64_t kPeriod = 4099;  // a prime, so that rows differ
+  constexpr int64_t kAlignment = 64;
+  constexpr double kAmplitude = 0.03;
+  std::map<at::ScalarType, std::pair<at::Tensor, int64_t>> pools;  // with the next free element
+  for (const auto& [elements, entry] : by_size) {
+    const auto& [name, dtype, shape] = entry;
+    auto& [pool, next] = pools[dtype];
+    if (!pool.defined()) {
+      pool = at::isFloatingType(dtype) ? at::arange(kPeriod, at::kDouble)
+                                             .square()
+                                             .sin()
+                                             .mul(kAmplitude)
+                                             .to(dtype)
+                                             .repeat({elements / kPeriod + 1})
+                                       : at::zeros({elements}, dtype);
+    }
+    next = next + elements > pool.numel() ? 0 : next;
+    tensors[name] = pool.narrow(0, next, elements).view(shape);
+    next += (elements + kAlignment - 1) / kAlignment * kAlignment;
+  }
+  return tensors;
 }
 
 }  // namespace millrace

@@ -15,4 +15,8 @@ namespace millrace {
 Profile profile_call(const Model& model, const Batch& example, int64_t samples, int threads,
                      double flops_per_s, const TrainConfig& train);
 
+// Adds the manifest's other tensors, for timing its layers without its weights. They are small
+// numbers, or zeros for integer codes, and share about as much memory as the largest one takes.
+StateDict with_made_up_weights(const Document& manifest, StateDict tensors);
+
 }  // namespace millrace

@@ -106,8 +106,11 @@ CallProgram::CallProgram(Model model, Plan plan, const std::vector<int>& local_r
 
   const std::vector<std::vector<int>> layers = stage_layers(plan_, model_);
   make_codecs(options, layers);
-  weight_buckets_ =
-      make_weight_buckets(with_sizes(options.shared_weights, model_), plan_.bucket_bytes);
+  std::vector<SharedWeight> shared = with_sizes(options.shared_weights, model_);
+  const bool allows_rings =
+      options.gradient_codec == nullptr &&
+      std::ranges::all_of(shared, [](const SharedWeight& each) { return each.element_bytes >= 4; });
+  weight_buckets_ = make_weight_buckets(std::move(shared), plan_.bucket_bytes, allows_rings);
   gradient_codec_ = options.gradient_codec;
   const std::vector<int> stage_of_layer = stages_of_layers(plan_, model_);
   for (const int rank : local_ranks) {

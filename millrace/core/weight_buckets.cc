@@ -19,6 +19,7 @@ struct ReaderGroup {
   std::map<int, int64_t> owned_bytes;  // by owner
   std::map<int, int64_t> sent_bytes;   // by process; it receives as many bytes of gradients
   std::vector<std::size_t> relayable;  // buckets of the owners that would send too much
+  bool is_ring = false;
 };
 
 int64_t bytes_of_weight(const SharedWeight& weight) {
@@ -31,6 +32,41 @@ std::vector<int> readers_beside_owner(const SharedWeight& weight) {
   return readers;
 }
 
+// Lets one reader, or the owner, send to all others.
+void route_through(int hub, const std::vector<int>& readers, WeightBucket& bucket) {
+  std::vector<BucketRoute::Hop> hops;
+  for (const int reader : readers) {
+    hops.insert(reader == hub ? hops.begin() : hops.end(),
+                {reader == hub ? bucket.owner : hub, reader});
+  }
+  bucket.weights = bucket.gradients = {hops};
+}
+
+// Each reader sends to the next higher one, so that a link has one connection. For weights the
+// script comes last, because its link then carries the inputs.
+void route_around_ring(std::vector<int> readers, WeightBucket& bucket) {
+  const auto in_order = [&] {
+    BucketRoute route;
+    for (const int reader : readers) {
+      route.hops.push_back({route.hops.empty() ? bucket.owner : route.hops.back().to, reader});
+    }
+    return route;
+  };
+  std::ranges::rotate(readers, std::ranges::upper_bound(readers, bucket.owner));
+  bucket.gradients = in_order();
+  std::ranges::stable_partition(readers, [](int each) { return each != 0; });
+  bucket.weights = in_order();
+  bucket.is_in_ring = true;
+}
+
+// Whether an owner would send more than all of the group's bytes, and there are so many buckets
+// that filling a ring takes a small part of the time.
+bool suits_ring(const ReaderGroup& group, int64_t readers, int64_t bucket_bytes) {
+  constexpr int64_t kLeastBucketsPerReader = 8;
+  return std::ranges::max(std::views::values(group.sent_bytes)) > group.bytes &&
+         group.bytes >= kLeastBucketsPerReader * readers * bucket_bytes;
+}
+
 // Gives buckets to the least busy reader while their owner sends more than the group's bytes, which
 // every reader has to receive anyway. The first layers keep the short route, because a step waits
 // for them at both ends. The script's link also carries the inputs, so it relays nothing.
@@ -38,15 +74,16 @@ void choose_hubs(ReaderGroup& group, std::vector<WeightBucket>& buckets) {
   std::map<int, int64_t>& sent = group.sent_bytes;
   // The buckets that an owner keeps are spread over their layer, so that the hubs start at once.
   std::ranges::stable_sort(group.relayable, {}, [&buckets](std::size_t index) {
-    return std::pair(buckets[index].first_layer, index % buckets[index].readers.size());
+    return std::pair(buckets[index].first_layer, index % buckets[index].weights.hops.size());
   });
   for (const std::size_t index : std::views::reverse(group.relayable)) {
     WeightBucket& bucket = buckets[index];
+    const std::vector<int> readers = bucket.weights.receivers_from(bucket.owner);
     const int hub = std::ranges::min(
-        bucket.readers, {}, [&sent](int each) { return std::pair(each == 0, sent[each]); });
-    const int64_t passed_on = bucket.bytes * (std::ssize(bucket.readers) - 1);
+        readers, {}, [&sent](int each) { return std::pair(each == 0, sent[each]); });
+    const int64_t passed_on = bucket.bytes * (std::ssize(readers) - 1);
     if (sent[bucket.owner] > group.bytes && sent[hub] + passed_on < sent[bucket.owner]) {
-      bucket.hub = hub;
+      route_through(hub, readers, bucket);
       sent[hub] += passed_on;
       sent[bucket.owner] -= passed_on;
     }
@@ -54,6 +91,21 @@ void choose_hubs(ReaderGroup& group, std::vector<WeightBucket>& buckets) {
 }
 
 }  // namespace
+
+std::optional<int> BucketRoute::sender_to(int process) const {
+  const auto found = std::ranges::find(hops, process, &Hop::to);
+  return found == hops.end() ? std::nullopt : std::optional(found->from);
+}
+
+std::vector<int> BucketRoute::receivers_from(int process) const {
+  std::vector<int> receivers;
+  for (const Hop& hop : hops) {
+    if (hop.from == process) {
+      receivers.push_back(hop.to);
+    }
+  }
+  return receivers;
+}
 
 int64_t bucket_bytes_for(double bytes_per_s) {
   constexpr double kBucketS = 0.01;
@@ -63,7 +115,8 @@ int64_t bucket_bytes_for(double bytes_per_s) {
 }
 
 std::vector<WeightBucket> make_weight_buckets(std::vector<SharedWeight> weights,
-                                              int64_t bucket_bytes, int64_t most_buckets) {
+                                              int64_t bucket_bytes, bool allows_rings,
+                                              int64_t most_buckets) {
   std::map<std::vector<int>, ReaderGroup> groups;
   int64_t all_bytes = 0;
   for (const SharedWeight& weight : weights) {
@@ -74,16 +127,19 @@ std::vector<WeightBucket> make_weight_buckets(std::vector<SharedWeight> weights,
     group.owned_bytes[weight.owner] += bytes;
     group.sent_bytes[weight.owner] += bytes * std::ssize(readers_beside_owner(weight));
   }
-  bucket_bytes =
-      std::max(bucket_bytes > 0 ? bucket_bytes : kLargestBucketBytes, all_bytes / most_buckets);
+  bucket_bytes = bucket_bytes > 0 ? bucket_bytes : kLargestBucketBytes;
+  for (auto& [readers, group] : groups) {
+    group.is_ring = allows_rings && suits_ring(group, std::ssize(readers), bucket_bytes);
+  }
+  bucket_bytes = std::max(bucket_bytes, all_bytes / most_buckets);
   std::ranges::stable_sort(weights, {}, &SharedWeight::first_layer);
   std::vector<WeightBucket> buckets;
   std::map<std::tuple<int, const ReaderGroup*, bool, int>, std::size_t> open;  // those with room
   for (const SharedWeight& weight : weights) {
     ReaderGroup& group = groups.at(weight.readers);
     const std::vector<int> readers = readers_beside_owner(weight);
-    const bool may_relay =
-        readers.size() > 1 && group.sent_bytes[weight.owner] > std::max(group.bytes, bucket_bytes);
+    const bool may_relay = !group.is_ring && readers.size() > 1 &&
+                           group.sent_bytes[weight.owner] > std::max(group.bytes, bucket_bytes);
     // Each reader should be able to relay an equal part.
     const int64_t parts = may_relay ? std::ssize(readers) : 1;
     const int64_t capacity = std::min(bucket_bytes, group.owned_bytes[weight.owner] / parts + 1);
@@ -92,8 +148,15 @@ std::vector<WeightBucket> make_weight_buckets(std::vector<SharedWeight> weights,
       const auto [place, is_new] = open.try_emplace(
           {weight.owner, &group, weight.has_gradient, weight.dtype}, buckets.size());
       if (is_new) {
-        buckets.push_back({weight.owner, weight.owner, readers, weight.has_gradient, weight.dtype,
-                           weight.first_layer});
+        buckets.push_back({.owner = weight.owner,
+                           .has_gradient = weight.has_gradient,
+                           .dtype = weight.dtype,
+                           .first_layer = weight.first_layer});
+        if (group.is_ring) {
+          route_around_ring(readers, buckets.back());
+        } else {
+          route_through(weight.owner, readers, buckets.back());
+        }
       }
       if (is_new && may_relay) {
         group.relayable.push_back(place->second);

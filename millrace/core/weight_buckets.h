@@ -2,12 +2,15 @@
 // travels as one message, and chooses their routes. Every process and the simulator derive the same
 // buckets. Pure functions.
 //
-// A bucket's *hub* sends its weights to the readers, and sums their gradients. Usually that is the
-// owner. An owner of large tensors would have the busiest link, so it passes some buckets through
-// other readers. Then no link carries much more than in a ring all-reduce.
+// A route is a tree. Weights go from its root, the owner, to the readers, and gradients are summed
+// on the way back. Usually the owner sends to each reader. An owner of large tensors would then
+// have the busiest link, so readers pass them on: all around a ring if the buckets are many, and
+// otherwise through one reader per bucket, its *hub*. Then no link carries much more than all
+// weights once.
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -26,6 +29,23 @@ struct SharedWeight {
   int dtype = 0;  // only weights of one dtype share a bucket
 };
 
+// The hops from an owner to each other reader. A process is reached before it sends.
+struct BucketRoute {
+  struct Hop {
+    int from = 0;
+    int to = 0;
+  };
+
+  std::vector<Hop> hops{};
+
+  // Nothing for the owner, and for a process that does not read the bucket.
+  std::optional<int> sender_to(int process) const;
+  std::vector<int> receivers_from(int process) const;
+  bool is_relay(int process) const {
+    return sender_to(process) && !receivers_from(process).empty();
+  }
+};
+
 struct WeightBucket {
   // Consecutive elements of a weight.
   struct Slice {
@@ -35,8 +55,9 @@ struct WeightBucket {
   };
 
   int owner = 0;
-  int hub = 0;                 // the owner or a reader
-  std::vector<int> readers{};  // without the owner
+  BucketRoute weights{};
+  BucketRoute gradients{};  // which take the hops backwards
+  bool is_in_ring = false;
   bool has_gradient = false;
   int dtype = 0;
   int first_layer = 0;
@@ -51,7 +72,9 @@ int64_t bucket_bytes_for(double bytes_per_s);
 
 // Returns the buckets by their first layers. Each is complete at `bucket_bytes`, or at the size for
 // a fast link if that is 0. They are larger if there would be many more than `most_buckets`.
+// A ring sends partial sums, so it is allowed only if sending does not round them.
 std::vector<WeightBucket> make_weight_buckets(std::vector<SharedWeight> weights,
-                                              int64_t bucket_bytes, int64_t most_buckets = 2048);
+                                              int64_t bucket_bytes, bool allows_rings,
+                                              int64_t most_buckets = 2048);
 
 }  // namespace millrace

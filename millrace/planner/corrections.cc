@@ -182,4 +182,33 @@ LinkCorrections link_corrections(const Cluster& cluster, LinkCorrections earlier
   return earlier;
 }
 
+Cluster with_measured_links(Cluster cluster, const std::vector<int>& processes,
+                            std::vector<TraceTransfer> transfers) {
+  const auto first_of = [&processes](int process) {
+    return static_cast<int>(std::ranges::find(processes, process) - processes.begin());
+  };
+  for (TraceTransfer& each : transfers) {
+    each.from = first_of(each.from);
+    each.to = first_of(each.to);
+  }
+  const std::vector<double> factors =
+      link_corrections(cluster, {std::vector(processes.size(), 1.0)}, transfers).factors;
+  std::vector<LinkOverride> links;
+  for (int to = 0; !transfers.empty() && to < std::ssize(processes); ++to) {
+    for (int from = 0; from < to; ++from) {
+      const double factor =
+          std::min(factors[first_of(processes[from])], factors[first_of(processes[to])]);
+      if (processes[from] != processes[to] && !is_equal_bandwidth(factor, 1)) {
+        links.push_back({from, to, factor * cluster.bandwidth_between(from, to),
+                         cluster.latency_between(from, to)});
+        std::erase_if(cluster.links, [&](const LinkOverride& each) {
+          return std::minmax(each.from, each.to) == std::minmax(from, to);
+        });
+      }
+    }
+  }
+  cluster.links.append_range(links);
+  return cluster;
+}
+
 }  // namespace millrace

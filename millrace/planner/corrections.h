@@ -29,4 +29,9 @@ struct LinkCorrections {
 LinkCorrections link_corrections(const Cluster& cluster, LinkCorrections earlier,
                                  const std::vector<TraceTransfer>& transfers);
 
+// Returns the cluster with the bandwidths that the transfers show, where those differ beyond the
+// noise. `processes` has each device's, and the transfers' ends are processes.
+Cluster with_measured_links(Cluster cluster, const std::vector<int>& processes,
+                            std::vector<TraceTransfer> transfers);
+
 }  // namespace millrace

@@ -121,9 +121,10 @@ class RunPlanner {
   void tolerating_frozen(const std::function<void()>& step) {
     try {
       step();
-    } catch (const Error&) {
+    } catch (const Error& error) {
       const auto has_frozen = [](const LayerProfile& layer) { return layer.frozen_bytes > 0; };
-      if (!limits_.is_memory_measured || std::ranges::none_of(profile_.layers, has_frozen)) {
+      if (!is_memory_shortage(error) || !limits_.is_memory_measured ||
+          std::ranges::none_of(profile_.layers, has_frozen)) {
         throw;
       }
       profile_ = with_frozen_share(std::move(profile_), 0);

@@ -10,7 +10,7 @@
 #include "millrace/base/find_entry.h"
 #include "millrace/base/text.h"
 #include "millrace/planner/internal/given_stages.h"
-#include "millrace/planner/memory/trial.h"
+#include "millrace/planner/internal/requests.h"
 #include "millrace/planner/planner.h"
 #include "millrace/schedule/placed_schedules.h"
 #include "millrace/sim/link_codecs.h"

@@ -3,7 +3,6 @@
 #include <c10/util/safe_numerics.h>
 
 #include <algorithm>
-#include <cctype>
 #include <cstring>
 #include <functional>
 #include <utility>
@@ -11,13 +10,13 @@
 #include "millrace/base/text.h"
 #include "millrace/model/convert/graph_reader.h"
 #include "millrace/model/layer.h"
+#include "millrace/remote/weight_cache.h"
 
 namespace millrace::remote {
 namespace {
 
 constexpr int64_t kMostBytes = int64_t{1} << 48U;
 constexpr int64_t kMostDevices = 1024;
-constexpr std::size_t kChecksumDigits = 64;
 
 [[noreturn]] void reject_message(const std::string& what) {
   throw Error(ErrorCode::kInvalidArgument, "a message from the script has " + what);
@@ -93,8 +92,7 @@ int read_device(Reader& reader) {
 // It becomes the name of a file.
 std::string read_checksum(Reader& reader) {
   std::string checksum = reader.text("checksum");
-  const auto is_digit = [](unsigned char c) { return std::isxdigit(c) != 0; };
-  if (checksum.size() != kChecksumDigits || !std::ranges::all_of(checksum, is_digit)) {
+  if (!is_checksum(checksum)) {
     reject_message("a malformed checksum");
   }
   return checksum;
@@ -175,6 +173,18 @@ LoadProgram read_load(Reader& reader, std::string_view& payload) {
   return command;
 }
 
+std::map<std::string, TensorRef> read_named_refs(Reader& reader) {
+  const Value* tensors = reader.raw("tensors");
+  if (tensors == nullptr || tensors->kind != Value::Kind::kObject) {
+    reject_message("a call without tensors");
+  }
+  std::map<std::string, TensorRef> refs;
+  for (const auto& [name, ref] : tensors->object) {
+    refs[name] = read_ref(ref);
+  }
+  return refs;
+}
+
 StartCall read_call(Reader& reader) {
   StartCall command{.call = reader.integer("call"),
                     .program = reader.integer("program"),
@@ -189,13 +199,7 @@ StartCall read_call(Reader& reader) {
                            small_number_in);
     command.streamed.microbatches = reader.integers("microbatches");
   }
-  const Value* tensors = reader.raw("tensors");
-  if (tensors == nullptr || tensors->kind != Value::Kind::kObject) {
-    reject_message("a call without tensors");
-  }
-  for (const auto& [name, ref] : tensors->object) {
-    command.tensors[name] = read_ref(ref);
-  }
+  command.tensors = read_named_refs(reader);
   return command;
 }
 
@@ -270,6 +274,15 @@ Command read_other_command(const std::string& kind, Reader& reader, std::string_
   }
   if (kind == "measure") {
     return SettleSpeeds{};
+  }
+  if (kind == "profile") {
+    return ProfileCall{take_bytes(reader, payload),     reader.integers("differentiated"),
+                       reader.text("config"),           read_named_refs(reader),
+                       read_refs(reader.raw("inputs")), reader.count("samples", 1),
+                       reader.quantity("flops_per_s")};
+  }
+  if (kind == "prefetch") {
+    return ExpectPrefetch{};
   }
   if (kind == "arrivals") {
     return ListArrivals{reader.quantity("seconds")};

@@ -165,6 +165,21 @@ struct SetPrecision {
 // "measure": see Job::settle_speeds().
 struct SettleSpeeds {};
 
+// "profile": answers with the profile of a call on the CPU, as JSON; see profile_call(). The bytes
+// are its manifest. The weights that are not among `tensors` get made-up values.
+struct ProfileCall {
+  std::string_view manifest{};
+  std::vector<int64_t> differentiated{};
+  std::string config{};
+  std::map<std::string, TensorRef> tensors{};
+  std::vector<TensorRef> inputs{};
+  int64_t samples = 1;
+  double flops_per_s = 0;
+};
+
+// "prefetch": from now on, takes the weights of remote/weight_prefetch.h.
+struct ExpectPrefetch {};
+
 // "arrivals": appends the FrameArrivals of the last so many seconds to the reply's payload.
 struct ListArrivals {
   double seconds = 0;
@@ -187,10 +202,11 @@ struct GetStorage {
 // "exit": the script is ending.
 struct Exit {};
 
-using Command = std::variant<WriteBytes, ReadBytes, Forget, OpenCached, MapShared, AddToCache,
-                             RunOperator, RejectedOperator, LoadProgram, StartCall, RunPhase,
-                             AccumulateGradients, ExchangeGradients, TakeGradients, SetPrecision,
-                             SettleSpeeds, ListArrivals, GiveStorage, GetStorage, Exit>;
+using Command =
+    std::variant<WriteBytes, ReadBytes, Forget, OpenCached, MapShared, AddToCache, RunOperator,
+                 RejectedOperator, LoadProgram, StartCall, RunPhase, AccumulateGradients,
+                 ExchangeGradients, TakeGradients, SetPrecision, SettleSpeeds, ProfileCall,
+                 ExpectPrefetch, ListArrivals, GiveStorage, GetStorage, Exit>;
 
 struct CommandBatch {
   int64_t number = 0;      // ascending; a batch may be sent again after a regrouping

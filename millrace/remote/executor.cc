@@ -7,6 +7,9 @@
 #include "millrace/base/heap.h"
 #include "millrace/base/value_list.h"
 #include "millrace/call/call_trace.h"
+#include "millrace/call/profile.h"
+#include "millrace/config/load.h"
+#include "millrace/model/convert/called_model.h"
 #include "millrace/model/convert/signature.h"
 #include "millrace/remote/eager_operator.h"
 #include "millrace/runtime/failure.h"
@@ -117,6 +120,7 @@ void Executor::attempt(const Command& command) {
 }
 
 void Executor::forget_programs() {
+  prefetch_ = {};
   calls_.clear();
   programs_.clear();
 }
@@ -319,6 +323,39 @@ void Executor::run(const TakeGradients& command) {
 void Executor::run(const SetPrecision& command) { set_float32_mode(command.mode); }
 
 void Executor::run(const SettleSpeeds& /*command*/) { job_.settle_speeds(); }
+
+void Executor::run(const ProfileCall& command) {
+  const TransientMemory transient;
+  const Document manifest = parse_json(command.manifest, "the script's model");
+  const RunConfig config =
+      checked_document(parse_json(command.config, "the script's keys"), WorkloadSource::kCaller);
+  StateDict tensors;
+  for (const auto& [name, ref] : command.tensors) {
+    tensors[name] = store_.view(ref);
+  }
+  Model model = called_model(manifest, with_made_up_weights(manifest, std::move(tensors)),
+                             {command.differentiated.begin(), command.differentiated.end()});
+  model.kernels = config.train.kernels;
+  Tensors inputs;
+  for (const TensorRef& ref : command.inputs) {
+    inputs.push_back(store_.view(ref).contiguous());
+  }
+  const Profile profile = profile_call(model, batch_of(std::move(inputs)), command.samples,
+                                       config.parallel.threads.value_or(job_.threads()),
+                                       command.flops_per_s, config.train);
+  answers_.push(Value::of(to_json(to_value(profile), -1)));
+}
+
+void Executor::run(const ExpectPrefetch& /*command*/) {
+  if (!prefetch_.joinable()) {
+    prefetch_ = std::jthread([this, own = job_.communicator()](const std::stop_token& stop) {
+      try {
+        receive_prefetched(*own, cache_, stop);
+      } catch (const std::exception&) {  // NOLINT(bugprone-empty-catch): the weights are sent again
+      }
+    });
+  }
+}
 
 void Executor::run(const ListArrivals& command) {
   for (const FrameArrival& each : job_.arrivals(command.seconds)) {

@@ -13,6 +13,7 @@
 #include <optional>
 #include <string>
 #include <string_view>
+#include <thread>
 #include <vector>
 
 #include "millrace/remote/job.h"
@@ -51,6 +52,8 @@ class Executor {
   void run(const TakeGradients& command);
   static void run(const SetPrecision& command);
   void run(const SettleSpeeds& command);
+  void run(const ProfileCall& command);
+  void run(const ExpectPrefetch& command);
   void run(const ListArrivals& command);
   void run(const GiveStorage& command);
   void run(const GetStorage& command);
@@ -81,6 +84,7 @@ class Executor {
   // The last reply, which a regrouping may have lost.
   int64_t replied_batch_ = 0;
   std::string reply_;
+  std::jthread prefetch_;  // uses cache_
 };
 
 }  // namespace millrace::remote

@@ -142,6 +142,7 @@ void Job::enter_world() {
 
 void Job::exit_world() {
   if (world_ != nullptr) {
+    prefetch_.reset();
     accumulator_.reset();
     runner_.reset();
     std::exchange(world_, nullptr)->listen({});
@@ -181,6 +182,7 @@ void Job::measure_newcomers() {
 }
 
 std::vector<ProcessSpeed> Job::settle_speeds() {
+  const auto paused = prefetch_ ? prefetch_->pause() : std::unique_lock<std::mutex>();
   return remote::settle_speeds(world(), devices_.front(), threads_, unattended_speed_);
 }
 
@@ -234,16 +236,23 @@ std::vector<FrameArrival> Job::arrivals(double seconds) const {
 }
 
 void Job::give(const at::Tensor& bytes, int64_t rank, int64_t transfer) {
-  world()
-      .communicator(first_rank())
-      ->send(checked_rank(rank, world()), storage_tag(transfer), bytes.cpu());
+  communicator()->send(checked_rank(rank, world()), storage_tag(transfer), bytes.cpu());
 }
 
 at::Tensor Job::get(int64_t size, int64_t rank, int64_t transfer) {
   const Fingerprint expected{static_cast<uint8_t>(at::kByte), 1, {size}};
-  return world()
-      .communicator(first_rank())
-      ->receive(checked_rank(rank, world()), storage_tag(transfer), &expected, nullptr);
+  return communicator()->receive(checked_rank(rank, world()), storage_tag(transfer), &expected,
+                                 nullptr);
+}
+
+void Job::start_prefetch(std::vector<PrefetchOrder> orders) {
+  prefetch_.emplace(communicator(), std::move(orders), ++num_prefetches_);
+}
+
+std::vector<std::string> Job::stop_prefetch() {
+  std::vector<std::string> sent = prefetch_ ? prefetch_->stop() : std::vector<std::string>();
+  prefetch_.reset();
+  return sent;
 }
 
 std::shared_ptr<CallProgram> Job::load(const LoadProgram& command) {

@@ -27,6 +27,7 @@
 #include "millrace/core/timeout.h"
 #include "millrace/remote/commands.h"
 #include "millrace/remote/hardware.h"
+#include "millrace/remote/weight_prefetch.h"
 #include "millrace/train/membership.h"
 
 namespace millrace::remote {
@@ -70,8 +71,14 @@ class Job {
 
   // Send and receive bytes between the first ranks of two processes. `transfer` names them.
   int first_rank() const { return world().local_ranks().front(); }
+  std::unique_ptr<Communicator> communicator() const { return world().communicator(first_rank()); }
   void give(const at::Tensor& bytes, int64_t rank, int64_t transfer);
   at::Tensor get(int64_t size, int64_t rank, int64_t transfer);
+
+  // In the script: see remote/weight_prefetch.h. A regrouping or the next prefetch stops it too.
+  void start_prefetch(std::vector<PrefetchOrder> orders);
+  bool is_prefetching() const { return prefetch_ && !prefetch_->is_done(); }
+  std::vector<std::string> stop_prefetch();
 
   std::shared_ptr<CallProgram> load(const LoadProgram& command);
   CallRunner& runner();
@@ -108,6 +115,8 @@ class Job {
   CoreTurns turns_;
   std::optional<CallRunner> runner_;
   std::optional<Accumulator> accumulator_;
+  std::optional<PrefetchSender> prefetch_;
+  int32_t num_prefetches_ = 0;
   Value hardware_;
   int threads_ = 1;
   WorldGeneration generation_;

@@ -9,7 +9,9 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <array>
+#include <cctype>
 #include <chrono>
 #include <cstdio>
 #include <system_error>
@@ -70,6 +72,11 @@ std::string checksum_of(const at::Tensor& tensor) {
   return fmt::format("{:02x}", fmt::join(digest, ""));
 }
 
+bool is_checksum(const std::string& text) {
+  return std::ssize(text) == kChecksumDigits &&
+         std::ranges::all_of(text, [](unsigned char c) { return std::isxdigit(c) != 0; });
+}
+
 WeightCache::WeightCache(fs::path folder)
     : folder_(std::move(folder)),
       start_(fs::file_time_type::clock::now() - std::chrono::seconds(1)),
@@ -100,6 +107,7 @@ at::Tensor WeightCache::add(const std::string& checksum, const at::Tensor& bytes
   if (folder_.empty()) {
     return {};
   }
+  const std::lock_guard lock(mutex_);
   const int64_t size = bytes.numel();
   const bool stays = make_room_within_limit(size);
   if (!stays && !is_required) {
@@ -136,6 +144,17 @@ at::Tensor WeightCache::add(const std::string& checksum, const at::Tensor& bytes
   }
   fs::remove(draft, error);
   return mapped;
+}
+
+bool WeightCache::contains(const std::string& checksum) const {
+  std::error_code ignored;
+  return !folder_.empty() && fs::exists(file_of(checksum), ignored);
+}
+
+bool WeightCache::has_room(int64_t bytes) {
+  const std::lock_guard lock(mutex_);
+  return !folder_.empty() && counted_bytes_ + added_bytes_ + bytes <= limit_bytes_ &&
+         bytes + kSpareDiskBytes <= writable_bytes(folder_) && !is_memory_backed(folder_);
 }
 
 bool WeightCache::make_room_on_disk(int64_t bytes) {

@@ -1,11 +1,13 @@
 // WeightCache: frozen weights on a worker's disk, each in a file named by its checksum, so that a
-// later run need not send them again. Several processes may share the folder.
+// later run need not send them again. Several processes may share the folder, and several threads
+// the object.
 #pragma once
 
 #include <ATen/core/Tensor.h>
 
 #include <cstdint>
 #include <filesystem>
+#include <mutex>
 #include <string>
 
 namespace millrace::remote {
@@ -15,6 +17,8 @@ inline constexpr int64_t kSpareDiskBytes = int64_t{2} << 30U;
 
 // The SHA-256 of a contiguous host tensor's bytes, in hexadecimal digits.
 std::string checksum_of(const at::Tensor& tensor);
+inline constexpr int64_t kChecksumDigits = 64;
+bool is_checksum(const std::string& text);
 
 class WeightCache {
  public:
@@ -28,6 +32,10 @@ class WeightCache {
   // runs. Undefined if the disk would be nearly full, or the file cannot be written. Beyond the
   // cache's limit, only a weight that `is_required` gets a file, which ends with its mapping.
   at::Tensor add(const std::string& checksum, const at::Tensor& bytes, bool is_required = false);
+  // Whether there is a file, which may be damaged.
+  bool contains(const std::string& checksum) const;
+  // Whether so many bytes can be added without deleting any.
+  bool has_room(int64_t bytes);
 
  private:
   std::filesystem::path file_of(const std::string& checksum) const;
@@ -39,6 +47,7 @@ class WeightCache {
   std::filesystem::path folder_;
   std::filesystem::file_time_type start_;
   int64_t limit_bytes_;
+  std::mutex mutex_;           // guards the rest
   int64_t counted_bytes_ = 0;  // in the cache, at the last count
   int64_t added_bytes_ = 0;    // by this process since then
   bool has_added_ = false;

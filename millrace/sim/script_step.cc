@@ -169,9 +169,31 @@ class StepSimulator {
     return graph_.transfer(from, to, bytes, messages, after);
   }
 
-  Event send_bucket(const WeightBucket& bucket, int from, int to, double share, Event after) {
-    const auto bytes = static_cast<double>(bucket.bytes);
-    return send(from, to, share * bytes, after, std::max(1.0, bytes / traffic_.message_bytes));
+  // When the first and the last of a simulated bucket's messages are at a process.
+  struct BucketEvents {
+    Event first = kStart;
+    Event last = kStart;
+  };
+
+  BucketEvents joined(BucketEvents one, BucketEvents other) {
+    const Event last = graph_.join(one.last, other.last);
+    const bool are_whole = one.first == one.last && other.first == other.last;
+    return {are_whole ? last : graph_.join(one.first, other.first), last};
+  }
+
+  // In a ring, the first message goes on while the others arrive.
+  BucketEvents send_bucket(const WeightBucket& bucket, int from, int to, double share,
+                           BucketEvents ready) {
+    const double bytes = share * static_cast<double>(bucket.bytes);
+    const double messages =
+        std::max(1.0, static_cast<double>(bucket.bytes) / traffic_.message_bytes);
+    if (!bucket.is_in_ring || messages < 2) {
+      const Event sent = send(from, to, bytes, ready.last, messages);
+      return {sent, sent};
+    }
+    const Event first = send(from, to, bytes / messages, ready.first);
+    const Event others = send(from, to, bytes - bytes / messages, ready.first, messages - 1);
+    return {first, graph_.join(others, ready.last)};
   }
 
   // Returns when the script has the last call's outputs, and when the owners have the gradients.
@@ -281,13 +303,16 @@ class StepSimulator {
   }
 
   void add_weights(CallEvents& call) {
+    std::vector<Event> ring_turns = call.last;  // a ring's members send in the buckets' order
     for (const WeightBucket& bucket : traffic_.buckets) {
-      Event at_hub = send_bucket(bucket, bucket.owner, bucket.hub, 1, call.last[bucket.owner]);
-      at_hub = graph_.join(at_hub, call.last[bucket.hub]);
-      for (const int reader : bucket.readers) {
-        const Event arrived = send_bucket(bucket, bucket.hub, reader, 1, at_hub);
-        Event& all = call.weights[{reader, layer_of(reader, bucket)}];
-        all = graph_.join(all, arrived);
+      std::map<int, BucketEvents> held;
+      for (const auto& [from, to] : bucket.weights.hops) {
+        const Event turn = (bucket.is_in_ring ? ring_turns : call.last)[from];
+        const BucketEvents ready = joined(held[from], {turn, turn});
+        ring_turns[from] = bucket.is_in_ring ? ready.first : ring_turns[from];
+        held[to] = send_bucket(bucket, from, to, 1, ready);
+        Event& all = call.weights[{to, layer_of(to, bucket)}];
+        all = graph_.join(all, held[to].last);
       }
     }
   }
@@ -300,16 +325,19 @@ class StepSimulator {
       }
       call.last[process] = graph_.join(ends[process], kStart);
     }
+    std::vector<Event> ring_turns(ends.size(), kStart);
     for (const WeightBucket& bucket : std::views::reverse(traffic_.buckets)) {
-      const Event at_hub = graph_.join(kStart, kStart);
-      for (const int reader : bucket.readers) {
-        const auto early = call.gradients.find({reader, layer_of(reader, bucket)});
-        const Event finished = early == call.gradients.end() ? ends[reader] : early->second;
-        graph_.order(send_bucket(bucket, reader, bucket.hub, script_.gradient_share, finished),
-                     at_hub);
+      std::map<int, BucketEvents> summed;  // the terms of each process's receivers
+      for (const auto& [from, to] : std::views::reverse(bucket.gradients.hops)) {
+        const auto early = call.gradients.find({to, layer_of(to, bucket)});
+        Event own = early == call.gradients.end() ? ends[to] : early->second;
+        own = bucket.is_in_ring ? graph_.join(own, ring_turns[to]) : own;
+        const BucketEvents ready = joined(summed[to], {own, own});
+        ring_turns[to] = bucket.is_in_ring ? ready.first : ring_turns[to];
+        summed[from] =
+            joined(summed[from], send_bucket(bucket, to, from, script_.gradient_share, ready));
       }
-      graph_.order(send_bucket(bucket, bucket.hub, bucket.owner, script_.gradient_share, at_hub),
-                   call.last[bucket.owner]);
+      graph_.order(summed[bucket.owner].last, call.last[bucket.owner]);
     }
   }
 

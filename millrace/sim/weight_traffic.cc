@@ -7,6 +7,8 @@
 #include <string_view>
 #include <utility>
 
+#include "millrace/sim/script_costs.h"
+
 namespace millrace {
 namespace {
 
@@ -123,7 +125,8 @@ WeightTraffic weight_traffic(const Plan& plan, const Profile& profile, const Pla
     }
   }
   traffic.buckets =
-      make_weight_buckets(std::move(shared), plan.bucket_bytes, kMostSimulatedBuckets);
+      make_weight_buckets(std::move(shared), plan.bucket_bytes,
+                          run.script == nullptr || run.script->allows_rings, kMostSimulatedBuckets);
   traffic.message_bytes = static_cast<double>(
       plan.bucket_bytes > 0 ? plan.bucket_bytes
                             : bucket_bytes_for(std::numeric_limits<double>::infinity()));

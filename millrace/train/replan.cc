@@ -2,7 +2,6 @@
 
 #include <algorithm>
 #include <exception>
-#include <limits>
 #include <map>
 #include <set>
 #include <string>
@@ -10,7 +9,8 @@
 #include <vector>
 
 #include "millrace/comm/world_collectives.h"
-#include "millrace/planner/measured_speeds.h"
+#include "millrace/planner/corrections.h"
+#include "millrace/planner/move_time.h"
 #include "millrace/planner/planner.h"
 #include "millrace/schedule/lower.h"
 #include "millrace/schedule/registry.h"
@@ -23,14 +23,6 @@
 
 namespace millrace {
 namespace {
-
-// Going over drains the pipeline and loads all weights anew, and predictions err: what is promised
-// has to be more than that.
-constexpr double kLeastGain = 0.05;
-
-// A device that computes less than this share of the busiest one's time shows its overheads, not
-// its speed.
-constexpr double kLeastShare = 0.2;
 
 // How many times as long something took as was predicted; 1 where one of the two is not known.
 double times_as_long(double measured_s, double predicted_s) {
@@ -62,35 +54,21 @@ void correct_layers(ResolvedRun& job, const Trace& measured) {
   }
 }
 
-// A device that is idle, or nearly so, counts as the one that came closest to its prediction: were
-// it left as it was, it would seem fast where the whole machine is slower than predicted.
 void correct_devices(ResolvedRun& job, const Trace& measured) {
-  double most_s = 0;
-  for (const RankTrace& rank : measured.ranks) {
-    most_s = std::max(most_s, rank.compute_s);
+  std::vector<double> speeds;
+  for (int device = 0; device < job.cluster.num_devices(); ++device) {
+    speeds.push_back(job.cluster.speed_of(device));
   }
-  std::map<int, DeviceTime> known;
-  double closest = std::numeric_limits<double>::infinity();  // measured / predicted
-  for (const RankTrace& rank : measured.ranks) {
-    const RankTrace& predicted = job.predicted.trace.ranks.at(static_cast<std::size_t>(rank.rank));
-    const double expected_s =
-        predicted.compute_s / static_cast<double>(job.predicted.trace.num_steps);
-    if (rank.compute_s > 0 && expected_s > 0) {
-      closest = std::min(closest, rank.compute_s / expected_s);
-      if (rank.compute_s > kLeastShare * most_s) {
-        known[rank.rank] = {rank.rank, expected_s, rank.compute_s};
-      }
+  const auto computing_s = [&speeds](const Trace& trace, int64_t steps) {
+    std::vector<double> seconds(speeds.size());
+    for (const RankTrace& rank : trace.ranks) {
+      seconds.at(rank.rank) = rank.compute_s / static_cast<double>(steps);
     }
-  }
-  if (known.empty()) {
-    return;
-  }
-  std::vector<DeviceTime> times;
-  for (int device = 0; device < job.config.parallel.workers; ++device) {
-    const auto found = known.find(device);
-    times.push_back(found == known.end() ? DeviceTime{device, 1, closest} : found->second);
-  }
-  job.cluster = with_measured_speeds(std::move(job.cluster), times);
+    return seconds;
+  };
+  const Trace& predicted = job.predicted.trace;
+  job.cluster.relative_speed = speed_corrections(
+      speeds, computing_s(predicted, predicted.num_steps), {computing_s(measured, 1)});
 }
 
 // Replicas of each stage, in whatever order: how many minibatches an update without a flush covers.
@@ -129,6 +107,7 @@ Replan ask_again(const ResolvedRun& before, const Trace& measured, World* world)
   } else {
     correct_layers(job, measured);
   }
+  job.cluster = with_measured_links(job.cluster, job.simulated_as.node_of_rank, measured.transfers);
   Profile corrected = slowed(job.profile, 1 / job.slowdown);  // each plan has its own
   const auto ignore = [](const std::string& /*note*/) {};
   internal::Planning planning(
@@ -147,30 +126,47 @@ Replan ask_again(const ResolvedRun& before, const Trace& measured, World* world)
   return {std::move(job), before_s};
 }
 
-bool is_worth_it(const ResolvedRun& before, const Replan& answer) {
-  const ResolvedRun& job = answer.run;
+bool may_follow(const ResolvedRun& before, const ResolvedRun& job) {
   const bool flush = has_flush(*find_schedule(job.plan.schedule).builtin);
   const double most = std::max(job.cluster.memory_bytes, most_bytes(before.plan));
-  return job.plan.stages != before.plan.stages &&
-         job.predicted.step_s <= (1 - kLeastGain) * answer.before_s &&
-         most_bytes(job.plan) <= most &&
+  return job.plan.stages != before.plan.stages && most_bytes(job.plan) <= most &&
          (flush || replicas_of(job.plan) == replicas_of(before.plan));
+}
+
+// Returns the planner's answer or the previous run, whichever pays more, if any does.
+std::optional<Replan> best_replan(const ResolvedRun& before, const Replan& answer,
+                                  const ReplanState& state) {
+  const ResolvedRun& corrected = answer.run;
+  std::vector<const ResolvedRun*> runs;
+  std::vector<PlanChange> changes;
+  for (const ResolvedRun* job : {&corrected, state.previous ? &*state.previous : nullptr}) {
+    if (job != nullptr && may_follow(before, *job)) {
+      // A change also drains the pipeline and starts a session, which takes about a step.
+      const double cost_s = answer.before_s + move_s(before.plan, job->plan, corrected.profile,
+                                                     corrected.cluster, corrected.simulated_as);
+      runs.push_back(job);
+      changes.push_back({job->plan, job->predicted.step_s, cost_s});
+    }
+  }
+  const std::optional<std::size_t> best =
+      state.history.best_change(before.plan, answer.before_s, changes, state.horizon_steps);
+  return best ? std::optional(Replan{*runs[*best], answer.before_s}) : std::nullopt;
 }
 
 }  // namespace
 
-std::optional<Replan> replan(const ResolvedRun& run, const Trace& measured, World* world) {
+std::optional<Replan> replan(const ResolvedRun& run, const Trace& measured, World* world,
+                             ReplanState& state) {
   if (run.config.parallel.plan_is_file()) {
     return std::nullopt;
   }
   std::optional<Replan> answer;
   std::exception_ptr failure;
   try {
-    answer = ask_again(run, measured, world);
-    if (is_worth_it(run, *answer)) {
+    state.history.note(run.plan, measured.step_s);
+    answer = best_replan(run, ask_again(run, measured, world), state);
+    if (answer) {
       check_runs(answer->run);
-    } else {
-      answer.reset();
     }
   } catch (const Error&) {
     answer.reset();
@@ -182,6 +178,9 @@ std::optional<Replan> replan(const ResolvedRun& run, const Trace& measured, Worl
   }
   if (failure) {
     std::rethrow_exception(failure);
+  }
+  if (answer) {
+    state.previous = run;
   }
   return answer;
 }

@@ -7,6 +7,7 @@
 
 #include "millrace/comm/world.h"
 #include "millrace/core/trace.h"
+#include "millrace/planner/layout_history.h"
 #include "millrace/train/prepare.h"
 
 namespace millrace {
@@ -16,12 +17,21 @@ struct Replan {
   double before_s = 0;  // the old plan's step time, simulated with the measured times
 };
 
+// What a run keeps from one replanning to the next.
+struct ReplanState {
+  LayoutHistory history{};
+  std::optional<ResolvedRun> previous{};  // before the last change
+  double horizon_steps = kLeastHorizonSteps;
+};
+
 // Runs the planner again, with times corrected by what each rank computed in `measured`
 // (Tracer::all_recent_steps()): those of its layers or, for a planner that handles heterogeneous
-// devices, its speed. Schedule, rule, microbatches and learning rate stay; without a flush, so do
-// the numbers of replicas. Returns the new run if its steps are at least 5% faster and it fits in
-// memory. Collective over `world` (null: one process); returns nothing if the processes disagree.
-// Throws the planner's errors.
-std::optional<Replan> replan(const ResolvedRun& run, const Trace& measured, World* world);
+// devices, its speed. The trace's transfers, whose ends are processes, correct the links. Schedule,
+// rule, microbatches and learning rate stay; without a flush, so do the numbers of replicas.
+// Returns the new or the previous run, if it fits in memory and repays the change. Collective over
+// `world` (null: one process); returns nothing if the processes disagree. Throws the planner's
+// errors.
+std::optional<Replan> replan(const ResolvedRun& run, const Trace& measured, World* world,
+                             ReplanState& state);
 
 }  // namespace millrace

@@ -11,8 +11,9 @@
 #include "millrace/base/value_list.h"
 #include "millrace/config/parse.h"
 #include "millrace/planner/corrections.h"
+#include "millrace/planner/layout_history.h"
+#include "millrace/planner/move_time.h"
 #include "millrace/planner/placement/candidate.h"
-#include "millrace/planner/placement/move_time.h"
 #include "millrace/planner/placement/traffic.h"
 #include "millrace/planner/plan_run.h"
 #include "millrace/sim/script_costs.h"
@@ -37,6 +38,7 @@ ScriptCosts read_script_costs(Reader reader, const ParallelConfig& keys) {
                     .delays = reader.boolean("delays"),
                     .output_bytes = reader.integer("output_bytes"),
                     .gradient_share = 1 / compression_ratio(*make_codec(keys))};
+  costs.allows_rings = reader.boolean("has_wide_weights") && keys.codec == "none";
   for (Reader& input : reader.objects("inputs")) {
     costs.inputs.push_back(
         {input.number("bytes"), input.boolean("is_streamed"), input.integers("layers")});
@@ -129,8 +131,8 @@ struct PlacedQuestion {
     found.set("plan", to_value(plan));
     found.set("step_s", Value::of(simulation.step_s));
     found.set("script_s", Value::of(simulation.script_s));
-    const PlanRequest request = plan_request(profile, cluster, keys, limits);
-    found.set("move_s", Value::of(present ? move_s(*present, plan, request) : 0.0));
+    found.set("move_s",
+              Value::of(present ? move_s(*present, plan, profile, cluster, limits.run) : 0.0));
     found.set("busy_s", value_list(busy_s));
     found.set("sent_bytes", value_list(sent));
     found.set("link_ratios", value_list(limits.run.boundary_codec.is_adaptive()
@@ -182,6 +184,32 @@ std::pair<std::vector<double>, double> corrected_links(const std::string& cluste
   return {std::move(found.factors), found.extra_latency_s};
 }
 
+Plan plan_in(const std::string& json) { return plan_from(parse_json(json, "a plan")); }
+
+// Plans cross as JSON. A change is one with its step and its cost.
+void bind_layout_history(py::module_& module) {
+  using Changes = std::vector<std::tuple<std::string, double, double>>;
+  module.attr("LEAST_HORIZON_STEPS") = kLeastHorizonSteps;
+  py::class_<LayoutHistory>(module, "LayoutHistory")
+      .def(py::init())
+      .def("note", [](LayoutHistory& history, const std::string& plan,
+                      double measured_s) { history.note(plan_in(plan), measured_s); })
+      .def("faster_than",
+           [](const LayoutHistory& history, const std::string& plan) {
+             return to_json(value_list(history.faster_than(plan_in(plan)),
+                                       [](const Plan& each) { return to_value(each); }),
+                            -1);
+           })
+      .def("best_change", [](const LayoutHistory& history, const std::string& present,
+                             double present_s, const Changes& given, double horizon_steps) {
+        std::vector<PlanChange> changes;
+        for (const auto& [plan, step_s, cost_s] : given) {
+          changes.push_back({plan_in(plan), step_s, cost_s});
+        }
+        return history.best_change(plan_in(present), present_s, changes, horizon_steps);
+      });
+}
+
 }  // namespace
 
 void bind_placement(py::module_& module) {
@@ -195,6 +223,7 @@ void bind_placement(py::module_& module) {
   module.def("predict_one_device", &predict_one_device, without_gil);
   module.def("speed_corrections", &speed_corrections);
   module.def("link_corrections", &corrected_links, without_gil);
+  bind_layout_history(module);
   module.def("placed_stages", &placed_stages);
 }
 

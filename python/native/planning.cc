@@ -72,21 +72,24 @@ HostPlan plan_on_cores(const LayoutRequest& request, const ModelLimits& limits,
   return planned;
 }
 
-// Returns the profile as JSON, and the tied weights.
-auto profile_graphs(const CallGraphs& graphs, const py::dict& tensors, const Batch& example,
-                    int64_t samples, int threads, double flops_per_s, const std::string& config) {
+// Returns the profile as JSON.
+std::string profile_graphs(const CallGraphs& graphs, const py::dict& tensors, const Batch& example,
+                           int64_t samples, int threads, double flops_per_s,
+                           const std::string& config) {
   const py::gil_scoped_release released;
   const RunConfig keys = config_from_json(config);
   Model model = model_of(graphs, tensors);
   model.kernels = keys.train.kernels;
+  return to_json(to_value(profile_call(model, example, samples, threads, flops_per_s, keys.train)),
+                 -1);
+}
+
+Ties ties_of_graphs(const CallGraphs& graphs, const py::dict& tensors) {
   Ties ties;
-  for (const TiedWeight& tie : internal::tied_weights(model)) {
+  for (const TiedWeight& tie : internal::tied_weights(model_of(graphs, tensors))) {
     ties.emplace_back(tie.owner, tie.name, tie.user, tie.bytes);
   }
-  return std::pair(
-      to_json(to_value(profile_call(model, example, samples, threads, flops_per_s, keys.train)),
-              -1),
-      ties);
+  return ties;
 }
 
 // Returns a cluster file as JSON, and the bandwidth and latency between any two of its devices.
@@ -112,6 +115,7 @@ void bind_planning(py::module_& module) {
       .def("memory", &HostPlan::memory);
   module.def("plan_calls", &plan_on_cores, without_gil);
   module.def("profile_call", &profile_graphs);
+  module.def("tied_weights", &ties_of_graphs);
   module.def("names_plan_file", [](const std::string& plan) {
     ParallelConfig keys;
     keys.plan = plan;

@@ -6,13 +6,14 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <tuple>
 #include <utility>
 #include <vector>
 
 #include "millrace/base/dtypes.h"
 #include "millrace/remote/job.h"
-#include "millrace/remote/transfers.h"
 #include "millrace/remote/weight_cache.h"
+#include "millrace/train/transfers.h"
 #include "python/native/arguments.h"
 #include "python/native/bindings.h"
 #include "python/native/calls.h"
@@ -105,12 +106,27 @@ Trace transfers_with_workers(const remote::Job& job, const std::vector<py::objec
                 reinterpret_cast<char*>(log.data()));
   }
   Trace trace;
-  trace.transfers = remote::join_arrivals(logs);
+  trace.transfers = join_arrivals(logs);
   for (TraceTransfer& each : trace.transfers) {
     each.from = ranks.at(each.from);
     each.to = ranks.at(each.to);
   }
   return trace;
+}
+
+// Each order has a worker's rank, the bandwidth of its link, and its weights.
+void start_prefetch(remote::Job& job,
+                    const std::vector<std::tuple<int, double, std::vector<py::object>>>& given) {
+  constexpr int64_t kBucketsPerChunk = 4;
+  std::vector<remote::PrefetchOrder> orders;
+  for (const auto& [rank, bytes_per_s, weights] : given) {
+    orders.push_back({rank, kBucketsPerChunk * bucket_bytes_for(bytes_per_s)});
+    for (const py::object& weight : weights) {
+      orders.back().weights.push_back(shared_tensor(weight));
+    }
+  }
+  const py::gil_scoped_release released;
+  job.start_prefetch(std::move(orders));
 }
 
 }  // namespace
@@ -152,6 +168,9 @@ void bind_remote(py::module_& module) {
       .def("send", &remote::Job::send, without_gil)
       .def("receive", &receive_reply, without_gil)
       .def("transfers", &transfers_with_workers)
+      .def("start_prefetch", &start_prefetch)
+      .def("is_prefetching", &remote::Job::is_prefetching)
+      .def("stop_prefetch", &remote::Job::stop_prefetch, without_gil)
       .def("check", &remote::Job::check)
       .def("load", &load_here, without_gil)
       .def("run", &run_with_workers)

@@ -28,9 +28,9 @@ std::vector<SharedWeight> weights_of_replicas(const std::vector<int64_t>& elemen
 std::vector<int64_t> sent_by_process(const std::vector<WeightBucket>& buckets, int processes) {
   std::vector<int64_t> sent(processes);
   for (const WeightBucket& bucket : buckets) {
-    const bool is_relayed = bucket.hub != bucket.owner;
-    sent[bucket.owner] += is_relayed ? bucket.bytes : 0;
-    sent[bucket.hub] += bucket.bytes * (std::ssize(bucket.readers) - (is_relayed ? 1 : 0));
+    for (const BucketRoute::Hop& hop : bucket.weights.hops) {
+      sent[hop.from] += bucket.bytes;
+    }
   }
   return sent;
 }
@@ -38,8 +38,8 @@ std::vector<int64_t> sent_by_process(const std::vector<WeightBucket>& buckets, i
 TEST(WeightBuckets, HoldEveryElementOnceAndInTheOrderOfTheLayers) {
   const std::vector<int64_t> elements = {7, 100'003, 0, 1, 40'000, 12};
   for (const int64_t bucket_bytes : {1, 1000, 65536, 0}) {
-    const std::vector<WeightBucket> buckets =
-        make_weight_buckets(weights_of_replicas(elements, {0, 0, 1, 2, 2, 2}, 3), bucket_bytes);
+    const std::vector<WeightBucket> buckets = make_weight_buckets(
+        weights_of_replicas(elements, {0, 0, 1, 2, 2, 2}, 3), bucket_bytes, true);
     EXPECT_TRUE(std::ranges::is_sorted(buckets, {}, &WeightBucket::first_layer));
     std::map<std::string, int64_t> covered;
     for (const WeightBucket& bucket : buckets) {
@@ -58,8 +58,8 @@ TEST(WeightBuckets, HoldEveryElementOnceAndInTheOrderOfTheLayers) {
 TEST(WeightBuckets, EqualOwnersSendDirectly) {
   const std::vector<int64_t> elements(4, 1'000'000);
   for (const WeightBucket& bucket :
-       make_weight_buckets(weights_of_replicas(elements, {0, 1, 2, 3}, 4), 0)) {
-    EXPECT_EQ(bucket.hub, bucket.owner);
+       make_weight_buckets(weights_of_replicas(elements, {0, 1, 2, 3}, 4), 0, true)) {
+    EXPECT_EQ(bucket.weights.receivers_from(bucket.owner).size(), 3U);
   }
 }
 
@@ -68,17 +68,31 @@ TEST(WeightBuckets, NoLinkCarriesMuchMoreThanAllWeights) {
   const std::vector<int64_t> elements = {50'000, 180'000, 590'000, 1'050'000, 10'000};
   const int64_t all_bytes = 4 * std::reduce(elements.begin(), elements.end());
   for (const std::vector<int>& owners : {std::vector{0, 1, 3, 6, 7}, {0, 0, 0, 0, 0}}) {
-    const std::vector<int64_t> sent =
-        sent_by_process(make_weight_buckets(weights_of_replicas(elements, owners, 8), 32768), 8);
-    EXPECT_EQ(std::reduce(sent.begin(), sent.end()), 7 * all_bytes);
-    EXPECT_LE(std::ranges::max(sent), all_bytes * 11 / 10);
+    for (const bool allows_rings : {false, true}) {
+      const std::vector<int64_t> sent = sent_by_process(
+          make_weight_buckets(weights_of_replicas(elements, owners, 8), 32768, allows_rings), 8);
+      EXPECT_EQ(std::reduce(sent.begin(), sent.end()), 7 * all_bytes);
+      EXPECT_LE(std::ranges::max(sent), allows_rings ? all_bytes : all_bytes * 11 / 10);
+    }
   }
+}
+
+TEST(WeightBuckets, OnlyManyBucketsGoAroundARingWhoseWeightsReachTheScriptLast) {
+  const std::vector<SharedWeight> weights = weights_of_replicas({1'000'000}, {2}, 4);
+  const WeightBucket small = make_weight_buckets(weights, 32768, true).front();
+  EXPECT_THAT(small.gradients.hops,
+              ::testing::ElementsAre(::testing::FieldsAre(2, 3), ::testing::FieldsAre(3, 0),
+                                     ::testing::FieldsAre(0, 1)));
+  EXPECT_THAT(small.weights.hops,
+              ::testing::ElementsAre(::testing::FieldsAre(2, 3), ::testing::FieldsAre(3, 1),
+                                     ::testing::FieldsAre(1, 0)));
+  EXPECT_FALSE(make_weight_buckets(weights, 1 << 20, true).front().is_in_ring);
 }
 
 TEST(WeightBuckets, AHugeModelOnASlowLinkHasFewEnough) {
   const std::vector<SharedWeight> weights =
       weights_of_replicas({4'000'000'000, 4'000'000'000}, {0, 1}, 2);
-  EXPECT_LE(make_weight_buckets(weights, bucket_bytes_for(1e5)).size(), 2048U);
+  EXPECT_LE(make_weight_buckets(weights, bucket_bytes_for(1e5), true).size(), 2048U);
 }
 
 }  // namespace

@@ -9,6 +9,7 @@
 #include "millrace/base/document.h"
 #include "millrace/core/run_config.h"
 #include "millrace/planner/automatic/candidates.h"
+#include "millrace/planner/ranking.h"
 #include "millrace/schedule/registry.h"
 #include "tests/base/caught.h"
 #include "tests/planner/planner_testing.h"
@@ -44,7 +45,7 @@ std::vector<RankedPlan> ranking_of(PlanRequest request) {
   return ranking;
 }
 
-TEST(Auto, IsAsFastAsTheFastestCandidateWithoutPruning) {
+TEST(Auto, FindsTheFastestCandidateDespitePruningAndChoosesOneAsFast) {
   std::mt19937_64 random(31);
   for (int i = 0; i < 4; ++i) {
     const Profile profile = random_profile(random, 5 + random() % 4);
@@ -64,8 +65,9 @@ TEST(Auto, IsAsFastAsTheFastestCandidateWithoutPruning) {
     EXPECT_LT(looser, static_cast<int>(candidates.all.size()) * 9 / 10);
     const std::vector<RankedPlan> ranking = ranking_of(request);
     EXPECT_EQ(ranking.size(), 10U);
-    EXPECT_LE(ranking[0].step_s, fastest_s * (1 + 1e-6));
-    for (std::size_t k = 1; k < ranking.size(); ++k) {
+    EXPECT_LE(std::min(ranking[0].step_s, ranking[1].step_s), fastest_s * (1 + 1e-6));
+    EXPECT_LE(ranking[0].step_s, fastest_s * (1 + kEquallyFast));
+    for (std::size_t k = 2; k < ranking.size(); ++k) {
       EXPECT_LE(static_cast<float>(ranking[k - 1].step_s), static_cast<float>(ranking[k].step_s));
       EXPECT_FALSE(ranking[k].reason.empty());
       EXPECT_EQ(ranking[k].plan.rule, "bsp");
@@ -125,7 +127,7 @@ TEST(Auto, SmallMicrobatchesCostWhatStays) {
     request.schedule = "1f1b";
     return ranking_of(request)[0].plan.microbatches;
   };
-  EXPECT_EQ(microbatches(0), 64);
+  EXPECT_EQ(microbatches(0), 32) << "64 gain less than 3%";
   EXPECT_LE(microbatches(0.1), 4);
   EXPECT_EQ(microbatches(1), 1);
 }

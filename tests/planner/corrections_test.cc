@@ -70,6 +70,18 @@ TEST(LinkCorrections, AQueueAtOneLinkIsNoSlowLink) {
   EXPECT_THAT(corrected_from(transfers, {1, 1, 1, 1}).factors, Each(DoubleNear(1, 1e-6)));
 }
 
+TEST(LinkCorrections, AClusterGetsTheLinksOfASlowProcessForAllOfItsDevices) {
+  const Cluster cluster = testing::flat(6, kCorrectedBytesPerS);
+  const std::vector<int> processes = {0, 0, 1, 1, 2, 2};
+  EXPECT_EQ(with_measured_links(cluster, processes, chain_transfers({1, 1, 1}, 1'000'000)),
+            cluster);
+  const Cluster slowed =
+      with_measured_links(cluster, processes, chain_transfers({1, 1, 0.25}, 1'000'000));
+  EXPECT_NEAR(slowed.bandwidth_between(1, 5), kCorrectedBytesPerS / 4, 1);
+  EXPECT_EQ(slowed.bandwidth_between(1, 3), kCorrectedBytesPerS);
+  EXPECT_EQ(slowed.bandwidth_between(4, 5), kCorrectedBytesPerS);
+}
+
 TEST(LinkCorrections, ShortDelaysAreLatency) {
   const LinkCorrections found = corrected_from(chain_transfers({1, 1, 1}, 20'000, 0.01), {1, 1, 1});
   EXPECT_THAT(found.factors, Each(1));

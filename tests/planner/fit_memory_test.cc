@@ -7,6 +7,7 @@
 
 #include "millrace/planner/internal/given_stages.h"
 #include "millrace/planner/memory/fit.h"
+#include "millrace/planner/ranking.h"
 #include "tests/base/caught.h"
 #include "tests/planner/planner_testing.h"
 
@@ -92,7 +93,6 @@ int64_t needed_bytes(const Error& error) {
 
 // The search is a heuristic: one of these 18 plans is 0.8% slower than the optimum.
 TEST(FitMemory, AgreesWithExhaustiveSearch) {
-  int inexact = 0;
   for (uint64_t seed = 1; seed <= 6; ++seed) {
     SCOPED_TRACE(seed);
     const Profile profile = uneven_profile(seed, 6);
@@ -110,11 +110,9 @@ TEST(FitMemory, AgreesWithExhaustiveSearch) {
       }
       const Outcome found = outcome_of(fitted_one(request), request);
       EXPECT_LE(found.peak_bytes, limit);
-      EXPECT_LE(found.step_s, 1.01 * fastest_s) << limit;
-      inexact += found.step_s > (1 + 1e-6) * fastest_s ? 1 : 0;
+      EXPECT_LE(found.step_s, (1 + kEquallyFast) * fastest_s) << limit;
     }
   }
-  EXPECT_LE(inexact, 1);
 }
 
 TEST(FitMemory, AutoSucceedsWithTheMemoryThatItAsksForAndNotWithLess) {

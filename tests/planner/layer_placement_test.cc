@@ -60,7 +60,7 @@ TEST(LayerPlacement, IsWithinTwoPercentOfTheBestCutOnUnequalDevices) {
           best_s = std::min(best_s, schedule_placed_layers(request, devices).step_s);
         }
       }
-      const LayerPlacement found = place_layers(request);
+      const SimulatedPlan found = place_layers(request);
       EXPECT_LE(found.step_s, 1.02 * best_s) << schedule << " " << speeds[1];
       EXPECT_EQ(found.devices.front() + found.devices.back(), 0);
     }
@@ -94,7 +94,7 @@ TEST(LayerPlacement, TwoDevicesThatShareTheEndsAreNearlyTwiceAsFast) {
   const Profile profile = with_samples(placed_transformer(), 16);
   const Cluster cluster = testing::flat(2, 1e3);  // a message takes as long as a block's forward
   const double alone_s = 16 * 3 * (kPlacedBlocks + 4);
-  const LayerPlacement found = place_layers(placement_request(profile, cluster, kPlacedOneFOneB));
+  const SimulatedPlan found = place_layers(placement_request(profile, cluster, kPlacedOneFOneB));
   EXPECT_GT(alone_s / found.step_s, 1.8);
   EXPECT_EQ(found.plan.num_stages(), 3);
 }
@@ -103,7 +103,7 @@ TEST(LayerPlacement, MemoryComesBeforeSpeed) {
   const Profile profile = with_samples(placed_transformer(), 8);
   Cluster cluster = testing::flat(2, 1e9);
   cluster.set_memory({100.0 * kPlacedBlockBytes, 14.0 * kPlacedBlockBytes});
-  const LayerPlacement found = place_layers(placement_request(profile, cluster, kPlacedOneFOneB));
+  const SimulatedPlan found = place_layers(placement_request(profile, cluster, kPlacedOneFOneB));
   EXPECT_EQ(found.missing_bytes, 0);
   EXPECT_EQ(std::ranges::count(found.devices, 1), 3);
   cluster.set_memory({20.0 * kPlacedBlockBytes});

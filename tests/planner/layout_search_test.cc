@@ -7,7 +7,7 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/planner/placement/move_time.h"
+#include "millrace/planner/move_time.h"
 #include "millrace/sim/script_costs.h"
 #include "tests/planner/planner_testing.h"
 
@@ -51,7 +51,7 @@ PlanRequest search_request(const Profile& profile, const Cluster& cluster,
 // Compares the search with one host, and with equal copies of pipelines that fit, on a divisor of
 // the hosts.
 void expect_no_faster_layout(const PlanRequest& request) {
-  const LayerPlacement found = search_layouts(request);
+  const SimulatedPlan found = search_layouts(request);
   if (const auto alone = best_single_device(request)) {
     EXPECT_LE(found.step_s, alone->step_s);
   }
@@ -63,7 +63,7 @@ void expect_no_faster_layout(const PlanRequest& request) {
       PlanRequest by_hand = request;
       by_hand.stages = stages;
       by_hand.replicas = {replicas};
-      if (const LayerPlacement other = search_layouts(by_hand); other.missing_bytes == 0) {
+      if (const SimulatedPlan other = search_layouts(by_hand); other.missing_bytes == 0) {
         EXPECT_EQ(found.missing_bytes, 0) << stages << " x " << replicas;
         EXPECT_LE(0.9 * found.step_s, other.step_s) << stages << " x " << replicas;
       }
@@ -134,7 +134,7 @@ TEST(LayoutSearch, CallsOfOneSampleOverlap) {
   const Cluster cluster = testing::flat(3, 1.25e8);
   const PlanRequest request =
       search_request(profile, cluster, {.calls = 8, .sums_calls = true, .may_overlap_calls = true});
-  const LayerPlacement found = search_layouts(request);
+  const SimulatedPlan found = search_layouts(request);
   EXPECT_GT(found.plan.pending_calls, 0);
   EXPECT_GT(best_single_device(request).value_or(found).step_s, 1.5 * found.step_s);
 }
@@ -145,14 +145,14 @@ TEST(LayoutSearch, ADelayGainsLessThanTheTwoStepsThatItOverlaps) {
   const PlanRequest delayed = search_request(
       profile, cluster, {.sums_calls = true, .may_overlap_calls = true, .delays = true});
   const PlanRequest exact = search_request(profile, cluster, {.sums_calls = true});
-  const LayerPlacement found = search_layouts(delayed);
+  const SimulatedPlan found = search_layouts(delayed);
   EXPECT_LT(found.step_s, search_layouts(exact).step_s);
   for (const int microbatches : {1, 2, 8}) {
     PlanRequest deep = delayed;
     deep.stages = 8;
     deep.microbatches = microbatches;
-    const LayerPlacement overlapped = search_layouts(deep);
-    PlacementRanking ranking(exact);
+    const SimulatedPlan overlapped = search_layouts(deep);
+    PlanRanking ranking(exact);
     EXPECT_GE(2 * overlapped.step_s, ranking.simulate(overlapped.plan, overlapped.owners).step_s);
   }
 }
@@ -200,11 +200,12 @@ TEST(LayoutSearch, PlacedWeightsStayOnEqualHostsAndShiftAwayFromASlowOne) {
   EXPECT_EQ(search_layouts(from_present).plan.stages, present.stages);
 
   cluster.relative_speed = {1, 0.5, 1, 1};
-  const LayerPlacement shifted = search_layouts(from_present);
-  const LayerPlacement anew = search_layouts(request);
+  const SimulatedPlan shifted = search_layouts(from_present);
+  const SimulatedPlan anew = search_layouts(request);
   EXPECT_LT(shifted.step_s, 1.05 * anew.step_s);
-  EXPECT_GT(move_s(present, shifted.plan, request), 0);
-  EXPECT_LT(move_s(present, shifted.plan, request), 0.6 * move_s(present, anew.plan, request));
+  EXPECT_GT(move_s(present, shifted.plan, profile, cluster, request.run), 0);
+  EXPECT_LT(move_s(present, shifted.plan, profile, cluster, request.run),
+            0.6 * move_s(present, anew.plan, profile, cluster, request.run));
 }
 
 TEST(LayoutSearch, SixtyFourHostsAreFasterThanEight) {

@@ -5,8 +5,8 @@
 
 #include <string>
 
+#include "millrace/planner/internal/requests.h"
 #include "millrace/planner/memory/fit.h"
-#include "millrace/planner/memory/trial.h"
 #include "millrace/planner/planner.h"
 
 namespace millrace::testing {

@@ -17,7 +17,7 @@ from millrace._parallel.workers.replanner import Replanner
 from millrace._parallel.workers.step_meter import StepMeter
 from millrace._remote.cluster import FleetCluster
 from millrace._remote.fleet import Site
-from millrace._remote.planning import SitePlanner
+from millrace._remote.planning import SitePlanner, stages_of
 from millrace._remote.structure import LayerCosts
 
 
@@ -52,10 +52,13 @@ class Hosts:
         self.keys, self.output_bytes = {"plan": "auto"} | (keys or {"stages": 2}), output_bytes
         self.placement = SimpleNamespace(planner=self.planner, fleet=fleet, reviewed=self.costs)
         self.placement.ledger = SimpleNamespace(taken_beside=lambda _: {}, reserved=Counter())
-        self.placement.staying_current, self.placement.may_move_for_speed = nullcontext, True
-        self.placement.profiled_plan = lambda costs, keys, stages, present: self.planner.plan(
-            costs, {}, keys, stages=stages, present=present
+        self.placement.hosts, self.placement.may_move_for_speed = (
+            SimpleNamespace(staying_current=nullcontext),
+            True,
         )
+        self.placement.assignment = self.placement
+        self.placement.weights = SimpleNamespace(fleet=fleet, is_trained=lambda _: True)
+        self.placement.weights.streamed = SimpleNamespace(able_sites=lambda _: [])
         self.placement.move_to = lambda _, __, plan: self.moves.append(self.steps) or self.adopt(plan)
         self.reviews, self.may_change, self.steps, self.moves, self.said, self.fits = 0, True, 0, [], [], []
         self.adopt(self.planner.plan(self.costs, {}, self.keys))
@@ -75,7 +78,9 @@ class Hosts:
         pass
 
     def replace_plans(self):
-        self.adopt(self.planner.plan(self.costs, {}, self.keys, stages=self.main.prediction.stages()))
+        self.adopt(
+            self.planner.plan(self.costs, {}, self.keys, stages=stages_of(self.main.prediction.fields))
+        )
 
     def transfers(self, _):
         seconds = self.output_bytes / self.truth.cluster.link(*self.sites)["bandwidth_bytes_per_s"] + 1e-4
@@ -119,6 +124,15 @@ def test_a_slow_host_loses_layers_at_once_if_the_move_is_cheap_and_else_when_it_
         assert hosts.layers_of_worker == 3
         assert hosts.main.prediction.step_s == pytest.approx(hosts.real.step_s, rel=0.02)
     assert fast.moves == [2] and slow.moves[-1] > 64
+
+
+def test_training_goes_on_while_frozen_weights_travel_to_their_new_host(monkeypatch):
+    hosts = Hosts()
+    monkeypatch.setattr("millrace._parallel.workers.replanner.prefetch_for", lambda *_: True)
+    hosts.placement.fleet.job = SimpleNamespace(is_prefetching=lambda: hosts.steps < 12)
+    hosts.train(20, slowness=(1, 3))
+    assert hosts.moves == [12] and hosts.fits[:2] == [2, 14]
+    assert hosts.layers_of_worker == 3
 
 
 def test_noise_and_pauses_of_the_script_move_nothing():

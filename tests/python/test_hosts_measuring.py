@@ -2,6 +2,7 @@
 
 import json
 import re
+import time
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ from hosting import HOSTS, LanguageModel, fleet_of, kill_worker, tokens, with_ad
 
 import millrace
 from millrace import _native
+from millrace._parallel.workers import placed_profiles
 
 
 @pytest.mark.parametrize("loses_worker", [False, True])
@@ -29,15 +31,64 @@ def test_the_first_plan_has_measured_speeds(loses_worker, isolated, measured_cos
     millrace.release(model)
 
 
-def test_a_later_model_of_the_same_kind_takes_the_stored_profile(isolated, measured_costs, monkeypatch):
-    profiles, original = [], _native.profile_call
-    monkeypatch.setattr(_native, "profile_call", lambda *args: profiles.append(0) or original(*args))
-    models = [LanguageModel(blocks=2) for _ in range(2)]
-    for model in models:
-        millrace.parallelize(model, hosts=HOSTS[:2], verbose=False)(tokens())[0].backward()
-    assert len(profiles) == 1
+@pytest.fixture
+def profiles(isolated, measured_costs, monkeypatch):
+    """Lists who has made each profile, with its layers. Workers count as fast enough."""
+    made, here, there = [], _native.profile_call, placed_profiles._finished_profile
+
+    def in_script(*args):
+        made.append(("script", json.loads(text := here(*args))["layers"]))
+        return text
+
+    def in_worker(*args):
+        made.append(("worker", (profile := there(*args)) and profile["layers"]))
+        return profile
+
+    monkeypatch.setattr(_native, "profile_call", in_script)
+    monkeypatch.setattr(placed_profiles, "_finished_profile", in_worker)
+    monkeypatch.setattr(placed_profiles, "_profiling_worker", lambda fleet, *_: fleet.sites[1])
+    return made
+
+
+def train_once(model, batch):
+    millrace.parallelize(model, hosts=HOSTS[:2], verbose=False)(batch)[0].backward()
+    return model
+
+
+def test_a_later_model_of_the_same_kind_takes_the_stored_profile(profiles):
+    models = [train_once(LanguageModel(blocks=2), tokens()) for _ in range(2)]
+    assert [who for who, _ in profiles] == ["worker"]
     for model in models:
         millrace.release(model)
+
+
+def test_a_worker_profiles_without_the_weights_as_the_script_does_with_them(profiles, monkeypatch):
+    monkeypatch.setattr(placed_profiles.cache, "store", lambda *_: None)
+    models = [train_once(LanguageModel(blocks=4, width=128), tokens(2))]
+    monkeypatch.setattr(placed_profiles, "_profiling_worker", lambda *_: None)
+    models.append(train_once(LanguageModel(blocks=4, width=128), tokens(2)))
+    (_, remote), (_, local) = profiles
+    for one, other in zip(remote, local, strict=True):
+        assert one["forward_s"] > 0
+        assert {key: one[key] for key in one if key.endswith("_bytes")} == {
+            key: other[key] for key in other if key.endswith("_bytes")
+        }
+    for model in models:
+        millrace.release(model)
+
+
+def test_the_script_profiles_what_fails_with_made_up_weights(profiles):
+    class Lookup(LanguageModel):
+        def __init__(self):
+            super().__init__(blocks=2)
+            self.register_buffer("rows", torch.arange(4096.0) + 1000)
+
+        def forward(self, tokens):
+            return super().forward(tokens + self.rows[tokens].long() - 1000)
+
+    model = train_once(Lookup(), tokens())
+    assert [(who, bool(layers)) for who, layers in profiles] == [("worker", False), ("script", True)]
+    millrace.release(model)
 
 
 def test_explain_counts_the_traffic_of_measured_steps(isolated, measured_costs, tmp_path):
@@ -46,7 +97,8 @@ def test_explain_counts_the_traffic_of_measured_steps(isolated, measured_costs, 
     optimizer = torch.optim.SGD(model.parameters(), 1e-3)
     with pytest.raises(millrace.Error, match="no transfers have been measured"):
         millrace.explain(model).save_transfers(tmp_path / "transfers.json")
-    for _ in range(8):
+    for step in range(8):
+        time.sleep(0.5 * (step == 3))  # between the measured steps and their correction
         model(tokens())[0].backward()
         optimizer.step()
         optimizer.zero_grad()

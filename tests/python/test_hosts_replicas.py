@@ -27,6 +27,7 @@ import millrace
 from millrace._parallel.routing.attachment import attachment_of
 from millrace._parallel.workers import replanner
 from millrace._remote import storage
+from millrace._remote.fitting import plan_by_profile
 
 FOUR = ["localhost"] * 4
 
@@ -179,6 +180,25 @@ def test_a_saved_plan_repeats_the_bits(tmp_path):
         millrace.release(model)
         results.append((losses, [each.tolist() for each in model.parameters()]))
     assert results[0] == results[1]
+
+
+@pytest.mark.parametrize("owner", ["script", "workers"])
+@pytest.mark.parametrize("calls", [1, 2])
+def test_a_large_weight_goes_around_a_ring(owner, calls, tmp_path):
+    (cluster := tmp_path / "cluster.toml").write_text("[[level]]\nsize = 4\nbandwidth_bytes_per_s = 1e6\n")
+
+    def script(wrap):
+        layers = nn.Linear(4, 32), nn.Linear(32, 256), nn.Linear(256, 512), nn.Linear(512, 2)
+        model = wrap(nn.Sequential(*(each for layer in layers for each in (layer, nn.Tanh()))).double())
+        optimizer = adamw(model)
+        for samples in (8, 8, 2, 8):  # two samples leave replicas without a term
+            for _ in range(calls):
+                (loss := model(torch.randn(samples, 4, dtype=torch.float64)).square().mean()).backward()
+            yield from (loss, *(each.grad.clone() for each in model.parameters()))
+            optimizer.step()
+            optimizer.zero_grad()
+
+    assert_same_on_four(script, {"replicas": 4, "cluster": str(cluster)}, train={"trained_weights": owner})
 
 
 @pytest.mark.parametrize("owner", ["script", "workers"])
@@ -356,16 +376,16 @@ def test_a_lost_replica_costs_nothing_but_its_share():
 @pytest.mark.parametrize("keys", [{"replicas": 4}, {"stages": 2, "replicas": 2}], ids=str)
 def test_a_correction_moves_the_weights_and_the_explanation_follows(adapt, keys, monkeypatch):
     """A made-up gain turns the pipeline into replicas. No weight passes through the script on its way."""
-    gains, fetched, fetch = iter([1e6]), [], storage._fetch
+    changes, fetched, fetch = [keys], [], storage._fetch
 
     def replicated(self, main):
-        keys_of_plan = {**main.keys, "plan": "auto", **keys}
-        return next(gains, 0), self._placement.profiled_plan(main.costs, keys_of_plan)
+        wanted = changes and {**main.keys, "plan": "auto", **changes.pop()}
+        return plan_by_profile(self._placement.assignment, main.costs, wanted) if wanted else None
 
     timed = SimpleNamespace(**vars(replanner._native) | {"uses_fixed_costs": lambda: False})
     monkeypatch.setattr(replanner, "_native", timed)
     monkeypatch.setattr(replanner, "_differs", lambda *_: True)
-    monkeypatch.setattr(replanner.Replanner, "best_plan", replicated)
+    monkeypatch.setattr(replanner.Replanner, "_best_change", replicated)
 
     def script(wrap):
         model = wrap(adapt(LanguageModel()))

@@ -162,6 +162,18 @@ def test_the_intervals_grow_and_the_flops_stay_within_the_share():
     assert due == [100, 200, 400, 800] and sizes is None and spent > 4 * 16
 
 
+def test_a_script_that_does_a_small_share_of_the_work_compares_few_samples():
+    model = millrace.parallelize(Net(lambda self, x: self.b(self.a(x))), parallel=STAGES, verbose=False)
+    trace = model(randn(16, 4)).grad_fn.call.variant.computation.trace
+
+    def samples(share):
+        schedule = repeats.Repeats(trace, [])
+        return [sizes["B"] for _ in range(1600) if (sizes := schedule.count_call({"B": 16}, lambda: share))]
+
+    assert samples(0) == [3] * 5
+    assert samples(1 / 4) == [3, 3, 3, 3, 16] and samples(1)[2:] == [16] * 3
+
+
 @pytest.fixture
 def finished(monkeypatch):
     """Compares on every second call, and lists the comparisons. None may fail to run."""

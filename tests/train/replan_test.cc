@@ -24,6 +24,13 @@ namespace fs = std::filesystem;
 
 constexpr int kLayers = 8;
 
+// Of the step's five slots, four then take four times as long.
+Trace with_slow_second_rank(Trace trace) {
+  trace.ranks[1].compute_s *= 4;
+  trace.step_s *= (1 + 4 * 4) / 5.0;
+  return trace;
+}
+
 class ReplanTest : public ::testing::Test {
  protected:
   ReplanTest()
@@ -86,6 +93,7 @@ class ReplanTest : public ::testing::Test {
   fs::path folder_;
   std::vector<std::string> notes_;
   TrainResult result_;
+  ReplanState state_;
   int num_replans_ = 0;
 };
 
@@ -148,19 +156,36 @@ TEST_F(ReplanTest, TheCutFollowsWhatWasMeasured) {
   MILLRACE_NEEDS_METHODS();
   for (const std::string planner : {"pipedream", "ftpipehd"}) {
     ResolvedRun changed = job(planner, "once");
-    Trace measured = changed.predicted.trace;
-    measured.ranks[1].compute_s *= 4;
-    const std::optional<Replan> answer = replan(changed, measured, nullptr);
+    const Trace measured = with_slow_second_rank(changed.predicted.trace);
+    ReplanState state;
+    const std::optional<Replan> answer = replan(changed, measured, nullptr, state);
     ASSERT_TRUE(answer) << planner;
     EXPECT_LT(answer->run.predicted.step_s, answer->before_s);
     EXPECT_GE(answer->run.plan.stages[0].layers.size(), planner == "ftpipehd" ? 7U : 5U);
   }
 }
 
+TEST_F(ReplanTest, AChangeThatHasNotPaidIsUndone) {
+  const ResolvedRun first = job("pipedream", "online");
+  const Trace measured = with_slow_second_rank(first.predicted.trace);
+  const ResolvedRun second = replan(first, measured, nullptr, state_).value().run;
+  Trace slower = second.predicted.trace;
+  slower.step_s = 10 * measured.step_s;
+  EXPECT_EQ(replan(second, slower, nullptr, state_).value().run.plan.stages, first.plan.stages);
+  EXPECT_FALSE(replan(first, measured, nullptr, state_));
+}
+
+TEST_F(ReplanTest, TheLastStepsRepayNoChange) {
+  const ResolvedRun run = job("pipedream", "once");
+  const Trace measured = with_slow_second_rank(run.predicted.trace);
+  state_.horizon_steps = 1;
+  EXPECT_FALSE(replan(run, measured, nullptr, state_));
+}
+
 // What was measured is what was predicted.
 TEST_F(ReplanTest, AGoodPlanStays) {
   const ResolvedRun as_predicted = job("pipedream", "once");
-  EXPECT_FALSE(replan(as_predicted, as_predicted.predicted.trace, nullptr));
+  EXPECT_FALSE(replan(as_predicted, as_predicted.predicted.trace, nullptr, state_));
 }
 
 // A device that was idle is not taken for a faster one because all others are slower than
@@ -176,7 +201,7 @@ TEST_F(ReplanTest, AnIdleDeviceCountsAsTheOthers) {
   for (RankTrace& rank : measured.ranks) {
     rank.compute_s *= 2;
   }
-  EXPECT_FALSE(replan(with_idle, measured, nullptr));
+  EXPECT_FALSE(replan(with_idle, measured, nullptr, state_));
 }
 
 // Twice as slow everywhere is no reason for another plan.
@@ -187,7 +212,7 @@ TEST_F(ReplanTest, ASlowerMachineIsNoReason) {
   for (RankTrace& rank : measured.ranks) {
     rank.compute_s *= 2;
   }
-  EXPECT_FALSE(replan(slower, measured, nullptr));
+  EXPECT_FALSE(replan(slower, measured, nullptr, state_));
 }
 
 }  // namespace

@@ -21,12 +21,12 @@ def _read_bytes() -> int:
 def fine_tune(setup: Setup, report: Report) -> None:
     peft, _ = map(importlib.import_module, ("peft", "trl.trainer.sft_trainer"))
     import millrace
-    from millrace._remote.placement import Placement
+    from millrace._remote.assignment import Assignment
 
     shape, factory = setup["shape"], transformers.AutoModelForCausalLM
     torch.manual_seed(0)
     model = peft.get_peft_model(factory.from_pretrained(setup["folder"]), lora_config())
-    sending_s, read_before, send = 0.0, _read_bytes(), Placement.upload
+    sending_s, read_before, send = 0.0, _read_bytes(), Assignment.upload
     start = time.perf_counter()
 
     def timed_upload(*args: Any) -> None:
@@ -50,7 +50,7 @@ def fine_tune(setup: Setup, report: Report) -> None:
         per_device_train_batch_size=shape.samples,
         max_steps=setup["steps"],
     )
-    with mock.patch.object(Placement, "upload", timed_upload):
+    with mock.patch.object(Assignment, "upload", timed_upload):
         trainer.train()
     trainer.save_model("adapter")
     end_phase("save", plan=str(millrace.explain(model)))

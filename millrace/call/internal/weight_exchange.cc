@@ -23,6 +23,17 @@ at::ScalarType dtype_of(const WeightBucket& bucket) {
   return static_cast<at::ScalarType>(bucket.dtype);
 }
 
+bool is_relay(const WeightBucket& bucket, uint8_t kind, int rank) {
+  return (kind == kWeightMessage ? bucket.weights : bucket.gradients).is_relay(rank);
+}
+
+// Whether a reader's gradients wait for others: for those that it adds, or for their turn in a
+// ring.
+bool queues_gradients(const WeightBucket& bucket, int rank) {
+  return bucket.has_gradient && bucket.gradients.sender_to(rank) &&
+         (bucket.is_in_ring || bucket.gradients.is_relay(rank));
+}
+
 at::Tensor slice_of(const at::Tensor& tensor, const WeightBucket::Slice& slice) {
   return tensor.view({-1}).narrow(0, slice.begin, slice.elements);
 }
@@ -78,6 +89,9 @@ WeightExchange::WeightExchange(const CallProgram& program, Communicator& communi
     for (const WeightBucket::Slice& slice : buckets_[index].slices) {
       weights_[slice.name].buckets.push_back(index);
     }
+    if (queues_gradients(buckets_[index], rank_)) {
+      unrelayed_[index];
+    }
   }
   for (const int rank : program.ranks()) {
     for (const auto& [index, own] : program.stages_of(rank)) {
@@ -102,53 +116,59 @@ WeightExchange::~WeightExchange() {
   }
 }
 
-bool WeightExchange::reads(const WeightBucket& bucket) const {
-  return std::ranges::binary_search(bucket.readers, rank_);
-}
-
 // What a relay receives has a lane of its own, because another thread waits for it.
-MessageTag WeightExchange::tag_of(Hop hop, std::size_t bucket) const {
-  const bool is_for_relay = buckets_[bucket].hub != buckets_[bucket].owner &&
-                            (hop == Hop::kWeightsToHub || hop == Hop::kGradients);
-  return {.kind = hop < Hop::kGradients ? kWeightMessage : kGradientMessage,
-          .stage = static_cast<int32_t>(hop),
+MessageTag WeightExchange::tag_of(uint8_t kind, std::size_t bucket, bool is_for_relay) const {
+  return {.kind = kind,
           .microbatch = static_cast<int64_t>(bucket),
           .lane = static_cast<uint16_t>(lane_ + (is_for_relay ? kFirstRelayLane : 0))};
 }
 
-// Only float32 gradients are compressed.
-void WeightExchange::send(int to, Hop hop, std::size_t bucket, const at::Tensor& values) const {
+// Only float32 gradients are compressed. A relay sends weights to itself too, for its passes.
+void WeightExchange::send(int to, uint8_t kind, std::size_t bucket,
+                          const at::Tensor& values) const {
+  const MessageTag tag = tag_of(kind, bucket, to != rank_ && is_relay(buckets_[bucket], kind, to));
   const Codec* codec = program_.gradient_codec();
-  if (codec == nullptr || hop < Hop::kGradients || !values.defined() ||
+  if (codec == nullptr || kind != kGradientMessage || !values.defined() ||
       values.scalar_type() != at::kFloat) {
-    communicator_.send(to, tag_of(hop, bucket), values);
+    communicator_.send(to, tag, values);
     return;
   }
   const at::Tensor bytes = at::empty({codec->wire_bytes(values.numel())}, at::kByte);
   codec->encode({values.const_data_ptr<float>(), static_cast<std::size_t>(values.numel())},
                 {static_cast<std::byte*>(bytes.mutable_data_ptr()), bytes.nbytes()});
-  communicator_.send(to, tag_of(hop, bucket), bytes);
+  communicator_.send(to, tag, bytes);
 }
 
-at::Tensor WeightExchange::receive(int from, Hop hop, std::size_t bucket) const {
+at::Tensor WeightExchange::receive(int from, uint8_t kind, std::size_t bucket) const {
   const int64_t elements = buckets_[bucket].elements;
-  at::Tensor values = on_host(communicator_.receive(from, tag_of(hop, bucket), nullptr, nullptr));
+  const MessageTag tag =
+      tag_of(kind, bucket, from != rank_ && is_relay(buckets_[bucket], kind, rank_));
+  at::Tensor values = on_host(communicator_.receive(from, tag, nullptr, nullptr));
   const Codec* codec = program_.gradient_codec();
-  if (values.defined() && codec != nullptr && hop >= Hop::kGradients &&
+  if (values.defined() && codec != nullptr && kind == kGradientMessage &&
       dtype_of(buckets_[bucket]) == at::kFloat) {
     MILLRACE_CHECK(static_cast<int64_t>(values.nbytes()) == codec->wire_bytes(elements));
     const at::Tensor bytes = std::exchange(values, at::empty({elements}, at::kFloat));
     codec->decode({static_cast<const std::byte*>(bytes.const_data_ptr()), bytes.nbytes()},
                   {values.mutable_data_ptr<float>(), static_cast<std::size_t>(elements)});
   }
-  MILLRACE_CHECK(values.defined() ? values.numel() == elements : hop >= Hop::kGradients);
+  MILLRACE_CHECK(values.defined() ? values.numel() == elements : kind == kGradientMessage);
   return values;
 }
 
-void WeightExchange::send_to_readers(std::size_t bucket, const at::Tensor& values) const {
-  for (const int reader : buckets_[bucket].readers) {
-    send(reader, Hop::kWeights, bucket, values);
+void WeightExchange::pass_on_weights(std::size_t bucket, const at::Tensor& values) const {
+  for (const int receiver : buckets_[bucket].weights.receivers_from(rank_)) {
+    send(receiver, kWeightMessage, bucket, values);
   }
+}
+
+void WeightExchange::relay_weights(std::size_t bucket) {
+  relay([this, bucket] {
+    const at::Tensor values =
+        receive(buckets_[bucket].weights.sender_to(rank_).value(), kWeightMessage, bucket);
+    pass_on_weights(bucket, values);
+    send(rank_, kWeightMessage, bucket, values);
+  });
 }
 
 void WeightExchange::relay(std::function<void()> work) {
@@ -170,25 +190,32 @@ void WeightExchange::await_relays() {
 
 void WeightExchange::send_weights(const StateDict& tensors) {
   tensors_ = &tensors;
-  // The owners send at the same time, so buckets arrive in the order of the bytes before them.
+  // The owners send at the same time, so a hub's buckets arrive in the order of the bytes before
+  // them.
   std::map<int, int64_t> sent_bytes;
-  std::multimap<int64_t, std::size_t> to_relay;
+  std::multimap<int64_t, std::size_t> as_hub;
   for (std::size_t index = 0; index < buckets_.size(); ++index) {
-    const WeightBucket& bucket = buckets_[index];
-    if (bucket.owner == rank_ && bucket.hub == rank_) {
-      send_to_readers(index, pack_bucket(bucket, tensors));
-    } else if (bucket.owner == rank_) {
-      send(bucket.hub, Hop::kWeightsToHub, index, pack_bucket(bucket, tensors));
-    } else if (bucket.hub == rank_) {
-      to_relay.emplace(sent_bytes[bucket.owner], index);
+    if (const WeightBucket& bucket = buckets_[index]; !bucket.is_in_ring) {
+      if (bucket.owner == rank_) {
+        pass_on_weights(index, pack_bucket(bucket, tensors));
+      } else if (bucket.weights.is_relay(rank_)) {
+        as_hub.emplace(sent_bytes[bucket.owner], index);
+      }
+      sent_bytes[bucket.owner] +=
+          bucket.bytes * std::ssize(bucket.weights.receivers_from(bucket.owner));
     }
-    sent_bytes[bucket.owner] +=
-        bucket.bytes * (bucket.hub == bucket.owner ? std::ssize(bucket.readers) : 1);
   }
-  for (const std::size_t index : std::views::values(to_relay)) {
-    relay([this, index] {
-      send_to_readers(index, receive(buckets_[index].owner, Hop::kWeightsToHub, index));
-    });
+  for (const std::size_t index : std::views::values(as_hub)) {
+    relay_weights(index);
+  }
+  // In a ring, an owner's buckets wait their turn, or they would hold up those of earlier layers.
+  for (std::size_t index = 0; index < buckets_.size(); ++index) {
+    if (const WeightBucket& bucket = buckets_[index]; bucket.is_in_ring && bucket.owner == rank_) {
+      relay(
+          [this, index, values = pack_bucket(bucket, tensors)] { pass_on_weights(index, values); });
+    } else if (bucket.is_in_ring && bucket.weights.is_relay(rank_)) {
+      relay_weights(index);
+    }
   }
 }
 
@@ -197,10 +224,12 @@ void WeightExchange::await_weights(int layer) {
        tensors_ != nullptr && awaited_ < buckets_.size() && buckets_[awaited_].first_layer <= layer;
        ++awaited_) {
     const WeightBucket& bucket = buckets_[awaited_];
-    if (!reads(bucket)) {
+    const std::optional<int> sender = bucket.weights.sender_to(rank_);
+    if (!sender) {
       continue;
     }
-    const at::Tensor values = receive(bucket.hub, Hop::kWeights, awaited_);
+    const at::Tensor values =
+        receive(bucket.weights.is_relay(rank_) ? rank_ : *sender, kWeightMessage, awaited_);
     int64_t offset = 0;
     for (const WeightBucket::Slice& slice : bucket.slices) {
       queue_copy(slice_of(tensors_->at(slice.name), slice),
@@ -240,7 +269,8 @@ void WeightExchange::add(int /*replica*/, int /*layer*/, StateDict sums) {
 
 void WeightExchange::send_gradients(std::size_t bucket) {
   const WeightBucket& own = buckets_[bucket];
-  if (!own.has_gradient || !reads(own) || is_sent_[bucket]) {
+  const std::optional<int> sender = own.gradients.sender_to(rank_);
+  if (!own.has_gradient || !sender || is_sent_[bucket]) {
     return;
   }
   is_sent_[bucket] = true;
@@ -250,20 +280,30 @@ void WeightExchange::send_gradients(std::size_t bucket) {
       terms_.erase(slice.name);
     }
   }
-  if (own.hub != rank_) {
-    send(own.hub, Hop::kGradients, bucket, values);
-    return;
+  if (queues_gradients(own, rank_)) {
+    unrelayed_.at(bucket) = values;
+    relay_gradients();
+  } else {
+    send(*sender, kGradientMessage, bucket, values);
   }
-  relay([this, bucket, values] {
-    send(buckets_[bucket].owner, Hop::kGradientsFromHub, bucket, sum_of_readers(bucket, values));
-  });
+}
+
+// All relays take the buckets in descending order, so that none waits for one that waits for it.
+void WeightExchange::relay_gradients() {
+  while (!unrelayed_.empty() && unrelayed_.begin()->second) {
+    const auto next = unrelayed_.extract(unrelayed_.begin());
+    relay([this, bucket = next.key(), own = next.mapped().value()] {
+      send(buckets_[bucket].gradients.sender_to(rank_).value(), kGradientMessage, bucket,
+           sum_of_receivers(bucket, own));
+    });
+  }
 }
 
 // `own` is the term of this process, if it is a reader.
-at::Tensor WeightExchange::sum_of_readers(std::size_t bucket, const at::Tensor& own) const {
-  Tensors terms;
-  for (const int reader : buckets_[bucket].readers) {
-    terms.push_back(reader == rank_ ? own : receive(reader, Hop::kGradients, bucket));
+at::Tensor WeightExchange::sum_of_receivers(std::size_t bucket, const at::Tensor& own) const {
+  Tensors terms = {own};
+  for (const int receiver : buckets_[bucket].gradients.receivers_from(rank_)) {
+    terms.push_back(receive(receiver, kGradientMessage, bucket));
   }
   return sum_of_terms(std::move(terms));
 }
@@ -271,8 +311,7 @@ at::Tensor WeightExchange::sum_of_readers(std::size_t bucket, const at::Tensor& 
 // Adds the readers' terms to the owner's.
 void WeightExchange::finish_gradients(std::size_t bucket) {
   const WeightBucket& own = buckets_[bucket];
-  const at::Tensor sum = own.hub == rank_ ? sum_of_readers(bucket, {})
-                                          : receive(own.hub, Hop::kGradientsFromHub, bucket);
+  const at::Tensor sum = sum_of_receivers(bucket, {});
   int64_t offset = 0;
   for (auto slice = own.slices.begin(); sum.defined() && slice != own.slices.end(); ++slice) {
     at::Tensor& total = terms_[slice->name];

@@ -3,9 +3,9 @@
 //
 // Each owner has a share of a stage's weights, sums their gradients, and sends the updated weights.
 // That is Theano-MPI's "alltoall-sum-allgather", and sends the bytes of an all-reduce. Some buckets
-// go through a reader (core/weight_buckets.h), which passes them on from a second thread.
+// go through readers (core/weight_buckets.h), which pass them on from a second thread.
 //
-// Terms are added in the order of the ranks, whatever their timing and route. A process without a
+// Terms are added in the order of the route, whatever their timing. A process without a
 // term, or one that has failed, sends empty messages. One thread at a time may use the object.
 #pragma once
 
@@ -47,23 +47,22 @@ class WeightExchange final : public GradientSink {
   StateDict sum_gradients(StateDict terms);
 
  private:
-  enum class Hop : int32_t { kWeightsToHub, kWeights, kGradients, kGradientsFromHub };
-
   struct Weight {
     std::vector<std::size_t> buckets;
     std::size_t num_sent = 0;  // of their gradients
   };
 
-  bool reads(const WeightBucket& bucket) const;
-  MessageTag tag_of(Hop hop, std::size_t bucket) const;
-  void send(int to, Hop hop, std::size_t bucket, const at::Tensor& values) const;
-  at::Tensor receive(int from, Hop hop, std::size_t bucket) const;
-  void send_to_readers(std::size_t bucket, const at::Tensor& values) const;
+  MessageTag tag_of(uint8_t kind, std::size_t bucket, bool is_for_relay) const;
+  void send(int to, uint8_t kind, std::size_t bucket, const at::Tensor& values) const;
+  at::Tensor receive(int from, uint8_t kind, std::size_t bucket) const;
+  void pass_on_weights(std::size_t bucket, const at::Tensor& values) const;
+  void relay_weights(std::size_t bucket);
   void relay(std::function<void()> work);
   void await_relays();
   void keep_terms(StateDict terms);
   void send_gradients(std::size_t bucket);
-  at::Tensor sum_of_readers(std::size_t bucket, const at::Tensor& own) const;
+  void relay_gradients();
+  at::Tensor sum_of_receivers(std::size_t bucket, const at::Tensor& own) const;
   void finish_gradients(std::size_t bucket);
 
   const CallProgram& program_;
@@ -79,6 +78,8 @@ class WeightExchange final : public GradientSink {
   std::map<std::string, Weight> weights_;
   std::vector<int> missing_terms_;  // by bucket
   std::vector<bool> is_sent_;
+  // The buckets whose gradients it has yet to relay, with its own terms once those are complete.
+  std::map<std::size_t, std::optional<at::Tensor>, std::greater<>> unrelayed_;
 };
 
 }  // namespace millrace::internal

@@ -1,7 +1,7 @@
 // FTPipeHD's planner: stages of consecutive layers on devices of unequal speed and with links of
 // unequal bandwidth, in the order in which the devices are listed, so that the slowest stage or
 // border transfer is as fast as can be. Meant to be asked again with speeds that were measured
-// (planner/measured_speeds.h).
+// (planner/corrections.h).
 //
 // Source: "FTPipeHD: A Fault-Tolerant Pipeline-Parallel Distributed Training Framework for
 // Heterogeneous Edge Devices", arXiv 2110.02781. Its recurrence gives every device a layer; here a

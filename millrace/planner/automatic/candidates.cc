@@ -11,9 +11,9 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/planner/internal/requests.h"
 #include "millrace/planner/internal/search_size.h"
 #include "millrace/planner/memory/fit.h"
-#include "millrace/planner/memory/trial.h"
 #include "millrace/planner/pipedream/cuts.h"
 #include "millrace/planner/placed.h"
 #include "millrace/schedule/registry.h"

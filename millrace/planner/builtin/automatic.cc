@@ -5,13 +5,13 @@
 // Exact only among what it compares. A candidate whose bound is above the tenth best so far, or
 // whose weights alone do not fit, is not simulated. If memory rules out a candidate that may be the
 // fastest, memory/search.h adds the fastest plan that fits. Work is counted in simulated actions
-// and never by a clock, so that all processes of a run come to one answer. Among plans of equal
-// time the simpler one stands first: fewer workers, stages and microbatches, and no recompute.
+// and never by a clock, so that all processes of a run come to one answer. planner/ranking.h
+// chooses.
 #include <fmt/format.h>
 
 #include <algorithm>
 #include <limits>
-#include <tuple>
+#include <ranges>
 #include <utility>
 
 #include "millrace/base/counted.h"
@@ -19,10 +19,9 @@
 #include "millrace/base/text.h"
 #include "millrace/planner/automatic/candidates.h"
 #include "millrace/planner/internal/search_size.h"
-#include "millrace/planner/memory/fit.h"
 #include "millrace/planner/memory/search.h"
 #include "millrace/planner/memory/shortage.h"
-#include "millrace/planner/planner.h"
+#include "millrace/planner/ranking.h"
 
 namespace millrace::builtin_planners {
 namespace {
@@ -32,18 +31,6 @@ constexpr std::size_t kBest = 10;
 constexpr double kMostActions = 1e6;
 // Layouts of the candidates from which the search for memory starts.
 constexpr std::size_t kMemorySeeds = 4;
-
-struct Judged {
-  RankedPlan ranked;
-  int order = 0;  // in which it was tried
-
-  auto key() const {
-    const Plan& plan = ranked.plan;
-    // Seconds to 24 bits: what differs by rounding is equal.
-    return std::tuple(static_cast<float>(ranked.step_s), plan.num_used_ranks(), plan.num_stages(),
-                      plan.microbatches, plan.recompute, plan.shard, order);
-  }
-};
 
 // The simulator sets up every rank, and on a huge cluster most are idle.
 Plan without_idle_tail(Plan plan) {
@@ -56,7 +43,7 @@ Plan without_idle_tail(Plan plan) {
 
 class Auto {
  public:
-  explicit Auto(const PlanRequest& request) : request_(request) {
+  explicit Auto(const PlanRequest& request) : request_(request), ranking_(request_) {
     if (!request_.schedule) {
       request_.run.policy.clear();
     }
@@ -67,19 +54,19 @@ class Auto {
     for (const internal::Candidate& candidate : candidates.all) {
       try_candidate(candidate);
     }
-    if (best_.empty() ? too_large_ + unseen_ > 0 : too_large_s_ < best_.front().ranked.step_s) {
+    if (too_large_s_ < nth_s(1) || (ranking_.fitting().empty() && unseen_ > 0)) {
       search_memory(candidates.all);
     }
-    if (best_.empty()) {
+    if (ranking_.fitting().empty()) {
       refuse();
     }
-    for (const Judged& judged : best_) {
-      if (request_.ranked) {
-        request_.ranked(judged.ranked);
-      }
+    const SimulatedPlan chosen = ranking_.chosen();
+    if (request_.ranked) {
+      report(chosen);
     }
-    Plan plan = best_.front().ranked.plan;
-    plan.objective_s = best_.front().ranked.step_s;
+    Plan plan = chosen.plan;
+    plan.workers = request_.workers;
+    plan.objective_s = chosen.step_s;
     plan.memory.clear();
     plan.notes = candidates.left_out;
     plan.notes.insert(
@@ -93,13 +80,15 @@ class Auto {
   }
 
  private:
-  double tenth_s() const {
-    return best_.size() < kBest ? std::numeric_limits<double>::infinity()
-                                : best_.back().ranked.step_s;
+  // Returns the step of the plan in this place among those that fit, or infinity.
+  double nth_s(std::size_t place) const {
+    const std::vector<const SimulatedPlan*> plans = ranking_.fitting();
+    return plans.size() < place ? std::numeric_limits<double>::infinity()
+                                : plans[place - 1]->step_s;
   }
 
   void try_candidate(const internal::Candidate& candidate) {
-    if (candidate.bound_s > tenth_s()) {
+    if (candidate.bound_s > nth_s(kBest)) {
       ++slower_;
       return;
     }
@@ -147,18 +136,9 @@ class Auto {
       if (std::ranges::find(seeds, plan.stages, &Plan::stages) == seeds.end()) {
         plan.planner = "auto";
       }
-      const bool known = std::ranges::any_of(best_, [&plan](const Judged& judged) {
-        const Plan& other = judged.ranked.plan;
-        return std::tie(other.stages, other.schedule, other.microbatches, other.recompute,
-                        other.shard) ==
-               std::tie(plan.stages, plan.schedule, plan.microbatches, plan.recompute, plan.shard);
-      });
-      double unlimited = std::numeric_limits<double>::infinity();
-      if (!known) {
-        ++extra_;
-        judge(plan, 0, unlimited);
-      }
-    } else if (best_.empty() && search.smallest()) {
+      ++extra_;
+      judge(plan, 0, actions_left_);
+    } else if (ranking_.fitting().empty() && search.smallest()) {
       consider_small_candidates(candidates, search);
       throw internal::nothing_fits(search.smallest()->plan, request_, seeds, true);
     }
@@ -172,55 +152,44 @@ class Auto {
     for (const internal::Candidate& candidate : candidates) {
       if (candidate.weight_bytes < searched_bytes && candidate.actions <= actions_left) {
         actions_left -= candidate.actions;
-        if (const auto trial = internal::try_plan(candidate.plan, request_);
-            trial && !trial->fits) {
-          search.consider(*trial);
-        }
+        search.consider(candidate.plan);
       }
     }
   }
 
-  // Simulates the plan and keeps it if it fits and is among the best.
   void judge(const Plan& plan, double actions, double& actions_left) {
     if (actions > actions_left) {
       ++unseen_;
       return;
     }
-    if (request_.refuses && request_.refuses(plan)) {
-      ++refused_;
-      return;
-    }
-    Simulation simulation;
-    try {
-      actions_left -= actions;
-      simulation = simulate_plan(without_idle_tail(plan), request_.profile, request_.cluster,
-                                 request_.profile.samples_per_microbatch, request_.run);
-    } catch (const Error& error) {
-      if (error.code() != ErrorCode::kInvalidArgument && error.code() != ErrorCode::kUnsupported) {
-        throw;
-      }
-      ++refused_;
-      return;
-    }
-    ++simulated_;
-    const std::vector<MemoryUse> memory = memory_by_rank(simulation);
-    if (memory_shortage(memory, request_.cluster)) {
+    const std::optional<SimulatedPlan> found = ranking_.try_plan(without_idle_tail(plan));
+    ++(found ? simulated_ : refused_);
+    actions_left -= found ? actions : 0;
+    if (found && !found->fits()) {
       ++too_large_;
-      too_large_s_ = std::min(too_large_s_, simulation.step_s);
-      return;
-    }
-    const auto bytes = static_cast<double>(std::ranges::max(memory, {}, &MemoryUse::total).total());
-    Judged judged{{plan, simulation.step_s, reason(plan, simulation, bytes)}, simulated_};
-    const auto place =
-        std::upper_bound(best_.begin(), best_.end(), judged,
-                         [](const Judged& a, const Judged& b) { return a.key() < b.key(); });
-    best_.insert(place, std::move(judged));
-    if (best_.size() > kBest) {
-      best_.pop_back();
+      too_large_s_ = std::min(too_large_s_, found->step_s);
     }
   }
 
-  std::string reason(const Plan& plan, const Simulation& simulation, double bytes) const {
+  // Tells the request of the chosen plan, and then of the fastest others.
+  void report(const SimulatedPlan& chosen) const {
+    std::vector<const SimulatedPlan*> plans = ranking_.fitting();
+    std::ranges::stable_partition(plans,
+                                  [&](const auto* each) { return each->plan == chosen.plan; });
+    for (const SimulatedPlan* each : plans | std::views::take(kBest)) {
+      RankedPlan ranked{each->plan, each->step_s, reason(each->plan)};
+      ranked.plan.workers = request_.workers;
+      ranked.plan.memory.clear();
+      request_.ranked(ranked);
+    }
+  }
+
+  std::string reason(const Plan& plan) const {
+    const Simulation simulation =
+        simulate_plan(plan, request_.profile, request_.cluster,
+                      request_.profile.samples_per_microbatch, request_.run);
+    const auto bytes =
+        static_cast<double>(std::ranges::max(plan.memory, {}, &MemoryUse::total).total());
     double most_busy_s = 0;
     std::size_t busiest = 0;
     for (std::size_t rank = 0; rank < simulation.ranks.size(); ++rank) {
@@ -247,7 +216,7 @@ class Auto {
   }
 
   PlanRequest request_;
-  std::vector<Judged> best_;  // at most kBest, best first
+  PlanRanking ranking_;
   double actions_left_ = kMostActions;
   double reserve_left_ = kMostActions / 10;  // so that pipelines cannot crowd out data parallelism
   double too_large_s_ = std::numeric_limits<double>::infinity();  // the fastest that does not fit

@@ -5,12 +5,10 @@
 #include <optional>
 #include <vector>
 
+#include "millrace/planner/internal/chain_cuts.h"
 #include "millrace/planner/planner.h"
 
 namespace millrace::internal {
-
-// For each stage, the index after its last layer in the profile's order.
-using StageEnds = std::vector<int>;
 
 // The plan with these layers in its stages.
 Plan with_stage_ends(Plan plan, const StageEnds& ends, const Profile& profile);
@@ -23,7 +21,7 @@ class StageBalance {
   // `memory`: the peak of one rank of each stage of `plan`, or empty if only time matters.
   StageBalance(const Plan& plan, const std::vector<MemoryUse>& memory, const PlanRequest& request);
 
-  // As PlanTrial::load.
+  // As SimulatedPlan::load.
   double load(const StageEnds& ends) const;
   // The cuts with the least load.
   StageEnds smallest() const;

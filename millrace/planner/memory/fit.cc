@@ -40,12 +40,12 @@ bool is_memory_shortage(const Error& error) {
 }
 
 Plan fit_memory(const Plan& plan, const PlanRequest& request, bool moves_layers) {
-  const std::optional<internal::PlanTrial> first = internal::try_plan(plan, request);
-  if (!first || first->fits) {
+  const std::optional<SimulatedPlan> first = PlanRanking(request).try_plan(plan);
+  if (!first || first->fits()) {
     return plan;  // one that cannot run is reported by whoever runs it
   }
   internal::MemorySearch search(request, {plan}, moves_layers);
-  search.consider(*first);
+  search.consider(plan);
   // The search has a budget, which might run out before it reaches data parallelism.
   if (const std::optional<Plan> layout = internal::data_parallel_layout(request);
       layout && moves_layers && plan.split_parts == 1 &&
@@ -54,8 +54,8 @@ Plan fit_memory(const Plan& plan, const PlanRequest& request, bool moves_layers)
     Plan replicated = plan;
     replicated.workers = request.workers;
     replicated.stages = layout->stages;
-    if (const auto trial = internal::try_plan(replicated, request); trial && trial->fits) {
-      search.consider(*trial);
+    if (const auto trial = PlanRanking(request).try_plan(replicated); trial && trial->fits()) {
+      search.consider(replicated);
     }
   }
   if (!search.find_any()) {

@@ -7,9 +7,9 @@
 #include <optional>
 #include <vector>
 
-#include "millrace/planner/memory/trial.h"
 #include "millrace/planner/memory/variants.h"
 #include "millrace/planner/planner.h"
+#include "millrace/planner/ranking.h"
 
 namespace millrace::internal {
 
@@ -18,31 +18,32 @@ class MemorySearch {
   // See plan_variants(). The request must outlive the search.
   MemorySearch(const PlanRequest& request, const std::vector<Plan>& seeds, bool moves_layers);
 
-  // Counts a plan that was simulated elsewhere.
-  void consider(const PlanTrial& trial);
+  // Simulates a plan of the caller's, outside the budget. Nothing if it cannot run.
+  std::optional<SimulatedPlan> consider(const Plan& plan);
 
   // Tries ever smaller plans until one fits. On equal devices their order does not depend on the
   // limit. After a failure, the search therefore succeeds with a limit of exactly smallest()'s
   // peak, and fails with any lower one.
   bool find_any();
   // Empty if no plan could be simulated.
-  const std::optional<PlanTrial>& smallest() const { return smallest_; }
+  const std::optional<SimulatedPlan>& smallest() const { return smallest_; }
 
-  // Only after find_any() has succeeded.
-  const PlanTrial& find_fastest();
+  // Returns what the ranking chooses. Only after find_any() has succeeded.
+  SimulatedPlan find_fastest();
 
  private:
-  using IsBetter = std::function<bool(const PlanTrial&, const PlanTrial&)>;
+  using IsBetter = std::function<bool(const SimulatedPlan&, const SimulatedPlan&)>;
 
-  std::optional<PlanTrial> simulate(const Plan& plan);
-  PlanTrial rebalance(PlanTrial trial, const IsBetter& is_better, bool for_time);
-  void polish(std::vector<PlanTrial> trials, const IsBetter& is_better);
+  std::optional<SimulatedPlan> simulate(const Plan& plan);
+  SimulatedPlan rebalance(SimulatedPlan trial, const IsBetter& is_better, bool for_time);
+  void polish(std::vector<SimulatedPlan> trials, const IsBetter& is_better);
 
   const PlanRequest& request_;
   std::vector<PlanVariant> variants_;
   double work_left_ = 0;
-  std::optional<PlanTrial> smallest_;
-  std::optional<PlanTrial> fastest_;  // that fits
+  std::optional<SimulatedPlan> smallest_;
+  PlanRanking ranking_;
+  bool has_fitted_ = false;
 };
 
 }  // namespace millrace::internal

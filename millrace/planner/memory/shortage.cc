@@ -7,6 +7,7 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/base/text.h"
+#include "millrace/planner/internal/requests.h"
 #include "millrace/planner/memory/fit.h"
 #include "millrace/planner/memory/search.h"
 

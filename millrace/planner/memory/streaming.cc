@@ -55,13 +55,13 @@ void keep_layers(const Profile& profile, const std::vector<int>& devices, int de
   }
 }
 
-bool lacks_memory(const PlanRequest& request, const LayerPlacement& placed, int device) {
+bool lacks_memory(const PlanRequest& request, const SimulatedPlan& placed, int device) {
   return static_cast<double>(placed.plan.memory[device].total()) >
          request.cluster.memory_of(device);
 }
 
 // Streams all layers of the devices that lack memory. Returns whether any of them is new.
-bool stream_where_lacking(const PlanRequest& request, const LayerPlacement& placed,
+bool stream_where_lacking(const PlanRequest& request, const SimulatedPlan& placed,
                           std::vector<bool>& streamed) {
   const std::vector<bool> before = streamed;
   for (std::size_t layer = 0; layer < placed.devices.size(); ++layer) {
@@ -75,9 +75,9 @@ bool stream_where_lacking(const PlanRequest& request, const LayerPlacement& plac
 }
 
 // Chooses the streamed layers while every layer keeps its device.
-LayerPlacement stream_in_place(PlanRequest request, const std::vector<int>& devices,
-                               const StreamingOptions& options) {
-  LayerPlacement placed = schedule_placed_layers(request, devices);
+SimulatedPlan stream_in_place(PlanRequest request, const std::vector<int>& devices,
+                              const StreamingOptions& options) {
+  SimulatedPlan placed = schedule_placed_layers(request, devices);
   std::vector<bool> streamed(devices.size());
   // The breadth-first order keeps more activations, so that further devices may come to lack
   // memory.
@@ -101,13 +101,13 @@ LayerPlacement stream_in_place(PlanRequest request, const std::vector<int>& devi
 
 }  // namespace
 
-LayerPlacement stream_weights(const PlanRequest& request, std::vector<int> devices,
-                              const StreamingOptions& options) {
+SimulatedPlan stream_weights(const PlanRequest& request, std::vector<int> devices,
+                             const StreamingOptions& options) {
   const std::vector<bool>& can_stream = request.placement.can_stream;
   const auto taker = std::ranges::find(can_stream, true);
   MILLRACE_CHECK(std::ssize(options.resident_limits) == request.workers &&
                  std::ssize(can_stream) == request.workers && taker != can_stream.end());
-  LayerPlacement placed = stream_in_place(request, devices, options);
+  SimulatedPlan placed = stream_in_place(request, devices, options);
   if (!options.moves_layers) {
     return placed;
   }

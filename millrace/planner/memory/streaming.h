@@ -21,7 +21,7 @@ struct StreamingOptions {
 
 // Streams on the devices that lack memory and that can stream, and chooses the microbatches and the
 // recomputation again. `devices` are by layer. The result may still lack memory.
-LayerPlacement stream_weights(const PlanRequest& request, std::vector<int> devices,
-                              const StreamingOptions& options);
+SimulatedPlan stream_weights(const PlanRequest& request, std::vector<int> devices,
+                             const StreamingOptions& options);
 
 }  // namespace millrace

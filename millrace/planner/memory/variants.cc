@@ -9,8 +9,9 @@
 #include <utility>
 
 #include "millrace/planner/internal/given_stages.h"
+#include "millrace/planner/internal/requests.h"
 #include "millrace/planner/memory/balance.h"
-#include "millrace/planner/memory/trial.h"
+#include "millrace/planner/ranking.h"
 #include "millrace/schedule/registry.h"
 #include "millrace/schedule/split.h"
 
@@ -136,7 +137,8 @@ class LayoutProbe {
       return {};
     }
     if (!separable_) {
-      const std::optional<PlanTrial> trial = pay(plan) ? try_plan(plan, request_) : std::nullopt;
+      const std::optional<SimulatedPlan> trial =
+          pay(plan) ? PlanRanking(request_).try_plan(plan) : std::nullopt;
       return trial ? memory_by_stage(trial->plan) : std::vector<MemoryUse>();
     }
     std::vector<MemoryUse> memory = activations(plan);
@@ -185,7 +187,7 @@ class LayoutProbe {
     narrow.run.on_demand = false;
     plan.rule = "bsp";
     plan.rule_options = Value::map();
-    const std::optional<PlanTrial> trial = try_plan(plan, narrow);
+    const std::optional<SimulatedPlan> trial = PlanRanking(narrow).try_plan(plan);
     return trial ? memory_by_stage(trial->plan) : std::vector<MemoryUse>();
   }
 

@@ -10,7 +10,7 @@ namespace millrace::internal {
 struct PlanVariant {
   Plan plan;
   bool movable = false;  // whether layers may move between its stages
-  double load = 0;       // estimated PlanTrial::load, with the best cuts if it is movable
+  double load = 0;       // estimated SimulatedPlan::load, with the best cuts if it is movable
   double step_s = 0;     // estimated
   double bound_s = 0;    // no cuts give a shorter step
 };

@@ -35,6 +35,7 @@ Plan plan_with_groups(const std::vector<std::string>& layers, const RankGroups& 
                  (streamed.empty() || streamed.size() == layers.size()));
   Plan plan;
   plan.workers = workers;
+  plan.planner = "placement";
   std::vector<int> first_ranks;
   for (std::size_t layer = 0; layer < layers.size(); ++layer) {
     const bool is_streamed = !streamed.empty() && streamed[layer];

@@ -5,28 +5,11 @@
 #include <string>
 #include <vector>
 
-#include "millrace/planner/planner.h"
+#include "millrace/planner/ranking.h"
 
 namespace millrace {
 
 using RankGroups = std::vector<std::vector<int>>;
-
-// Who owns the trained weights of a script's stage.
-enum class WeightOwners {
-  kReplicas,
-  kWorkers,  // the replicas outside the script's process, if there are any
-  kScript,
-};
-
-// A candidate, after its simulation.
-struct LayerPlacement {
-  std::vector<int> devices;  // by layer; the first replica's
-  Plan plan;                 // with its memory; ranks are devices
-  double step_s = 0;
-  double missing_bytes = 0;  // a weighted sum over all devices; 0 if the plan fits
-  WeightOwners owners = WeightOwners::kReplicas;
-  double cost_s = 0;  // the step, with a share of moving the weights there; see PlacementRanking
-};
 
 // Returns a plan with one stage for each run of layers that have the same ranks. A `streamed` layer
 // starts a stage too. Both are by layer, and `streamed` may be empty. If no schedule could run

@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "millrace/planner/device_chain/device_clusters.h"
+#include "millrace/planner/internal/chain_cuts.h"
 #include "millrace/sim/script_step.h"
 
 namespace millrace {
@@ -19,7 +20,7 @@ using RunLengths = std::vector<int>;
 
 class CutSearch {
  public:
-  CutSearch(const PlanRequest& request, const DeviceChain& chain, PlacementRanking& ranking,
+  CutSearch(const PlanRequest& request, const DeviceChain& chain, PlanRanking& ranking,
             double most_actions)
       : request_(request),
         ranking_(ranking),
@@ -51,14 +52,14 @@ class CutSearch {
     }
   }
 
-  LayerPlacement screened() const {
+  SimulatedPlan screened() const {
     return offer_schedules(request_, stages_of(first_), ranking_, SearchEffort::kScreening);
   }
 
-  LayerPlacement best() {
-    LayerPlacement found = improved(first_);
+  SimulatedPlan best() {
+    SimulatedPlan found = improved(first_);
     if (const std::optional<RunLengths> runs = balanced_with_less_traffic(first_)) {
-      return std::ranges::min(found, improved(*runs), is_better_placement);
+      return std::ranges::min(found, improved(*runs), is_better_plan);
     }
     return found;
   }
@@ -103,51 +104,33 @@ class CutSearch {
     return plan_with_groups(names_, by_layer, request_.workers);
   }
 
-  // Whether the group of this run has the time and the memory.
-  bool takes(std::size_t run, double seconds, double bytes, double limit_s) const {
-    return seconds <= limit_s * speeds_[run] && bytes <= memory_[run];
-  }
-
-  // Gives each inner run in turn as many layers as it takes.
-  RunLengths fill(const std::vector<int>& cuts, double limit_s) const {
-    RunLengths runs = least_;
-    int spare = static_cast<int>(cuts.size()) - needed_cuts();
-    auto cut = cuts.begin();
-    runs.front() = *cut;
-    for (std::size_t run = 1; run + 1 < runs.size(); ++run) {
-      const int begin = *cut;
-      for (cut += least_[run]; spare > 0; --spare, ++cut) {
-        const int end = cut[1];
-        if (!takes(run, seconds_[end] - seconds_[begin], bytes_[end] - bytes_[begin], limit_s)) {
-          break;
-        }
-      }
-      runs[run] = *cut - begin;
+  // Balances the time within the weights' memory, or else that memory, without regard to links and
+  // activations. The first run ends at the first of the `cuts`.
+  RunLengths balanced(std::vector<int> cuts) const {
+    if (std::reduce(least_.begin(), least_.end()) == num_layers()) {
+      return least_;
     }
-    runs.back() = num_layers() - *cut;
+    const int stages = static_cast<int>(groups_.size()) - 1;
+    const int pieces = static_cast<int>(cuts.size());
+    cuts.push_back(num_layers());
+    const auto sum = [&](const std::vector<double>& sums, int stage, int first, int end) {
+      return sums[cuts[end]] - sums[cuts[first]] + (stage + 1 == stages ? sums[cuts.front()] : 0);
+    };
+    const auto fill = [&](int stage, int first, int end) {
+      return sum(bytes_, stage, first, end) / memory_[stage + 1];
+    };
+    std::optional<internal::StageEnds> ends =
+        internal::minimax_cuts(stages, pieces, [&](int stage, int first, int end) {
+          return fill(stage, first, end) > 1
+                     ? internal::kNoCut
+                     : sum(seconds_, stage, first, end) / speeds_[stage + 1];
+        });
+    ends = ends ? ends : internal::minimax_cuts(stages, pieces, fill);
+    RunLengths runs = {cuts.front()};
+    for (const int end : ends.value()) {
+      runs.push_back(cuts[end] - std::reduce(runs.begin(), runs.end()));
+    }
     return runs;
-  }
-
-  // Balances time and weights, without regard to links and activations. It bisects on the time per
-  // group. The inner runs are filled first; the remaining layers must fit the last group.
-  RunLengths balanced(const std::vector<int>& cuts) const {
-    constexpr int kHalvings = 40;
-    double low_s = 0;
-    double high_s = seconds_.back() / std::ranges::min(speeds_);
-    for (int i = 0; i < kHalvings; ++i) {
-      const double limit_s = (low_s + high_s) / 2;
-      const RunLengths runs = fill(cuts, limit_s);
-      const int rest = num_layers() - runs.back();
-      const auto own = [&](const std::vector<double>& sums) {
-        return sums[runs.front()] + sums.back() - sums[rest];
-      };
-      if (takes(0, own(seconds_), own(bytes_), limit_s)) {
-        high_s = limit_s;
-      } else {
-        low_s = limit_s;
-      }
-    }
-    return fill(cuts, high_s);
   }
 
   // Returns the best balanced cut among those at smaller activations than `runs`, if any. In a
@@ -157,7 +140,7 @@ class CutSearch {
       return cut == 0 ? 0 : request_.profile.layers[cut - 1].output_bytes;
     };
     std::vector<int> cuts = all_cuts();
-    std::optional<LayerPlacement> best;
+    std::optional<SimulatedPlan> best;
     std::optional<RunLengths> best_runs;
     while (groups_.size() > 2) {
       std::vector<int> used(runs.size() - 1);
@@ -168,8 +151,8 @@ class CutSearch {
         break;
       }
       runs = balanced(cuts);
-      LayerPlacement found = offer_schedules(request_, stages_of(runs), ranking_);
-      if (!best || is_better_placement(found, *best)) {
+      SimulatedPlan found = offer_schedules(request_, stages_of(runs), ranking_);
+      if (!best || is_better_plan(found, *best)) {
         best = std::move(found);
         best_runs = runs;
       }
@@ -177,8 +160,8 @@ class CutSearch {
     return best_runs;
   }
 
-  // Returns the runs by the time of their groups, the busiest first.
-  std::vector<std::size_t> runs_by_load(const RunLengths& runs) const {
+  // Returns the seconds that each run's group computes in a call.
+  std::vector<double> loads_of(const RunLengths& runs) const {
     std::vector<double> loads;
     int begin = 0;
     for (const int length : runs) {
@@ -186,6 +169,12 @@ class CutSearch {
       begin += length;
     }
     loads.front() = loads.back() += loads.front();
+    return loads;
+  }
+
+  // Returns the runs, the busiest first.
+  std::vector<std::size_t> runs_by_load(const RunLengths& runs) const {
+    const std::vector<double> loads = loads_of(runs);
     std::vector<std::size_t> order(runs.size() - (has_first_run_ ? 0 : 1));
     std::iota(order.begin(), order.end(), has_first_run_ ? 0 : 1);
     std::ranges::stable_sort(order, std::greater(),
@@ -195,7 +184,7 @@ class CutSearch {
 
   // Moves a few layers at a time from one run to another while that improves `best`, whose other
   // choices stay. Returns whether anything moved.
-  bool move_layers(RunLengths& runs, LayerPlacement& best) {
+  bool move_layers(RunLengths& runs, SimulatedPlan& best) {
     constexpr double kActionsPerLayer = 20;  // that take as long as preparing its simulation
     const ScriptCosts* script = request_.run.script.get();
     const double actions = simulated_actions(best.plan) *
@@ -214,9 +203,12 @@ class CutSearch {
         RunLengths changed = runs;
         changed[from] -= count;
         changed[to] += count;
-        LayerPlacement found = offer_other_stages(best, stages_of(changed), ranking_);
+        if (best.fits() && loads_of(changed)[to] >= best.cost_s) {  // no schedule can hide that
+          continue;
+        }
+        SimulatedPlan found = offer_other_stages(best, stages_of(changed), ranking_);
         actions_left_ -= actions;
-        if (is_better_placement(found, best)) {
+        if (is_better_plan(found, best)) {
           best = std::move(found);
           runs = std::move(changed);
           has_moved = true;
@@ -228,9 +220,9 @@ class CutSearch {
   }
 
   // Alternates between moving layers and choosing how they run.
-  LayerPlacement improved(RunLengths runs) {
+  SimulatedPlan improved(RunLengths runs) {
     constexpr int kMostRounds = 3;
-    LayerPlacement best = offer_schedules(request_, stages_of(runs), ranking_);
+    SimulatedPlan best = offer_schedules(request_, stages_of(runs), ranking_);
     for (int round = 0; groups_.size() > 2 && round < kMostRounds && move_layers(runs, best);
          ++round) {
       best = offer_schedules(request_, stages_of(runs), ranking_);
@@ -239,7 +231,7 @@ class CutSearch {
   }
 
   const PlanRequest& request_;
-  PlacementRanking& ranking_;
+  PlanRanking& ranking_;
   const std::vector<std::string> names_;
   RankGroups groups_;  // these three and `least_` are by run
   std::vector<double> speeds_;
@@ -254,24 +246,23 @@ class CutSearch {
 
 }  // namespace
 
-LayerPlacement first_cut(const PlanRequest& request, const DeviceChain& chain,
-                         PlacementRanking& ranking) {
+SimulatedPlan first_cut(const PlanRequest& request, const DeviceChain& chain,
+                        PlanRanking& ranking) {
   return CutSearch(request, chain, ranking, 0).screened();
 }
 
-LayerPlacement best_cut(const PlanRequest& request, const DeviceChain& chain,
-                        PlacementRanking& ranking, double most_actions) {
-  LayerPlacement best = CutSearch(request, chain, ranking, most_actions).best();
+SimulatedPlan best_cut(const PlanRequest& request, const DeviceChain& chain, PlanRanking& ranking,
+                       double most_actions) {
+  SimulatedPlan best = CutSearch(request, chain, ranking, most_actions).best();
   if (best.plan.recompute != Recompute::kNothing && !request.recompute) {
     PlanRequest without = request;  // another cut may fit without it
     without.recompute = Recompute::kNothing;
-    return std::ranges::min(best, best_cut(without, chain, ranking, most_actions),
-                            is_better_placement);
+    return std::ranges::min(best, best_cut(without, chain, ranking, most_actions), is_better_plan);
   }
   return best;
 }
 
-LayerPlacement place_layers(const PlanRequest& request) {
+SimulatedPlan place_layers(const PlanRequest& request) {
   constexpr double kMostActions = 2e6;
   std::vector<int> order;
   if (request.placement.orders_by_links) {
@@ -287,7 +278,7 @@ LayerPlacement place_layers(const PlanRequest& request) {
   for (const int device : order) {
     chain.groups.push_back({device});
   }
-  PlacementRanking ranking(request);
+  PlanRanking ranking(request);
   best_cut(request, chain, ranking, kMostActions);
   return ranking.chosen();
 }

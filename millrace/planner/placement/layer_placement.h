@@ -25,13 +25,12 @@ struct DeviceChain {
 // These two offer what they simulate to the ranking, and return the fastest.
 //
 // Screens the chain's own cut, or else the one that balances the layers' time and memory.
-LayerPlacement first_cut(const PlanRequest& request, const DeviceChain& chain,
-                         PlacementRanking& ranking);
+SimulatedPlan first_cut(const PlanRequest& request, const DeviceChain& chain, PlanRanking& ranking);
 // Searches for the best cut. It stops when it has simulated about `most_actions`.
-LayerPlacement best_cut(const PlanRequest& request, const DeviceChain& chain,
-                        PlacementRanking& ranking, double most_actions);
+SimulatedPlan best_cut(const PlanRequest& request, const DeviceChain& chain, PlanRanking& ranking,
+                       double most_actions);
 
 // Returns one pipeline through all devices that there are layers for. Device 0 keeps both ends.
-LayerPlacement place_layers(const PlanRequest& request);
+SimulatedPlan place_layers(const PlanRequest& request);
 
 }  // namespace millrace

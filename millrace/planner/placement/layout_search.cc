@@ -73,7 +73,7 @@ class LayoutSearch {
     compute_s_ *= request.run.script == nullptr ? 1 : request.run.script->calls;
   }
 
-  LayerPlacement run() {
+  SimulatedPlan run() {
     const std::set<std::vector<int>> orders = orders_of_devices(request_);
     for (const int count : device_counts()) {
       for (const std::vector<int>& order : orders) {
@@ -227,7 +227,7 @@ class LayoutSearch {
     if (!seen_.insert(chain).second) {
       return;
     }
-    LayerPlacement found = first_cut(request_, chain, ranking_);
+    SimulatedPlan found = first_cut(request_, chain, ranking_);
     if (found.missing_bytes == 0) {
       fastest_s_ = std::min(fastest_s_, found.step_s);
     }
@@ -237,8 +237,8 @@ class LayoutSearch {
   // Searches the cuts of the best chains, and the microbatches of those with one stage.
   void search_best_chains() {
     constexpr std::size_t kSearchedChains = 4;
-    std::ranges::stable_sort(screened_, is_better_placement,
-                             &std::pair<DeviceChain, LayerPlacement>::second);
+    std::ranges::stable_sort(screened_, is_better_plan,
+                             &std::pair<DeviceChain, SimulatedPlan>::second);
     for (std::size_t index = 0; index < screened_.size(); ++index) {
       if (const DeviceChain& chain = screened_[index].first;
           index < kSearchedChains || chain.groups.size() == 1) {
@@ -265,27 +265,27 @@ class LayoutSearch {
 
   const PlanRequest& request_;
   const PlacementOptions& options_;
-  PlacementRanking ranking_;
+  PlanRanking ranking_;
   double compute_s_ = 0;  // of a step, on one device of speed 1
   double fastest_s_ = std::numeric_limits<double>::infinity();
   std::set<DeviceChain> seen_;
-  std::vector<std::pair<DeviceChain, LayerPlacement>> screened_;
+  std::vector<std::pair<DeviceChain, SimulatedPlan>> screened_;
 };
 
 }  // namespace
 
-LayerPlacement search_layouts(const PlanRequest& request) { return LayoutSearch(request).run(); }
+SimulatedPlan search_layouts(const PlanRequest& request) { return LayoutSearch(request).run(); }
 
-std::optional<LayerPlacement> best_single_device(const PlanRequest& request) {
+std::optional<SimulatedPlan> best_single_device(const PlanRequest& request) {
   std::set<int> devices = {0};
   for (const std::vector<int>& order : orders_of_devices(request)) {
     devices.insert(order.front());
   }
-  PlacementRanking ranking(request);
+  PlanRanking ranking(request);
   for (const int device : devices) {
     best_cut(request, {.groups = {{device}}}, ranking, 0);
   }
-  LayerPlacement best = ranking.chosen();
+  SimulatedPlan best = ranking.chosen();
   return best.missing_bytes == 0 ? std::optional(std::move(best)) : std::nullopt;
 }
 

@@ -13,12 +13,12 @@
 
 namespace millrace {
 
-// Returns what PlacementRanking chooses. Throws
+// Returns what PlanRanking chooses. Throws
 // Error(kInvalidArgument) if the devices or layers are too few for the request's stages and
 // replicas.
-LayerPlacement search_layouts(const PlanRequest& request);
+SimulatedPlan search_layouts(const PlanRequest& request);
 
 // Returns the fastest plan that fits one device, if any does.
-std::optional<LayerPlacement> best_single_device(const PlanRequest& request);
+std::optional<SimulatedPlan> best_single_device(const PlanRequest& request);
 
 }  // namespace millrace

@@ -6,8 +6,8 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/planner/internal/requests.h"
 #include "millrace/planner/memory/streaming.h"
-#include "millrace/planner/memory/trial.h"
 #include "millrace/planner/placement/layout_search.h"
 #include "millrace/schedule/placed_schedules.h"
 #include "millrace/sim/held_memory.h"
@@ -41,8 +41,7 @@ StreamingOptions streaming_options(const Cluster& left, const PlanLimits& limits
   return options;
 }
 
-bool streams_to_gpu(const LayerPlacement& placed, const Profile& profile,
-                    const PlanLimits& limits) {
+bool streams_to_gpu(const SimulatedPlan& placed, const Profile& profile, const PlanLimits& limits) {
   const std::vector<bool> streamed = streamed_flags(placed.plan, profile);
   for (std::size_t layer = 0; layer < streamed.size(); ++layer) {
     if (streamed[layer] && limits.devices[placed.devices[layer]].is_gpu) {
@@ -53,20 +52,20 @@ bool streams_to_gpu(const LayerPlacement& placed, const Profile& profile,
 }
 
 // Returns the best plan without streaming, for any ranks.
-LayerPlacement best_resident_placement(const PlanRequest& request) {
+SimulatedPlan best_resident_placement(const PlanRequest& request) {
   if (!request.placement.chooses_layout) {
     return place_layers(request);
   }
-  LayerPlacement best = search_layouts(request);
+  SimulatedPlan best = search_layouts(request);
   // One pipeline through all devices needs the least memory, and can stream.
   const bool is_free = !request.stages && request.replicas.empty();
   return best.missing_bytes > 0 && is_free ? place_layers(request) : best;
 }
 
 // Returns the best plan in which the layers have the ranks of `stages`, or any if that is null.
-LayerPlacement fitted_placement(PlanRequest request, const PlanLimits& limits, const Plan* stages) {
+SimulatedPlan fitted_placement(PlanRequest request, const PlanLimits& limits, const Plan* stages) {
   const Profile& profile = request.profile;
-  LayerPlacement placed =
+  SimulatedPlan placed =
       stages == nullptr ? best_resident_placement(request) : schedule_stages(request, *stages);
   if (placed.missing_bytes > 0 && std::ranges::count(request.placement.can_stream, true) > 0 &&
       placed.plan.max_replicas() == 1 && is_placed_schedule(placed.plan.schedule)) {
@@ -82,8 +81,8 @@ LayerPlacement fitted_placement(PlanRequest request, const PlanLimits& limits, c
   return placed;
 }
 
-LayerPlacement chosen_of(const PlanRequest& request, LayerPlacement one, LayerPlacement other) {
-  PlacementRanking ranking(request);
+SimulatedPlan chosen_of(const PlanRequest& request, SimulatedPlan one, SimulatedPlan other) {
+  PlanRanking ranking(request);
   ranking.offer(one);
   ranking.offer(other);
   return ranking.chosen();
@@ -103,7 +102,7 @@ bool is_bound_by_launches(const PlanRequest& request) {
 
 // Returns `present`, or a faster plan in which every device is a replica. Its weights stay where
 // they are, so each device reads copies of the others'.
-LayerPlacement replicated_if_faster(const PlanRequest& request, LayerPlacement present) {
+SimulatedPlan replicated_if_faster(const PlanRequest& request, SimulatedPlan present) {
   const int64_t least_samples = int64_t{request.workers} * request.microbatches.value_or(1);
   if (!request.placement.chooses_layout || request.placement.most_replicas < request.workers ||
       request.profile.samples_per_microbatch < least_samples || is_bound_by_launches(request)) {
@@ -121,7 +120,7 @@ LayerPlacement replicated_if_faster(const PlanRequest& request, LayerPlacement p
 
 std::optional<double> single_device_step_s(const PlanRequest& request, const PlanLimits& limits) {
   const Cluster left = with_memory_left(request.cluster, limits);
-  const std::optional<LayerPlacement> best = best_single_device(on_cluster(request, left));
+  const std::optional<SimulatedPlan> best = best_single_device(on_cluster(request, left));
   return best ? std::optional(best->step_s) : std::nullopt;
 }
 
@@ -132,12 +131,12 @@ Plan place_weights(const PlanRequest& request, const PlanLimits& limits) {
     return fitted_placement(within, limits, nullptr).plan;
   }
   check_plan(*limits.stages, layer_names(request.profile), request.profile.edges);
-  const LayerPlacement present = fitted_placement(within, limits, &*limits.stages);
+  const SimulatedPlan present = fitted_placement(within, limits, &*limits.stages);
   if (limits.changes == StageChanges::kNone || limits.changes == StageChanges::kKeys) {
     return present.plan;
   }
   within.placement.present = &present.plan;
-  const LayerPlacement best = fitted_placement(within, limits, nullptr);
+  const SimulatedPlan best = fitted_placement(within, limits, nullptr);
   const bool streams_needlessly =
       !present.plan.streamed_layers.empty() && best.plan.streamed_layers.empty();
   if (present.missing_bytes > 0 || streams_needlessly) {

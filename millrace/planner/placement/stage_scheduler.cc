@@ -11,28 +11,29 @@
 namespace millrace {
 namespace {
 
-void keep_if_better(LayerPlacement& best, LayerPlacement found) {
-  if (is_better_placement(found, best)) {
+void keep_if_better(SimulatedPlan& best, SimulatedPlan found) {
+  if (is_better_plan(found, best)) {
     best = std::move(found);
   }
 }
 
 class StageScheduler {
  public:
-  StageScheduler(const PlanRequest& request, PlacementRanking& ranking, SearchEffort effort)
+  StageScheduler(const PlanRequest& request, PlanRanking& ranking, SearchEffort effort)
       : request_(request), ranking_(ranking), effort_(effort), script_(request.run.script.get()) {}
 
-  LayerPlacement choose(Plan plan) const {
+  SimulatedPlan choose(Plan plan) const {
     plan.schedule = schedule_for_stages(plan, request_.schedule.value_or("1f1b"));
     plan.pending_calls = 0;
+    plan.planner = "placement";
     const bool is_free = is_placed_schedule(plan.schedule) && plan.streamed_layers.empty();
-    LayerPlacement best = with_best_microbatches(plan);
+    SimulatedPlan best = with_best_microbatches(plan);
     if (script_ != nullptr && script_->may_overlap_calls && plan.streamed_layers.empty()) {
       Plan overlapped = plan;
       overlapped.schedule = schedule_for_stages(plan, "gpipe");
       for (int pending = std::min(plan.num_stages(), script_->calls); pending > 0; pending /= 2) {
         overlapped.pending_calls = pending;
-        LayerPlacement found = with_best_microbatches(overlapped);
+        SimulatedPlan found = with_best_microbatches(overlapped);
         const bool fits = found.missing_bytes == 0;
         keep_if_better(best, std::move(found));
         if (fits) {
@@ -116,17 +117,17 @@ class StageScheduler {
     return *enough == counts.back() ? std::vector{*enough} : std::vector{*enough, counts.back()};
   }
 
-  LayerPlacement with_best_microbatches(Plan plan) const {
+  SimulatedPlan with_best_microbatches(Plan plan) const {
     const bool screens = effort_ == SearchEffort::kScreening;
     const WeightOwners owners = possible_owners(plan).front();
     const std::vector<int> all = microbatch_counts(plan);
-    std::optional<LayerPlacement> best;
+    std::optional<SimulatedPlan> best;
     for (const Recompute recompute : {Recompute::kNothing, Recompute::kLayer}) {
       plan.recompute = request_.recompute.value_or(recompute);
       for (const int count : screens ? screened_counts(all, plan) : all) {
         plan.microbatches = count;
-        LayerPlacement found = ranking_.simulate(plan, owners);
-        if (!best || is_better_placement(found, *best)) {
+        SimulatedPlan found = ranking_.simulate(plan, owners);
+        if (!best || is_better_plan(found, *best)) {
           best = std::move(found);
         }
         if (screens && best->missing_bytes == 0) {
@@ -141,20 +142,19 @@ class StageScheduler {
   }
 
   const PlanRequest& request_;
-  PlacementRanking& ranking_;
+  PlanRanking& ranking_;
   const SearchEffort effort_;
   const ScriptCosts* const script_;
 };
 
 }  // namespace
 
-LayerPlacement offer_schedules(const PlanRequest& request, const Plan& stages,
-                               PlacementRanking& ranking, SearchEffort effort) {
+SimulatedPlan offer_schedules(const PlanRequest& request, const Plan& stages, PlanRanking& ranking,
+                              SearchEffort effort) {
   return StageScheduler(request, ranking, effort).choose(stages);
 }
 
-LayerPlacement offer_other_stages(const LayerPlacement& earlier, Plan stages,
-                                  PlacementRanking& ranking) {
+SimulatedPlan offer_other_stages(const SimulatedPlan& earlier, Plan stages, PlanRanking& ranking) {
   stages.schedule = earlier.plan.schedule;
   stages.microbatches = earlier.plan.microbatches;
   stages.recompute = earlier.plan.recompute;
@@ -162,14 +162,14 @@ LayerPlacement offer_other_stages(const LayerPlacement& earlier, Plan stages,
   return ranking.simulate(std::move(stages), earlier.owners);
 }
 
-LayerPlacement schedule_stages(const PlanRequest& request, const Plan& stages) {
-  PlacementRanking ranking(request);
+SimulatedPlan schedule_stages(const PlanRequest& request, const Plan& stages) {
+  PlanRanking ranking(request);
   offer_schedules(request, stages, ranking);
   return ranking.chosen();
 }
 
-LayerPlacement schedule_placed_layers(const PlanRequest& request, const std::vector<int>& devices,
-                                      const std::vector<bool>& streamed) {
+SimulatedPlan schedule_placed_layers(const PlanRequest& request, const std::vector<int>& devices,
+                                     const std::vector<bool>& streamed) {
   return schedule_stages(
       request, plan_with_ranks(layer_names(request.profile), devices, request.workers, streamed));
 }

@@ -5,7 +5,6 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/planner/memory/fit.h"
 #include "millrace/planner/placement/layer_placement.h"
 #include "millrace/schedule/placed_schedules.h"
 
@@ -13,7 +12,6 @@ namespace millrace::internal {
 namespace {
 
 constexpr int kMostPlacedWorkers = 16;  // place_layers() simulates moves between all pairs
-constexpr double kLeastGainOfTiedEnds = 0.02;
 
 int first_rank_with(const Plan& plan, const std::string& layer) {
   return std::ranges::find_if(plan.stages,
@@ -35,11 +33,6 @@ double seconds_between_processes(const PlanRequest& request, int from, int to, i
 bool allows_one_pipeline(const PlanRequest& request) {
   return request.workers <= kMostPlacedWorkers && !request.stages &&
          (request.replicas.empty() || request.replicas == std::vector{1});
-}
-
-Simulation simulate_request(const Plan& plan, const PlanRequest& request) {
-  return simulate_plan(plan, request.profile, request.cluster,
-                       request.profile.samples_per_microbatch, request.run);
 }
 
 }  // namespace
@@ -66,9 +59,10 @@ std::optional<Plan> plan_with_tied_ends_together(const Plan& plan, const PlanReq
   });
   const int first_layers = index_of(tie.owner) + 1;
   const int between = index_of(tie.user) - first_layers;
-  const double step_s = simulate_request(plan, request).step_s;
+  PlanRanking ranking(request);
+  const double step_s = ranking.simulate(plan).step_s;
   const double saved_s = seconds_between_processes(request, 0, request.workers - 1, tie.bytes);
-  if (between < request.workers - 1 || saved_s < kLeastGainOfTiedEnds * step_s) {
+  if (between < request.workers - 1 || saved_s < kEquallyFast * step_s) {
     return std::nullopt;
   }
   PlanRequest of_ends = request;
@@ -83,12 +77,8 @@ std::optional<Plan> plan_with_tied_ends_together(const Plan& plan, const PlanReq
   together.recompute = placed.recompute;
   together.minibatch_s = together.objective_s = 0;  // their formulas assume one stage per rank
   together.notes.clear();
-  if (request.refuses && request.refuses(together)) {
-    return std::nullopt;
-  }
-  const Simulation simulation = simulate_request(together, request);
-  const bool is_better = simulation.step_s < (1 - kLeastGainOfTiedEnds) * step_s &&
-                         !memory_shortage(memory_by_rank(simulation), request.cluster);
+  const std::optional<SimulatedPlan> found = ranking.try_plan(together);
+  const bool is_better = found && found->fits() && ranking.chosen().plan == found->plan;
   return is_better ? std::optional(together) : std::nullopt;
 }
 

@@ -13,8 +13,8 @@ namespace millrace::internal {
 double tied_transfer_s(const Plan& plan, const PlanRequest& request);
 
 // Returns a pipeline through all workers that starts and ends on rank 0, which holds both layers of
-// the largest tied weight. Nothing unless the request allows it, it fits in memory, and it is
-// predicted to be faster than `plan`, from which it takes its other settings.
+// the largest tied weight. Nothing unless the request allows it, it fits in memory, and the
+// ranking prefers it to `plan`, from which it takes its other settings.
 std::optional<Plan> plan_with_tied_ends_together(const Plan& plan, const PlanRequest& request);
 
 }  // namespace millrace::internal

@@ -7,12 +7,13 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/base/clock.h"
 #include "millrace/base/text.h"
 #include "millrace/comm/world_collectives.h"
 #include "millrace/runtime/recorder.h"
 #include "millrace/train/coordination.h"
-#include "millrace/train/replan.h"
 #include "millrace/train/state/checkpointing.h"
+#include "millrace/train/transfers.h"
 
 namespace millrace {
 namespace {
@@ -44,6 +45,7 @@ void Replanner::restart() {
 }
 
 void Replanner::await_first_steps() {
+  state_ = {};
   if (active_.config().parallel.replan != "never") {
     next_replan_ = active_.step() + in_whole_rounds(active_.run().plan, Recorder::kFirstSteps);
   }
@@ -78,10 +80,19 @@ bool Replanner::replan_if_due() {
 }
 
 // Weights, optimizer state and running statistics carry over; per-replica state does not.
-bool Replanner::change_plan(const Trace& measured) {
+bool Replanner::change_plan(Trace measured) {
+  if (World* world = active_.processes()) {
+    const double since_s = monotonic_s() - kReplanMeasuredSteps * measured.step_s;
+    measured.transfers =
+        join_arrivals(all_gather(world, world->counters().arrivals().since(since_s), kPatienceS));
+  }
+  const int64_t steps = active_.step();
+  const int64_t steps_left = active_.progress().expected_steps() - steps;
+  state_.horizon_steps = static_cast<double>(
+      steps_left > 0 ? steps_left : std::max<int64_t>(steps, kLeastHorizonSteps));
   std::optional<Replan> found;
   try {
-    found = replan(active_.run(), measured, active_.processes());
+    found = replan(active_.run(), measured, active_.processes(), state_);
   } catch (const Error& error) {
     callback_.on_note(
         fmt::format("the run keeps its plan, because replanning failed: {}", error.message()));

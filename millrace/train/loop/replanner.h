@@ -8,6 +8,7 @@
 #include "millrace/core/plan.h"
 #include "millrace/core/trace.h"
 #include "millrace/train/loop/active_run.h"
+#include "millrace/train/replan.h"
 
 namespace millrace {
 
@@ -31,11 +32,12 @@ class Replanner {
 
  private:
   void await_first_steps();
-  bool change_plan(const Trace& measured);
+  bool change_plan(Trace measured);
 
   ActiveRun& active_;
   const RunControl& control_;
   const Callback& callback_;
+  ReplanState state_;
   int64_t replan_interval_ = 0;         // steps
   std::optional<int64_t> next_replan_;  // step at which the planner runs again
 };

@@ -67,7 +67,7 @@ class Conversion:
     def count_call(self, tensors: Sequence[Tensor], on_cpu: bool) -> dict[str, int] | None:
         """Counts a call. If a ``repeat_check`` is due, returns the sizes for it."""
         return self._repeats.count_call(
-            self._trace.sizes_of(tensors), lambda: on_cpu and not self._from_device
+            self._trace.sizes_of(tensors), lambda: float(on_cpu and not self._from_device)
         )
 
     @property

@@ -116,7 +116,7 @@ class Fleet:
         self.home = self.current = self.sites[0]
         self.gpus = [site.device for site in self.sites if not site.link and site.device.type != "cpu"]
         self.lock, self.numbers, self.epoch = threading.RLock(), itertools.count(1), 0
-        self.regroupings = 0
+        self.regroupings, self.prefetched = 0, set[str]()  # the checksums of the weights that were sent ahead
         self.queued_work = Counter[WorkerLink | None]()  # the additions of each process's accumulator, so far
         self._timeout_s, self._pid = timeout_s or _WHILE_ALIVE_S, os.getpid()
         self.close = weakref.finalize(self, _dismiss, self.job, self.links, hosts, self._pid)
@@ -187,6 +187,9 @@ class Fleet:
             raise Regrouped("the workers have regrouped", code="peer-lost")
         ranks = [rank for rank, site in enumerate(self.live_sites) if site.index == 0]
         return str(self.job.transfers(logs, seconds + time.monotonic() - start_s, ranks))
+
+    def stop_prefetch(self) -> None:
+        self.prefetched.update(self.job.stop_prefetch())
 
     def link_between(self, one: Site, other: Site) -> Link | None:
         """Returns the measured link, or else that of the slower end. None within a process."""

@@ -71,12 +71,13 @@ class SitePlan:
         """Whether the script's process owns the trained weights, although workers run layers."""
         return any(site.link for site in self.used_sites) and not any(site.link for site in self.owners)
 
-    def stages(self) -> PlanFile:
-        """Returns its stages and owners, for planning the rest again."""
-        fields = self.fields.copy()
-        fields.pop("microbatch_sizes", None)
-        fields.pop("bucket_bytes", None)
-        return fields
+
+def stages_of(plan: PlanFile) -> PlanFile:
+    """Returns a plan's stages and owners, for planning the rest again."""
+    fields = plan.copy()
+    fields.pop("microbatch_sizes", None)
+    fields.pop("bucket_bytes", None)
+    return fields
 
 
 class SitePlanner:
@@ -141,7 +142,7 @@ class SitePlanner:
             "keeps_layers_resident": keeps_layers
         }
         if present is not None:
-            request |= {"present": present[0].stages(), "horizon_steps": present[1]}
+            request |= {"present": stages_of(present[0].fields), "horizon_steps": present[1]}
         return self._read(_native.plan_placed_calls(json.dumps(request), costs.ties, changes), costs, taken)
 
     def predict(self, costs: LayerCosts, taken: Mapping[Site, float], fields: PlanFile) -> SitePlan:
@@ -218,6 +219,9 @@ class SitePlanner:
             "sums_calls": self.sums_calls(costs),
             "may_overlap_calls": self.sums_calls(costs) and can_overlap and not costs.mixes_samples,
             "delays": self.delays,
+            "has_wide_weights": all(
+                each.element_size() >= 4 for each in costs.all_weights() if each.requires_grad
+            ),
             "inputs": costs.inputs,
             "output_bytes": costs.output_bytes,
             "machines": [

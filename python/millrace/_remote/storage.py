@@ -21,7 +21,7 @@ from .link import WorkerLink
 
 _CHUNK_BYTES = 4 << 20
 _FETCHED_BYTES = 16 << 20  # in one reply
-_LEAST_CACHED_BYTES = 16 << 10
+LEAST_CACHED_BYTES = 16 << 10
 
 Progress = Callable[[Site, int, int, int], None]  # the bytes sent, those that were cached, and all
 
@@ -295,15 +295,16 @@ def upload(storages: Iterable[RemoteStorage], progress: Progress | None = None) 
     """Sends those that are neither on their workers nor in their caches. May raise ``Regrouped``."""
     for link, group in _by_worker(each for each in storages if not each.number).items():
         fleet, total = group[0].fleet, sum(each.size for each in group)
-        frozen = (each for each in group if each.is_frozen and each.size >= _LEAST_CACHED_BYTES)
+        frozen = (each for each in group if each.is_frozen and each.size >= LEAST_CACHED_BYTES)
         checksums = {each: _checksum(each) for each in frozen}
         _open_cached(link, checksums)
-        sent, cached = 0, sum(each.size for each in group if each.number)
+        sent = sum(each.size for each in checksums if each.number and checksums[each] in fleet.prefetched)
+        cached = sum(each.size for each in group if each.number) - sent
         for storage in (each for each in group if not each.number):
             number = next(fleet.numbers)
             for count in _write(link, storage, number, range(storage.size)):
                 sent += count
-                if progress is not None and sent + cached < total:
+                if progress is not None and count >= LEAST_CACHED_BYTES and sent + cached < total:
                     progress(storage.site, sent, cached, total)
             if storage in checksums:
                 command = {"do": "cache", "storage": number, "checksum": checksums[storage]}
@@ -329,6 +330,7 @@ def _open_cached(link: WorkerLink, checksums: dict[RemoteStorage, str]) -> None:
     if not checksums:
         return
     fleet = next(iter(checksums)).fleet
+    fleet.stop_prefetch()
     numbers = {each: next(fleet.numbers) for each in checksums}
     commands = (
         {"do": "open", "storage": number, "device": each.site.index, "size": each.size}

@@ -52,6 +52,9 @@ class LayerCosts:
     can_sum_calls: bool = False
     hides_training: bool = False  # most weights are trained, but this call has frozen some of them
 
+    def all_weights(self) -> list[Tensor]:
+        return [each for layer in self.weights for each in layer]
+
 
 def own_weights(module: Module) -> list[Tensor]:
     """Returns the parameters and large buffers of the module itself that could live on a worker.

@@ -1,13 +1,13 @@
 // Planner ftpipehd: against enumeration of its whole family, in simulation on the devices of its
 // acceptance, and refreshed from what a run measured.
-#include <gtest/gtest.h>
+#include <gmock/gmock.h>
 
 #include <algorithm>
 #include <limits>
 #include <random>
 #include <tuple>
 
-#include "millrace/planner/measured_speeds.h"
+#include "millrace/planner/corrections.h"
 #include "millrace/sim/simulate.h"
 #include "tests/base/caught.h"
 #include "tests/planner/planner_testing.h"
@@ -157,51 +157,30 @@ INSTANTIATE_TEST_SUITE_P(Acceptance, FtpipehdDevices,
                            return name;
                          });
 
-// Times of each device as a run on devices of `true_speeds` would measure them.
-std::vector<DeviceTime> measured(const Plan& plan, const Profile& profile, const Cluster& believed,
-                                 const std::vector<double>& true_speeds) {
-  std::vector<DeviceTime> times;
+// Returns the seconds that each device computes at these speeds.
+std::vector<double> computing_s(const Plan& plan, const Profile& profile,
+                                const std::vector<double>& speeds) {
+  std::vector<double> seconds(speeds.size());
   for (const PlanStage& stage : plan.stages) {
-    double seconds = 0;
     for (const LayerProfile& layer : profile.layers) {
-      const bool here =
-          std::find(stage.layers.begin(), stage.layers.end(), layer.name) != stage.layers.end();
-      seconds += here ? layer.compute_s() : 0.0;
+      const bool is_here = std::ranges::contains(stage.layers, layer.name);
+      seconds[stage.ranks[0]] += is_here ? layer.compute_s() / speeds[stage.ranks[0]] : 0.0;
     }
-    const int device = stage.ranks[0];
-    times.push_back({device, seconds / believed.speed_of(device),
-                     seconds / true_speeds[static_cast<std::size_t>(device)]});
   }
-  return times;
+  return seconds;
 }
 
 TEST(Ftpipehd, OneRefreshFromMeasuredTimesFindsThePlanOfTheTrueSpeeds) {
   const Profile profile = testing::chain(std::vector<testing::Layer>(15));
   const std::vector<double> truth = {10, 5, 1};
   Cluster believed = free_cluster(3);
-  const Plan first = make_plan("ftpipehd", {profile, believed, 3, {}, {}, false});
-  EXPECT_EQ(testing::shape(first), "5x1 5x1 5x1");
-  believed = with_measured_speeds(believed, measured(first, profile, believed, truth));
-  EXPECT_EQ(believed.relative_speed, truth);
-  const Plan second = make_plan("ftpipehd", {profile, believed, 3, {}, {}, false});
-  EXPECT_EQ(testing::shape(second), "10x1 5x1");
-  const Cluster again = with_measured_speeds(believed, measured(second, profile, believed, truth));
-  EXPECT_EQ(again, believed);
-}
-
-TEST(Ftpipehd, IdleDevicesKeepTheirSpeed) {
-  Cluster cluster = free_cluster(3);
-  cluster.relative_speed = {4, 2, 1};
-  EXPECT_EQ(with_measured_speeds(cluster, {{0, 1.0, 2.0}}).relative_speed,
-            (std::vector<double>{2, 2, 1}));
-}
-
-TEST(Ftpipehd, RefusesTimesThatMeanNothing) {
-  const Cluster cluster = free_cluster(2);
-  for (const std::vector<DeviceTime>& times :
-       {std::vector<DeviceTime>{{2, 1, 1}}, {{0, 0, 1}}, {{0, 1, 0}}, {{1, 1, 1}, {1, 1, 1}}}) {
-    const Error error = caught([&] { with_measured_speeds(cluster, times); });
-    EXPECT_EQ(error.code(), ErrorCode::kInvalidArgument);
+  std::vector<double>& speeds = believed.relative_speed = {1, 1, 1};
+  for (const char* expected : {"5x1 5x1 5x1", "10x1 5x1"}) {
+    const Plan plan = make_plan("ftpipehd", {profile, believed, 3, {}, {}, false});
+    EXPECT_EQ(testing::shape(plan), expected);
+    speeds = speed_corrections(speeds, computing_s(plan, profile, speeds),
+                               {computing_s(plan, profile, truth)});
+    EXPECT_THAT(speeds, ::testing::Pointwise(::testing::DoubleEq(), truth));
   }
 }
 

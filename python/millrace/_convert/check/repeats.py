@@ -30,21 +30,24 @@ class Repeats:
         self._calls, self._next, self._allowance = 0, FIRST_CALL, 0.0
 
     def count_call(
-        self, symbols: Mapping[str, int], is_on_cpu: Callable[[], bool] = lambda: True
+        self, symbols: Mapping[str, int], cpu_share: Callable[[], float] = lambda: 1.0
     ) -> dict[str, int] | None:
         """If a comparison is due, returns the largest sizes that its FLOPs and the free memory allow.
 
-        Comparisons run on the CPU, so calls that run elsewhere get the smallest sizes.
+        Comparisons run on this process's CPU, which does a ``cpu_share`` of the calls' work. Only that share
+        of the allowance counts, except for the smallest sizes.
         """
         self._calls += 1
         self._allowance += _SHARE * self._cost(symbols)
         if self._calls < self._next:
             return None
-        self._next, on_cpu = 2 * self._next, is_on_cpu()
-        options = check.trials(self._trace, symbols, any(map(mixes_samples, self._trace.nodes)))
-        for option in sorted(options, key=self._cost, reverse=True)[0 if on_cpu else -1 :]:
-            if _SIDES * self._cost(option) <= self._allowance + 1 and self._fits_in_memory(option, on_cpu):
-                self._allowance -= _SIDES * self._cost(option)
+        self._next, share = 2 * self._next, cpu_share()
+        trials = check.trials(self._trace, symbols, any(map(mixes_samples, self._trace.nodes)))
+        options = sorted(trials, key=self._cost, reverse=True)[0 if share else -1 :]
+        for option in options:
+            cost = _SIDES * self._cost(option) / (1 if option is options[-1] else share)
+            if cost <= self._allowance + 1 and self._fits_in_memory(option, share > 0):
+                self._allowance -= cost
                 return option
         return None
 

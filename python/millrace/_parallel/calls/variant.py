@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+import torch
 from torch import Tensor
 
 from ... import _native
@@ -88,6 +89,10 @@ class Runtime:
     report: Report
     chains: Chains = field(default_factory=Chains)
     mismatch: str = ""  # a difference from PyTorch that a repeated check found; all calls then run in Python
+
+    def cpu_share(self, device: torch.device) -> float:
+        """Returns the script's CPU's share of a call whose weights report this device."""
+        return self.workers.script_share if device.type == "cpu" else 0.0
 
     def repeat_check(self, path: str, compare: Callable[[], None]) -> None:
         self.report.timeline.note_extra_work()
@@ -199,7 +204,9 @@ class Variant:
             with deleting_on_mismatch(self.computation.key), converting():
                 check_graphs(graphs, with_examples(inputs), with_examples(tensors), trained, self.seeded, at)
 
-        if at := self._repeats.count_call(symbols, lambda: device_among(tensors.values()).type == "cpu"):
+        if at := self._repeats.count_call(
+            symbols, lambda: self.runtime.cpu_share(device_among(tensors.values()))
+        ):
             self.runtime.repeat_check(self.path, compare)
 
     def reached(self, values: Iterable[Value], outputs: Iterable[Value]) -> list[Value]:

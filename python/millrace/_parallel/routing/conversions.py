@@ -109,6 +109,7 @@ class Conversions:
         causes = [*self._check_rejections(form), *causes, OTHER_ARGUMENTS]
         self._check_worthwhile(module, form, causes[0])
         prepare()
+        self._runtime.workers.before_conversion()
         self._runtime.report.converting(self._path, causes[0], is_block=around is not None)
         first = next((shapes for other, shapes in self._first_shapes if other == form), [])
         earlier = first if OTHER_SIZE in causes and self._opens_sizes else []

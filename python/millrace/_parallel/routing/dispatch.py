@@ -330,7 +330,9 @@ class Dispatcher:
     def _repeat_check(self, module: Module, invocation: Invocation) -> None:
         """Compares the trace with the module again, if that is due."""
         conversion = invocation.conversion
-        if at := conversion.repeats.count_call(invocation.symbols, lambda: device_of(module).type == "cpu"):
+        if at := conversion.repeats.count_call(
+            invocation.symbols, lambda: self.runtime.cpu_share(device_of(module))
+        ):
             given = list(map(_with_values, invocation.given))
             self.runtime.repeat_check(
                 self._path, lambda: conversion.repeat_check(module, given, invocation.objects, at)

@@ -142,6 +142,11 @@ class Workers:
         return False
 
     @property
+    def script_share(self) -> float:
+        """The script's part of the speed of all devices that compute."""
+        return 1.0
+
+    @property
     def as_placed(self) -> AsPlaced | None:
         """For the comparison of a conversion with the module on its GPUs."""
         return None
@@ -154,6 +159,9 @@ class Workers:
     def for_passes(self, tensors: dict[str, Tensor], weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Returns what a call's passes read in place of these aliases of the ``weights``."""
         return tensors
+
+    def before_conversion(self) -> None:
+        """Precedes the tracing of a call, during which the workers are idle."""
 
     def before_kernels(self) -> None:
         """Precedes the check of new graphs, which is the first work of the script's own kernels."""

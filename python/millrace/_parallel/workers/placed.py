@@ -24,10 +24,12 @@ from ..._errors import Error, is_process_loss
 from ..._hosts import in_phase
 from ..._remote import alignment, hooks, optimizers, start
 from ..._remote.cluster import FleetCluster
+from ..._remote.fitting import ChooseSites
 from ..._remote.fleet import Fleet, Regrouped, Site
 from ..._remote.handle import Handle, site_of
-from ..._remote.placement import ChooseSites, Placement
+from ..._remote.placement import Placement
 from ..._remote.planning import SitePlanner
+from ..._remote.prefetch import prefetch_likely
 from ..._remote.structure import weights_of
 from ..._remote.tensor import fetched
 from ..._script_memory import OptimizerNeeds
@@ -100,7 +102,7 @@ class PlacedWorkers(Workers):
         self._plans = PlacedPlans(layout, self.placement, report, keys)
         self._replanner = Replanner(self.placement, self._plans, report)
         self._status = PlacedStatus(self.placement, self._plans, self._replanner)
-        self._has_optimizer, self._is_between_steps = False, True
+        self._has_optimizer, self._has_prefetched, self._is_between_steps = False, False, True
         if fleet.hosts is not None:
             report.hosts, report.describe_hosts = fleet.hosts, self._describe_hosts
         self.accumulation = Accumulation(fleet, layout.delays)
@@ -138,6 +140,11 @@ class PlacedWorkers(Workers):
     @property
     def streams(self) -> bool:
         return bool(self.placement.weights.streamed)
+
+    @property
+    def script_share(self) -> float:
+        used = self.placement.reviewed.plan.used_sites if self.placement.reviewed else self._fleet.live_sites
+        return min(1.0, self._fleet.home.flops_per_s / sum(site.flops_per_s for site in used))
 
     @property
     def as_placed(self) -> AsPlaced | None:
@@ -213,6 +220,12 @@ class PlacedWorkers(Workers):
         with self.lock:
             self._plans.use_optimizer(needs)
 
+    def before_conversion(self) -> None:
+        if self._fleet.links and not self._supplied and not self._has_prefetched:
+            self._has_prefetched = True
+            with self.lock, contextlib.suppress(Regrouped), self._fleet.regrouping():
+                prefetch_likely(self.placement.weights)
+
     def before_kernels(self) -> None:
         with self.lock, self._status.preparing():
             self.repeating(self._fleet.settle_speeds)
@@ -230,7 +243,7 @@ class PlacedWorkers(Workers):
         if not self.why_unavailable():
             with self.lock:
                 self.repeating(self.placement.follow_speeds)
-                self.repeating(lambda: self.placement.upload(self._show_progress))
+                self.repeating(lambda: self.placement.assignment.upload(self._show_progress))
                 self.placement.weights.streamed.before_python()
 
     def enter(self, module: Module) -> None:
@@ -263,7 +276,7 @@ class PlacedWorkers(Workers):
         """Each attempt starts with a placement for the present hosts, whoever has noticed their change."""
         repetitions = 2 * len(self._fleet.links)  # an outage may also end a call without a loss
         while True:
-            if self.placement.is_stale and not self.why_unavailable():
+            if self.placement.hosts.is_stale and not self.why_unavailable():
                 self.placement.refresh()
             try:
                 return work()
@@ -279,7 +292,7 @@ class PlacedWorkers(Workers):
         inputs: Sequence[Tensor],
         weights: Mapping[str, Tensor],
     ) -> CallPlan:
-        with self.placement.staying_current(), self._status.preparing():
+        with self.placement.hosts.staying_current(), self._status.preparing():
             self.placement.follow_speeds()
             if order is None:
                 self._follow_layout(weights)
@@ -314,7 +327,7 @@ class PlacedWorkers(Workers):
                     f"'{layer['name']}' calls a Triton kernel, which {site.name} cannot", code="unsupported"
                 )
         with (
-            self.placement.staying_current(),
+            self.placement.hosts.staying_current(),
             in_phase(self._fleet.hosts, "loading the layers on their hosts"),
             self._status.preparing(),
         ):
@@ -326,12 +339,12 @@ class PlacedWorkers(Workers):
     def _load(
         self, graphs: CallGraphs, tensors: dict[str, Tensor], plan: PlacedPlan, weights: Mapping[str, Tensor]
     ) -> LoadedProgram:
-        self.placement.upload(self._show_progress)
+        self.placement.assignment.upload(self._show_progress)
         programs, config, accumulation = [], self._layout.runner_config, self.accumulation
         for version in range(2 if accumulation.delays else 1):
             operands = ProgramOperands(graphs, plan, weights, self.placement, version)
             operands.bind(tensors, self._show_progress)  # sends the replicas' frozen weights
-            self.placement.check_current()  # or the workers would get a plan with the wrong ranks
+            self.placement.hosts.check_current()  # or the workers would get a plan with the wrong ranks
             programs.append(PlacedProgram(self._fleet, graphs, plan, operands, config, self.warn_of_codec))
         return (
             AlternatingProgram(programs, lambda: accumulation.steps) if accumulation.delays else programs[0]
@@ -351,12 +364,12 @@ class PlacedWorkers(Workers):
             self._report.forget_hosts()
             self.accumulation.close()
             self._versions.keep(())
-            self.placement.release()
+            self.placement.assignment.release()
             if (model := self._model()) is not None:
                 hooks.models_on_gpus.pop(model, None)
                 remove_device_map(model)
             self._hub_kernels.restore()
-            if self.placement.close() and not start.is_permanent(self._fleet):
+            if self.placement.assignment.close() and not start.is_permanent(self._fleet):
                 self._fleet.close()
 
     def stop(self) -> None:
@@ -367,4 +380,4 @@ class PlacedWorkers(Workers):
             with contextlib.suppress(Error):  # nobody is left to read these gradients
                 self.accumulation.close()
         self._plans.forget_weights()
-        self.placement.close()
+        self.placement.assignment.close()

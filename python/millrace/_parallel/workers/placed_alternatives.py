@@ -5,7 +5,7 @@ from collections.abc import Mapping
 
 from ..._config import DELAYED_SCHEDULE
 from ..._remote.fleet import Site
-from ..._remote.planning import SitePlan, SitePlanner, names_layout, without_layout
+from ..._remote.planning import SitePlan, SitePlanner, names_layout, stages_of, without_layout
 from ..._remote.structure import LayerCosts
 
 _WORTH_SAYING = 1.2  # the least speedup that is reported
@@ -61,7 +61,7 @@ def gain_of_delay(
     delaying = copy.copy(planner)
     delaying.delays = True
     delayed = delaying.plan(
-        costs, taken, without_layout(keys), stages=plan.stages() if uses_workers else None
+        costs, taken, without_layout(keys), stages=stages_of(plan.fields) if uses_workers else None
     )
     if not _pays(planner, plan, delayed):
         return []

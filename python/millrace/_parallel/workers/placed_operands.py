@@ -15,7 +15,8 @@ from ..._remote.link import WorkerLink
 from ..._remote.operands import StoredView, current_values, operands_at
 from ..._remote.placement import Placement
 from ..._remote.storage import Progress
-from .placed_plans import PlacedPlan, tensors_of_layers
+from .placed_plans import PlacedPlan
+from .placed_profiles import tensors_of_layers
 
 Process = WorkerLink | None  # None is the script's
 

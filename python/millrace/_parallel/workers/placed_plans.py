@@ -12,18 +12,17 @@ from typing import Any
 from torch import Tensor
 
 from ..._convert.calls.graphs import CallGraphs
-from ..._convert.ir.model_format import Manifest, graphs_of, tensors_read
 from ..._errors import Error, warn
 from ..._remote.fleet import Group, Site
 from ..._remote.placement import Placement
-from ..._remote.planning import SitePlan, names_layout, without_layout
+from ..._remote.planning import SitePlan, names_layout, stages_of, without_layout
 from ..._remote.sites import size_of
 from ..._remote.structure import LayerCosts
 from ..._script_memory import OptimizerNeeds, process_memory
 from ..layout import CallPlan, Layout, elements
 from ..reporting.report import Report
 from .placed_keys import LayoutKeys
-from .placed_profiles import CallProfile, costs_of, profile_of
+from .placed_profiles import CallProfile, costs_of, profile_of, tensors_of_layers
 from .placed_summary import spans_of, summary_rows
 from .step_meter import StepMeter
 
@@ -59,13 +58,6 @@ class MainPlan:
     prediction: SitePlan
     costs: LayerCosts
     keys: Mapping[str, Any]
-
-
-def tensors_of_layers(manifest: Manifest) -> list[set[str]]:
-    return [
-        {*layer["parameters"], *layer["buffers"]}.union(*map(tensors_read, graphs_of(layer)))
-        for layer in manifest["layers"]
-    ]
 
 
 class PlacedPlans:
@@ -138,7 +130,16 @@ class PlacedPlans:
         earlier, profile = self._profiles.get(kind, (None, ({}, [])))
         if is_new := earlier is None or not earlier.suits(inputs):
             config, is_whole = self._layout.runner_config, of_call.get("microbatches") == 1
-            profile = profile_of(graphs, inputs, weights, self._fleet, config, self._threads, is_whole)
+            profile = profile_of(
+                graphs,
+                inputs,
+                weights,
+                self._fleet,
+                config,
+                self._threads,
+                is_whole,
+                lambda: self._before_first_review(own),
+            )
             if self._fleet.home.device.type == "cpu" and not self._profiles:  # before the optimizer's state
                 self._fleet.home.process = process_memory(placement.ledger.all_placed())
         costs = costs_of(graphs, profile, layers, inputs, of_call)
@@ -176,6 +177,10 @@ class PlacedPlans:
         if is_main or placement.reviewed is None:
             self._main = MainPlan(placed, plan, placement.own_costs(costs), keys)
         return placed
+
+    def _before_first_review(self, weights: Sequence[Tensor]) -> None:
+        if not self._placement.assignment.is_profiled and self._placement.may_review(weights):
+            self._placement.ledger.warn_of_unplaced_models()
 
     def _review(self, costs: LayerCosts, of_call: dict[str, Any]) -> None:
         """Lets a call decide the placement. Keys that no plan can follow are dropped, with a warning."""
@@ -218,12 +223,13 @@ class PlacedPlans:
                 if names_layout(placement.reviewed.keys) or self._keys.file
                 else keys
             )
-            stages = placement.reviewed.plan.fields if self._keys.file else placement.reviewed.plan.stages()
+            stages = placement.reviewed.plan.fields
+            stages = stages if self._keys.file else stages_of(stages)
         else:
             flags = placement.weights.streamed.of_layers(costs.weights)
             stages = placement.planner.stages(costs.names, groups, flags)
             stages["weight_owners"] = list(map(self._owner_rank, costs.weights, groups))
-        taken = placement.ledger.taken_beside(each for layer in costs.weights for each in layer)
+        taken = placement.ledger.taken_beside(costs.all_weights())
         return placement.planner.plan(costs, taken, keys, stages=stages), keys
 
     def _owner_rank(self, layer: Sequence[Tensor], group: Group) -> int:
@@ -237,13 +243,13 @@ class PlacedPlans:
         planner.optimizer = needs
         if main is None:
             return
-        taken = placement.ledger.taken_beside(each for layer in main.costs.weights for each in layer)
+        taken = placement.ledger.taken_beside(main.costs.all_weights())
         plan = planner.predict(main.costs, taken, main.prediction.fields)
         has_shrunk = planner.largest_share(plan) < _WORTH_PLANNING * planner.largest_share(main.prediction)
         is_misjudged = planner.shortage(plan) or (has_shrunk and main.placed.most_elements < math.inf)
         if is_misjudged or (needs.calls > 1 and planner.sums_calls(main.costs)):
             self._plans.clear()
-            placement.forget_review()
+            placement.assignment.forget_review()
         else:
             main.prediction = plan
             self.describe_main()

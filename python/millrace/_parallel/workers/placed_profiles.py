@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -12,11 +12,21 @@ from ... import _native
 from ..._convert import cache
 from ..._convert.calls.graphs import CallGraphs
 from ..._convert.ir import half
+from ..._convert.ir.model_format import Manifest, graphs_of, tensors_read
 from ..._convert.module.elsewhere import with_examples
 from ..._devices import moved
-from ..._remote.fleet import Fleet
+from ..._errors import Error, is_process_loss
+from ..._remote.fleet import Fleet, Site
+from ..._remote.operands import operands_at
+from ..._remote.sites import size_of
 from ..._remote.structure import LayerCosts
 from .placed_inputs import InputReaders
+
+_LARGE_BYTES = 16 << 10
+_LAYER_COPIES = (
+    8  # of its weights that a profile holds, with gradients, the optimizer's state and temporaries
+)
+_ACTIVATION_BYTES = 1 << 30
 
 CallProfile = tuple[dict[str, Any], list[tuple[str, str, str, int]]]  # with the tied weights
 
@@ -29,32 +39,113 @@ def profile_of(
     runner_config: str,
     threads: int,
     is_whole: bool,
+    meanwhile: Callable[[], None],
 ) -> CallProfile:
-    """Times the layers on the script's device, for a part of the batch unless it ``is_whole``."""
+    """Returns the layers' times on the script's device, for a part of the batch unless it ``is_whole``.
+
+    It calls ``meanwhile`` once, if possible while a worker measures them.
+    """
     batch = len(inputs[0])
     samples = batch if is_whole else min(batch, max(2, batch // (4 * len(fleet.sites))))
     tensors = {name: each.detach().contiguous() for name, each in with_examples(dict(weights)).items()}
     config, example = json.loads(runner_config), moved(list(inputs), "cpu")
-    home = fleet.home.device
-    config["train"]["device"] = str(home) if home.type == "cuda" else home.type
-    native, flops_per_s = graphs.native, fleet.home.flops_per_s
-
-    def measure() -> tuple[str, list[tuple[str, str, str, int]]]:
-        return _native.profile_call(
-            native, tensors, example, samples, threads, flops_per_s, json.dumps(config)
-        )
-
-    if home.type == "cpu" and not _native.uses_fixed_costs():
-        # The speed tells processors and quotas apart.
-        speed = round(math.log2(flops_per_s))
+    home, key = fleet.home, None
+    config["train"]["device"] = str(home.device) if home.device.type == "cuda" else home.device.type
+    if home.device.type == "cpu" and not _native.uses_fixed_costs():
+        speed = round(math.log2(home.flops_per_s))  # which tells processors and quotas apart
         settings = [samples, threads, config, speed, sorted(_native.pass_switches()[0])]
-        key = cache.digest([cache.converter_digest(), native, [each.shape for each in example], settings])
-        if (stored := cache.load(key)) is None:
-            cache.store(key, stored := measure())
-        profile, ties = stored
-    else:
-        profile, ties = measure()
-    return json.loads(profile), list(map(tuple, ties))
+        key = cache.digest(
+            [cache.converter_digest(), graphs.native, [each.shape for each in example], settings]
+        )
+    profile = cache.load(key) if key else None
+    is_stored, worker = profile is not None, _profiling_worker(fleet, graphs, tensors) if key else None
+    if not is_stored and worker:
+        _start_profile(fleet, worker, graphs, tensors, example, samples, config)
+    try:
+        ties = _native.tied_weights(graphs.native, tensors)
+        meanwhile()
+    finally:
+        if not is_stored and worker:
+            profile = _finished_profile(fleet, worker)
+    if profile is None:
+        text = _native.profile_call(
+            graphs.native, tensors, example, samples, threads, home.flops_per_s, json.dumps(config)
+        )
+        profile = json.loads(text)
+    if key and not is_stored:
+        cache.store(key, profile)
+    return profile, ties
+
+
+def _profiling_worker(fleet: Fleet, graphs: CallGraphs, tensors: Mapping[str, Tensor]) -> Site | None:
+    """Returns the fastest CPU with room for any layer, unless the script's is faster."""
+    largest = max(
+        sum(size_of(tensors[name]) for name in names) for names in tensors_of_layers(graphs.manifest)
+    )
+    workers = (
+        site
+        for site in fleet.live_sites
+        if site.link and site.device.type == "cpu" and site.flops_per_s >= fleet.home.flops_per_s
+        if site.memory_bytes >= min(fleet.home.memory_bytes / 2, _LAYER_COPIES * largest + _ACTIVATION_BYTES)
+    )
+    return max(workers, key=lambda site: site.flops_per_s, default=None)
+
+
+def _start_profile(
+    fleet: Fleet,
+    site: Site,
+    graphs: CallGraphs,
+    tensors: Mapping[str, Tensor],
+    inputs: Sequence[Tensor],
+    samples: int,
+    config: object,
+) -> None:
+    """Sends few bytes: no large weight, and of a large floating-point input only the first row."""
+    assert site.link is not None
+    sent = {
+        name: each
+        for name, each in tensors.items()
+        if type(each) is Tensor and (size_of(each) < _LARGE_BYTES or not each.is_floating_point())
+    }
+    rows = [
+        each[:1].clone().expand_as(each)
+        if each.is_floating_point() and size_of(each) >= _LARGE_BYTES
+        else each
+        for each in inputs
+    ]
+    operands = operands_at(fleet, site, [*sent.values(), *rows], keeps=False)
+    refs, (text, differentiated) = [each.ref for each in operands], graphs.native
+    command: dict[str, object] = {
+        "do": "profile",
+        "differentiated": differentiated,
+        "config": json.dumps(config),
+    }
+    command |= {"tensors": dict(zip(sent, refs, strict=False)), "inputs": refs[len(sent) :]}
+    site.link.queue(command | {"samples": samples, "flops_per_s": site.flops_per_s}, text.encode())
+    fleet.start_asking(site.link)
+
+
+def _finished_profile(fleet: Fleet, site: Site) -> dict[str, Any] | None:
+    """Returns None if the layers have failed there, as they may with made-up weights."""
+    assert site.link is not None
+    try:
+        (text,) = fleet.reply(site.link).answers
+    except Exception as error:
+        if isinstance(error, Error) and is_process_loss(error):
+            raise
+        return None
+    profile: dict[str, Any] = json.loads(text)
+    for layer in profile["layers"]:
+        for key in (key for key in layer if key.endswith("_s")):
+            layer[key] *= site.flops_per_s / fleet.home.flops_per_s
+    return profile
+
+
+def tensors_of_layers(manifest: Manifest) -> list[set[str]]:
+    return [
+        {*layer["parameters"], *layer["buffers"]}.union(*map(tensors_read, graphs_of(layer)))
+        for layer in manifest["layers"]
+    ]
 
 
 def costs_of(

@@ -1,10 +1,12 @@
 """Corrects a placement's predictions by its measured steps, and takes another plan when that pays.
 
 A profile takes a moment, on one host. Steps show each host's speed, each link's, and the script's own time.
-The plan changes if the gain repays the change within as many steps again as the present layout has run.
+The plan changes if the gain repays the change within as many steps again as the present layout has run
+(millrace/planner/layout_history.h). Frozen weights go to their new hosts first, while training goes on.
 """
 
 import contextlib
+import json
 import statistics
 import time
 from collections import Counter
@@ -13,15 +15,17 @@ from dataclasses import replace
 
 from ... import _native
 from ..._errors import Error
+from ..._formats import PlanFile
+from ..._remote.fitting import plan_by_profile
 from ..._remote.placement import Placement
-from ..._remote.planning import SitePlan
+from ..._remote.planning import SitePlan, stages_of
+from ..._remote.prefetch import prefetch_for
 from ..reporting.report import Report
 from .placed_plans import MainPlan, PlacedPlans
 from .step_meter import MeasuredStep
 
 _FEW_STEPS = 2  # that are measured at first, that show a slowdown, and that are measured after it
 _STEPS_BETWEEN_CORRECTIONS = (_FEW_STEPS, 6, 64)  # the last one repeats
-_LEAST_HORIZON = 30  # the steps that a run is expected to go on, however young its layout is
 _SLOWDOWN = 1.5  # refit when steps take this many times as long as at the last fit
 _NEW_FIGURE = 1.1  # search again when a fit changes the step, or a host's computing, by this factor
 _LOADED_KEYS = ("schedule", "microbatches", "recompute", "pending_calls")  # those that a program depends on
@@ -38,7 +42,7 @@ class Replanner:
         self.step_before_slowdown: float | None = None
         self._placement, self._plans, self._report = placement, plans, report
         self._extra_work, self._reviews = report.timeline.extra_work, plans.reviews
-        self._tried: dict[object, tuple[float, SitePlan]] = {}  # each layout's latest step and plan
+        self._history = _native.LayoutHistory()
         self._change: tuple[float, float] | None = None  # its start and its predicted time, with one step
         self._reload_s: float | None = None  # what the last change took beyond moving the weights
         self._measure_anew()
@@ -48,11 +52,13 @@ class Replanner:
         self._steps_to_measure = next(self._waits)
         self._searched: SitePlan | None = None  # the prediction at the last search
         self._has_slowed = False  # so a move that does not pay yet may do so once the horizon has grown
+        self._fitted_s: float | None = None  # the step at the last fit
+        self._next: SitePlan | None = None  # while its frozen weights are on their way
         self.step_before_slowdown = None
 
     @property
     def _horizon(self) -> int:
-        return max(_LEAST_HORIZON, self._steps)
+        return max(_native.LEAST_HORIZON_STEPS, self._steps)
 
     def end_step(self) -> None:
         """Follows each optimizer step."""
@@ -70,17 +76,22 @@ class Replanner:
         if main is None or not self._placement.fleet.links or _native.uses_fixed_costs():
             return
         if self._reviews != self._plans.reviews:  # the earlier steps were of another call, or other hosts
-            self._reviews, self._tried = self._plans.reviews, {}
+            self._reviews, self._history = self._plans.reviews, _native.LayoutHistory()
             self._measure_anew()
-        meter, tried = main.placed.meter, self._tried.get(_layout_of(main.prediction))
+        if self._next is not None:  # these steps share the links, and say nothing about the plan
+            if not self._placement.fleet.job.is_prefetching():
+                with contextlib.suppress(Error):
+                    self._load(main, self._next)
+            return
+        meter, fitted_s = main.placed.meter, self._fitted_s
         passes_s = [each.passes_s for each in meter.steps][-_FEW_STEPS:]
         if (
-            tried
+            fitted_s
             and len(passes_s) == _FEW_STEPS
-            and _script_s(meter.steps) + min(passes_s) > _SLOWDOWN * tried[0]
+            and _script_s(meter.steps) + min(passes_s) > _SLOWDOWN * fitted_s
         ):
             self._measure_anew()
-            self.step_before_slowdown, self._tried, meter.count = tried[0], {}, 0
+            self.step_before_slowdown, self._history, meter.count = fitted_s, _native.LayoutHistory(), 0
             meter.steps.clear()
         if meter.count >= self._steps_to_measure:
             self._steps_to_measure = next(self._waits, _STEPS_BETWEEN_CORRECTIONS[-1])
@@ -93,19 +104,22 @@ class Replanner:
 
     def _correct(self, main: MainPlan) -> None:
         searched, steps = self._searched or main.prediction, list(main.placed.meter.steps)
-        with self._placement.staying_current():
+        with self._placement.hosts.staying_current():
             self._fit(main, steps)
-        self._tried[_layout_of(main.prediction)] = _step_s(steps), main.prediction
-        was_faster = any(seconds < _step_s(steps) for seconds, _ in self._tried.values())
+        self._fitted_s, plan = _step_s(steps), json.dumps(main.prediction.fields)
+        self._history.note(plan, self._fitted_s)
+        was_faster = bool(json.loads(self._history.faster_than(plan)))
         is_due = self._has_slowed or was_faster or _differs(searched, main.prediction)
         self._searched = main.prediction if is_due else searched
-        if not (is_due and self._plans.may_change and self._change_plan(main)):
+        if is_due and self._plans.may_change and (best := self._best_change(main)):
+            self._change_plan(main, best)
+        if self._plans.main is main:
             self._plans.describe_main()
 
     def _fit(self, main: MainPlan, steps: Sequence[MeasuredStep]) -> None:
         """Gives the planner the figures of these steps, and the plan its new prediction."""
         planner, cluster = self._placement.planner, self._placement.planner.cluster
-        taken = self._placement.ledger.taken_beside(each for layer in main.costs.weights for each in layer)
+        taken = self._placement.ledger.taken_beside(main.costs.all_weights())
         calls = statistics.median_low(step.calls for step in steps)
         planner.optimizer = replace(planner.optimizer, calls=calls)
         latest = steps[-_FEW_STEPS:]
@@ -124,54 +138,51 @@ class Replanner:
         for text in () if is_first else slowed:  # the first fit also corrects the profile
             self._report.say(text)
 
-    def _change_plan(self, main: MainPlan) -> bool:
-        """Takes a better plan if that pays. Returns whether the next call must load its program again."""
-        present, (gain_s, best) = main.prediction, self.best_plan(main)
-        moves = _layout_of(best) != _layout_of(present)
-        reloads = moves or any(best.fields.get(key) != present.fields.get(key) for key in _LOADED_KEYS)
+    def _best_change(self, main: MainPlan) -> SitePlan | None:
+        """Returns the plan that repays its cost best, if any does."""
+        placement, present = self._placement, main.prediction
+        text, starts = json.dumps(present.fields), list[PlanFile | None]([stages_of(present.fields)])
+        if placement.may_move_for_speed:
+            starts += [None, *map(stages_of, json.loads(self._history.faster_than(text)))]
+        plans = [
+            plan_by_profile(
+                placement.assignment, main.costs, main.keys, stages, present=(present, self._horizon)
+            )
+            for stages in starts
+        ]
         reload_s = present.step_s if self._reload_s is None else self._reload_s
-        if gain_s * self._horizon <= best.move_s + reloads * reload_s:
-            return False
-        if not reloads:
-            equal = [1] * present.fields["microbatches"] * main.placed.replicas
+        changes = [
+            (json.dumps(each.fields), each.step_s, each.move_s + _reloads(present, each) * reload_s)
+            for each in plans
+        ]
+        index = self._history.best_change(text, present.step_s, changes, self._horizon)
+        return None if index is None else plans[index]
+
+    def _change_plan(self, main: MainPlan, best: SitePlan) -> None:
+        if not _reloads(main.prediction, best):
+            equal = [1] * main.prediction.fields["microbatches"] * main.placed.replicas
             main.placed.fields["microbatch_sizes"] = best.fields.get("microbatch_sizes", equal)
             main.prediction = self._searched = best
             main.placed.meter.steps.clear()
-            return False
-        self._change = time.monotonic(), best.move_s + best.step_s
-        if moves:
+        elif prefetch_for(self._placement.weights, main.costs, best):
+            self._next = replace(best, move_s=0)
+        else:
+            self._load(main, best)
+
+    def _load(self, main: MainPlan, plan: SitePlan) -> None:
+        """Moves the weights, and makes the next call load its program again."""
+        self._change, self._next = (time.monotonic(), plan.move_s + plan.step_s), None
+        if _layout_of(plan) != _layout_of(main.prediction):
             self._placement.ledger.reserved = Counter()
-            self._placement.move_to(main.costs, main.keys, best)
+            self._placement.move_to(main.costs, main.keys, plan)
             self._measure_anew()
         self._plans.replace_plans()
         self._placement.fleet.epoch += 1
-        return True
 
-    def best_plan(self, main: MainPlan) -> tuple[float, SitePlan]:
-        """Returns the plan that saves the most of a step, after those seconds.
 
-        Only the gain beyond the present prediction's error counts for a layout that has not run.
-        """
-        placement, present = self._placement, main.prediction
-        step_s, _ = self._tried[_layout_of(present)]
-
-        def planned(like: SitePlan | None) -> SitePlan:
-            stages = None if like is None else like.stages()
-            return placement.profiled_plan(main.costs, main.keys, stages, present=(present, self._horizon))
-
-        def gain_s(plan: SitePlan) -> float:
-            if _layout_of(plan) == _layout_of(present):
-                return present.step_s - plan.step_s
-            if (tried := self._tried.get(_layout_of(plan))) is not None:
-                return step_s - tried[0]
-            return min(step_s, present.step_s) - plan.step_s * max(1.0, step_s / present.step_s)
-
-        plans = [planned(present)]
-        if placement.may_move_for_speed:
-            earlier = [plan for seconds, plan in self._tried.values() if seconds < step_s]
-            plans += map(planned, [None, *earlier])
-        best = max(plans, key=gain_s)
-        return gain_s(best), best
+def _reloads(present: SitePlan, other: SitePlan) -> bool:
+    differs = any(other.fields.get(key) != present.fields.get(key) for key in _LOADED_KEYS)
+    return differs or _layout_of(other) != _layout_of(present)
 
 
 def _script_s(steps: Sequence[MeasuredStep]) -> float:

@@ -1,4 +1,4 @@
-#include "millrace/planner/placement/move_time.h"
+#include "millrace/planner/move_time.h"
 
 #include <algorithm>
 #include <vector>
@@ -8,15 +8,16 @@
 
 namespace millrace {
 
-double move_s(const Plan& from, const Plan& to, const PlanRequest& request) {
-  const ScriptCosts* script = request.run.script.get();
-  std::vector<double> sending_s(request.workers);
-  std::vector<double> receiving_s(request.workers);
+double move_s(const Plan& from, const Plan& to, const Profile& profile, const Cluster& cluster,
+              const PlanSimulation& run) {
+  const ScriptCosts* script = run.script.get();
+  std::vector<double> sending_s(cluster.num_devices());
+  std::vector<double> receiving_s(cluster.num_devices());
   const auto add = [&](int sender, int receiver, int64_t bytes) {
     if (sender == receiver) {
       return;
     }
-    double byte_s = 1 / request.cluster.bandwidth_between(sender, receiver);
+    double byte_s = 1 / cluster.bandwidth_between(sender, receiver);
     if (script != nullptr && !script->messages.empty()) {
       byte_s = std::max(
           {byte_s, script->messages[sender].per_byte_s, script->messages[receiver].per_byte_s});
@@ -24,12 +25,10 @@ double move_s(const Plan& from, const Plan& to, const PlanRequest& request) {
     sending_s[sender] += byte_s * static_cast<double>(bytes);
     receiving_s[receiver] += byte_s * static_cast<double>(bytes);
   };
-  const Profile& profile = request.profile;
-  const std::vector<OwnedWeights> before = owned_weights(from, profile, request.run.ties);
-  const std::vector<OwnedWeights> after = owned_weights(to, profile, request.run.ties);
+  const std::vector<OwnedWeights> before = owned_weights(from, profile, run.ties);
+  const std::vector<OwnedWeights> after = owned_weights(to, profile, run.ties);
   for (std::size_t index = 0; index < before.size(); ++index) {
-    add(before[index].owner, after[index].owner,
-        (1 + request.run.optimizer_buffers) * before[index].bytes);
+    add(before[index].owner, after[index].owner, (1 + run.optimizer_buffers) * before[index].bytes);
   }
   const std::vector<int> old_stages = stage_of_each_layer(from, profile);
   const std::vector<int> new_stages = stage_of_each_layer(to, profile);

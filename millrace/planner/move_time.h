@@ -7,6 +7,7 @@ namespace millrace {
 
 // A trained weight goes from owner to owner, with its optimizer state. The script sends a frozen
 // one to each new reader. All links work at once.
-double move_s(const Plan& from, const Plan& to, const PlanRequest& request);
+double move_s(const Plan& from, const Plan& to, const Profile& profile, const Cluster& cluster,
+              const PlanSimulation& run);
 
 }  // namespace millrace

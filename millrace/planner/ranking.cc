@@ -1,12 +1,13 @@
-#include "millrace/planner/placement/ranking.h"
+#include "millrace/planner/ranking.h"
 
 #include <algorithm>
 #include <limits>
 #include <ranges>
 #include <utility>
 
+#include "millrace/base/error.h"
 #include "millrace/core/weight_buckets.h"
-#include "millrace/planner/placement/move_time.h"
+#include "millrace/planner/move_time.h"
 #include "millrace/planner/placement/shares.h"
 #include "millrace/schedule/placed_schedules.h"
 #include "millrace/schedule/registry.h"
@@ -34,7 +35,7 @@ double slowest_link_of(const Plan& plan, const Cluster& cluster) {
 
 }  // namespace
 
-PlacementRanking::PlacementRanking(const PlanRequest& request) : request_(request) {
+PlanRanking::PlanRanking(const PlanRequest& request) : request_(request) {
   int64_t trained = 0;
   int64_t frozen = 0;
   for (const LayerProfile& layer : request.profile.layers) {
@@ -44,8 +45,7 @@ PlacementRanking::PlacementRanking(const PlanRequest& request) : request_(reques
   are_few_trained_ = frozen > 0 && trained <= frozen;
 }
 
-LayerPlacement PlacementRanking::simulate(Plan plan, WeightOwners owners) {
-  plan.planner = "placement";
+SimulatedPlan PlanRanking::simulate(Plan plan, WeightOwners owners) {
   if (request_.run.script != nullptr) {
     if (std::ssize(plan.microbatch_sizes) != schedule_config(plan).num_parts()) {
       plan.microbatch_sizes = sizes_by_speed(plan, request_);
@@ -61,21 +61,34 @@ LayerPlacement PlacementRanking::simulate(Plan plan, WeightOwners owners) {
       simulate_plan(plan, request_.profile, request_.cluster,
                     request_.profile.samples_per_microbatch, request_.run);
   plan.memory = memory_by_rank(simulation);
+  SimulatedPlan found{.plan = std::move(plan), .step_s = simulation.step_s, .owners = owners};
+  found.devices = ranks_of_layers(found.plan, request_.profile);
   const std::vector<bool>& can_stream = request_.placement.can_stream;
-  double missing_bytes = 0;
-  for (int device = 0; device < std::ssize(plan.memory); ++device) {
+  for (int device = 0; device < std::ssize(found.plan.memory); ++device) {
+    const auto bytes = static_cast<double>(found.plan.memory[device].total());
     const double weight = can_stream.empty() || can_stream[device] ? 1 : 2;
-    missing_bytes += weight * std::max(0.0, static_cast<double>(plan.memory[device].total()) -
-                                                request_.cluster.memory_of(device));
+    found.missing_bytes += weight * std::max(0.0, bytes - request_.cluster.memory_of(device));
+    found.load = std::max(found.load, bytes / relative_memory(request_.cluster, device));
   }
-  std::vector<int> devices = ranks_of_layers(plan, request_.profile);
-  LayerPlacement found{std::move(devices), std::move(plan), simulation.step_s, missing_bytes,
-                       owners};
   offer(found);
   return found;
 }
 
-bool PlacementRanking::risks_few_weights(const Plan& plan) const {
+std::optional<SimulatedPlan> PlanRanking::try_plan(Plan plan) {
+  if (request_.refuses && request_.refuses(plan)) {
+    return std::nullopt;
+  }
+  try {
+    return simulate(std::move(plan));
+  } catch (const Error& error) {
+    if (error.code() != ErrorCode::kInvalidArgument && error.code() != ErrorCode::kUnsupported) {
+      throw;
+    }
+    return std::nullopt;
+  }
+}
+
+bool PlanRanking::risks_few_weights(const Plan& plan) const {
   const TrainedWeights mode = request_.placement.trained_weights;
   return are_few_trained_ &&
          (mode == TrainedWeights::kScriptIfFew || mode == TrainedWeights::kScriptIfFewOrFaster) &&
@@ -83,34 +96,56 @@ bool PlacementRanking::risks_few_weights(const Plan& plan) const {
                               [this](int rank) { return is_with_script(request_, rank); });
 }
 
-void PlacementRanking::offer(LayerPlacement& candidate) {
+void PlanRanking::offer(SimulatedPlan& candidate) {
   const Plan& plan = candidate.plan;
   const Plan* present = request_.placement.present;
-  const double moving_s = present == nullptr ? 0 : move_s(*present, plan, request_);
+  const double moving_s =
+      present == nullptr ? 0
+                         : move_s(*present, plan, request_.profile, request_.cluster, request_.run);
   candidate.cost_s = candidate.step_s * (risks_few_weights(plan) ? 1 + kWorthOfSurviving : 1) +
                      moving_s / request_.placement.horizon_steps;
   const Complexity complexity(
       present != nullptr && (moving_s > 0 || plan.stages != present->stages), plan.num_used_ranks(),
-      plan.recompute != Recompute::kNothing, plan.pending_calls > 0,
+      plan.recompute, plan.shard, plan.pending_calls > 0,
       plan.schedule == kPlacedSplitOneFOneB || plan.schedule == kPlacedSplitGpipe,
       plan.num_stages(), plan.microbatches,
       candidate.owners != WeightOwners::kReplicas && !are_few_trained_);
-  if (const auto [place, is_new] = best_.try_emplace(complexity, candidate);
-      !is_new && is_better_placement(candidate, place->second)) {
+  if (const auto [place, is_new] = best_.try_emplace({complexity, plan.schedule}, candidate);
+      !is_new && is_better_plan(candidate, place->second)) {
     place->second = candidate;
   }
 }
 
-LayerPlacement PlacementRanking::chosen() const {
-  const auto candidates = std::views::values(best_);
-  const LayerPlacement& fastest = *std::ranges::min_element(candidates, is_better_placement);
-  return *std::ranges::find_if(candidates, [&fastest](const LayerPlacement& each) {
-    return each.missing_bytes == fastest.missing_bytes &&
-           each.cost_s <= (1 + kEquallyFast) * fastest.cost_s;
-  });
+std::vector<const SimulatedPlan*> PlanRanking::fitting() const {
+  std::vector<const SimulatedPlan*> plans;
+  for (const SimulatedPlan& each : std::views::values(best_)) {
+    if (each.fits()) {
+      plans.push_back(&each);
+    }
+  }
+  std::ranges::stable_sort(plans, {}, &SimulatedPlan::cost_s);
+  return plans;
 }
 
-bool is_better_placement(const LayerPlacement& one, const LayerPlacement& other) {
+SimulatedPlan PlanRanking::chosen() const {
+  const auto candidates = std::views::values(best_);
+  const SimulatedPlan& fastest = *std::ranges::min_element(candidates, is_better_plan);
+  return std::ranges::min_element(best_, {},
+                                  [&fastest](const auto& entry) {
+                                    const SimulatedPlan& each = entry.second;
+                                    const bool is_worse =
+                                        each.missing_bytes > fastest.missing_bytes ||
+                                        each.cost_s > (1 + kEquallyFast) * fastest.cost_s;
+                                    return std::tuple(is_worse, entry.first.first, each.cost_s);
+                                  })
+      ->second;
+}
+
+double relative_memory(const Cluster& cluster, int device) {
+  return cluster.memory_of(device) / cluster.memory_bytes;
+}
+
+bool is_better_plan(const SimulatedPlan& one, const SimulatedPlan& other) {
   return std::pair(one.missing_bytes, one.cost_s) < std::pair(other.missing_bytes, other.cost_s);
 }
 

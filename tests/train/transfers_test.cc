@@ -1,10 +1,10 @@
-#include "millrace/remote/transfers.h"
+#include "millrace/train/transfers.h"
 
 #include <gmock/gmock.h>
 
 #include "millrace/transport/message.h"
 
-namespace millrace::remote {
+namespace millrace {
 namespace {
 
 // The workers' clocks are 100 s ahead and 50 s behind, and a short frame takes 1 s.
@@ -23,4 +23,4 @@ TEST(JoinArrivals, AlignsTheWorkersClocksWithTheScripts) {
 }
 
 }  // namespace
-}  // namespace millrace::remote
+}  // namespace millrace

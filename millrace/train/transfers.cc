@@ -1,4 +1,4 @@
-#include "millrace/remote/transfers.h"
+#include "millrace/train/transfers.h"
 
 #include <algorithm>
 #include <cmath>
@@ -6,7 +6,7 @@
 
 #include "millrace/transport/message.h"
 
-namespace millrace::remote {
+namespace millrace {
 namespace {
 
 const char* content_of(const FrameArrival& arrival) {
@@ -23,6 +23,8 @@ const char* content_of(const FrameArrival& arrival) {
       return "weights";
     case kGradientMessage:
       return "weight gradients";
+    case kPrefetchMessage:
+      return "frozen weights";
     default:
       return "other";
   }
@@ -42,7 +44,7 @@ double quickest_s(const std::vector<FrameArrival>& log, int from_process) {
 }  // namespace
 
 std::vector<TraceTransfer> join_arrivals(const std::vector<std::vector<FrameArrival>>& logs) {
-  std::vector<double> ahead_s = {0};  // of the script's clock
+  std::vector<double> ahead_s = {0};  // of process 0's clock
   for (int process = 1; process < std::ssize(logs); ++process) {
     ahead_s.push_back((quickest_s(logs[process], 0) - quickest_s(logs[0], process)) / 2);
   }
@@ -61,4 +63,4 @@ std::vector<TraceTransfer> join_arrivals(const std::vector<std::vector<FrameArri
   return transfers;
 }
 
-}  // namespace millrace::remote
+}  // namespace millrace

@@ -1,0 +1,136 @@
+"""Keeps a model's weights at the sites that its last plan has given them."""
+
+import weakref
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from torch.nn import Module
+
+from .copies import WeightCopies
+from .fleet import Fleet
+from .handle import Handle
+from .ledger import Ledger
+from .mover import Mover
+from .operands import forget_copies
+from .placed_weights import PlacedWeights
+from .planning import SitePlan, SitePlanner
+from .storage import Progress, fetch, review_only_copies, upload
+from .structure import LayerCosts
+
+_assignments = weakref.WeakSet["Assignment"]()
+
+
+@dataclass
+class Review:
+    """A plan from a profile, with the ``keys`` of ``parallel`` and the weights that were ``trained`` then."""
+
+    costs: LayerCosts
+    keys: Mapping[str, object]
+    plan: SitePlan
+    trained: set[int]
+
+
+class Assignment:
+    """``reviewed`` is the last plan from a profile, while it holds. ``moves`` counts each ``apply``."""
+
+    def __init__(self, model: Module, fleet: Fleet, planner: SitePlanner) -> None:
+        self.fleet, self.planner, self.weights = fleet, planner, PlacedWeights(fleet)
+        self.ledger, self.copies = Ledger(model, self.weights, planner), WeightCopies(fleet)
+        self.model, self._mover = weakref.ref(model), Mover(model, self.weights)
+        self.reviewed: Review | None = None
+        self.is_profiled = self.needs_review = False
+        self.moves = 0
+
+    def open(self) -> None:
+        """Lets the fleet's other models see this one."""
+        self.ledger.open()
+        _assignments.add(self)
+
+    def others(self) -> list["Assignment"]:
+        return [each for each in _assignments if each is not self and each.fleet is self.fleet]
+
+    def forget_review(self) -> None:
+        """Makes the next training call plan the placement again."""
+        self.ledger.reserved, self.needs_review = Counter(), True
+        self.fleet.epoch += 1
+
+    def adopt_estimate(self, costs: LayerCosts, plan: SitePlan, awaits_adapters: bool) -> None:
+        """Takes a plan from the model's structure, and moves the weights."""
+        self.weights.by_id, self.weights.replicas = {}, {}
+        self.weights.streamed.keep(())
+        self.ledger.reserved, self.reviewed = Counter(), None
+        self.weights.assign(costs, plan, awaits_adapters)
+        self._forget_copies()
+        self.apply()
+
+    def adopt(
+        self, costs: LayerCosts, keys: Mapping[str, object], plan: SitePlan, has_new_hosts: bool
+    ) -> None:
+        """Takes the plan of a profiled call. Nothing moves before ``apply``."""
+        had_replicas = bool(self.weights.replicas)
+        self.weights.assign(costs, plan)
+        self.reviewed, self.needs_review = Review(costs, keys, plan, self.weights.trained()), False
+        if had_replicas or self.weights.replicas or has_new_hosts:
+            self._forget_copies()
+
+    def _forget_copies(self) -> None:
+        self.copies.keep(lambda key, site: site in self.weights.replicas.get(key, ()))
+        self.fleet.epoch += 1
+
+    def apply(self) -> None:
+        """Moves the weights to their sites. New ones join their neighbours."""
+        if (model := self.model()) is None:
+            return
+        self.moves += 1
+        self.fleet.stop_prefetch()  # which shares their memory
+        self.weights.follow(model)
+        self.weights.keeps_trained = self._should_keep_trained()
+        self._mover.apply(model)
+        if self.weights.keeps_trained and self.weights.trained():  # some may have been frozen only now
+            fetch(
+                each.held
+                for each, _ in self.weights
+                if isinstance(each, Handle) and each.held.is_irreplaceable
+            )
+        review_only_copies(self.fleet)
+
+    def _should_keep_trained(self) -> bool:
+        if self.planner.trained_weights != "auto":
+            return self.planner.trained_weights == "script"
+        if self.reviewed is not None and self.reviewed.trained >= self.weights.trained():
+            return self.reviewed.plan.keeps_trained
+        return self.weights.are_few_trained()
+
+    def free_memory(self) -> None:
+        """Streams all that can be streamed, until the next training call plans again."""
+        weights = self.weights
+        if self.model() is None or not (able := weights.streamed.able_sites(weights.tensors())):
+            return
+        layers, flags = [[tensor] for tensor, _ in weights], [site in able for _, site in weights]
+        weights.streamed.choose(layers, flags, weights.streamable(weights.by_id, not self.is_profiled))
+        self.reviewed = None
+        self.forget_review()
+        self.apply()
+
+    def upload(self, progress: Progress) -> None:
+        """Sends the weights that the workers lack."""
+        upload((each.held for each, _ in self.weights if isinstance(each, Handle)), progress)
+
+    def release(self) -> None:
+        """Brings back the weights and what follows them."""
+        self.fleet.stop_prefetch()
+        self.copies.keep(lambda key, site: False)
+        self._mover.bring_back(self.model(), [other.weights for other in self.others()])
+
+    def close(self) -> bool:
+        """Returns whether this was the fleet's last model."""
+        _assignments.discard(self)
+        self.ledger.close()
+        self.weights.by_id, self.reviewed = {}, None
+        self.copies.keep(lambda key, site: False)
+        self._mover.announce_targets(None)
+        self.weights.streamed.keep(())
+        if is_last := not self.others():
+            forget_copies(self.fleet)
+        return is_last

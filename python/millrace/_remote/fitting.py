@@ -1,0 +1,75 @@
+"""Makes plans that fit in memory beside the fleet's other models, which free theirs if they must."""
+
+from collections.abc import Callable, Mapping
+
+from torch.nn import Module
+
+from .._formats import PlanFile
+from .._native import StageChanges
+from .assignment import Assignment
+from .fleet import Site
+from .planning import SitePlan
+from .structure import LayerCosts, estimated_costs, weights_of
+
+ChooseSites = Callable[[LayerCosts, list[Site]], list[Site]]
+
+
+def _fitting(assignment: Assignment, make_plan: Callable[[], SitePlan], what: str) -> SitePlan:
+    """Raises if the plan does not fit even after the other models have freed their memory."""
+    plan, planner = make_plan(), assignment.planner
+    if planner.shortage(plan) and assignment.others():
+        for other in assignment.others():
+            other.free_memory()
+        plan = make_plan()
+    if error := planner.shortage(plan, f"{what}, even with streaming" if any(plan.streamed) else what):
+        raise error
+    return plan
+
+
+def plan_by_structure(
+    assignment: Assignment, model: Module, trains: bool, overrule: ChooseSites | None
+) -> tuple[LayerCosts, SitePlan] | None:
+    """Plans without a profile. Returns None for a model without weights.
+
+    Until a call ``trains``, only the weights must fit, since the script may yet freeze them.
+    """
+    fleet, planner, weights = assignment.fleet, assignment.planner, assignment.weights
+    sizes, taken = (len(fleet.live_sites), fleet.home.flops_per_s), assignment.ledger.taken_by_others
+    if (estimate := estimated_costs(model, *sizes)) is None:
+        return None
+    keys = {"microbatches": estimate.batch, "recompute": "none"}
+    sites = [site for (site,) in planner.plan(estimate, taken(), keys).groups]
+    if overrule is not None:  # it may be a collective, and only some processes lack memory
+        earlier = [weights.site_of_weight(own[0]) or fleet.home for own in estimate.weights]
+        sites = earlier if trains else overrule(estimate, sites)
+    costs = estimated_costs(model, *sizes, trains) or estimate
+    stages = planner.stages(costs.names, [(site,) for site in sites])
+    if not planner.shortage(plan := planner.plan(costs, taken(), keys, stages=stages)):
+        return costs, plan
+    fixed, able = stages if overrule else None, weights.streamed.able_sites(weights_of(model))
+    return costs, _fitting(  # no layer stays resident, because the activations are unknown
+        assignment,
+        lambda: planner.plan(costs, taken(), keys, stages=fixed, can_stream=able, keeps_layers=False),
+        "training" if trains else "the weights",
+    )
+
+
+def plan_by_profile(
+    assignment: Assignment,
+    costs: LayerCosts,
+    keys: Mapping[str, object],
+    stages: PlanFile | None = None,
+    changes: StageChanges = StageChanges.NEVER,
+    present: tuple[SitePlan, int] | None = None,
+) -> SitePlan:
+    """The arguments are those of ``SitePlanner.plan``."""
+    weights = costs.all_weights()
+    able = assignment.weights.streamed.able_sites([each for each in weights if not each.requires_grad])
+
+    def make_plan() -> SitePlan:
+        taken = assignment.ledger.taken_beside(weights)
+        return assignment.planner.plan(
+            costs, taken, keys, stages=stages, changes=changes, can_stream=able, present=present
+        )
+
+    return _fitting(assignment, make_plan, "training")
