@@ -79,6 +79,12 @@ def check_losses(sides: list[list[float]]) -> None:
             raise RunError(f"the losses differ: {sides}")
 
 
+def predicted_s(summary: str) -> float | None:
+    """Returns the first prediction in Millrace's output."""
+    found = re.search(r"step +([\d.]+) s predicted", summary)
+    return float(found[1]) if found else None
+
+
 def find_rate(spaces: list[str], turns: Mapping[str, Callable[[], float]]) -> str:
     """Slows the links until float32 DDP has PipeDream's speedup over one host. Returns their rate."""
     wanted_s, mbit = turns["PyTorch on one host"]() / PIPEDREAM_DDP_SPEEDUP, 40.0
@@ -115,6 +121,8 @@ def measure(setting: Setting, rounds: int, folder: Path) -> dict[str, Any]:
             found[name], turns[name] = {"losses": mean_losses(replies)}, partial(turn, name, job)
             if side.kind == "millrace" and len(side.cores) > 1:
                 found[name]["first_steps_s"] = replies[0]["seconds"]
+                found[name]["first_predicted_s"] = predicted_s(job.log())
+                found[name]["first_moves"] = replies[0]["moves"]
                 placed[name] = job
         for name, seconds in alternate(turns, rounds).items():
             found[name]["step_s"] = seconds
@@ -145,7 +153,7 @@ def row(setting: Setting, found: dict[str, Any]) -> str:
         ratios = paired_ratios(own["step_s"], other["step_s"])
         label = f"`{name.split()[0]}={len(cores)}`" if name.endswith("by hand") else name
         speedups.append(f"{label} {statistics.median(ratios):.2f}")
-    predicted = next((line.split()[1] for line in own["layout"].splitlines() if line.startswith("step")), "")
+    predicted = f"{seconds:.3g}" if (seconds := predicted_s(own["layout"])) else ""
     hosts = describe_hosts(cores, found.get("rate", setting.rate), found["machine"])
     step = f"{statistics.median(own['step_s']):.3g}"
     return f"| {' | '.join([setting.title, hosts, step, predicted, ', '.join(speedups)])} |"

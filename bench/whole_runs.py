@@ -16,15 +16,36 @@ from pathlib import Path
 from typing import Any
 
 import every_host
-from hosts.limits import cpu_quota
+from hosts.limits import CpuQuota, cpu_quota
 from hosts.network import Network
 from hosts.settings import WHOLE_RUNS, Setting, Side
-from speed.link import linked_namespaces
+from speed.link import linked_namespaces, set_rate_of_host
 from speed.machine import describe_machine
 from speed.report import paired_ratios
+from speed.resident import ResidentJob
 from speed.timing import alternate
 
-HEADER = "| Training | Hosts (cores each) | Runs | Third step, s | Last step, s | Speedup over |"
+HEADER = "| Training | Hosts (cores each) | Runs | Third step, s | Last step, s | Moves after step 10 | Speedup over |"
+SLOWDOWN = 4
+
+
+def steps_with_slowdown(
+    job: ResidentJob, spaces: list[str], quota: CpuQuota, setting: Setting
+) -> dict[str, Any]:
+    """Returns one reply for all steps, with the number of slow steps before Millrace has named the cause."""
+    (reply,), host = job.ask(setting.steps // 2), len(spaces) - 1
+    if setting.slows == "host":
+        quota.limit(setting.sides["Millrace"].cores[host] / SLOWDOWN)
+    else:
+        set_rate_of_host(spaces, host, f"{float(str(setting.rate).removesuffix('mbit')) / SLOWDOWN}mbit")
+    name = f"host{host} has slowed" if setting.slows == "host" else f"host{host}'s link has slowed"
+    for step in range(1, setting.steps // 2 + 1):
+        (later,) = job.ask(1)
+        reply |= {key: reply[key] + later[key] for key in ("seconds", "losses", "moves")}
+        reply |= {"layout": later["layout"]} | (
+            {"named_after": reply.get("named_after", step)} if name in job.log() else {}
+        )
+    return dict(reply)
 
 
 def run_once(spaces: list[str], setting: Setting, side: Side, folder: Path) -> dict[str, Any]:
@@ -37,14 +58,20 @@ def run_once(spaces: list[str], setting: Setting, side: Side, folder: Path) -> d
         start_s = time.perf_counter()
         job = stack.enter_context(network.job(len(quotas), side.kind == "millrace", quotas))
         job.ask(every_host.setup_of(setting, side))
-        replies = job.ask(setting.steps)
+        replies = (
+            [steps_with_slowdown(job, spaces, quotas[-1], setting)]
+            if setting.slows
+            else job.ask(setting.steps)
+        )
         for quota in quotas:
             quota.lift()
     last = max(replies, key=lambda reply: reply["start_s"] + sum(reply["seconds"]))
     _, *ends_s = itertools.accumulate(last["seconds"], initial=last["start_s"] - start_s)
     losses = every_host.mean_losses(replies)
     print(f"{side.kind}: {ends_s[0]:.1f} s to the first step, {ends_s[-1]:.1f} s to the last", flush=True)
-    return {"ends_s": [round(each, 2) for each in ends_s], "losses": losses, "layout": last["layout"]}
+    return {"ends_s": [round(each, 2) for each in ends_s], "losses": losses} | {
+        key: last[key] for key in ("layout", "moves", "named_after") if key in last
+    }
 
 
 def measure(setting: Setting, rounds: int, folder: Path) -> dict[str, Any]:
@@ -70,6 +97,7 @@ def row(setting: Setting, found: dict[str, Any]) -> str:
         for name, runs in others
     ]
     times = [f"{statistics.median(ends_s(own, step)):.0f}" for step in (2, -1)]
+    times.append(str(sum(step > 10 for run in own for step in run["moves"])))
     hosts = every_host.describe_hosts(setting.sides[first].cores, setting.rate, found["machine"])
     return f"| {' | '.join([setting.title, hosts, str(len(own)), *times, ', '.join(speedups)])} |"
 

@@ -1,5 +1,7 @@
 """The settings of every_host.py and whole_runs.py. The first side of each is compared with the others."""
 
+import itertools
+import random
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
@@ -24,7 +26,8 @@ class Setting:
     """The model is a ``task`` of scripts/tasks.py, or else a Llama. A ``shape`` of None stands for VGG-16.
 
     A step has ``calls`` calls, and a turn ``steps`` timed steps. Without a ``rate``, the link is that of
-    PipeDream's VGG-16, on which DDP in float32 is 1.4 times as fast as one host.
+    PipeDream's VGG-16, on which DDP in float32 is 1.4 times as fast as one host. In a whole run, what ``slows``
+    is the last "host" or its "link", fourfold and after half of the steps.
     """
 
     title: str
@@ -35,6 +38,7 @@ class Setting:
     rate: str | None = USUAL_RATE
     steps: int = 2
     task: str | None = None
+    slows: str = ""
 
 
 def _sides(hosts: int, cores: float, *others: str, **parallel: object) -> dict[str, Side]:
@@ -143,8 +147,32 @@ SETTINGS = {
     ),
 }
 
+
+def drawn_settings(seed: int) -> dict[str, Setting]:
+    """Returns two settings for each kind of model, with unequal hosts that share about 1.8 cores."""
+    generator, settings = random.Random(seed), {}
+    kinds = {
+        "llama": Setting("full", {}),
+        "lora": Setting("LoRA", {}, lora=True),
+        "vgg": Setting("narrow VGG-16", {}, task="vgg"),
+        **{task: SETTINGS[task] for task in ("resnet", "vit", "t5")},
+    }
+    for turn, (name, kind) in itertools.product((1, 2), kinds.items()):
+        shares = [generator.choice((1, 1.5, 2, 3)) for _ in range(generator.randint(2, 8))]
+        cores = tuple(round(min(1.0, max(0.1, 1.8 * share / sum(shares))), 2) for share in shares)
+        rate = generator.choice(("100mbit", "300mbit", USUAL_RATE, "10gbit"))
+        settings[f"{name}-{turn}"] = replace(kind, sides=_unequal_sides(cores, *_BY_HAND), rate=rate, steps=1)
+    return settings
+
+
 WHOLE_RUNS = {
     "full-4": Setting("full", _sides(4, 0.44, "DDP", "pipelining"), steps=100),
     "full-8": Setting("full", _sides(8, _SLOW, "DDP", "pipelining"), steps=100),
     "lora-4": Setting("LoRA", _sides(4, 0.44, "DDP"), lora=True, steps=100),
+    "thirty": Setting("full, 30 steps", _sides(4, 0.44, "one host"), steps=30),
+    "steady": Setting("ViT-tiny, 30 steps", _sides(4, 0.44), steps=30, task="vit"),
+    "slow-host": Setting("LoRA, 40 steps; a host slows", _sides(4, 0.44), lora=True, steps=40, slows="host"),
+    "slow-link": Setting(
+        "full, 40 steps; a link slows", _sides(4, 0.44), rate="100mbit", steps=40, slows="link"
+    ),
 }

@@ -31,10 +31,14 @@ def _namespace(name: object) -> str:
 
 def set_rates(spaces: list[str], rate: str) -> None:
     """Changes the rate of all links of `linked_namespaces`, in both directions."""
-    for host, space in enumerate(spaces):
-        set_rate(space, DEVICE, rate)
-        if len(spaces) != 2:
-            set_rate(_namespace("switch"), f"port{host}", rate)
+    for host in range(len(spaces)):
+        set_rate_of_host(spaces, host, rate)
+
+
+def set_rate_of_host(spaces: list[str], host: int, rate: str) -> None:
+    set_rate(spaces[host], DEVICE, rate)
+    if len(spaces) != 2:
+        set_rate(_namespace("switch"), f"port{host}", rate)
 
 
 def route(space: str, device: str) -> None:

@@ -102,7 +102,7 @@ Profile profile_call(const Model& model, const Batch& example, int64_t samples, 
   request.train = train;
   request.threads = threads;
   request.seconds = 0.1;
-  request.limit_s = 2;
+  request.limit_s = 1;
   request.timed = !uses_fixed_costs();
   request.peak = false;
   request.takes_processor_time = threads == 1 && train.device == "cpu";

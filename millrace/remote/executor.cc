@@ -325,7 +325,6 @@ void Executor::run(const SetPrecision& command) { set_float32_mode(command.mode)
 void Executor::run(const SettleSpeeds& /*command*/) { job_.settle_speeds(); }
 
 void Executor::run(const ProfileCall& command) {
-  const TransientMemory transient;
   const Document manifest = parse_json(command.manifest, "the script's model");
   const RunConfig config =
       checked_document(parse_json(command.config, "the script's keys"), WorkloadSource::kCaller);

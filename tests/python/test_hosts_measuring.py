@@ -81,10 +81,10 @@ def test_the_script_profiles_what_fails_with_made_up_weights(profiles):
     class Lookup(LanguageModel):
         def __init__(self):
             super().__init__(blocks=2)
-            self.register_buffer("rows", torch.arange(4096.0) + 1000)
+            self.register_buffer("rows", torch.arange(4096.0, dtype=torch.float64) + 1000)
 
         def forward(self, tokens):
-            return super().forward(tokens + self.rows[tokens].long() - 1000)
+            return super().forward(self.rows[tokens].long() - 1000)
 
     model = train_once(Lookup(), tokens())
     assert [(who, bool(layers)) for who, layers in profiles] == [("worker", False), ("script", True)]

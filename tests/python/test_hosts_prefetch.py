@@ -1,4 +1,4 @@
-"""Frozen weights reach the workers' caches while the script converts its model, and no result depends on that."""
+"""Frozen weights reach the workers' caches during the conversion, and no result depends on that."""
 
 import time
 

@@ -110,6 +110,18 @@ def _layout(module: Any, setup: Setup) -> dict[str, str]:
     }
 
 
+def _sites(module: Any, setup: Setup) -> object:
+    """Returns a value that changes when Millrace moves weights."""
+    if setup["kind"] != "millrace":
+        return None
+    from millrace._parallel import attachment_of
+
+    placement = getattr(attachment_of(module).runtime.workers, "placement", None)  # type: ignore[union-attr]
+    return (
+        placement and placement.reviewed and (placement.reviewed.plan.groups, placement.reviewed.plan.owners)
+    )
+
+
 def _traced_step() -> dict[str, Any]:
     """Returns each host's computing in the last step, and what limits the step, from `millrace status`."""
     printed = subprocess.check_output([sys.executable, "-m", "millrace", "status", "--json"], timeout=600)
@@ -128,15 +140,19 @@ def train(setup: Setup, report: Report) -> None:
     module, step = _side(model, setup)
     trained = [each for each in module.parameters() if each.requires_grad]
     optimizer = torch.optim.AdamW(trained, LEARNING_RATE, fused=True)
-    numbers = itertools.count()
+    numbers, sites = itertools.count(), None
     while True:
-        ends_s, losses = [time.perf_counter()], []
+        ends_s, losses, moves = [time.perf_counter()], [], []
         for number in itertools.islice(numbers, count):
             losses.append(step(number))
             optimizer.step()
             optimizer.zero_grad()
             ends_s.append(time.perf_counter())
+            earlier, sites = sites, _sites(module, setup)
+            moves += [number + 1] if earlier and earlier != sites else []
         seconds = [end_s - start_s for start_s, end_s in itertools.pairwise(ends_s)]
-        count = report(start_s=ends_s[0], seconds=seconds, losses=losses, **_layout(module, setup))
+        count = report(
+            start_s=ends_s[0], seconds=seconds, losses=losses, moves=moves, **_layout(module, setup)
+        )
         while count is None:
             count = report(**_traced_step())
