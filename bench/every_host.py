@@ -169,6 +169,9 @@ class Benchmark:
     measure: Callable[[Setting, int, Path], dict[str, Any]]
     row: Callable[[Setting, dict[str, Any]], str]
 
+    def section(self, results: dict[str, Any]) -> str:
+        return self.table(results)
+
     def table(self, results: dict[str, Any]) -> str:
         rows = [
             self.row(setting, results[name]) for name, setting in self.settings.items() if name in results
@@ -206,7 +209,7 @@ class Benchmark:
                 path.write_text(json.dumps(results, indent=1) + "\n")
                 print(self.row(setting, results[name]), flush=True)
         if not args.json:
-            update(PAGE, {self.name: self.table(results)})
+            update(PAGE, {self.name: self.section(results)})
         if failed:
             sys.exit(f"failed: {', '.join(failed)}")
 

@@ -8,6 +8,7 @@ from pathlib import Path
 import every_host
 import llama_link
 import lossy_codecs
+import predictions
 import scaling
 import whole_runs
 from experiments.harness import page as papers
@@ -59,6 +60,7 @@ def sections() -> dict[Path, Sections]:
             "start_up": summaries.start_up(),
             "every_host": every_host.BENCHMARK.table(raw_results("every_host")),
             "whole_runs": whole_runs.BENCHMARK.table(raw_results("whole_runs")),
+            "predictions": predictions.BENCHMARK.section(raw_results("predictions")),
             "sealing": summaries.sealing(),
             "inexact_training": summaries.inexact_training(),
             "larger_than_memory": summaries.larger_than_memory(),

@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Judges the planner on settings that a seed has drawn, and rewrites their table.
+"""Judges the planner on settings that a seed has drawn, and rewrites their summary.
 
 It compares the first and the corrected prediction with the measured step, and the plan with layouts that are
-set by hand. The hosts are those of every_host.py. Without a setting, it only writes the table.
+set by hand. The hosts are those of every_host.py. Without a setting, it only writes the summary.
 """
 
 import statistics
-from typing import Any
+from typing import Any, NamedTuple
 
 import every_host
 from hosts.settings import Setting, drawn_settings
@@ -16,25 +16,43 @@ SEED = 0
 HEADER = "| Training | Hosts | Step, s | First prediction | Corrected | Speedup over the best by hand |"
 
 
-def row(setting: Setting, found: dict[str, Any]) -> str:
-    (first, own), *others = found["sides"].items()
-    step_s = statistics.median(own["step_s"])
+class Figures(NamedTuple):
+    """The errors are relative to the measured step. The speedup is over the best layout set by hand."""
+
+    step_s: float
+    first_error: float
+    corrected_error: float
+    speedup: float
+
+
+def figures_of(found: dict[str, Any]) -> Figures:
+    own, *others = found["sides"].values()
+    step_s, corrected_s = statistics.median(own["step_s"]), every_host.predicted_s(own["layout"])
+    assert corrected_s is not None
     # The first prediction is for the first plan, whose second and third steps precede any move.
     first_s = min(own["first_steps_s"][1:3]) if own["first_moves"] else step_s
-    errors = [
-        f"{predicted_s / measured_s - 1:+.0%}" if predicted_s else ""
-        for predicted_s, measured_s in [
-            (own["first_predicted_s"], first_s),
-            (every_host.predicted_s(own["layout"]), step_s),
-        ]
-    ]
-    speedup = min(statistics.median(paired_ratios(own["step_s"], other["step_s"])) for _, other in others)
-    hosts = str(len(setting.sides[first].cores))
-    rate = str(setting.rate).replace("gbit", " Gbit/s").replace("mbit", " Mbit/s")
-    return f"| {setting.title} | {hosts} at {rate} | {step_s:.3g} | {' | '.join(errors)} | {speedup:.2f} |"
+    speedup = min(statistics.median(paired_ratios(own["step_s"], other["step_s"])) for other in others)
+    return Figures(step_s, own["first_predicted_s"] / first_s - 1, corrected_s / step_s - 1, speedup)
 
 
-BENCHMARK = every_host.Benchmark("predictions", HEADER, drawn_settings(SEED), every_host.measure, row)
+def row(setting: Setting, found: dict[str, Any]) -> str:
+    hosts = every_host.describe_hosts(setting.sides["Millrace"].cores, setting.rate, found["machine"])
+    step_s, first, corrected, speedup = figures_of(found)
+    return f"| {setting.title} | {hosts} | {step_s:.3g} | {first:+.0%} | {corrected:+.0%} | {speedup:.2f} |"
+
+
+class Predictions(every_host.Benchmark):
+    def section(self, results: dict[str, Any]) -> str:
+        _, first, corrected, speedups = zip(*map(figures_of, results.values()), strict=True)
+        return (
+            f"In {len(results)} random settings with unequal hosts, the median error is "
+            f"{statistics.median(map(abs, first)):.0%} for the first prediction and "
+            f"{statistics.median(map(abs, corrected)):.0%} for the corrected one. The plan is "
+            f"{min(speedups):.2f} to {max(speedups):.2f} times as fast as the best layout set by hand"
+        )
+
+
+BENCHMARK = Predictions("predictions", HEADER, drawn_settings(SEED), every_host.measure, row)
 
 if __name__ == "__main__":
     BENCHMARK.main(__doc__)

@@ -25,8 +25,9 @@ from speed.report import paired_ratios
 from speed.resident import ResidentJob
 from speed.timing import alternate
 
-HEADER = "| Training | Hosts (cores each) | Runs | Third step, s | Last step, s | Moves after step 10 | Speedup over |"
+HEADER = "| Training | Hosts (cores each) | Runs | Third step, s | Last step, s | Late moves | Speedup over |"
 SLOWDOWN = 4
+SETTLED_STEP = 10  # a later move of weights is late
 
 
 def steps_with_slowdown(
@@ -97,7 +98,7 @@ def row(setting: Setting, found: dict[str, Any]) -> str:
         for name, runs in others
     ]
     times = [f"{statistics.median(ends_s(own, step)):.0f}" for step in (2, -1)]
-    times.append(str(sum(step > 10 for run in own for step in run["moves"])))
+    times.append(str(sum(step > SETTLED_STEP for run in own for step in run["moves"])))
     hosts = every_host.describe_hosts(setting.sides[first].cores, setting.rate, found["machine"])
     return f"| {' | '.join([setting.title, hosts, str(len(own)), *times, ', '.join(speedups)])} |"
 

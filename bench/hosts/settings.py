@@ -26,8 +26,8 @@ class Setting:
     """The model is a ``task`` of scripts/tasks.py, or else a Llama. A ``shape`` of None stands for VGG-16.
 
     A step has ``calls`` calls, and a turn ``steps`` timed steps. Without a ``rate``, the link is that of
-    PipeDream's VGG-16, on which DDP in float32 is 1.4 times as fast as one host. In a whole run, what ``slows``
-    is the last "host" or its "link", fourfold and after half of the steps.
+    PipeDream's VGG-16, on which DDP in float32 is 1.4 times as fast as one host. In a whole run, what
+    ``slows`` is the last "host" or its "link", fourfold and after half of the steps.
     """
 
     title: str

@@ -16,7 +16,9 @@ RESULTS = {  # by section
 
 
 def sections() -> Sections:
-    return {name: sweep_table(Results.load(file)) for name, file in RESULTS.items()}
+    """Of the sweep with AMX, the page has only the sentences above its table."""
+    tables = {name: sweep_table(Results.load(file)) for name, file in RESULTS.items()}
+    return tables | {"sweep": tables["sweep"].partition("\n\n")[0] + "\n"}
 
 
 def file_for(cores: int, is_sweep: bool) -> Path:

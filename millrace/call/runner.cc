@@ -8,6 +8,7 @@
 #include <algorithm>
 #include <exception>
 #include <future>
+#include <limits>
 #include <utility>
 
 #include "millrace/call/internal/rank_pass.h"
@@ -189,7 +190,11 @@ CallResult CallRunner::run(Call& call, CallPhase phase, const std::vector<Tensor
   } else if (!ranks.empty()) {
     program.gpus().empty() ? run_on(ranks, run_pass) : run_on_gpus(program, run_pass);
   }
-  exchange.await_all_weights();
+  if (exchanges) {  // relays may be waiting for the gradients that sum_gradients() sends
+    exchange.await_weights(std::numeric_limits<int>::max());
+  } else {
+    exchange.await_all_weights();
+  }
 
   CallResult joined;
   std::exception_ptr failure;

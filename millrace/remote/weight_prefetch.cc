@@ -27,6 +27,41 @@ MessageTag prefetch_tag(int32_t number, int64_t meaning) {
   return {.kind = kPrefetchMessage, .stage = number, .microbatch = meaning, .lane = kPrefetchLane};
 }
 
+// The weight that a worker is receiving, if any.
+struct ArrivingWeight {
+  std::string checksum;
+  at::Tensor bytes;
+  int64_t offset = 0;
+  int64_t earlier_bytes = 0;  // of those that have arrived
+
+  void drop() {
+    const TransientMemory transient;
+    bytes.reset();
+  }
+
+  void follow(const Arrived& message, WeightCache& cache) {
+    const int64_t meaning = message.tag.microbatch;
+    if (meaning == kStopped) {
+      drop();
+    } else if (meaning != kChunk) {
+      checksum.assign(static_cast<const char*>(message.tensor.const_data_ptr()),
+                      message.tensor.nbytes());
+      offset = 0;
+      // These weights may not be needed, so they leave as much room again.
+      const bool is_wanted = is_checksum(checksum) && !cache.contains(checksum) &&
+                             cache.has_room(earlier_bytes + 2 * meaning);
+      bytes = is_wanted ? at::empty({meaning}, at::kByte) : at::Tensor();
+    } else if (bytes.defined()) {
+      bytes.narrow(0, offset, message.tensor.numel()).copy_(message.tensor);
+      if (offset += message.tensor.numel(); offset == bytes.numel()) {
+        cache.add(checksum, bytes);
+        earlier_bytes += offset;
+        drop();
+      }
+    }
+  }
+};
+
 }  // namespace
 
 PrefetchSender::PrefetchSender(std::unique_ptr<Communicator> communicator,
@@ -99,49 +134,30 @@ bool PrefetchSender::follow_answer(Progress& worker, bool wants_more) {
   if (std::exchange(worker.offset, 0) > 0) {
     sent_.push_back(checksum(weight));
   }
-  release_pages(weight);
+  if (is_mapped(weight)) {  // the script may be writing to another library's mapping
+    release_pages(weight);
+  }
   ++worker.next;
   return offer_next(worker);
 }
 
 void receive_prefetched(Communicator& communicator, WeightCache& cache,
                         const std::stop_token& stop) {
-  std::string checksum;
-  at::Tensor weight;  // while it is incomplete
-  int64_t offset = 0;
-  int64_t all_bytes = 0;
-  const auto drop_weight = [&weight] {
-    const TransientMemory transient;
-    weight.reset();
-  };
+  ArrivingWeight weight;
   while (!stop.stop_requested()) {
     Arrived message;
     if (!communicator.receive_any(kPrefetchLane, kStopCheckS, message, nullptr)) {
       continue;
     }
-    const int64_t meaning = message.tag.microbatch;
-    if (meaning == kStopped) {
-      drop_weight();
-      continue;
+    try {
+      weight.follow(message, cache);
+    } catch (const std::exception&) {  // as for lack of memory; it is sent again when it is needed
+      weight.drop();
     }
-    if (meaning != kChunk) {
-      checksum.assign(static_cast<const char*>(message.tensor.const_data_ptr()),
-                      message.tensor.nbytes());
-      offset = 0;
-      // These weights may not be needed, so they leave as much room again.
-      const bool is_wanted = is_checksum(checksum) && !cache.contains(checksum) &&
-                             cache.has_room(all_bytes + 2 * meaning);
-      weight = is_wanted ? at::empty({meaning}, at::kByte) : at::Tensor();
-    } else if (weight.defined()) {
-      weight.narrow(0, offset, message.tensor.numel()).copy_(message.tensor);
-      if (offset += message.tensor.numel(); offset == weight.numel()) {
-        cache.add(checksum, weight);
-        all_bytes += offset;
-        drop_weight();
-      }
+    if (message.tag.microbatch != kStopped) {
+      communicator.send(
+          0, prefetch_tag(message.tag.stage, weight.bytes.defined() ? kWantsMore : kWantsNext), {});
     }
-    communicator.send(
-        0, prefetch_tag(message.tag.stage, weight.defined() ? kWantsMore : kWantsNext), {});
   }
 }
 

@@ -130,9 +130,19 @@ def test_training_goes_on_while_frozen_weights_travel_to_their_new_host(monkeypa
     hosts = Hosts()
     monkeypatch.setattr("millrace._parallel.workers.replanner.prefetch_for", lambda *_: True)
     hosts.placement.fleet.job = SimpleNamespace(is_prefetching=lambda: hosts.steps < 12)
+    hosts.placement.wants_review = lambda _: False
     hosts.train(20, slowness=(1, 3))
     assert hosts.moves == [12] and hosts.fits[:2] == [2, 14]
     assert hosts.layers_of_worker == 3
+
+
+def test_a_plan_whose_weights_are_on_their_way_is_dropped_if_the_model_needs_another(monkeypatch):
+    hosts = Hosts()
+    monkeypatch.setattr("millrace._parallel.workers.replanner.prefetch_for", lambda *_: True)
+    hosts.placement.fleet.job = SimpleNamespace(is_prefetching=lambda: hosts.steps < 4)
+    hosts.placement.wants_review = lambda _: hosts.steps == 4
+    hosts.train(7, slowness=(1, 3))
+    assert not hosts.moves
 
 
 def test_noise_and_pauses_of_the_script_move_nothing():

@@ -77,6 +77,18 @@ def test_a_worker_profiles_without_the_weights_as_the_script_does_with_them(prof
         millrace.release(model)
 
 
+def test_a_profile_sends_no_quantized_weight(profiles, monkeypatch):
+    sent, send = [], placed_profiles.operands_at
+    monkeypatch.setattr(
+        placed_profiles, "operands_at", lambda *args, **kwargs: sent.extend(args[2]) or send(*args, **kwargs)
+    )
+    model = with_adapters(LanguageModel(blocks=2, width=256)).float()
+    millrace.parallelize(model, hosts=HOSTS[:2], quantize="nf4", verbose=False)(tokens())[0].backward()
+    assert [(who, bool(layers)) for who, layers in profiles] == [("worker", True)]
+    assert max(each.nbytes for each in sent) < 16 << 10
+    millrace.release(model)
+
+
 def test_the_script_profiles_what_fails_with_made_up_weights(profiles):
     class Lookup(LanguageModel):
         def __init__(self):

@@ -114,7 +114,7 @@ def _sites(module: Any, setup: Setup) -> object:
     """Returns a value that changes when Millrace moves weights."""
     if setup["kind"] != "millrace":
         return None
-    from millrace._parallel import attachment_of
+    from millrace._parallel.routing.attachment import attachment_of
 
     placement = getattr(attachment_of(module).runtime.workers, "placement", None)  # type: ignore[union-attr]
     return (
@@ -139,10 +139,12 @@ def train(setup: Setup, report: Report) -> None:
     count: Any = report()
     module, step = _side(model, setup)
     trained = [each for each in module.parameters() if each.requires_grad]
-    optimizer = torch.optim.AdamW(trained, LEARNING_RATE, fused=True)
-    numbers, sites = itertools.count(), None
+    rate = TASKS[setup["task"]].learning_rate if setup["task"] else LEARNING_RATE
+    optimizer = torch.optim.AdamW(trained, rate, fused=True)
+    numbers = itertools.count()
+    sites: object = None
     while True:
-        ends_s, losses, moves = [time.perf_counter()], [], []
+        ends_s, losses, moves = [time.perf_counter()], [], list[int]()
         for number in itertools.islice(numbers, count):
             losses.append(step(number))
             optimizer.step()

@@ -9,6 +9,8 @@ import transformers
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from .common import LEARNING_RATE
+
 _CLASSES = 10
 
 
@@ -17,6 +19,7 @@ class Task(NamedTuple):
 
     model: Callable[[], nn.Module]
     batch: Callable[[torch.Generator], dict[str, Tensor]]
+    learning_rate: float = LEARNING_RATE
 
 
 class Classifier(nn.Module):
@@ -70,7 +73,8 @@ _T5 = {"vocab_size": 8192, "d_model": 256, "d_ff": 1024, "num_heads": 4, "decode
 
 TASKS = {
     "vgg": Task(_narrow_vgg, _images(256, 1, 96)),
-    "resnet": Task(_resnet, _images(64, 3, 64)),
+    # At the usual rate, Adam makes its losses diverge from rounding alone, also within PyTorch.
+    "resnet": Task(_resnet, _images(64, 3, 64), LEARNING_RATE / 100),
     "vit": Task(
         _of_transformers("ViTForImageClassification", "ViTConfig", num_labels=_CLASSES, **_VIT),
         _images(64, 3, 96),

@@ -102,10 +102,11 @@ def _start_profile(
 ) -> None:
     """Sends few bytes: no large weight, and of a large floating-point input only the first row."""
     assert site.link is not None
-    sent = {
+    sent = {  # large tensors of bytes are the codes of quantized weights
         name: each
         for name, each in tensors.items()
-        if type(each) is Tensor and (size_of(each) < _LARGE_BYTES or not each.is_floating_point())
+        if type(each) is Tensor
+        and (size_of(each) < _LARGE_BYTES or not (each.is_floating_point() or each.dtype == torch.uint8))
     }
     rows = [
         each[:1].clone().expand_as(each)
@@ -113,6 +114,8 @@ def _start_profile(
         else each
         for each in inputs
     ]
+    if site.link.may_have_failed:  # an operator's error must not pass for the profile's
+        fleet.ask(site.link)
     operands = operands_at(fleet, site, [*sent.values(), *rows], keeps=False)
     refs, (text, differentiated) = [each.ref for each in operands], graphs.native
     command: dict[str, object] = {

@@ -78,6 +78,8 @@ class Replanner:
         if self._reviews != self._plans.reviews:  # the earlier steps were of another call, or other hosts
             self._reviews, self._history = self._plans.reviews, _native.LayoutHistory()
             self._measure_anew()
+        if self._next is not None and self._placement.wants_review(main.costs.all_weights()):
+            self._next = None
         if self._next is not None:  # these steps share the links, and say nothing about the plan
             if not self._placement.fleet.job.is_prefetching():
                 with contextlib.suppress(Error):
@@ -165,7 +167,7 @@ class Replanner:
             main.prediction = self._searched = best
             main.placed.meter.steps.clear()
         elif prefetch_for(self._placement.weights, main.costs, best):
-            self._next = replace(best, move_s=0)
+            self._next = best
         else:
             self._load(main, best)
 
