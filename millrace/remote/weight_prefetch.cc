@@ -7,8 +7,8 @@
 #include <ranges>
 
 #include "millrace/base/heap.h"
+#include "millrace/comm/transfers.h"
 #include "millrace/model/mapped_tensor.h"
-#include "millrace/train/transfers.h"
 
 namespace millrace::remote {
 namespace {
@@ -74,8 +74,7 @@ PrefetchSender::PrefetchSender(std::unique_ptr<Communicator> communicator,
   thread_ = std::jthread([this](const std::stop_token& stop) {
     try {
       run(stop);
-    } catch (
-        const std::exception&) {  // NOLINT(bugprone-empty-catch): the script's next wait fails too
+    } catch (...) {  // NOLINT(bugprone-empty-catch): the next wait fails too
     }
     is_done_ = true;
   });

@@ -11,9 +11,9 @@
 #include <vector>
 
 #include "millrace/base/dtypes.h"
+#include "millrace/comm/transfers.h"
 #include "millrace/remote/job.h"
 #include "millrace/remote/weight_cache.h"
-#include "millrace/train/transfers.h"
 #include "python/native/arguments.h"
 #include "python/native/bindings.h"
 #include "python/native/calls.h"

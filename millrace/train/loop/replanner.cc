@@ -9,11 +9,11 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/text.h"
+#include "millrace/comm/transfers.h"
 #include "millrace/comm/world_collectives.h"
 #include "millrace/runtime/recorder.h"
 #include "millrace/train/coordination.h"
 #include "millrace/train/state/checkpointing.h"
-#include "millrace/train/transfers.h"
 
 namespace millrace {
 namespace {

@@ -1,4 +1,4 @@
-#include "millrace/train/transfers.h"
+#include "millrace/comm/transfers.h"
 
 #include <algorithm>
 #include <cmath>
