@@ -97,6 +97,9 @@ def row(setting: Setting, found: dict[str, Any]) -> str:
         f"{name} {statistics.median(paired_ratios(ends_s(own, -1), ends_s(runs, -1))):.2f}"
         for name, runs in others
     ]
+    if setting.slows:
+        named = [run["named_after"] for run in own if "named_after" in run]
+        speedups.append(f"(named after {max(named)} steps)" if len(named) == len(own) else "(not named)")
     times = [f"{statistics.median(ends_s(own, step)):.0f}" for step in (2, -1)]
     times.append(str(sum(step > SETTLED_STEP for run in own for step in run["moves"])))
     hosts = every_host.describe_hosts(setting.sides[first].cores, setting.rate, found["machine"])
