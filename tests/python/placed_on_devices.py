@@ -569,7 +569,7 @@ def only_the_steps_that_correct_the_plan_wait_for_each_pass():
     plain, waits = LanguageModel(), []
     with (
         mock.patch.multiple(replanner, _native=measuring, _differs=lambda *_: True, _SLOWDOWN=math.inf),
-        mock.patch.object(replanner.Replanner, "_change_plan", return_value=False) as judged,
+        mock.patch.object(replanner.Replanner, "_search") as judged,
         pair(plain, **one_device_on_each_host(stages=2, microbatches=3)) as model,
     ):
         optimizers = adamw(model), adamw(plain)

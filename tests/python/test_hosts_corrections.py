@@ -163,6 +163,14 @@ def test_a_host_that_is_slow_in_half_of_the_steps_keeps_its_layers():
     assert not hosts.moves
 
 
+@pytest.mark.parametrize(("later", "moves"), [(1.5, [6]), (1, [])])
+def test_a_small_gain_moves_weights_only_if_later_steps_confirm_it(later, moves):
+    hosts = Hosts()
+    hosts.train(2, slowness=(1, 1.5))
+    hosts.train(20, slowness=(1, later))
+    assert hosts.moves == moves and hosts.fits[:2] == [2, 6]
+
+
 def test_a_move_that_has_not_paid_is_undone_for_good():
     hosts = Hosts()
     first = hosts.main.prediction.groups

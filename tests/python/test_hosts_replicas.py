@@ -378,14 +378,14 @@ def test_a_correction_moves_the_weights_and_the_explanation_follows(adapt, keys,
     """A made-up gain turns the pipeline into replicas. No weight passes through the script on its way."""
     changes, fetched, fetch = [keys], [], storage._fetch
 
-    def replicated(self, main):
-        wanted = changes and {**main.keys, "plan": "auto", **changes.pop()}
-        return plan_by_profile(self._placement.assignment, main.costs, wanted) if wanted else None
+    def replicate(self, main):
+        if wanted := changes and {**main.keys, "plan": "auto", **changes.pop()}:
+            self._change_plan(main, plan_by_profile(self._placement.assignment, main.costs, wanted))
 
     timed = SimpleNamespace(**vars(replanner._native) | {"uses_fixed_costs": lambda: False})
     monkeypatch.setattr(replanner, "_native", timed)
     monkeypatch.setattr(replanner, "_differs", lambda *_: True)
-    monkeypatch.setattr(replanner.Replanner, "_best_change", replicated)
+    monkeypatch.setattr(replanner.Replanner, "_search", replicate)
 
     def script(wrap):
         model = wrap(adapt(LanguageModel()))

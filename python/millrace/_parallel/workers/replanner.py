@@ -2,7 +2,9 @@
 
 A profile takes a moment, on one host. Steps show each host's speed, each link's, and the script's own time.
 The plan changes if the gain repays the change within as many steps again as the present layout has run
-(millrace/planner/layout_history.h). Frozen weights go to their new hosts first, while training goes on.
+(millrace/planner/layout_history.h). A search also exploits the noise of its steps, so later steps must
+confirm the gain, unless waiting for them costs more than the change. Frozen weights go to their new hosts
+first, while training goes on.
 """
 
 import contextlib
@@ -26,6 +28,7 @@ from .step_meter import MeasuredStep
 
 _FEW_STEPS = 2  # that are measured at first, that show a slowdown, and that are measured after it
 _STEPS_BETWEEN_CORRECTIONS = (_FEW_STEPS, 6, 64)  # the last one repeats
+_CONFIRMING_STEPS = 4
 _SLOWDOWN = 1.5  # refit when steps take this many times as long as at the last fit
 _NEW_FIGURE = 1.1  # search again when a fit changes the step, or a host's computing, by this factor
 _LOADED_KEYS = ("schedule", "microbatches", "recompute", "pending_calls")  # those that a program depends on
@@ -53,6 +56,7 @@ class Replanner:
         self._searched: SitePlan | None = None  # the prediction at the last search
         self._has_slowed = False  # so a move that does not pay yet may do so once the horizon has grown
         self._fitted_s: float | None = None  # the step at the last fit
+        self._proposed: PlanFile | None = None  # until it is confirmed
         self._next: SitePlan | None = None  # while its frozen weights are on their way
         self.step_before_slowdown = None
 
@@ -110,11 +114,16 @@ class Replanner:
             self._fit(main, steps)
         self._fitted_s, plan = _step_s(steps), json.dumps(main.prediction.fields)
         self._history.note(plan, self._fitted_s)
+        proposed, self._proposed = self._proposed, None
         was_faster = bool(json.loads(self._history.faster_than(plan)))
-        is_due = self._has_slowed or was_faster or _differs(searched, main.prediction)
-        self._searched = main.prediction if is_due else searched
-        if is_due and self._plans.may_change and (best := self._best_change(main)):
-            self._change_plan(main, best)
+        if proposed is not None:
+            self._confirm(main, proposed)
+        elif self._has_slowed or was_faster or _differs(searched, main.prediction):
+            self._searched = main.prediction
+            if self._plans.may_change:
+                self._search(main)
+        else:
+            self._searched = searched
         if self._plans.main is main:
             self._plans.describe_main()
 
@@ -140,24 +149,37 @@ class Replanner:
         for text in () if is_first else slowed:  # the first fit also corrects the profile
             self._report.say(text)
 
-    def _best_change(self, main: MainPlan) -> SitePlan | None:
-        """Returns the plan that repays its cost best, if any does."""
-        placement, present = self._placement, main.prediction
-        text, starts = json.dumps(present.fields), list[PlanFile | None]([stages_of(present.fields)])
-        if placement.may_move_for_speed:
-            starts += [None, *map(stages_of, json.loads(self._history.faster_than(text)))]
-        plans = [
-            plan_by_profile(
-                placement.assignment, main.costs, main.keys, stages, present=(present, self._horizon)
-            )
-            for stages in starts
-        ]
+    def _search(self, main: MainPlan) -> None:
+        fields = main.prediction.fields
+        starts = list[PlanFile | None]([stages_of(fields)])
+        if self._placement.may_move_for_speed:
+            starts += [None, *map(stages_of, json.loads(self._history.faster_than(json.dumps(fields))))]
+        plans = [self._plan(main, stages) for stages in starts]
+        best = self._best_change(main, plans, self._horizon)
+        if best is not None and self._best_change(main, [best], _CONFIRMING_STEPS):
+            self._change_plan(main, best)
+        elif best is not None:
+            self._proposed, self._steps_to_measure = stages_of(best.fields), _CONFIRMING_STEPS
+            main.placed.meter.steps.clear()
+
+    def _confirm(self, main: MainPlan, proposed: PlanFile) -> None:
+        plans = [self._plan(main, stages) for stages in (stages_of(main.prediction.fields), proposed)]
+        if best := self._best_change(main, plans, self._horizon):
+            self._change_plan(main, best)
+
+    def _plan(self, main: MainPlan, stages: PlanFile | None) -> SitePlan:
+        present = main.prediction, self._horizon
+        return plan_by_profile(self._placement.assignment, main.costs, main.keys, stages, present=present)
+
+    def _best_change(self, main: MainPlan, plans: Sequence[SitePlan], steps: int) -> SitePlan | None:
+        """Returns the plan that repays its cost best within so many steps, if any does."""
+        present = main.prediction
         reload_s = present.step_s if self._reload_s is None else self._reload_s
         changes = [
             (json.dumps(each.fields), each.step_s, each.move_s + _reloads(present, each) * reload_s)
             for each in plans
         ]
-        index = self._history.best_change(text, present.step_s, changes, self._horizon)
+        index = self._history.best_change(json.dumps(present.fields), present.step_s, changes, steps)
         return None if index is None else plans[index]
 
     def _change_plan(self, main: MainPlan, best: SitePlan) -> None:
