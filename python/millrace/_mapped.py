@@ -218,6 +218,11 @@ def in_file(values: Tensor, may_share: bool) -> Tensor:
     """Returns a copy of these bytes in a file, or else in memory. With ``may_share`` it may be no copy."""
     if may_share and values.is_cpu and (values.numel() < LEAST_BYTES or is_in_file(values)):
         return values
+    if values.is_cpu and values.is_contiguous() and (size := values.numel()) >= LEAST_BYTES:
+        with contextlib.suppress(Error), temporary_file(size) as path, path.open("r+b") as file:
+            file.write((ctypes.c_char * size).from_address(values.const_data_ptr()))  # has no page faults
+            file.flush()
+            return _map(path, size, is_shared=True)
     return empty_in_file(values.numel()).copy_(values)
 
 

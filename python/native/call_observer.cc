@@ -30,6 +30,21 @@ class CallObserver {
 
   void stop() { PyEval_SetProfile(outer_function_, outer_object_.ptr()); }
 
+  // Calls a function without observing it. Python runs it about twice as fast then.
+  static py::object call_unobserved(const py::function& function, const py::args& arguments) {
+    PyThreadState* thread = PyThreadState_Get();
+    if (thread->c_profilefunc != &on_event) {
+      return function(*arguments);
+    }
+    PyThreadState_EnterTracing(thread);
+    PyObject* result = PyObject_Call(function.ptr(), arguments.ptr(), nullptr);
+    PyThreadState_LeaveTracing(thread);
+    if (result == nullptr) {
+      throw py::error_already_set();
+    }
+    return py::reinterpret_steal<py::object>(result);
+  }
+
  private:
   struct Known {
     py::object function;  // keeps the key's address in use
@@ -94,6 +109,7 @@ void bind_call_observer(py::module_& module) {
       .def(py::init<py::function>())
       .def("start", &CallObserver::start)
       .def("stop", &CallObserver::stop);
+  module.def("call_unobserved", &CallObserver::call_unobserved);
 }
 
 }  // namespace millrace

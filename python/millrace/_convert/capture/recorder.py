@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ... import _torch
+from ... import _native, _torch
 from ..._errors import Error
 from ..ir import sizes, traits
 from ..ir.custom_gradient import straight_through
@@ -210,6 +210,9 @@ class Recorder(_torch.TorchDispatchMode):
         return result
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        return _native.call_unobserved(self._dispatch, func, args, kwargs)
+
+    def _dispatch(self, func: Any, args: Any, kwargs: Any) -> Any:
         if func.namespace == "prim":
             return args[0].fake_device if func is torch.ops.prim.device.default else func(*args)
         if func.namespace == "profiler":

@@ -11,13 +11,13 @@ import operator
 from collections import ChainMap, OrderedDict, defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
 from torch.nn import Module
 
-from ... import _torch
+from ... import _native, _torch
 from ..._quantized import encoding_of
 from ..ir.custom_gradient import CustomGradient
 from ..ir.graph import ModuleCall, Node, Value, needed
@@ -32,6 +32,8 @@ _CONSTANTS = {type(None), bool, int, float, str, torch.dtype, torch.device}
 _CONTAINERS = {*CONTAINERS, OrderedDict, defaultdict, torch.Size}
 _MAX_TEMPLATES = 3  # for blocks that differ only in their attributes
 _MAX_DEPTH, _MAX_ITEMS = 4, 64  # of the containers that are compared by their contents
+
+_T = TypeVar("_T")
 
 
 class _NotReusable(Exception):
@@ -229,45 +231,53 @@ class BlockReuse:
         finally:
             self._templates.clear()  # they hold fake tensors
 
-    @contextlib.contextmanager
-    def _unrecorded(self) -> Iterator[None]:
+    def _unrecorded(self, work: Callable[..., _T], *args: object) -> _T | None:
+        """Returns None if the call is not reusable."""
         with (
             contextlib.suppress(_NotReusable),
             self._watcher.paused(),
             _torch.DisableTorchFunction(),
             state.patched(self._recorder.symbols, "in_model_code", False),
         ):
-            yield
+            return _native.call_unobserved(work, *args)
+        return None
 
     def _call(
         self, original: Callable[..., object], module: Module, /, *args: object, **kwargs: object
     ) -> object:
-        recorder, call = self._recorder, None
+        recorder = self._recorder
         if id(module) not in self._paths or recorder.in_custom_function:
             return original(module, *args, **kwargs)
-        with self._unrecorded():
-            call = _BlockCall(recorder, module, (args, kwargs))
-            for template in filter(None, self._templates[call.signature]):
-                if self._matches(template, call):
-                    self._repeat_reads(template, call)
-                    return _Copy(recorder, template, call, self._paths).append()
+        call = self._unrecorded(_BlockCall, recorder, module, (args, kwargs))
+        if call is not None and (copied := self._unrecorded(self._copy, call)):
+            return copied[0]
         if call is None or len(templates := self._templates[call.signature]) >= _MAX_TEMPLATES:
             return original(module, *args, **kwargs)
         start, events = self._position(), self._count_events()
         values = list(map(recorder.value, call.arguments))
         output = original(module, *args, **kwargs)
-        templates.append(None)  # counts the attempt
-        with self._unrecorded():
+
+        def template() -> _Template | None:
             after = _BlockCall(recorder, module, (args, kwargs))
-            if (
+            has_no_effect = (
                 after.signature == call.signature
                 and all(map(operator.is_, after.tensors, call.tensors))
                 and list(map(recorder.value, call.arguments)) == values
                 and self._count_events() == events
                 and self._watcher.changes.is_unchanged()
-            ):
-                templates[-1] = self._template(call, start, output)
+            )
+            return self._template(call, start, output) if has_no_effect else None
+
+        templates.append(self._unrecorded(template))  # None counts the attempt
         return output
+
+    def _copy(self, call: _BlockCall) -> list[object]:
+        """Repeats a matching template, and returns its output. The list is empty if none matches."""
+        for template in filter(None, self._templates[call.signature]):
+            if self._matches(template, call):
+                self._repeat_reads(template, call)
+                return [_Copy(self._recorder, template, call, self._paths).append()]
+        return []
 
     def _position(self) -> _TracePosition:
         recorder = self._recorder

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.nn import Module
 
-from ... import _torch
+from ... import _native, _torch
 from ..module import state
 from ..module.guards import CONTAINERS, IMMUTABLE_TYPE, MISSING, Guards, Holder, is_array, items_of
 from .bytecode import Names, names_in, nested_code
@@ -178,7 +178,7 @@ class Watcher:
     def _unobserved(self, work: Callable[..., None], *args: object) -> None:
         thread, self._thread = self._thread, None
         try:
-            work(*args)
+            _native.call_unobserved(work, *args)
         finally:
             self._thread = thread
 
