@@ -67,7 +67,11 @@ std::vector<SharedWeight> with_sizes(std::vector<SharedWeight> weights, const Mo
     if (found == model.converted->tensors.end()) {
       throw Error(ErrorCode::kInvalidArgument, "the model has no tensor " + in_quotes(weight.name));
     }
-    weight.elements = found->second.value.numel();
+    const int64_t elements = found->second.value.numel();
+    weight.elements = weight.elements > 0 ? weight.elements : elements;
+    if (weight.elements > elements - weight.begin) {
+      throw Error(ErrorCode::kInvalidArgument, "a slice exceeds " + in_quotes(weight.name));
+    }
     weight.element_bytes = static_cast<int64_t>(c10::elementSize(found->second.dtype));
     weight.dtype = static_cast<int>(found->second.dtype);
   }

@@ -121,11 +121,15 @@ struct Plan {
   bool backend_collectives = false;
   // The layers whose frozen weights are loaded only while they compute. Each starts a stage.
   std::vector<std::string> streamed_layers{};
-  // The next three apply only to the calls of a script. The samples of each microbatch of a step,
+  // The next five apply only to the calls of a script. The samples of each microbatch of a step,
   // or empty for equal ones. Another batch is divided in proportion.
   std::vector<int64_t> microbatch_sizes{};
   // By layer: the rank that holds and updates its trained weights. Empty: its stage's first.
   std::vector<int> weight_owners{};
+  // A trained weight of at least so many bytes has several owners instead, unless this is 0. Each
+  // replica of its stage owns a slice, in proportion to its entry of `slice_shares`, by rank.
+  int64_t sliced_bytes = 0;
+  std::vector<int64_t> slice_shares{};
   // How many earlier calls may still run their backward passes when a call starts.
   int pending_calls = 0;
 

@@ -196,6 +196,17 @@ void read_call_keys(Reader& reader, Plan& plan) {
     }
     plan.weight_owners.assign(owners.begin(), owners.end());
   }
+  plan.sliced_bytes =
+      bounded_count(reader, "sliced_bytes", 0, std::numeric_limits<int64_t>::max(), 0);
+  if (plan.sliced_bytes > 0) {
+    constexpr int64_t kLargestShare = 1'000'000;
+    plan.slice_shares = reader.integers("slice_shares");
+    const auto is_share = [](int64_t share) { return share >= 0 && share <= kLargestShare; };
+    if (std::ssize(plan.slice_shares) != plan.workers ||
+        !std::ranges::all_of(plan.slice_shares, is_share)) {
+      throw reader.error("slice_shares", "expected a number from 0 to 1000000 for each rank");
+    }
+  }
 }
 
 }  // namespace
@@ -378,6 +389,10 @@ Value to_value(const Plan& plan) {
   if (!plan.weight_owners.empty()) {
     root.set("weight_owners", value_list(std::vector<int64_t>(plan.weight_owners.begin(),
                                                               plan.weight_owners.end())));
+  }
+  if (plan.sliced_bytes > 0) {
+    root.set("sliced_bytes", Value::of(plan.sliced_bytes));
+    root.set("slice_shares", value_list(plan.slice_shares));
   }
   if (plan.pending_calls > 0) {
     root.set("pending_calls", Value::of(plan.pending_calls));

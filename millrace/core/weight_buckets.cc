@@ -164,7 +164,7 @@ std::vector<WeightBucket> make_weight_buckets(std::vector<SharedWeight> weights,
       WeightBucket& bucket = buckets[place->second];
       const int64_t room = (capacity - bucket.bytes - 1) / weight.element_bytes + 1;
       const int64_t elements = std::min(room, weight.elements - begin);
-      bucket.slices.push_back({weight.name, begin, elements});
+      bucket.slices.push_back({weight.name, weight.begin + begin, elements});
       bucket.elements += elements;
       bucket.bytes += elements * weight.element_bytes;
       begin += elements;

@@ -16,14 +16,15 @@
 
 namespace millrace {
 
-// A weight that other processes read than the one that owns it. A process is named by its first
-// rank.
+// A weight, or a slice of one, that other processes read than the one that owns it. A process is
+// named by its first rank.
 struct SharedWeight {
   std::string name;
   int owner = 0;
   std::vector<int> readers{};  // ascending; the owner may be among them
   int first_layer = 0;         // of the model, that reads it
   bool has_gradient = false;
+  int64_t begin = 0;  // of a slice
   int64_t elements = 0;
   int64_t element_bytes = 1;
   int dtype = 0;  // only weights of one dtype share a bucket

@@ -8,7 +8,8 @@ namespace millrace {
 namespace {
 
 bool has_same_layout(const Plan& one, const Plan& other) {
-  return one.stages == other.stages && one.weight_owners == other.weight_owners;
+  return one.stages == other.stages && one.weight_owners == other.weight_owners &&
+         one.sliced_bytes == other.sliced_bytes && one.slice_shares == other.slice_shares;
 }
 
 }  // namespace

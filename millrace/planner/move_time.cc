@@ -28,7 +28,17 @@ double move_s(const Plan& from, const Plan& to, const Profile& profile, const Cl
   const std::vector<OwnedWeights> before = owned_weights(from, profile, run.ties);
   const std::vector<OwnedWeights> after = owned_weights(to, profile, run.ties);
   for (std::size_t index = 0; index < before.size(); ++index) {
-    add(before[index].owner, after[index].owner, (1 + run.optimizer_buffers) * before[index].bytes);
+    const OwnedWeights& old = before[index];
+    const int64_t copies = 1 + run.optimizer_buffers;
+    const bool is_sliced = !old.slice_owners.empty() || !after[index].slice_owners.empty();
+    add(old.owner, after[index].owner, copies * (old.bytes - (is_sliced ? old.largest_bytes : 0)));
+    if (is_sliced &&
+        (old.slice_owners != after[index].slice_owners || from.slice_shares != to.slice_shares)) {
+      // It is joined in the script, and only then sent again.
+      const int worker =
+          std::ranges::max(old.slice_owners.empty() ? after[index].slice_owners : old.slice_owners);
+      add(0, worker, 2 * copies * old.largest_bytes);
+    }
   }
   const std::vector<int> old_stages = stage_of_each_layer(from, profile);
   const std::vector<int> new_stages = stage_of_each_layer(to, profile);

@@ -50,6 +50,13 @@ SimulatedPlan PlanRanking::simulate(Plan plan, WeightOwners owners) {
     if (std::ssize(plan.microbatch_sizes) != schedule_config(plan).num_parts()) {
       plan.microbatch_sizes = sizes_by_speed(plan, request_);
     }
+    if (owners == WeightOwners::kSlices) {
+      slice_large_weights(plan, request_);
+    }
+    if (!request_.run.script->allows_slices) {
+      plan.sliced_bytes = 0;
+      plan.slice_shares.clear();
+    }
     if (plan.weight_owners.empty()) {
       plan.weight_owners = choose_owners(plan, request_, owners);
     }
@@ -108,7 +115,7 @@ void PlanRanking::offer(SimulatedPlan& candidate) {
       present != nullptr && (moving_s > 0 || plan.stages != present->stages), plan.num_used_ranks(),
       plan.recompute, plan.shard, plan.pending_calls > 0,
       plan.schedule == kPlacedSplitOneFOneB || plan.schedule == kPlacedSplitGpipe,
-      plan.num_stages(), plan.microbatches,
+      plan.num_stages(), plan.microbatches, plan.sliced_bytes > 0,
       candidate.owners != WeightOwners::kReplicas && !are_few_trained_);
   if (const auto [place, is_new] = best_.try_emplace({complexity, plan.schedule}, candidate);
       !is_new && is_better_plan(candidate, place->second)) {

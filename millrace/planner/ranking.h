@@ -22,6 +22,7 @@ enum class WeightOwners {
   kReplicas,
   kWorkers,  // the replicas outside the script's process, if there are any
   kScript,
+  kSlices,  // the replicas, which also divide the largest weights
 };
 
 struct SimulatedPlan {
@@ -55,8 +56,9 @@ class PlanRanking {
 
  private:
   // Whether weights move, the devices, recomputation, sharding, overlapping calls, a divided
-  // backward pass, the stages, the microbatches, and whether only some replicas own many weights.
-  using Complexity = std::tuple<bool, int, Recompute, Shard, bool, bool, int, int, bool>;
+  // backward pass, the stages, the microbatches, sliced weights, and whether only some replicas own
+  // many weights.
+  using Complexity = std::tuple<bool, int, Recompute, Shard, bool, bool, int, int, bool, bool>;
 
   bool risks_few_weights(const Plan& plan) const;
 

@@ -126,13 +126,17 @@ int small_number_in(const Value& value) {
 
 SharedWeight read_shared_weight(const Value& value) {
   const std::vector<Value>& fields = items_of(&value);
-  if (fields.size() != 5 || fields[0].kind != Value::Kind::kString) {
+  if ((fields.size() != 5 && fields.size() != 7) || fields[0].kind != Value::Kind::kString) {
     reject_message("a malformed shared weight");
   }
   SharedWeight weight{.name = fields[0].string,
                       .owner = small_number_in(fields[1]),
                       .first_layer = small_number_in(fields[3]),
                       .has_gradient = size_in(fields[4]) > 0};
+  if (fields.size() == 7) {
+    weight.begin = size_in(fields[5]);
+    weight.elements = size_in(fields[6]);
+  }
   for (const Value& reader : items_of(&fields[2])) {
     weight.readers.push_back(small_number_in(reader));
   }

@@ -112,7 +112,8 @@ struct LoadProgram {
   std::string config{};                 // the tables `parallel` and `train`, as JSON
   std::vector<std::string> streamed{};  // those of `tensors` that are streamed
   std::vector<int64_t> link_ratios{};   // see CallOptions
-  // Each is [name, owner, readers, first layer, whether it has a gradient].
+  // Each is [name, owner, readers, first layer, whether it has a gradient]. A slice adds its first
+  // element and their number.
   std::vector<SharedWeight> shared{};
 };
 

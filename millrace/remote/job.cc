@@ -52,6 +52,7 @@ Plan plan_on_world(const LoadProgram& command, int num_ranks) {
   plan.workers = num_ranks;
   plan.memory.clear();
   plan.weight_owners.clear();
+  plan.sliced_bytes = 0;
   for (PlanStage& stage : plan.stages) {
     for (int& rank : stage.ranks) {
       rank = static_cast<int>(command.ranks.at(rank));

@@ -29,7 +29,7 @@ void count_owners_memory(Simulation& simulation, const std::vector<OwnedWeights>
       if (group.owner == rank) {
         owned += group.bytes;
         largest = std::max(largest, group.largest_bytes);
-        memory.weight_bytes += reads ? 0 : group.bytes;
+        memory.weight_bytes += reads && group.slice_owners.empty() ? 0 : group.bytes;
         memory.gradient_bytes += others * group.bytes;
       }
     }
@@ -89,7 +89,7 @@ PlanLoad load_of_sizes(const Plan& plan, const Profile& profile, const LoweredSc
 
 void add_script_memory(Simulation& simulation, const Plan& plan, const Profile& profile,
                        const PlanSimulation& run) {
-  count_owners_memory(simulation, owned_weights(plan, profile, run.ties), run);
+  count_owners_memory(simulation, owned_slices(plan, profile, run.ties), run);
   for (RankSimulation& rank : simulation.ranks) {
     rank.memory.stash_bytes *= 1 + plan.pending_calls;
   }

@@ -42,7 +42,8 @@ struct ScriptCosts {
   double gradient_share = 1;            // of their bytes that a codec leaves
   std::vector<MessageCost> messages{};  // by rank; empty: none
   std::vector<SharedMachine> machines{};
-  bool allows_rings = true;  // see make_weight_buckets()
+  bool allows_rings = true;    // see make_weight_buckets()
+  bool allows_slices = false;  // see Plan::sliced_bytes
 };
 
 // Returns the load of a plan's unequal microbatches, or none.

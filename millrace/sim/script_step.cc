@@ -78,7 +78,7 @@ class StepSimulator {
         cluster_(cluster),
         script_(*run.script),
         processes_(first_ranks_of_processes(plan, run)),
-        owned_(owned_weights(plan, profile, run.ties)),
+        owned_(owned_slices(plan, profile, run.ties)),
         traffic_(weight_traffic(plan, profile, run)),
         graph_(cluster, processes_, script_.messages),
         background_(processes_.size()),

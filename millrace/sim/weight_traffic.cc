@@ -76,6 +76,11 @@ std::vector<OwnedWeights> owned_weights(const Plan& plan, const Profile& profile
                    .is_tied = is_tied,
                    .update_s = own.update_s * static_cast<double>(bytes) /
                                static_cast<double>(std::max(bytes, own.parameter_bytes))});
+    if (plan.sliced_bytes > 0 && all.back().largest_bytes >= plan.sliced_bytes) {
+      std::vector<int> owners = ranks_of(layer);
+      std::erase_if(owners, [&plan](int rank) { return plan.slice_shares.at(rank) == 0; });
+      all.back().slice_owners = owners.size() > 1 ? owners : std::vector<int>();
+    }
   };
   std::vector<int64_t> tied_bytes(profile.layers.size());
   std::map<std::pair<std::size_t, std::string>, std::pair<std::set<int>, int64_t>> tied;
@@ -103,12 +108,38 @@ std::vector<OwnedWeights> owned_weights(const Plan& plan, const Profile& profile
   return all;
 }
 
+std::vector<OwnedWeights> owned_slices(const Plan& plan, const Profile& profile,
+                                       const std::vector<TiedWeight>& ties) {
+  std::vector<OwnedWeights> all;
+  for (const OwnedWeights& group : owned_weights(plan, profile, ties)) {
+    const auto add = [&](int owner, int64_t bytes) -> OwnedWeights& {
+      OwnedWeights& part = all.emplace_back(group);
+      part.owner = owner;
+      part.bytes = bytes;
+      part.largest_bytes = std::min(bytes, group.largest_bytes);
+      part.update_s *= static_cast<double>(bytes) / static_cast<double>(group.bytes);
+      return part;
+    };
+    int64_t shares = 0;
+    for (const int rank : group.slice_owners) {
+      shares += plan.slice_shares[rank];
+    }
+    for (const int rank : group.slice_owners) {
+      add(rank, group.largest_bytes * plan.slice_shares[rank] / shares);
+    }
+    if (const int64_t rest = group.bytes - (shares > 0 ? group.largest_bytes : 0); rest > 0) {
+      add(group.owner, rest).slice_owners.clear();
+    }
+  }
+  return all;
+}
+
 WeightTraffic weight_traffic(const Plan& plan, const Profile& profile, const PlanSimulation& run) {
   constexpr int64_t kMostSimulatedBuckets = 64;
   const std::vector<int> processes = first_ranks_of_processes(plan, run);
   WeightTraffic traffic;
   std::vector<SharedWeight> shared;
-  for (const OwnedWeights& group : owned_weights(plan, profile, run.ties)) {
+  for (const OwnedWeights& group : owned_slices(plan, profile, run.ties)) {
     add_local_copies(traffic.local_copies, processes, group.owner, group.readers, group.bytes,
                      true);
     std::set<int> readers;

@@ -19,11 +19,16 @@ struct OwnedWeights {
   int layer = 0;
   bool is_tied = false;
   double update_s = 0;
+  std::vector<int> slice_owners{};  // of the largest weight, if it has several
 };
 
 // A tied weight counts once, with the first layer that uses it.
 std::vector<OwnedWeights> owned_weights(const Plan& plan, const Profile& profile,
                                         const std::vector<TiedWeight>& ties);
+
+// The same, with each slice of a weight as an entry of its own.
+std::vector<OwnedWeights> owned_slices(const Plan& plan, const Profile& profile,
+                                       const std::vector<TiedWeight>& ties);
 
 // Returns the number of each layer's stage.
 std::vector<int> stage_of_each_layer(const Plan& plan, const Profile& profile);

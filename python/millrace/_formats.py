@@ -27,6 +27,8 @@ class PlanFile(TypedDict, total=False):
     streamed_layers: list[str]
     microbatch_sizes: list[int]
     weight_owners: list[int]  # by layer
+    sliced_bytes: int
+    slice_shares: list[int]  # by rank
     idle_ranks: list[int]
     pending_calls: int
     bucket_bytes: int

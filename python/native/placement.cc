@@ -39,6 +39,7 @@ ScriptCosts read_script_costs(Reader reader, const ParallelConfig& keys) {
                     .output_bytes = reader.integer("output_bytes"),
                     .gradient_share = 1 / compression_ratio(*make_codec(keys))};
   costs.allows_rings = reader.boolean("has_wide_weights") && keys.codec == "none";
+  costs.allows_slices = reader.boolean("allows_slices") && costs.allows_rings;
   for (Reader& input : reader.objects("inputs")) {
     costs.inputs.push_back(
         {input.number("bytes"), input.boolean("is_streamed"), input.integers("layers")});

@@ -104,7 +104,7 @@ def random_plan(generator, layers):
         ],
         "microbatch_sizes": [generator.randint(1, 3) for _ in range(microbatches * max(map(len, groups)))],
         "weight_owners": [generator.randrange(4) for _ in layers],
-    }
+    } | generator.choice([{}, {"sliced_bytes": 256, "slice_shares": generator.sample(range(4), 4)}])
 
 
 def saved_plan(model, path):

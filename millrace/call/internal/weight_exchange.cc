@@ -87,7 +87,12 @@ WeightExchange::WeightExchange(const CallProgram& program, Communicator& communi
       is_sent_(buckets_.size()) {
   for (std::size_t index = 0; index < buckets_.size(); ++index) {
     for (const WeightBucket::Slice& slice : buckets_[index].slices) {
-      weights_[slice.name].buckets.push_back(index);
+      Weight& weight = weights_[slice.name];
+      weight.buckets.push_back(index);
+      if (buckets_[index].owner == rank_) {
+        weight.own.begin = weight.own.elements == 0 ? slice.begin : weight.own.begin;
+        weight.own.elements += slice.elements;
+      }
     }
     if (queues_gradients(buckets_[index], rank_)) {
       unrelayed_[index];
@@ -335,6 +340,13 @@ StateDict WeightExchange::sum_gradients(StateDict terms) {
     }
   }
   await_relays();
+  for (auto& [name, sum] : terms_) {
+    if (const auto found = weights_.find(name); found != weights_.end()) {
+      const WeightBucket::Slice& own = found->second.own;
+      sum = own.elements > 0 && own.elements < sum.numel() ? slice_of(sum.contiguous(), own).clone()
+                                                           : sum;
+    }
+  }
   return std::exchange(terms_, {});
 }
 

@@ -33,8 +33,8 @@ class WeightExchange final : public GradientSink {
   WeightExchange(const WeightExchange&) = delete;
   WeightExchange& operator=(const WeightExchange&) = delete;
 
-  // Sends this process's own weights. The others' will be copied into `tensors`, which outlive the
-  // object.
+  // Sends this process's own weights, or its slices of them. The others' will be copied into
+  // `tensors`, which outlive the object.
   void send_weights(const StateDict& tensors);
   // Receives the weights that the model's layers up to this one read.
   void await_weights(int layer);
@@ -43,13 +43,14 @@ class WeightExchange final : public GradientSink {
   // Sends a bucket as soon as all of its terms are there. Only for a process with one rank.
   void add(int replica, int layer, StateDict sums) override;
   // Takes the remaining terms. Returns the sums of this process's own weights, and the gradients of
-  // weights that are not shared.
+  // weights that are not shared. The sum of a slice is a vector.
   StateDict sum_gradients(StateDict terms);
 
  private:
   struct Weight {
     std::vector<std::size_t> buckets;
-    std::size_t num_sent = 0;  // of their gradients
+    std::size_t num_sent = 0;   // of their gradients
+    WeightBucket::Slice own{};  // the elements that this process owns
   };
 
   MessageTag tag_of(uint8_t kind, std::size_t bucket, bool is_for_relay) const;

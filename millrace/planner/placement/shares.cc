@@ -1,12 +1,15 @@
 #include "millrace/planner/placement/shares.h"
 
 #include <algorithm>
+#include <cmath>
 #include <functional>
 #include <map>
 #include <numeric>
 #include <string_view>
 
 #include "millrace/schedule/placed_schedules.h"
+#include "millrace/sim/script_costs.h"
+#include "millrace/sim/weight_traffic.h"
 
 namespace millrace {
 namespace {
@@ -92,13 +95,40 @@ std::vector<int64_t> sizes_by_speed(const Plan& plan, const PlanRequest& request
   return are_equal ? std::vector<int64_t>() : sizes;
 }
 
+void slice_large_weights(Plan& plan, const PlanRequest& request) {
+  constexpr int64_t kLeastSlicedBytes = 256 << 10;
+  constexpr int64_t kWholeWeightsPerOwner = 4;
+  constexpr double kWorkersShare = 100;
+  const int replicas = plan.max_replicas();
+  int64_t trained = 0;
+  for (const OwnedWeights& group : owned_weights(plan, request.profile, request.run.ties)) {
+    trained += group.readers.size() > 1 ? group.bytes : 0;
+  }
+  plan.sliced_bytes = std::max(kLeastSlicedBytes, trained / (kWholeWeightsPerOwner * replicas));
+  plan.slice_shares.assign(plan.workers, static_cast<int64_t>(kWorkersShare));
+  double sliced = 0;
+  for (const OwnedWeights& group : owned_weights(plan, request.profile, request.run.ties)) {
+    sliced += group.slice_owners.empty() ? 0 : static_cast<double>(group.largest_bytes);
+  }
+  if (sliced == 0) {
+    plan.sliced_bytes = 0;
+    plan.slice_shares.clear();
+    return;
+  }
+  double inputs = 0;
+  for (const ScriptInput& input : request.run.script->inputs) {
+    inputs += input.bytes * (replicas - 1) / replicas;
+  }
+  const double of_script = std::max(0.0, 1 - inputs / sliced) / replicas;
+  plan.slice_shares.front() =
+      std::lround(kWorkersShare * of_script * (replicas - 1) / (1 - of_script));
+}
+
 std::vector<int> choose_owners(const Plan& plan, const PlanRequest& request, WeightOwners owners) {
   std::map<std::string_view, double> bytes_of;
-  for (const LayerProfile& layer : request.profile.layers) {
-    bytes_of[layer.name] = static_cast<double>(layer.parameter_bytes);
-  }
-  for (const TiedWeight& tie : request.run.ties) {
-    bytes_of.at(tie.user) = std::max(0.0, bytes_of.at(tie.user) - static_cast<double>(tie.bytes));
+  for (const OwnedWeights& group : owned_slices(plan, request.profile, request.run.ties)) {
+    bytes_of[request.profile.layers[group.layer].name] +=
+        group.slice_owners.empty() ? static_cast<double>(group.bytes) : 0;
   }
   std::map<std::vector<int>, std::vector<std::string_view>> layers_of_ranks;
   for (const PlanStage& stage : plan.stages) {
@@ -110,7 +140,7 @@ std::vector<int> choose_owners(const Plan& plan, const PlanRequest& request, Wei
     double bytes = 0;
     double speed = 0;
     for (const std::string_view layer : layers) {
-      bytes += bytes_of.at(layer);
+      bytes += bytes_of[layer];
     }
     for (const int rank : ranks) {
       speed += request.cluster.speed_of(rank);
@@ -120,11 +150,11 @@ std::vector<int> choose_owners(const Plan& plan, const PlanRequest& request, Wei
     double share_end = bytes * request.cluster.speed_of(*rank) / speed;
     double before = 0;
     for (const std::string_view layer : layers) {
-      while (rank + 1 != ranks.end() && before + bytes_of.at(layer) / 2 > share_end) {
+      while (rank + 1 != ranks.end() && before + bytes_of[layer] / 2 > share_end) {
         share_end += bytes * request.cluster.speed_of(*++rank) / speed;
       }
       owner_of[layer] = *rank;
-      before += bytes_of.at(layer);
+      before += bytes_of[layer];
     }
   }
   std::vector<int> by_layer;

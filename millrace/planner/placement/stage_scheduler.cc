@@ -76,6 +76,9 @@ class StageScheduler {
     }
     if (plan.max_replicas() > 1 && effort_ == SearchEffort::kFull) {
       owners.push_back(WeightOwners::kWorkers);
+      if (script_->allows_slices) {
+        owners.push_back(WeightOwners::kSlices);
+      }
     }
     return owners;
   }

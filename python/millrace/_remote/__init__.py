@@ -7,6 +7,7 @@
 - ``operators`` runs an operator on handles: ``results`` predicts its results, ``sites`` chooses where it
   runs, and ``operands`` brings its operands there. The script waits only when it reads a value.
   ``recording`` adds it to the ``history`` from which the script restores what a lost worker held.
+  ``slices`` runs it on a tensor that several sites hold in parts.
 - ``moves`` turns the script's tensors into handles and back, without changing their Python objects.
   ``optimizers`` moves an optimizer's state to its weights.
 - ``placement`` gives each weight of a model a site, from a profile or from the estimates of ``structure``.

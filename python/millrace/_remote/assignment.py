@@ -115,7 +115,8 @@ class Assignment:
 
     def upload(self, progress: Progress) -> None:
         """Sends the weights that the workers lack."""
-        upload((each.held for each, _ in self.weights if isinstance(each, Handle)), progress)
+        handles = (each for each, _ in self.weights if isinstance(each, Handle))
+        upload((each.held for each in handles if id(each) not in self.weights.slicings), progress)
 
     def release(self) -> None:
         """Brings back the weights and what follows them."""

@@ -90,6 +90,7 @@ class Fleet:
     ``joining_s`` is the time that it took to meet and measure them.
     """
 
+    joins_of_slices = 0  # how often a storage has passed through the script, to or from its slices
     _MEASURES = True  # the speeds of the devices and links
 
     def __init__(

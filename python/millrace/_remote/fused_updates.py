@@ -43,7 +43,7 @@ def _common_worker(tensors: Sequence[Any]) -> Site | None:
     for each in tensors:
         if not isinstance(each, Handle):
             return None
-        if each.held.site is not site or not each.held.number or each.held.lent_checksum:
+        if each.held.site is not site or not each.held.number or each.held.lent_checksum or each.held.slices:
             return None
     return site
 

@@ -35,11 +35,13 @@ class Mover:
         self._weights, self._fleet = weights, weights.fleet
         self._origins = weakref.WeakKeyDictionary({each: device_of(each) for each in model.modules()})
         self._pinned = set[int]()  # storages that cannot leave the script
+        self._slicings = weights.slicings  # at the last ``apply``
         self._announced: list[int] = []  # its keys of placed_targets
 
     def apply(self, model: Module) -> None:
         """Moves the weights that are not at their sites. Nothing is sent to a worker before it is needed."""
         fleet, weights = self._fleet, self._weights
+        self._join_changed_slices()
         wanted, on_host = [], []
         for tensor, site in weights:
             if site.link or not fleet.gpus or tensor not in weights.streamed:
@@ -58,6 +60,15 @@ class Mover:
             fleet.epoch += 1
         self.announce_targets(model)
         self._mark_storages()
+
+    def _join_changed_slices(self) -> None:
+        """Joins the weights whose owners have changed, and what follows them. The next call divides them."""
+        earlier, self._slicings = self._slicings, self._weights.slicings
+        self._fleet.epoch += earlier != self._slicings
+        for tensor, _ in self._weights:
+            if isinstance(tensor, Handle) and earlier.get(id(tensor)) != self._slicings.get(id(tensor)):
+                for each in (tensor.held, *tensor.held.followers()):
+                    each.join()
 
     def _pin(self, unmoved: list[Tensor]) -> None:
         if unmoved and not self._pinned:

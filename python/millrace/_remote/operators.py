@@ -12,7 +12,7 @@ from torch import Tensor
 from .. import _mapped, _torch
 from .._convert.ir.graph import aten, encode_argument, invoke, map_leaves
 from .._indirect import ordinary
-from . import fused_updates
+from . import fused_updates, slices
 from .fleet import Fleet, Regrouped, Site
 from .handle import DTYPE_NAMES, Handle, View, bytes_of, site_of
 from .link import WorkerLink
@@ -46,7 +46,10 @@ def dispatch(op: _torch.OpOverload, args: Sequence[Any], kwargs: Mapping[str, ob
         if (remaining := fused_updates.queue_on_workers(info, values)) is None:
             return None
         values = remaining
-    return _run_listwise(info, values) if info.is_listwise else _Operation(info, values).run()
+    if info.is_listwise:
+        return _run_listwise(info, values)
+    found = slices.run(info, values)
+    return _Operation(info, values).run() if found is NotImplemented else found
 
 
 def _alias(handle: Handle, view: View) -> Handle:
@@ -63,15 +66,21 @@ def _run_listwise(info: OperatorInfo, values: list[Any]) -> object:
     if (first := next((each for each in tensors_in(values) if isinstance(each, Handle)), None)) is None:
         return invoke(info.op, values)  # the rest of a fused update
     fleet = first.held.fleet
-    groups = defaultdict(list)
+    groups, results = defaultdict(list), dict[int, Tensor]()
+
+    def of_items(items: list[int]) -> list[Any]:
+        return [[value[item] for item in items] if i in lists else value for i, value in enumerate(values)]
+
     for item in range(count):
+        if fleet.joins_of_slices and (found := slices.run(info, of_items([item]))) is not NotImplemented:
+            results |= zip([item], found or (), strict=False)
+            continue
         written = [values[i][item] for i in info.written if i in lists]
         groups[choose_site(fleet, tensors_in([values[i][item] for i in lists]), written)].append(item)
-    results: dict[int, Tensor] = {}
     for site, items in sorted(groups.items(), key=lambda group: group[0].link is None):  # workers first
-        own = [[value[item] for item in items] if i in lists else value for i, value in enumerate(values)]
+        own = of_items(items)
         has_handles = any(isinstance(each, Handle) for each in tensors_in(own))
-        found: Any = _Operation(info, own).run(site) if has_handles else invoke(info.op, own)
+        found = _Operation(info, own).run(site) if has_handles else invoke(info.op, own)
         results |= zip(items, found or (), strict=False)
     return [results[item] for item in range(count)] if info.returned else None
 

@@ -50,7 +50,7 @@ class _StepTraffic:
             return
         weights = _weights_on_workers(optimizer)
         written = (each for each in weights if each.writes != self._writes.get(each.serial, each.writes))
-        here = {each for each in written if not each.number} | {
+        here = {each for each in written if not (each.number or each.slices)} | {
             each for each in weights if each.lent_checksum
         }
         if 2 * (size := sum(each.size for each in here)) > sum(each.size for each in weights):

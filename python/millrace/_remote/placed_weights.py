@@ -13,6 +13,7 @@ from .fleet import Fleet, Group, Site
 from .moves import Move
 from .planning import SitePlan
 from .sites import size_of
+from .slices import Slicing, slicing_of
 from .streaming import StreamedWeights
 from .structure import LayerCosts, own_weights
 
@@ -29,6 +30,7 @@ class PlacedWeights:
     """Iterates over the weights with their sites. It moves none of them.
 
     A weight's site holds it, and ``replicas`` has all sites that read it, if those are several.
+    ``slicings`` has the owners of those weights that have several.
     ``layer_names`` are those of the last plan, each with its sites.
     """
 
@@ -36,6 +38,7 @@ class PlacedWeights:
         self.fleet, self.streamed = fleet, StreamedWeights(fleet)
         self.by_id: dict[int, Move] = {}
         self.replicas: dict[int, Group] = {}
+        self.slicings: dict[int, Slicing] = {}
         self.layer_names: list[tuple[Group, str]] = []
         self.keeps_trained = False  # whether the script holds the trained weights of the workers' layers
         self._known_trained = set[int]()  # weights that count as trained, even while they are frozen
@@ -74,6 +77,13 @@ class PlacedWeights:
                 if id(each) not in chosen or (site is self.fleet.home and len(group) == 1):
                     chosen[id(each)] = Move(each, site)
                     self.replicas[id(each)] = group
+        self.slicings = {}
+        for key, (weight, _) in chosen.items():
+            shares = [(site, plan.slice_shares.get(site, 0)) for site in self.replicas[key]]
+            is_large = 0 < plan.fields.get("sliced_bytes", 0) <= size_of(weight) and weight.is_contiguous()
+            if is_large and weight.requires_grad and (slicing := slicing_of(weight.numel(), shares)):
+                self.slicings[key] = slicing
+                chosen[key] = Move(weight, next(each.site for each in slicing if each.site.link))
         self.by_id |= chosen
         self.replicas = {key: group for key, group in self.replicas.items() if len(group) > 1}
         self.layer_names = list(zip(plan.groups, costs.names, strict=True))
@@ -96,6 +106,7 @@ class PlacedWeights:
         self._inherit(model, (self.fleet.home, None), sites, replicas)
         self.fleet.epoch += replicas.keys() != self.replicas.keys()  # programs know copies by these ids
         self.by_id, self.replicas = sites, replicas
+        self.slicings = {key: each for key, each in self.slicings.items() if key in replicas}
         self.streamed.keep(self.tensors())
         self._note_training()
 

@@ -6,7 +6,7 @@ With several GPUs in the script's process it does so only if memory is short, be
 tensors beside the weights. Frozen weights that their site has no room for are streamed.
 """
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
@@ -28,6 +28,8 @@ from .planning import SitePlan, SitePlanner, names_layout, without_layout
 from .sites import size_of
 from .structure import LayerCosts, estimated_costs, registered_tensors
 
+_STEPS_WITH_JOINS = 4  # in a row; a moving average takes three to reach the workers
+
 
 class Placement:
     """``overrule`` gets the first plan's layers and their sites, and returns their final sites."""
@@ -45,6 +47,7 @@ class Placement:
         self.copies = self.assignment.copies
         self._has_layout = self._has_checked_room = False
         self._settled: object = None  # the model's state when its weights were last placed
+        self._joins = deque[int](maxlen=_STEPS_WITH_JOINS + 1)  # the fleet's count after each step
         self._can_train = False  # whether training was then found to fit
         self._guessed_speeds = self._relative_speeds() if fleet.guesses_speeds else None
         hooks.install_for(fleet)
@@ -170,6 +173,13 @@ class Placement:
             keys = without_layout(reviewed.keys)
             plan = plan_by_profile(self.assignment, reviewed.costs, keys)
             self.assignment.adopt(reviewed.costs, keys, plan, has_new_hosts=True)
+
+    def end_step(self) -> None:
+        """Gives each weight one owner again if the script's steps keep needing whole tensors."""
+        self._joins.append(self.fleet.joins_of_slices)
+        if self.weights.slicings and len(set(self._joins)) == self._joins.maxlen:
+            self.planner.may_slice = False
+            self.assignment.forget_review()
 
     @property
     def may_move_for_speed(self) -> bool:

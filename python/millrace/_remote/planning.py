@@ -59,6 +59,7 @@ class SitePlan:
     temporary_bytes: dict[Site, int]
     sent_bytes: dict[Site, float]
     link_ratios: list[int]
+    slice_shares: dict[Site, int]
     move_s: float = 0
     alone_s: float | None = None
 
@@ -69,7 +70,8 @@ class SitePlan:
     @property
     def keeps_trained(self) -> bool:
         """Whether the script's process owns the trained weights, although workers run layers."""
-        return any(site.link for site in self.used_sites) and not any(site.link for site in self.owners)
+        has_all = not self.slice_shares and not any(site.link for site in self.owners)
+        return has_all and any(site.link for site in self.used_sites)
 
 
 def stages_of(plan: PlanFile) -> PlanFile:
@@ -98,6 +100,7 @@ class SitePlanner:
     ) -> None:
         self.cluster, self.optimizer, self.extra_call_s = cluster, OptimizerNeeds(), 0.0
         self.trained_weights, self.delays = trained_weights, delays
+        self.may_slice = trained_weights != "script" and not delays
         self._fleet, self._config, self._codec = fleet, config, codec
 
     def stages(
@@ -222,6 +225,7 @@ class SitePlanner:
             "has_wide_weights": all(
                 each.element_size() >= 4 for each in costs.all_weights() if each.requires_grad
             ),
+            "allows_slices": self.may_slice and all(site.device.type == "cpu" for site in self._fleet.sites),
             "inputs": costs.inputs,
             "output_bytes": costs.output_bytes,
             "machines": [
@@ -249,6 +253,7 @@ class SitePlanner:
             temporary_bytes={site: parts.get("temporary_bytes", 0) for site, parts in memory.items()},
             sent_bytes=dict(zip(live, found["sent_bytes"], strict=True)),
             link_ratios=found["link_ratios"],
+            slice_shares=dict(zip(live, fields.get("slice_shares", ()), strict=False)),
             move_s=found["move_s"],
         )
 

@@ -5,7 +5,7 @@ import ctypes
 import itertools
 import weakref
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Protocol
 
 import torch
@@ -37,12 +37,15 @@ class RemoteStorage:
     itself. ``example`` has the values of some earlier time, on which conversions are checked. A storage that
     was made like a weight, as an optimizer's state is, has that weight as its ``leader`` and moves with it.
     Without a copy, its ``origin`` tells how to restore it if its worker is lost.
+
+    It is valid in its ``slices`` too, if it has any: consecutive parts at several sites.
     """
 
     copy: Tensor | None = None
     example: Tensor | None = None
     origin: Contents | None = None
     leader: "RemoteStorage | None" = None
+    slices: "Sequence[RemoteStorage]" = ()
     number = writes = 0
     is_weight = is_frozen = is_streamed = False
     is_copy_shared = False  # with a clone
@@ -70,6 +73,8 @@ class RemoteStorage:
 
     @property
     def is_lost(self) -> bool:
+        if self.slices:
+            return self.copy is None and any(each.is_lost for each in self.slices)
         return self.copy is None and self.origin is None and self.site.is_lost and self.size > 0
 
     def location(self) -> Site:
@@ -108,6 +113,8 @@ class RemoteStorage:
             known.values = _mapped.in_file(self.values(), may_share=False)
 
     def check(self) -> None:
+        for each in self.slices if self.copy is None else ():
+            each.check()
         if self.is_lost:
             raise Regrouped(
                 f"the only copy of a tensor was on {self.site.name}, which was lost; "
@@ -128,6 +135,8 @@ class RemoteStorage:
             leader._followers = leader._followers or weakref.WeakSet()
             leader._followers.add(self)
             self._note_only_copy()
+            for each in self.slices:
+                each.follow(leader)
 
     def followers(self) -> list["RemoteStorage"]:
         return [each for each in self._followers or () if each.leader is self]
@@ -155,6 +164,7 @@ class RemoteStorage:
         If the write ``is_recorded``, the old values remain its origin until the caller sets the new one.
         """
         self._count_write()
+        self.slices = ()
         if self.site.link is not None:
             self.copy, self.origin = None, self.contents() if is_recorded else None
             if self.is_irreplaceable:
@@ -163,11 +173,37 @@ class RemoteStorage:
             self.copy = self.copy.clone()
         self.is_copy_shared = False
 
+    def divide(self, parts: Sequence[tuple[Site, int]]) -> None:
+        """Gives it slices of so many bytes at these sites, through the script. Its site must be a worker's."""
+        values, slices = self.values(), []
+        if self.is_weight:
+            values = self.copy = self.example = _mapped.in_file(values, may_share=True)
+        for (site, size), part in zip(
+            parts, values.split_with_sizes([size for _, size in parts]), strict=True
+        ):
+            slices.append(each := RemoteStorage(self.fleet, self.fleet.home if site.is_lost else site, size))
+            each.copy = _mapped.in_file(part, may_share=False) if each.site.link else part.clone()
+            each.follow(self)
+        self._free()
+        self.slices = slices
+        self.fleet.joins_of_slices += 1
+
+    def join(self) -> None:
+        """Replaces its slices by a copy in the script."""
+        if self.slices and not self.is_lost:
+            self.values()
+            self.slices = ()
+
+    def before_write_of_slices(self) -> None:
+        self._count_write()
+        self._free()
+        self.copy, self.origin, self.is_copy_shared = None, None, False
+
     def replace(self, values: Tensor) -> None:
         """Takes these bytes as its new values. Its site must be a worker's."""
         self._count_write()
         self._free()
-        self.copy, self.origin, self.is_copy_shared = values, None, False
+        self.copy, self.origin, self.is_copy_shared, self.slices = values, None, False, ()
         if self.example is not None:
             self.example = values
 
@@ -182,7 +218,7 @@ class RemoteStorage:
         """Returns the current bytes for code that bypasses the dispatcher, and may write them."""
         values = self.own_values()
         self._before_copy_is_written()
-        if not self.lent_checksum and self.number:
+        if not self.lent_checksum and (self.number or self.slices):
             self.lent_checksum = _native.checksum(values.cpu())
         return values
 
@@ -206,6 +242,8 @@ class RemoteStorage:
         clone.example = self.example
         if link is None and self.copy is not None:
             clone.copy = self.copy.clone()
+        elif self.slices and self.copy is None:
+            clone.slices = [each.clone() for each in self.slices]
         elif link is None or not self.number or in_script:
             clone.copy, clone.is_copy_shared, self.is_copy_shared = self.copy, True, True
         else:
@@ -239,7 +277,7 @@ class RemoteStorage:
         if site is self.site:
             return
         self._free()
-        self.site = site
+        self.site, self.slices = site, ()
         if site.link is None:
             if self.is_copy_shared or values.device != site.device:
                 self.copy = _mapped.in_file(values, may_share=False).to(site.device)
@@ -386,12 +424,24 @@ def fetch(storages: Iterable[RemoteStorage]) -> None:
     while wanted := [each for each in wanted if each.copy is None]:
         for each in wanted:
             each.check()
+        if sliced := next((each for each in wanted if each.slices), None):
+            _join_slices(sliced)
+            continue
         if lost := next((each for each in wanted if each.origin and each.site.is_lost), None):
             _restore_lost(lost)
             continue
         hosts = next((each.fleet.hosts for each in wanted if each.is_training_state), None)
         with contextlib.suppress(Regrouped), in_phase(hosts, "fetching weights from the workers"):
             _fetch(wanted)
+
+
+def _join_slices(storage: RemoteStorage) -> None:
+    fetch(storage.slices)
+    values = _empty_copy(storage)
+    with torch.inference_mode(False):
+        torch.cat([each.values() for each in storage.slices], out=values)
+    storage.copy, storage.origin = values, None
+    storage.fleet.joins_of_slices += 1
 
 
 def _restore_lost(wanted: RemoteStorage) -> None:

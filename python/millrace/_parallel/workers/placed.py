@@ -194,6 +194,7 @@ class PlacedWorkers(Workers):
         if self._updates_model(optimizer):
             self.accumulation.end_step()
             self._versions.keep(self.placement.weights.by_id.keys())
+            self.placement.end_step()
             self._plans.end_step()
             self._replanner.end_step()
             self._has_optimizer = self._is_between_steps = True

@@ -145,6 +145,8 @@ class PlacedCall(FleetCall):
         self._binding = binding = program.operands.bind(tensors)
         inputs = [_in_reach(each, fleet) for each in inputs]
         program.await_passes(self._most_pending(None))
+        if binding.sends_weights:
+            program.operands.copy_own_slices(tensors)
         shares = program.plan.fields.get("microbatch_sizes", ())
         super().__init__(program, binding.own, inputs, seed, max_filled, shares)
         self._native.sends_weights = binding.sends_weights
@@ -215,7 +217,7 @@ class PlacedCall(FleetCall):
         parts = self._run_everywhere(phase, own, arguments, self._result_of)
         if sends_weights:
             program.operands.note_delivery(self._binding)
-        joined = _joined(program.fleet, parts, self.tensors)
+        joined = _joined(program, parts, self.tensors)
         program.plan.meter.add(time.monotonic() - start_s, self.traces, program.lanes)
         return joined
 
@@ -294,14 +296,21 @@ class GradientSum:
             parts.append(JoinedResult({}, program.gradient_handles(link, answers[-1]["weights"]), {}))
             traces.append(answers[-1]["traces"])
         self.traces = list(zip(own_traces, *traces, strict=True))
-        joined = _joined(fleet, [JoinedResult({}, gradients, {}), *parts], self._tensors)
+        joined = _joined(program, [JoinedResult({}, gradients, {}), *parts], self._tensors)
         program.plan.meter.add(time.monotonic() - start_s, list(itertools.chain(*self.traces)), program.lanes)
         return joined
 
 
-def _joined(fleet: Fleet, parts: Sequence[JoinedResult], weights: Mapping[str, Tensor]) -> JoinedResult:
-    """Fetches all results, except the gradients of weights that live where they were computed."""
-    home = fleet.home.device
+def _joined(
+    program: PlacedProgram, parts: Sequence[JoinedResult], weights: Mapping[str, Tensor]
+) -> JoinedResult:
+    """Fetches all results, except the gradients of weights that live where they were computed.
+
+    ``parts`` has the script's results, and then those of the program's links.
+    """
+    fleet, home = program.fleet, program.fleet.home.device
+    gradients = (part.weight_gradients for part in parts)
+    program.operands.join_slices(dict(zip((None, *program.links), gradients, strict=True)), weights)
 
     def stays(name: str, gradient: Tensor) -> bool:
         return site_of(weights[name], fleet) is site_of(gradient, fleet)

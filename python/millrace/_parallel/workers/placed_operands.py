@@ -4,17 +4,20 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import NamedTuple
 
+import torch
 from torch import Tensor
 
 from ..._convert.calls.graphs import CallGraphs
 from ..._convert.ir.model_format import tensors_read
 from ..._remote.copies import Stamp, stamps_of
 from ..._remote.fleet import Site
-from ..._remote.handle import Handle, Ref, site_of
+from ..._remote.handle import Handle, Ref, View, site_of
 from ..._remote.link import WorkerLink
 from ..._remote.operands import StoredView, current_values, operands_at
 from ..._remote.placement import Placement
+from ..._remote.slices import Slicing, from_slices, slices_of
 from ..._remote.storage import Progress
+from ..._remote.tensor import RemoteTensor
 from .placed_plans import PlacedPlan
 from .placed_profiles import tensors_of_layers
 
@@ -22,13 +25,20 @@ Process = WorkerLink | None  # None is the script's
 
 
 class Shared(NamedTuple):
-    """A trained weight that its owner sends to the other ``readers``."""
+    """A trained weight that its owner sends to the other ``readers``.
+
+    With a ``slicing``, each of its sites owns a slice, and reads a whole copy like any other.
+    """
 
     key: int  # see WeightCopies
     owner: Process
     readers: frozenset[Process]
     first_layer: int
     has_gradient: bool
+    slicing: Slicing
+
+    def is_copied_to(self, process: Process) -> bool:
+        return bool(self.slicing) or process is not self.owner
 
 
 class Binding(NamedTuple):
@@ -75,7 +85,8 @@ class ProgramOperands:
         }
         self.trained = {name for name in self._keys if placement.weights.is_trained(weights[name])}
         candidates = {name: first_layers[name] for name in sorted(first_layers) if name not in of_statistics}
-        self.shared = self._find_shared(graphs, candidates, weights)
+        self.shared = self._find_shared(graphs, candidates, weights, placement.weights.slicings)
+        self.sliced = {name: each for name, each in self.shared.items() if each.slicing}
         for process, site in self.first_sites.items():
             self.reads[process] = dict.fromkeys(of_statistics, site) | self.reads[process]
         self._names = sorted({name for names in self.reads.values() for name in names})
@@ -88,7 +99,11 @@ class ProgramOperands:
         self._received: dict[str, Tensor] = {}  # the script's copies of shared weights
 
     def _find_shared(
-        self, graphs: CallGraphs, first_layers: dict[str, int], tensors: Mapping[str, Tensor]
+        self,
+        graphs: CallGraphs,
+        first_layers: dict[str, int],
+        tensors: Mapping[str, Tensor],
+        slicings: Mapping[int, Slicing],
     ) -> dict[str, Shared]:
         """Also adds each weight to what its owner reads."""
         parameters = {name for layer in graphs.manifest["layers"] for name in layer["parameters"]}
@@ -97,12 +112,12 @@ class ProgramOperands:
             if name in self.trained:
                 holder = site_of(tensors[name], self._fleet)
                 readers = frozenset(process for process, names in self.reads.items() if name in names)
-                if readers != {holder.link}:
-                    shared[name] = Shared(
-                        self._keys[name], holder.link, readers, first_layer, name in parameters
-                    )
-                    self.first_sites.setdefault(holder.link, holder)
-                    self.reads[holder.link].setdefault(name, holder)
+                key, slicing = self._keys[name], slicings.get(self._keys[name], ())
+                if slicing or readers != {holder.link}:
+                    shared[name] = Shared(key, holder.link, readers, first_layer, name in parameters, slicing)
+                    for owner in [each.site for each in slicing] or [holder]:
+                        self.first_sites.setdefault(owner.link, owner)
+                        self.reads[owner.link].setdefault(name, owner)
         return shared
 
     def shared_rows(self) -> list[object]:
@@ -112,20 +127,49 @@ class ProgramOperands:
             site = self.first_sites[process]
             return site.rank - site.index
 
-        return [
-            [
-                name,
-                rank(each.owner),
-                sorted(map(rank, each.readers)),
-                each.first_layer,
-                int(each.has_gradient),
-            ]
-            for name, each in self.shared.items()
-        ]
+        rows: list[object] = []
+        for name, each in self.shared.items():
+            use = sorted(map(rank, each.readers)), each.first_layer, int(each.has_gradient)
+            slices = [[name, rank(site.link), *use, own.start, len(own)] for site, own in each.slicing]
+            rows += slices or [[name, rank(each.owner), *use]]
+        return rows
 
     def _stamps_of(self, tensors: Mapping[str, Tensor]) -> list[Stamp]:
         counts = [self._copies.update_count if name in self.trained else 0 for name in self._names]
-        return stamps_of([tensors[name] for name in self._names], counts)
+        stamps = stamps_of([tensors[name] for name in self._names], counts)
+        for name in self.sliced:
+            if isinstance(weight := tensors[name], Handle) and weight.held.slices:
+                stamp = weight.held.serial, weight.held.writes, 0, weight.held_view.offset
+                stamps[self._names.index(name)] = stamp
+        return stamps
+
+    def copy_own_slices(self, tensors: Mapping[str, Tensor]) -> None:
+        """Writes each owner's slices into its copies, from which the exchange sends them."""
+        for name, shared in self.sliced.items():
+            weight = tensors[name]
+            with torch.inference_mode(False), torch.no_grad():
+                for (site, own), values in zip(
+                    shared.slicing, slices_of(weight, shared.slicing), strict=True
+                ):
+                    if site.link is None:
+                        self._received[name].view(-1)[own.start : own.stop].copy_(values)
+                    else:
+                        held, _ = self.version.on_worker(shared.key, site, weight)
+                        view = View(weight.dtype, (len(own),), (1,), own.start)
+                        RemoteTensor.create(held, view).copy_(values)
+
+    def join_slices(self, gradients: Mapping[Process, dict[str, Tensor]], like: Mapping[str, Tensor]) -> None:
+        """Replaces the owners' sums of slices by one gradient for each weight, among the script's."""
+        for name, shared in self.sliced.items():
+            sums = [gradients[site.link].pop(name, None) for site, _ in shared.slicing]
+            if any(each is not None for each in sums):
+                weight, worker = like[name], next(site for site, _ in shared.slicing if site.link)
+                vectors = [
+                    torch.zeros(len(own), dtype=weight.dtype) if each is None else each
+                    for each, (_, own) in zip(sums, shared.slicing, strict=True)
+                ]
+                held = from_slices(self._fleet, worker, vectors)
+                gradients[None][name] = RemoteTensor.create(held, View.of(weight)._replace(offset=0))
 
     def allow_passes_behind(self, binding: Binding, tensors: Mapping[str, Tensor]) -> bool:
         """Returns whether a call's passes may run while the script goes on: a write would wait for them.
@@ -178,7 +222,7 @@ class ProgramOperands:
             sites = self.reads[link]
             for name in changed.keys() & sites.keys():
                 site, tensor = sites[name], tensors[name]
-                if name in self.shared and self.shared[name].owner is not link:
+                if name in self.shared and self.shared[name].is_copied_to(link):
                     if is_first:
                         of_link[name] = self.version.on_worker(self._keys[name], site, tensor).ref
                 elif isinstance(tensor, Handle) and (holder := tensor.held.location()).link is link:
@@ -208,7 +252,7 @@ class ProgramOperands:
             self._received = {
                 name: self.version.in_script(each.key, sites[name], tensors[name])
                 for name, each in self.shared.items()
-                if each.owner is not None and name in sites
+                if each.is_copied_to(None) and name in sites
             }
         names = [name for name in sites if name not in self._received]
         own = dict(zip(names, current_values([tensors[name] for name in names]), strict=True))

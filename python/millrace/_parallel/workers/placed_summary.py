@@ -84,7 +84,7 @@ def _share_of(plan: SitePlan, site: Site, samples: int) -> Iterator[str]:
         first, is_dealt = group.index(site), not plan.fields["schedule"].endswith("-placed")
         own = slice(first, None, len(group)) if is_dealt else slice(first * each, (first + 1) * each)
         share = sum(sizes[own]) / sum(sizes) if sizes else 1 / len(group)
-        yield f"{share * samples:.3g} of {counted(samples, 'sample')}"
+        yield f"{round(share * samples, 2):,g} of {counted(samples, 'sample')}"
 
 
 def _shares_a_host(placement: Placement, plan: SitePlan) -> bool:

@@ -224,4 +224,4 @@ def _differs(one: SitePlan, other: SitePlan) -> bool:
 
 
 def _layout_of(plan: SitePlan) -> object:
-    return tuple(plan.groups), tuple(plan.owners)
+    return plan.groups, plan.owners, plan.slice_shares
