@@ -202,10 +202,11 @@ void read_call_keys(Reader& reader, Plan& plan) {
     constexpr int64_t kLargestShare = 1'000'000;
     plan.slice_shares = reader.integers("slice_shares");
     const auto is_share = [](int64_t share) { return share >= 0 && share <= kLargestShare; };
-    if (std::ssize(plan.slice_shares) != plan.workers ||
+    if (std::ssize(plan.slice_shares) > plan.workers ||
         !std::ranges::all_of(plan.slice_shares, is_share)) {
-      throw reader.error("slice_shares", "expected a number from 0 to 1000000 for each rank");
+      throw reader.error("slice_shares", "expected at most one number per rank, from 0 to 1000000");
     }
+    plan.slice_shares.resize(plan.workers);
   }
 }
 

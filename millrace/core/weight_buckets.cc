@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <bit>
+#include <cmath>
 #include <map>
 #include <ranges>
 #include <tuple>
@@ -20,6 +21,8 @@ struct ReaderGroup {
   std::map<int, int64_t> sent_bytes;   // by process; it receives as many bytes of gradients
   std::vector<std::size_t> relayable;  // buckets of the owners that would send too much
   bool is_ring = false;
+  double script_pause = 0;  // the share of the ring's weights before the script sends any
+  int64_t routed_bytes = 0;
 };
 
 int64_t bytes_of_weight(const SharedWeight& weight) {
@@ -42,9 +45,17 @@ void route_through(int hub, const std::vector<int>& readers, WeightBucket& bucke
   bucket.weights = bucket.gradients = {hops};
 }
 
-// Each reader sends to the next higher one, so that a link has one connection. For weights the
-// script comes last, because its link then carries the inputs.
-void route_around_ring(std::vector<int> readers, WeightBucket& bucket) {
+// A script that owns less than the other readers has inputs to send first, for about as long.
+double script_pause_of(ReaderGroup& group, int64_t readers) {
+  const auto of_script = static_cast<double>(group.owned_bytes[0]);
+  const double of_others = static_cast<double>(group.bytes) - of_script;
+  return std::max(0.0, 1 - of_script * static_cast<double>(readers - 1) / std::max(1.0, of_others));
+}
+
+// Each reader sends to the next higher one, so that a link has one connection. During its pause,
+// the script gets the weights last.
+void route_around_ring(ReaderGroup& group, WeightBucket& bucket) {
+  std::vector<int> readers = bucket.weights.receivers_from(bucket.owner);
   const auto in_order = [&] {
     BucketRoute route;
     for (const int reader : readers) {
@@ -54,17 +65,47 @@ void route_around_ring(std::vector<int> readers, WeightBucket& bucket) {
   };
   std::ranges::rotate(readers, std::ranges::upper_bound(readers, bucket.owner));
   bucket.gradients = in_order();
-  std::ranges::stable_partition(readers, [](int each) { return each != 0; });
+  if (static_cast<double>(group.routed_bytes) <
+      group.script_pause * static_cast<double>(group.bytes)) {
+    std::ranges::stable_partition(readers, [](int each) { return each != 0; });
+  }
+  group.routed_bytes += bucket.bytes;
   bucket.weights = in_order();
   bucket.is_in_ring = true;
 }
 
-// Whether an owner would send more than all of the group's bytes, and there are so many buckets
-// that filling a ring takes a small part of the time.
+// Whether there are so many buckets that filling a ring takes a small part of the time. Sending
+// directly would then overload an owner, or let many connections compete for each link.
 bool suits_ring(const ReaderGroup& group, int64_t readers, int64_t bucket_bytes) {
   constexpr int64_t kLeastBucketsPerReader = 8;
-  return std::ranges::max(std::views::values(group.sent_bytes)) > group.bytes &&
+  return (readers > 2 || std::ranges::max(std::views::values(group.sent_bytes)) > group.bytes) &&
          group.bytes >= kLeastBucketsPerReader * readers * bucket_bytes;
+}
+
+// Routes the buckets of rings. The owners of a layer's slices take turns, so that all links are
+// busy at once. `groups` has that of each bucket.
+std::vector<WeightBucket> with_rings(std::vector<WeightBucket> buckets,
+                                     const std::vector<ReaderGroup*>& groups) {
+  std::map<std::pair<int, int>, double> counts;  // by layer and owner
+  for (const WeightBucket& bucket : buckets) {
+    ++counts[{bucket.first_layer, bucket.owner}];
+  }
+  std::map<std::pair<int, int>, double> earlier;
+  std::multimap<std::pair<int, double>, std::size_t> order;
+  for (std::size_t index = 0; index < buckets.size(); ++index) {
+    const std::pair key(buckets[index].first_layer, buckets[index].owner);
+    const double start = key.second == 0 ? groups[index]->script_pause : 0;
+    const double progress = std::lerp(start, 1.0, earlier[key]++ / counts[key]);
+    order.emplace(std::pair(key.first, groups[index]->is_ring ? progress : 0), index);
+  }
+  std::vector<WeightBucket> ordered;
+  for (const std::size_t index : std::views::values(order)) {
+    if (groups[index]->is_ring) {
+      route_around_ring(*groups[index], buckets[index]);
+    }
+    ordered.push_back(std::move(buckets[index]));
+  }
+  return ordered;
 }
 
 // Gives buckets to the least busy reader while their owner sends more than the group's bytes, which
@@ -107,6 +148,13 @@ std::vector<int> BucketRoute::receivers_from(int process) const {
   return receivers;
 }
 
+std::size_t turn_of_bucket(const WeightBucket& bucket, std::size_t index, const BucketRoute& route,
+                           int process) {
+  const auto own = std::ranges::find(route.hops, process, &BucketRoute::Hop::to);
+  const auto distance = own == route.hops.end() ? 0 : own - route.hops.begin() + 1;
+  return index + (bucket.is_in_ring ? distance * route.hops.size() : 0);
+}
+
 int64_t bucket_bytes_for(double bytes_per_s) {
   constexpr double kBucketS = 0.01;
   // A power of two, so that the noise of a measurement seldom changes it.
@@ -130,10 +178,12 @@ std::vector<WeightBucket> make_weight_buckets(std::vector<SharedWeight> weights,
   bucket_bytes = bucket_bytes > 0 ? bucket_bytes : kLargestBucketBytes;
   for (auto& [readers, group] : groups) {
     group.is_ring = allows_rings && suits_ring(group, std::ssize(readers), bucket_bytes);
+    group.script_pause = script_pause_of(group, std::ssize(readers));
   }
   bucket_bytes = std::max(bucket_bytes, all_bytes / most_buckets);
   std::ranges::stable_sort(weights, {}, &SharedWeight::first_layer);
   std::vector<WeightBucket> buckets;
+  std::vector<ReaderGroup*> groups_of_buckets;
   std::map<std::tuple<int, const ReaderGroup*, bool, int>, std::size_t> open;  // those with room
   for (const SharedWeight& weight : weights) {
     ReaderGroup& group = groups.at(weight.readers);
@@ -152,11 +202,8 @@ std::vector<WeightBucket> make_weight_buckets(std::vector<SharedWeight> weights,
                            .has_gradient = weight.has_gradient,
                            .dtype = weight.dtype,
                            .first_layer = weight.first_layer});
-        if (group.is_ring) {
-          route_around_ring(readers, buckets.back());
-        } else {
-          route_through(weight.owner, readers, buckets.back());
-        }
+        route_through(weight.owner, readers, buckets.back());
+        groups_of_buckets.push_back(&group);
       }
       if (is_new && may_relay) {
         group.relayable.push_back(place->second);
@@ -176,7 +223,7 @@ std::vector<WeightBucket> make_weight_buckets(std::vector<SharedWeight> weights,
   for (ReaderGroup& group : std::views::values(groups)) {
     choose_hubs(group, buckets);
   }
-  return buckets;
+  return with_rings(std::move(buckets), groups_of_buckets);
 }
 
 }  // namespace millrace

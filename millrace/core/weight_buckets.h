@@ -3,12 +3,12 @@
 // buckets. Pure functions.
 //
 // A route is a tree. Weights go from its root, the owner, to the readers, and gradients are summed
-// on the way back. Usually the owner sends to each reader. An owner of large tensors would then
-// have the busiest link, so readers pass them on: all around a ring if the buckets are many, and
-// otherwise through one reader per bucket, its *hub*. Then no link carries much more than all
-// weights once.
+// on the way back. Many buckets go around a ring. Few go from the owner to each reader, or through
+// one reader per bucket, its *hub*, if the owner's link would be the busiest. So no link carries
+// much more than all weights once.
 #pragma once
 
+#include <cstddef>
 #include <cstdint>
 #include <optional>
 #include <string>
@@ -66,6 +66,12 @@ struct WeightBucket {
   int64_t bytes = 0;
   std::vector<Slice> slices{};
 };
+
+// Returns the place of the bucket with this index in the order in which a process sends weights, or
+// gradients backwards. In a ring it is one round after that of the process's sender, and in a round
+// every owner has a turn. The bucket has then arrived, so a hop's latency holds up no other.
+std::size_t turn_of_bucket(const WeightBucket& bucket, std::size_t index, const BucketRoute& route,
+                           int process);
 
 // Returns the size of a bucket for a link of this bandwidth. A small bucket overlaps better with
 // the passes, and a large one costs less processor time.

@@ -55,8 +55,8 @@ SimulatedPlan PlanRanking::simulate(Plan plan, WeightOwners owners) {
     }
     if (!request_.run.script->allows_slices) {
       plan.sliced_bytes = 0;
-      plan.slice_shares.clear();
     }
+    plan.slice_shares.resize(plan.sliced_bytes > 0 ? plan.workers : 0);
     if (plan.weight_owners.empty()) {
       plan.weight_owners = choose_owners(plan, request_, owners);
     }

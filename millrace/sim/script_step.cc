@@ -302,18 +302,31 @@ class StepSimulator {
     return found == layers.end() ? -1 : *found;
   }
 
-  void add_weights(CallEvents& call) {
-    std::vector<Event> ring_turns = call.last;  // a ring's members send in the buckets' order
-    for (const WeightBucket& bucket : traffic_.buckets) {
-      std::map<int, BucketEvents> held;
-      for (const auto& [from, to] : bucket.weights.hops) {
-        const Event turn = (bucket.is_in_ring ? ring_turns : call.last)[from];
-        const BucketEvents ready = joined(held[from], {turn, turn});
-        ring_turns[from] = bucket.is_in_ring ? ready.first : ring_turns[from];
-        held[to] = send_bucket(bucket, from, to, 1, ready);
-        Event& all = call.weights[{to, layer_of(to, bucket)}];
-        all = graph_.join(all, held[to].last);
+  // Returns the buckets' indices with their hops, in the order in which weights take them.
+  auto hops_in_turn(BucketRoute WeightBucket::*kind) const {
+    std::multimap<std::size_t, std::pair<std::size_t, BucketRoute::Hop>> by_turn;
+    for (std::size_t index = 0; index < traffic_.buckets.size(); ++index) {
+      const WeightBucket& bucket = traffic_.buckets[index];
+      for (const BucketRoute::Hop& hop : (bucket.*kind).hops) {
+        const int sender = kind == &WeightBucket::weights ? hop.from : hop.to;
+        by_turn.emplace(turn_of_bucket(bucket, index, bucket.*kind, sender), std::pair(index, hop));
       }
+    }
+    return std::ranges::to<std::vector>(std::views::values(by_turn));
+  }
+
+  void add_weights(CallEvents& call) {
+    std::vector<Event> ring_turns = call.last;                 // a ring's members send in turn
+    std::map<std::pair<std::size_t, int>, BucketEvents> held;  // by bucket and process
+    for (const auto& [index, hop] : hops_in_turn(&WeightBucket::weights)) {
+      const WeightBucket& bucket = traffic_.buckets[index];
+      const auto [from, to] = hop;
+      const Event turn = (bucket.is_in_ring ? ring_turns : call.last)[from];
+      const BucketEvents ready = joined(held[{index, from}], {turn, turn});
+      ring_turns[from] = bucket.is_in_ring ? ready.first : ring_turns[from];
+      const BucketEvents arrived = held[{index, to}] = send_bucket(bucket, from, to, 1, ready);
+      Event& all = call.weights[{to, layer_of(to, bucket)}];
+      all = graph_.join(all, arrived.last);
     }
   }
 
@@ -326,18 +339,20 @@ class StepSimulator {
       call.last[process] = graph_.join(ends[process], kStart);
     }
     std::vector<Event> ring_turns(ends.size(), kStart);
-    for (const WeightBucket& bucket : std::views::reverse(traffic_.buckets)) {
-      std::map<int, BucketEvents> summed;  // the terms of each process's receivers
-      for (const auto& [from, to] : std::views::reverse(bucket.gradients.hops)) {
-        const auto early = call.gradients.find({to, layer_of(to, bucket)});
-        Event own = early == call.gradients.end() ? ends[to] : early->second;
-        own = bucket.is_in_ring ? graph_.join(own, ring_turns[to]) : own;
-        const BucketEvents ready = joined(summed[to], {own, own});
-        ring_turns[to] = bucket.is_in_ring ? ready.first : ring_turns[to];
-        summed[from] =
-            joined(summed[from], send_bucket(bucket, to, from, script_.gradient_share, ready));
+    std::map<std::pair<std::size_t, int>, BucketEvents> summed;  // the terms of the receivers
+    for (const auto& [index, hop] : std::views::reverse(hops_in_turn(&WeightBucket::gradients))) {
+      const WeightBucket& bucket = traffic_.buckets[index];
+      const auto [from, to] = hop;
+      const auto early = call.gradients.find({to, layer_of(to, bucket)});
+      Event own = early == call.gradients.end() ? ends[to] : early->second;
+      own = bucket.is_in_ring ? graph_.join(own, ring_turns[to]) : own;
+      const BucketEvents ready = joined(summed[{index, to}], {own, own});
+      ring_turns[to] = bucket.is_in_ring ? ready.first : ring_turns[to];
+      BucketEvents& sum = summed[{index, from}];
+      sum = joined(sum, send_bucket(bucket, to, from, script_.gradient_share, ready));
+      if (from == bucket.owner) {
+        graph_.order(sum.last, call.last[from]);
       }
-      graph_.order(summed[bucket.owner].last, call.last[bucket.owner]);
     }
   }
 

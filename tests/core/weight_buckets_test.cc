@@ -19,7 +19,7 @@ std::vector<SharedWeight> weights_of_replicas(const std::vector<int64_t>& elemen
   std::vector<SharedWeight> weights;
   for (int layer = 0; layer < std::ssize(elements); ++layer) {
     weights.push_back(
-        {std::to_string(layer), owners[layer], readers, layer, true, elements[layer], 4});
+        {std::to_string(layer), owners[layer], readers, layer, true, 0, elements[layer], 4});
   }
   return weights;
 }
@@ -55,7 +55,7 @@ TEST(WeightBuckets, HoldEveryElementOnceAndInTheOrderOfTheLayers) {
   }
 }
 
-TEST(WeightBuckets, EqualOwnersSendDirectly) {
+TEST(WeightBuckets, EqualOwnersSendFewBucketsDirectly) {
   const std::vector<int64_t> elements(4, 1'000'000);
   for (const WeightBucket& bucket :
        make_weight_buckets(weights_of_replicas(elements, {0, 1, 2, 3}, 4), 0, true)) {
@@ -87,6 +87,26 @@ TEST(WeightBuckets, OnlyManyBucketsGoAroundARingWhoseWeightsReachTheScriptLast) 
               ::testing::ElementsAre(::testing::FieldsAre(2, 3), ::testing::FieldsAre(3, 1),
                                      ::testing::FieldsAre(1, 0)));
   EXPECT_FALSE(make_weight_buckets(weights, 1 << 20, true).front().is_in_ring);
+}
+
+TEST(WeightBuckets, OwnersOfSlicesTakeTurnsInARingAndSendTheBytesOfAnAllReduce) {
+  constexpr int64_t kSlice = 1 << 18;
+  std::vector<SharedWeight> slices;
+  for (int owner = 0; owner < 4; ++owner) {
+    slices.push_back({"w", owner, {0, 1, 2, 3}, 0, true, owner * kSlice, kSlice, 4});
+  }
+  const std::vector<WeightBucket> buckets = make_weight_buckets(slices, 32768, true);
+  EXPECT_THAT(sent_by_process(buckets, 4), ::testing::Each(3 * 4 * kSlice));
+  for (std::size_t index = 0; index < buckets.size(); ++index) {
+    const WeightBucket& bucket = buckets[index];
+    const auto round = static_cast<int64_t>(index / 4);
+    EXPECT_EQ(bucket.owner, static_cast<int>(index % 4));
+    EXPECT_EQ(bucket.slices.front().begin, bucket.owner * kSlice + round * 8192);
+    for (const auto& [from, to] : bucket.weights.hops) {
+      EXPECT_EQ(turn_of_bucket(bucket, index, bucket.weights, to),
+                turn_of_bucket(bucket, index, bucket.weights, from) + 3);
+    }
+  }
 }
 
 TEST(WeightBuckets, AHugeModelOnASlowLinkHasFewEnough) {

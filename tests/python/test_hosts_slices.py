@@ -20,7 +20,7 @@ from millrace._remote.slices import slicing_of
 
 @pytest.fixture(scope="module")
 def sliced(fleet, tmp_path_factory):
-    """The keys under which three replicas divide every matrix."""
+    """The keys under which three replicas divide the largest matrix of each layer."""
     path = tmp_path_factory.mktemp("slices") / "plan.json"
     model = millrace.parallelize(LanguageModel(blocks=2), hosts=HOSTS, parallel={"replicas": 3})
     model(tokens())[0].backward()
@@ -82,9 +82,11 @@ def test_clipping_and_elementwise_updates_join_no_slices(name, calls, sliced, fl
 def test_an_optimizer_that_needs_whole_matrices_gets_them_back_for_good(sliced, fleet):
     def script(wrap):
         model = wrap(LanguageModel(blocks=2))
-        optimizer, joins = Adafactor(model.parameters(), 0.01), []
+        optimizer, joins, first = Adafactor(model.parameters(), 0.01), [], None
         for _ in range(8):
-            yield train_step(model, optimizer)
+            model(tokens())[0].backward()
+            first = model.head.weight.detach() * 1 if first is None else first  # has slices too
+            yield from (train_step(model, optimizer), (model.head.weight - first).norm())
             joins.append(fleet.joins_of_slices)
         assert (joins[0] < joins[2]) == is_placed(model)
         assert joins[-3] == joins[-1] and not slice_sites(model.head.weight)
@@ -113,6 +115,9 @@ def test_reads_writes_copies_and_checkpoints_between_steps(sliced, monkeypatch):
                 edit()
                 yield model(tokens())[0]
             yield from (logits, earlier.float().double(), weight.t() @ weight, weight.norm(dim=0))
+            with torch.inference_mode():
+                yield (weight.grad != 0).sum(dtype=torch.int32)
+                weight.positive().mul_(0.9)
         file.seek(0)
         for each, state in zip((model, optimizer), torch.load(file), strict=True):
             each.load_state_dict(state)

@@ -8,6 +8,7 @@
 #include <limits>
 #include <map>
 #include <ranges>
+#include <set>
 #include <utility>
 
 #include "millrace/model/convert/converted.h"
@@ -95,7 +96,7 @@ WeightExchange::WeightExchange(const CallProgram& program, Communicator& communi
       }
     }
     if (queues_gradients(buckets_[index], rank_)) {
-      unrelayed_[index];
+      unrelayed_[turn_of(buckets_[index].gradients, index)];
     }
   }
   for (const int rank : program.ranks()) {
@@ -119,6 +120,10 @@ WeightExchange::~WeightExchange() {
     }
   } catch (...) {  // NOLINT(bugprone-empty-catch): the caller is throwing the cause already
   }
+}
+
+WeightExchange::Turn WeightExchange::turn_of(const BucketRoute& route, std::size_t bucket) const {
+  return {turn_of_bucket(buckets_[bucket], bucket, route, rank_), bucket};
 }
 
 // What a relay receives has a lane of its own, because another thread waits for it.
@@ -214,11 +219,17 @@ void WeightExchange::send_weights(const StateDict& tensors) {
     relay_weights(index);
   }
   // In a ring, an owner's buckets wait their turn, or they would hold up those of earlier layers.
+  std::set<Turn> in_ring;
   for (std::size_t index = 0; index < buckets_.size(); ++index) {
-    if (const WeightBucket& bucket = buckets_[index]; bucket.is_in_ring && bucket.owner == rank_) {
+    if (buckets_[index].is_in_ring) {
+      in_ring.insert(turn_of(buckets_[index].weights, index));
+    }
+  }
+  for (const std::size_t index : std::views::values(in_ring)) {
+    if (const WeightBucket& bucket = buckets_[index]; bucket.owner == rank_) {
       relay(
           [this, index, values = pack_bucket(bucket, tensors)] { pass_on_weights(index, values); });
-    } else if (bucket.is_in_ring && bucket.weights.is_relay(rank_)) {
+    } else if (bucket.weights.is_relay(rank_)) {
       relay_weights(index);
     }
   }
@@ -286,18 +297,18 @@ void WeightExchange::send_gradients(std::size_t bucket) {
     }
   }
   if (queues_gradients(own, rank_)) {
-    unrelayed_.at(bucket) = values;
+    unrelayed_.at(turn_of(own.gradients, bucket)) = values;
     relay_gradients();
   } else {
     send(*sender, kGradientMessage, bucket, values);
   }
 }
 
-// All relays take the buckets in descending order, so that none waits for one that waits for it.
+// All relays take their turns in descending order, so that none waits for one that waits for it.
 void WeightExchange::relay_gradients() {
   while (!unrelayed_.empty() && unrelayed_.begin()->second) {
     const auto next = unrelayed_.extract(unrelayed_.begin());
-    relay([this, bucket = next.key(), own = next.mapped().value()] {
+    relay([this, bucket = next.key().second, own = next.mapped().value()] {
       send(buckets_[bucket].gradients.sender_to(rank_).value(), kGradientMessage, bucket,
            sum_of_receivers(bucket, own));
     });

@@ -15,6 +15,7 @@
 #include <map>
 #include <optional>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "millrace/call/internal/call_gradients.h"
@@ -53,6 +54,9 @@ class WeightExchange final : public GradientSink {
     WeightBucket::Slice own{};  // the elements that this process owns
   };
 
+  using Turn = std::pair<std::size_t, std::size_t>;  // a place in the order, and the bucket
+
+  Turn turn_of(const BucketRoute& route, std::size_t bucket) const;
   MessageTag tag_of(uint8_t kind, std::size_t bucket, bool is_for_relay) const;
   void send(int to, uint8_t kind, std::size_t bucket, const at::Tensor& values) const;
   at::Tensor receive(int from, uint8_t kind, std::size_t bucket) const;
@@ -80,7 +84,7 @@ class WeightExchange final : public GradientSink {
   std::vector<int> missing_terms_;  // by bucket
   std::vector<bool> is_sent_;
   // The buckets whose gradients it has yet to relay, with its own terms once those are complete.
-  std::map<std::size_t, std::optional<at::Tensor>, std::greater<>> unrelayed_;
+  std::map<Turn, std::optional<at::Tensor>, std::greater<>> unrelayed_;
 };
 
 }  // namespace millrace::internal

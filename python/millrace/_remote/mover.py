@@ -62,13 +62,12 @@ class Mover:
         self._mark_storages()
 
     def _join_changed_slices(self) -> None:
-        """Joins the weights whose owners have changed, and what follows them. The next call divides them."""
-        earlier, self._slicings = self._slicings, self._weights.slicings
-        self._fleet.epoch += earlier != self._slicings
-        for tensor, _ in self._weights:
-            if isinstance(tensor, Handle) and earlier.get(id(tensor)) != self._slicings.get(id(tensor)):
-                for each in (tensor.held, *tensor.held.followers()):
-                    each.join()
+        """Joins all sliced tensors if any owner has changed. The next call and step divide them again."""
+        if self._slicings != self._weights.slicings:
+            for each in storages_of(self._fleet):
+                each.join()
+            self._slicings = self._weights.slicings
+            self._fleet.epoch += 1
 
     def _pin(self, unmoved: list[Tensor]) -> None:
         if unmoved and not self._pinned:

@@ -78,6 +78,8 @@ def _is_small_part(tensor: Tensor) -> bool:
     """Whether to copy a handle on its worker, instead of fetching all of its storage."""
     if not isinstance(tensor, Handle) or tensor.held.copy is not None or tensor.dtype not in DTYPE_NAMES:
         return False
+    if tensor.held.slices and not tensor.held.number:
+        return False
     return 4 * tensor.numel() * tensor.element_size() + (64 << 10) < tensor.held.size
 
 

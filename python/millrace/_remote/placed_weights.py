@@ -78,12 +78,17 @@ class PlacedWeights:
                     chosen[id(each)] = Move(each, site)
                     self.replicas[id(each)] = group
         self.slicings = {}
-        for key, (weight, _) in chosen.items():
-            shares = [(site, plan.slice_shares.get(site, 0)) for site in self.replicas[key]]
-            is_large = 0 < plan.fields.get("sliced_bytes", 0) <= size_of(weight) and weight.is_contiguous()
-            if is_large and weight.requires_grad and (slicing := slicing_of(weight.numel(), shares)):
-                self.slicings[key] = slicing
-                chosen[key] = Move(weight, next(each.site for each in slicing if each.site.link))
+        for weights in costs.weights if plan.slice_shares else ():
+            weight = max((each for each in weights if each.requires_grad), key=size_of, default=None)
+            if (
+                weight is not None
+                and weight.is_contiguous()
+                and size_of(weight) >= plan.fields["sliced_bytes"]
+            ):
+                shares = [(site, plan.slice_shares[site]) for site in self.replicas[id(weight)]]
+                if slicing := slicing_of(weight.numel(), shares):
+                    self.slicings[id(weight)] = slicing
+                    chosen[id(weight)] = Move(weight, next(each.site for each in slicing if each.site.link))
         self.by_id |= chosen
         self.replicas = {key: group for key, group in self.replicas.items() if len(group) > 1}
         self.layer_names = list(zip(plan.groups, costs.names, strict=True))

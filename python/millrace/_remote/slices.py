@@ -14,7 +14,7 @@ from .. import _torch
 from .._convert.ir.graph import aten, invoke, map_leaves
 from .fleet import Fleet, Site
 from .handle import Handle, View
-from .results import OperatorInfo, tensors_in
+from .results import OperatorInfo, predict, tensors_in
 from .storage import RemoteStorage
 
 _ALIGNMENT = 16  # elements
@@ -106,6 +106,8 @@ def run(info: OperatorInfo, values: list[Any]) -> Any:
     tensors = tensors_in(values)
     if (first := _first_sliced(tensors)) is None or not _suits_slices(info, values):
         return NotImplemented
+    if (prediction := predict(info, values, tensors)) is not None and prediction.needs_no_values:
+        return NotImplemented  # it returns its operand
     written = tensors_in([values[index] for index in info.written])
     with first.held.fleet.lock:
         for each in (each for each in tensors if isinstance(each, Handle)):
@@ -115,18 +117,21 @@ def run(info: OperatorInfo, values: list[Any]) -> Any:
         large: list[Any] = [each for each in tensors if each.dim() or _first_sliced([each]) is not None]
         if (first := _first_sliced(large)) is None or not all(each.dim() for each in written):
             return NotImplemented
-        if not all(can_slice(each) and each.shape == first.shape for each in large):
+        fleet = first.held.fleet
+        if not all(
+            can_slice(each) and each.shape == first.shape and each.held.fleet is fleet for each in large
+        ):
             return NotImplemented
         found = _run_on_slices(info, values, first, large, written)
     if not info.returned or info.returned[0] is not None:
         return values[info.returned[0]] if info.returned else None
     results = [each[0] if info.is_listwise else each for each in found]
     if info.op is aten.sum.default:
-        result = torch.stack(results).sum()
+        result = torch.stack(results).sum(dtype=results[0].dtype)
     elif info.op in _NORMS:
         result = torch.linalg.vector_norm(torch.stack(results), values[1])
     else:
-        held = from_slices(first.held.fleet, first.held.site, results)
+        held = from_slices(fleet, first.held.site, results)
         result = first.create(held, View.of(first)._replace(dtype=results[0].dtype))
         if info.ignores_values or info.is_copy:
             held.follow(first.held)

@@ -52,8 +52,7 @@ class LayoutKeys:
                 key: plan[key] for key in ("microbatch_sizes", "weight_owners", "bucket_bytes") if key in plan
             }
             if "sliced_bytes" in plan:
-                shares = [*plan["slice_shares"], *[0] * sites][:sites]
-                kept |= {"sliced_bytes": plan["sliced_bytes"], "slice_shares": shares}
+                kept |= {"sliced_bytes": plan["sliced_bytes"], "slice_shares": plan["slice_shares"][:sites]}
             idle = sorted(set(range(sites)) - used)
             header = {key: plan[key] for key in ("artifact", "version", "stages")}
             self.file = header | kept | {"workers": sites, "idle_ranks": idle}  # type: ignore[assignment]
