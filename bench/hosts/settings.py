@@ -173,6 +173,6 @@ WHOLE_RUNS = {
     "steady": Setting("ViT-tiny, 30 steps", _sides(4, 0.44), steps=30, task="vit"),
     "slow-host": Setting("LoRA, 40 steps; a host slows", _sides(4, 0.44), lora=True, steps=40, slows="host"),
     "slow-link": Setting(
-        "full, 40 steps; a link slows", _sides(4, 0.44), rate="100mbit", steps=40, slows="link"
+        "full, 40 steps; a link slows", _sides(4, 0.44), rate="20mbit", steps=40, slows="link"
     ),
 }

@@ -101,10 +101,16 @@ TEST(PlanTest, TheKeysOfAScriptRoundTrip) {
   plan.microbatch_sizes = {3, 0};
   plan.weight_owners = {0, 2, 2, 4, 3, 3};
   plan.pending_calls = 2;
+  plan.sliced_bytes = 1000;
+  plan.slice_shares = {1, 2};
   const Plan read = plan_from(as_document(to_value(plan)));
   EXPECT_EQ(read.microbatch_sizes, plan.microbatch_sizes);
   EXPECT_EQ(read.weight_owners, plan.weight_owners);
   EXPECT_EQ(read.pending_calls, 2);
+  EXPECT_EQ(read.sliced_bytes, 1000);
+  EXPECT_EQ(read.slice_shares, (std::vector<int64_t>{1, 2, 0, 0, 0}));
+  plan.slice_shares = {-1};
+  EXPECT_EQ(caught([&] { plan_from(as_document(to_value(plan))); }).key(), "slice_shares");
 }
 
 TEST(PlanTest, HandWrittenPlansNeedOnlyStages) {

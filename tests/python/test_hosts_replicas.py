@@ -348,7 +348,10 @@ def test_links_are_blamed_if_they_keep_the_other_hosts_out(bytes_per_s, keys, is
 
 
 @pytest.mark.parametrize(("bytes_per_s", "is_offered"), [(1e4, False), (1.8e7, True)])
-def test_a_delay_is_offered_if_it_would_let_the_other_hosts_help(bytes_per_s, is_offered, tmp_path):
+def test_a_delay_is_offered_if_it_would_let_the_other_hosts_help(
+    bytes_per_s, is_offered, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("millrace._remote.planning.SitePlanner.may_slice", False)  # that would help too
     text = explained_with_links(bytes_per_s, tmp_path)
     assert text.count("no layers") == 3 and ("pipedream-2bw" in text) == is_offered
 

@@ -107,6 +107,20 @@ TEST(ScriptStep, TheExchangeHasTheBytesOfAnAllReduceAndOverlapsBothPasses) {
   EXPECT_GE(step.on_links(ring_bytes / 100).step_s, 100);
 }
 
+TEST(ScriptStep, TwoOwnersOfSlicesUseBothDirectionsOfTheirLinkAtOnce) {
+  constexpr int64_t kWeightBytes = 1 << 20;
+  ReplicatedStep step(2, 1, 0);
+  LayerProfile& first = step.profile.layers.front();
+  first.parameter_bytes = first.largest_weight_bytes = kWeightBytes;
+  EXPECT_NEAR(step.on_links(kWeightBytes / 4.0).step_s, 12 + 8, 1e-6);
+  step.plan.sliced_bytes = kWeightBytes;
+  step.plan.slice_shares = {1, 1};
+  const Simulation sliced = step.on_links(kWeightBytes / 4.0);
+  EXPECT_NEAR(sliced.step_s, 12 + 4, 1e-6);
+  EXPECT_DOUBLE_EQ(sliced.ranks[0].sent_bytes, kWeightBytes);
+  EXPECT_EQ(sliced.ranks[0].memory.optimizer_bytes, sliced.ranks[1].memory.optimizer_bytes);
+}
+
 TEST(ScriptStep, AccumulatedCallsExchangeOnceIfTheWorkersSumThem) {
   ReplicatedStep step(2, 1, 1000);
   step.script.calls = 10;

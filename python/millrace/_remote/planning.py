@@ -89,6 +89,8 @@ class SitePlanner:
     steps add ``extra_call_s`` to the script's time.
     """
 
+    may_slice = True  # see Plan::sliced_bytes
+
     def __init__(
         self,
         fleet: Fleet,
@@ -100,7 +102,6 @@ class SitePlanner:
     ) -> None:
         self.cluster, self.optimizer, self.extra_call_s = cluster, OptimizerNeeds(), 0.0
         self.trained_weights, self.delays = trained_weights, delays
-        self.may_slice = trained_weights != "script" and not delays
         self._fleet, self._config, self._codec = fleet, config, codec
 
     def stages(
@@ -211,6 +212,7 @@ class SitePlanner:
             else _STEP_S_PER_HANDLE
         )
         call_s = slowness * (_CALL_S + _CALL_S_PER_TENSOR * sum(map(len, costs.weights)))
+        is_on_cpus = all(site.device.type == "cpu" for site in self._fleet.sites)
         # See millrace/call/accumulator.h.
         can_overlap = bool(self._fleet.links) and all(site.index == 0 for site in self._fleet.live_sites)
         return {
@@ -225,7 +227,10 @@ class SitePlanner:
             "has_wide_weights": all(
                 each.element_size() >= 4 for each in costs.all_weights() if each.requires_grad
             ),
-            "allows_slices": self.may_slice and all(site.device.type == "cpu" for site in self._fleet.sites),
+            "allows_slices": self.may_slice
+            and is_on_cpus
+            and self.trained_weights != "script"
+            and not self.delays,
             "inputs": costs.inputs,
             "output_bytes": costs.output_bytes,
             "machines": [
