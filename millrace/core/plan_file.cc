@@ -7,6 +7,7 @@
 #include <set>
 #include <utility>
 
+#include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/base/value_list.h"

@@ -8,7 +8,7 @@ from functools import partial
 
 import pytest
 import torch
-from hosting import HOSTS, LanguageModel, assert_same_on_hosts, fleet, kill_worker, tokens, train_step  # noqa: F401
+from hosting import HOSTS, LanguageModel, assert_same_on_hosts, fleet_of, kill_worker, tokens, train_step
 from torch import nn
 from torch.optim import SGD, Adafactor, AdamW, RMSprop
 
@@ -16,6 +16,13 @@ import millrace
 from millrace._parallel.routing.attachment import attachment_of
 from millrace._remote.handle import Handle
 from millrace._remote.slices import slicing_of
+
+
+@pytest.fixture(scope="module")
+def fleet():
+    keeper = millrace.parallelize(nn.Linear(1, 1), hosts=HOSTS, verbose=False)
+    yield fleet_of(keeper)
+    millrace.release(keeper)
 
 
 @pytest.fixture(scope="module")
@@ -127,7 +134,7 @@ def test_reads_writes_copies_and_checkpoints_between_steps(sliced, monkeypatch):
     assert_same_on_hosts(script, sliced)
 
 
-def test_a_moving_average_stays_in_slices(sliced, fleet):
+def test_a_moving_average_stays_in_slices(sliced):
     def script(wrap):
         model = LanguageModel(blocks=2)
         average = [each.detach().clone() for each in model.parameters()]

@@ -72,15 +72,15 @@ def _run_listwise(info: OperatorInfo, values: list[Any]) -> object:
         return [[value[item] for item in items] if i in lists else value for i, value in enumerate(values)]
 
     for item in range(count):
-        if fleet.joins_of_slices and (found := slices.run(info, of_items([item]))) is not NotImplemented:
-            results |= zip([item], found or (), strict=False)
+        if fleet.joins_of_slices and (sliced := slices.run(info, of_items([item]))) is not NotImplemented:
+            results |= zip([item], sliced or (), strict=False)
             continue
         written = [values[i][item] for i in info.written if i in lists]
         groups[choose_site(fleet, tensors_in([values[i][item] for i in lists]), written)].append(item)
     for site, items in sorted(groups.items(), key=lambda group: group[0].link is None):  # workers first
         own = of_items(items)
         has_handles = any(isinstance(each, Handle) for each in tensors_in(own))
-        found = _Operation(info, own).run(site) if has_handles else invoke(info.op, own)
+        found: Any = _Operation(info, own).run(site) if has_handles else invoke(info.op, own)
         results |= zip(items, found or (), strict=False)
     return [results[item] for item in range(count)] if info.returned else None
 

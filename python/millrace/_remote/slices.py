@@ -50,7 +50,7 @@ def can_slice(tensor: Tensor) -> bool:
 
 
 def slices_of(tensor: Tensor, slicing: Slicing) -> list[Tensor]:
-    """Returns vectors with these elements. A tensor that ``can_slice`` is divided, unless it is so already."""
+    """Returns vectors with these elements. They are its own slices if it ``can_slice``."""
     if not (isinstance(tensor, Handle) and can_slice(tensor)):
         return [tensor.reshape(-1)[each.elements.start : each.elements.stop] for each in slicing]
     held, width = tensor.held, tensor.element_size()
@@ -123,8 +123,8 @@ def run(info: OperatorInfo, values: list[Any]) -> Any:
         ):
             return NotImplemented
         found = _run_on_slices(info, values, first, large, written)
-    if not info.returned or info.returned[0] is not None:
-        return values[info.returned[0]] if info.returned else None
+    if info.returned != [None]:  # it returns nothing, or an argument
+        return next((values[index] for index in info.returned if index is not None), None)
     results = [each[0] if info.is_listwise else each for each in found]
     if info.op is aten.sum.default:
         result = torch.stack(results).sum(dtype=results[0].dtype)
@@ -147,9 +147,12 @@ def _run_on_slices(
     vectors = {id(each): slices_of(each, tuple(slicing)) for each in large}
     for each in written:
         each.held.before_write_of_slices()
-    found = {}
+
+    def run_on(index: int) -> object:
+        own = map_leaves(values, lambda leaf: vectors[id(leaf)][index] if id(leaf) in vectors else leaf)
+        return invoke(info.op, own)
+
+    workers_first = sorted(range(len(slicing)), key=lambda index: slicing[index].site.link is None)
     with torch.inference_mode(False), torch.no_grad():
-        for index in sorted(range(len(slicing)), key=lambda index: slicing[index].site.link is None):
-            own = {key: each[index] for key, each in vectors.items()}
-            found[index] = invoke(info.op, map_leaves(values, lambda leaf, own=own: own.get(id(leaf), leaf)))
+        found = {index: run_on(index) for index in workers_first}
     return [found[index] for index in sorted(found)]

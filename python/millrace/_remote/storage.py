@@ -174,7 +174,7 @@ class RemoteStorage:
         self.is_copy_shared = False
 
     def divide(self, parts: Sequence[tuple[Site, int]]) -> None:
-        """Gives it slices of so many bytes at these sites, through the script. Its site must be a worker's."""
+        """Gives a worker's storage slices of so many bytes at these sites, through the script."""
         values, slices = self.values(), []
         if self.is_weight:
             values = self.copy = self.example = _mapped.in_file(values, may_share=True)

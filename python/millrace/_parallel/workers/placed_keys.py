@@ -48,7 +48,7 @@ class LayoutKeys:
         elif max(*used, *plan.get("weight_owners", ()), 0) >= sites:
             self.drop(f"it has more ranks than the {sites} hosts or GPUs")
         else:
-            kept = {
+            kept: dict[str, object] = {
                 key: plan[key] for key in ("microbatch_sizes", "weight_owners", "bucket_bytes") if key in plan
             }
             if "sliced_bytes" in plan:
