@@ -98,30 +98,36 @@ std::vector<int64_t> sizes_by_speed(const Plan& plan, const PlanRequest& request
 void slice_large_weights(Plan& plan, const PlanRequest& request) {
   constexpr int64_t kLeastSlicedBytes = 256 << 10;
   constexpr int64_t kWholeWeightsPerOwner = 4;
-  constexpr double kWorkersShare = 100;
-  const int replicas = plan.max_replicas();
+  constexpr double kLargestShare = 1000;
+  const double replicas = plan.max_replicas();
   int64_t trained = 0;
   for (const OwnedWeights& group : owned_weights(plan, request.profile, request.run.ties)) {
     trained += group.readers.size() > 1 ? group.bytes : 0;
   }
-  plan.sliced_bytes = std::max(kLeastSlicedBytes, trained / (kWholeWeightsPerOwner * replicas));
-  plan.slice_shares.assign(plan.workers, static_cast<int64_t>(kWorkersShare));
-  double sliced = 0;
-  for (const OwnedWeights& group : owned_weights(plan, request.profile, request.run.ties)) {
-    sliced += group.slice_owners.empty() ? 0 : static_cast<double>(group.largest_bytes);
-  }
-  if (sliced == 0) {
-    plan.sliced_bytes = 0;
-    plan.slice_shares.clear();
-    return;
-  }
-  double inputs = 0;
+  plan.sliced_bytes =
+      std::max(kLeastSlicedBytes, trained / (kWholeWeightsPerOwner * plan.max_replicas()));
+  plan.slice_shares.assign(plan.workers, 1);
+  plan.weight_owners = choose_owners(plan, request, WeightOwners::kReplicas);
+  std::vector<double> room(plan.workers);  // below an equal part of what a rank reads
   for (const ScriptInput& input : request.run.script->inputs) {
-    inputs += input.bytes * (replicas - 1) / replicas;
+    const double each = input.bytes * (replicas - 1) / replicas / replicas;
+    for (int rank = 0; rank < plan.workers; ++rank) {
+      room[rank] += rank == 0 ? -each : each / (replicas - 1);
+    }
   }
-  const double of_script = std::max(0.0, 1 - inputs / sliced) / replicas;
-  plan.slice_shares.front() =
-      std::lround(kWorkersShare * of_script * (replicas - 1) / (1 - of_script));
+  bool has_slices = false;
+  for (const OwnedWeights& group : owned_slices(plan, request.profile, request.run.ties)) {
+    for (const int rank : group.readers) {
+      room[rank] += static_cast<double>(group.bytes) / static_cast<double>(group.readers.size());
+    }
+    room[group.owner] -= group.slice_owners.empty() ? static_cast<double>(group.bytes) : 0;
+    has_slices = has_slices || !group.slice_owners.empty();
+  }
+  plan.sliced_bytes = has_slices ? plan.sliced_bytes : 0;
+  const double most = std::max(1.0, std::ranges::max(room));
+  std::ranges::transform(room, plan.slice_shares.begin(), [most](double bytes) {
+    return std::lround(kLargestShare * std::max(0.0, bytes) / most);
+  });
 }
 
 std::vector<int> choose_owners(const Plan& plan, const PlanRequest& request, WeightOwners owners) {

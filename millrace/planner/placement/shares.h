@@ -13,8 +13,8 @@ namespace millrace {
 // the replicas of the most replicated stage. Empty if they would all be equal.
 std::vector<int64_t> sizes_by_speed(const Plan& plan, const PlanRequest& request);
 
-// Sets Plan::sliced_bytes for the weights that are too large to balance the owners, if there are
-// any. The script gets smaller slices, as far as its link must also carry the inputs.
+// Sets the owners, and slices the weights that are too large to balance them, if there are any. The
+// slices even out the links' loads, of which the inputs are a part.
 void slice_large_weights(Plan& plan, const PlanRequest& request);
 
 // Returns Plan::weight_owners. Each owner gets a run of its stage's layers, in proportion to its
