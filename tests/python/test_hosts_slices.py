@@ -2,13 +2,23 @@
 
 import copy
 import ctypes
+import gc
 import io
 import json
 from functools import partial
 
 import pytest
 import torch
-from hosting import HOSTS, LanguageModel, assert_same_on_hosts, fleet_of, kill_worker, tokens, train_step
+from hosting import (
+    HOSTS,
+    LanguageModel,
+    assert_same_on_hosts,
+    fleet_of,
+    kill_worker,
+    tokens,
+    train_step,
+    worker_processes,
+)
 from torch import nn
 from torch.optim import SGD, Adafactor, AdamW, RMSprop
 
@@ -22,7 +32,9 @@ from millrace._remote.slices import slicing_of
 def fleet():
     keeper = millrace.parallelize(nn.Linear(1, 1), hosts=HOSTS, verbose=False)
     yield fleet_of(keeper)
+    gc.collect()  # a model that has lost weights cannot be released
     millrace.release(keeper)
+    assert not worker_processes()
 
 
 @pytest.fixture(scope="module")

@@ -183,7 +183,9 @@ class RemoteStorage:
         ):
             slices.append(each := RemoteStorage(self.fleet, self.fleet.home if site.is_lost else site, size))
             each.copy = _mapped.in_file(part, may_share=False) if each.site.link else part.clone()
-            each.follow(self)
+            each.is_weight = self.is_weight  # following it would be a cycle, and delay freeing both
+            if self.leader is not None:
+                each.follow(self.leader)
         self._free()
         self.slices = slices
         self.fleet.joins_of_slices += 1
