@@ -171,6 +171,13 @@ def test_a_small_gain_moves_weights_only_if_later_steps_confirm_it(later, moves)
     assert hosts.moves == moves and hosts.fits[:2] == [2, 6]
 
 
+@pytest.mark.parametrize(("bytes_per_s", "moves"), [(125e6, [6]), (3e6, [])])
+def test_a_gain_without_a_slowed_host_must_also_repay_the_way_back(bytes_per_s, moves):
+    hosts = Hosts(bytes_per_s)
+    hosts.train(25, slowness=(1, 1.45))
+    assert hosts.moves == moves
+
+
 def test_a_move_that_has_not_paid_is_undone_for_good():
     hosts = Hosts()
     first = hosts.main.prediction.groups

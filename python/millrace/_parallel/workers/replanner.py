@@ -48,6 +48,7 @@ class Replanner:
         self._history = _native.LayoutHistory()
         self._change: tuple[float, float] | None = None  # its start and its predicted time, with one step
         self._reload_s: float | None = None  # what the last change took beyond moving the weights
+        self._search_s = 0.0  # of the last search; another follows each change
         self._measure_anew()
 
     def _measure_anew(self) -> None:
@@ -154,7 +155,9 @@ class Replanner:
         starts = list[PlanFile | None]([stages_of(fields)])
         if self._placement.may_move_for_speed:
             starts += [None, *map(stages_of, json.loads(self._history.faster_than(json.dumps(fields))))]
+        start_s = time.monotonic()
         plans = [self._plan(main, stages) for stages in starts]
+        self._search_s = time.monotonic() - start_s
         best = self._best_change(main, plans, self._horizon)
         if best is not None and self._best_change(main, [best], _CONFIRMING_STEPS):
             self._change_plan(main, best)
@@ -174,9 +177,10 @@ class Replanner:
     def _best_change(self, main: MainPlan, plans: Sequence[SitePlan], steps: int) -> SitePlan | None:
         """Returns the plan that repays its cost best within so many steps, if any does."""
         present = main.prediction
-        reload_s = present.step_s if self._reload_s is None else self._reload_s
+        reload_s = self._search_s + (present.step_s if self._reload_s is None else self._reload_s)
+        moves = 1 if self._has_slowed else 2  # a gain without that cause may be noise, and need undoing
         changes = [
-            (json.dumps(each.fields), each.step_s, each.move_s + _reloads(present, each) * reload_s)
+            (json.dumps(each.fields), each.step_s, moves * (each.move_s + _reloads(present, each) * reload_s))
             for each in plans
         ]
         index = self._history.best_change(json.dumps(present.fields), present.step_s, changes, steps)
