@@ -52,7 +52,7 @@ def capture(
             trace = record(tracers[0])
     except BaseException as failure:
         clear_frames(failure, handled)
-        Leftovers(tracers).make_real()
+        Leftovers(tracers).make_real(has_failed=True)
         raise
     if Leftovers(tracers).make_real():
         raise unsupported("", "it keeps a computed tensor outside the model", _RETURN_IT)

@@ -31,9 +31,12 @@ class _ConstantGraph:
         given = {value for node in self.nodes for value in node.inputs if value.node is None}
         return dependents(self.nodes, given - self.constants.keys())
 
+    def is_constant(self, value: Value) -> bool:
+        return value in self.constants or (value.node is not None and value not in self._varying)
+
     def compute(self, value: Value) -> Tensor | None:
         """Computes the value, or returns None if it depends on the batch, a trained weight or a draw."""
-        if value in self._varying:
+        if not self.is_constant(value):
             return None
         values = dict(self.constants)
         try:
@@ -59,13 +62,16 @@ class Leftovers:
             vars(tracer.recorder).clear()
             vars(tracer).clear()
 
-    def make_real(self) -> bool:
+    def make_real(self, has_failed: bool = False) -> bool:
         """Gives each surviving one the values that PyTorch would have kept, as in a cache of masks.
 
         Those that differ between calls become zeros, and leave their lists. Returns whether there was one.
+        A full collection is slow. After a trace that ``has_failed``, whose traceback holds some of them
+        anyway, one runs only to avoid computing constants.
         """
         for generation in (1, 2):
-            if any(reference() is not None for reference, _, _ in self._fakes.values()):
+            alive = [(value, own) for fake, value, own in self._fakes.values() if fake() is not None]
+            if any(generation == 1 or not has_failed or own.is_constant(value) for value, own in alive):
                 gc.collect(generation)
         varying = []
         with _torch.disable_current_modes(), _torch.DisableTorchFunction(), torch.no_grad():
