@@ -6,9 +6,10 @@ import signal
 from pathlib import Path
 
 import chaos
-import pytest
+from training import only_with_full
 
 
+@only_with_full
 def test_a_disturbed_pipeline_ends_with_the_bits_of_the_unbroken_run():
     runs = chaos.Chaos(chaos.PIPELINE, processes=2, seed=1)
     recoveries = runs.check(
@@ -23,7 +24,7 @@ def test_a_disturbed_pipeline_ends_with_the_bits_of_the_unbroken_run():
         assert 0 <= recovery["step"] <= recovery["step"] + recovery["steps_lost"] <= chaos.STEPS
 
 
-@pytest.mark.skipif(os.environ.get("MILLRACE_FULL") != "1", reason="runs with --full")
+@only_with_full
 def test_a_single_process_is_restarted_with_the_state_of_its_rule():
     runs = chaos.Chaos(chaos.DECENTRALIZED, processes=1, seed=2)
     assert len(runs.check([("kill", "training")])) == 1

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from hosting import LanguageModel, tokens, worker_processes
 from launching import fake_ssh, hide_millrace_from, write_program  # noqa: F401
+from training import only_with_full
 
 import millrace
 from millrace import _hosts, _installation
@@ -86,6 +87,7 @@ def needed_glibc(file):
     return max(tuple(map(int, each.split("."))) for each in re.findall(r"@GLIBC_([\d.]+)", symbols))
 
 
+@only_with_full
 def test_a_host_with_an_older_glibc_uses_its_own_cpp_runtime(monkeypatch):
     package = Path(_installation.PROGRAM).parents[1]
     own = [

@@ -22,6 +22,7 @@ from hosting import (
 )
 from parallelizing import Net, assert_same_script
 from torch import nn
+from training import FULL
 
 import millrace
 from millrace._parallel.routing.attachment import attachment_of
@@ -133,7 +134,7 @@ def write_weight(generator, weight):
             weight.add_(0.01)
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(8 if FULL else 3))
 def test_random_plans_with_reads_and_writes_between_overlapping_calls(seed, layers, tmp_path):
     plan = random_plan(random.Random(seed), layers)
     (tmp_path / "plan.json").write_text(json.dumps(plan))

@@ -23,6 +23,7 @@ from hosting import (
 from launching import fake_ssh, finish, start, status_of  # noqa: F401
 from parallelizing import assert_same_script
 from ssh_hosts import wait_until
+from training import only_with_full
 
 import millrace
 from millrace._parallel.routing.attachment import attachment_of
@@ -38,7 +39,11 @@ def names_in_use(model):
     return {site.name for group in groups for site in group if site.link}
 
 
-@pytest.mark.parametrize("parallel", [{"workers": 2}, {"plan": "auto"}], ids=["required", "planned"])
+@pytest.mark.parametrize(
+    "parallel",
+    [pytest.param({"workers": 2}, marks=only_with_full), {"plan": "auto"}],
+    ids=["required", "planned"],
+)
 def test_a_lost_host_is_tried_until_it_returns_and_gets_layers_again(parallel):
     def script(wrap):
         model = wrap(with_adapters(LanguageModel(width=64)))

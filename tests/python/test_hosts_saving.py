@@ -9,6 +9,7 @@ import pytest
 import torch
 from hosting import HOSTS, LanguageModel, assert_same_on_hosts, fleet, remote_sites, train_step  # noqa: F401
 from parallelizing import assert_same_script
+from training import only_with_full
 
 import millrace
 from millrace import _cache_folder, _mapped, _native
@@ -72,6 +73,7 @@ def test_loaded_state_leaves_the_scripts_memory_and_its_file(mmap):
     assert_same_on_hosts(script)
 
 
+@only_with_full
 def test_an_optimizer_follows_its_model_to_new_workers():
     def script(wrap):
         optimizer = adamw(model := LanguageModel(3))

@@ -14,6 +14,7 @@ from fine_tuning import fine_tune, lora, save_llama
 from hosting import HOSTS, remote_sites
 from safetensors.torch import load_file
 from torch.testing import assert_close
+from training import only_with_full
 
 import millrace
 
@@ -60,7 +61,10 @@ def test_the_readme_script_trains_under_millrace_run_as_in_pytorch(capsys):
     "options",
     [
         {"max_steps": 3},
-        {"max_steps": 30, "packing": True, "max_length": 24, "per_device_train_batch_size": 2},
+        pytest.param(
+            {"max_steps": 30, "packing": True, "max_length": 24, "per_device_train_batch_size": 2},
+            marks=only_with_full,
+        ),
     ],
     ids=["padded", "packed"],
 )

@@ -12,6 +12,7 @@ from parallelizing import assert_same_script
 from torch import nn
 from torch.nn import functional as F
 from torch.testing import assert_close
+from training import only_with_full
 
 import millrace
 from millrace._parallel.layout import Layout
@@ -130,6 +131,7 @@ def products_of(run):
     return choice_in(json.loads((run / "plan.json").read_text())["kernels"])
 
 
+@only_with_full
 def test_later_runs_take_the_product_kernel_from_the_cache(tmp_path, monkeypatch):
     if torch.backends.cpu.get_cpu_capability() not in ("AVX2", "AVX512"):
         pytest.skip("this processor has only one product kernel")
@@ -179,6 +181,7 @@ def test_only_the_second_call_of_an_open_layout_profiles(monkeypatch):
     millrace.release(model)
 
 
+@only_with_full
 def test_an_unknown_product_kernel_is_an_error_and_no_fallback():
     script = "import millrace, torch; millrace.parallelize(torch.nn.Linear(64, 64))(torch.randn(64, 64))"
     environment = os.environ | {"MILLRACE_PRODUCTS": "abacus"}

@@ -1,6 +1,7 @@
 """The order of the data across resumes, seeds, and columns that are not tensors."""
 
 import contextlib
+import gc
 import os
 import random
 from pathlib import Path
@@ -96,9 +97,16 @@ def test_a_resumed_run_equals_the_unbroken_one(name):
         callback(on_checkpoint=stop_at(18)),
         stop_at(0),
     ]
+    sources = []
+
+    def make_data():
+        sources.append(SOURCES[name]())
+        return sources[-1]
+
     for seed, stop in enumerate(stops):
-        resumed = fit(SOURCES[name], seed, run_dir="run", resume="auto", callbacks=[stop])
-    assert_same_weights(resumed, fit(SOURCES[name]), 0)
+        resumed = fit(make_data, seed, run_dir="run", resume="auto", callbacks=[stop])
+    assert_same_weights(resumed, fit(make_data), 0)
+    gc.collect()  # a loader that the collector frees waits five seconds for its persistent worker
 
 
 def test_an_order_that_cannot_be_repeated_is_reported():

@@ -5,7 +5,7 @@ import numpy
 import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
-from training import mlp, sgd
+from training import mlp, only_with_full, sgd
 
 import millrace
 from millrace._training.data.data import Batches, Reading
@@ -33,6 +33,7 @@ def lists(batches):
     return [batch.tolist() for batch in batches]
 
 
+@only_with_full
 def test_four_processes_move_equal_bytes_and_train_uneven_shards():
     cases.launch(4, cases.traffic, cases.collated_traffic, cases.unequal_copies, cases.uneven_shards)
 

@@ -14,7 +14,8 @@ DATA_PARALLEL = {"workers": 2, "plan": "data-parallel"}
 TWO_BY_TWO = {"workers": 4, "stages": 2, "replicas": 2, "microbatches": 2, "schedule": "zb-h1"}
 LAYOUTS = {"two-stages": TWO_STAGES, "data-parallel": DATA_PARALLEL, "two-by-two": TWO_BY_TWO}
 
-only_with_full = pytest.mark.skipif(os.environ.get("MILLRACE_FULL") != "1", reason="runs with --full")
+FULL = os.environ.get("MILLRACE_FULL") == "1"
+only_with_full = pytest.mark.skipif(not FULL, reason="runs with --full")
 
 
 class TiedModel(nn.Module):

@@ -107,6 +107,7 @@ def test_decentralized_replicas_resume_within_an_epoch_to_the_same_bits():
     assert weights("run") == weights("whole")
 
 
+@pytest.mark.skipif(not FULL, reason="runs with --full")
 def test_a_slow_save_is_not_a_timeout(fsync_library):
     settings = [*TWO_STAGES, "train.epochs=2", "--processes", "2"]
     train(*settings, "--dry-run")  # measures, so that the short timeout meets only the save
