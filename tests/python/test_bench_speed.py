@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
+from training import FULL
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "bench"))
 
@@ -35,8 +36,6 @@ SMALL_OPTIONS = {
     "gpt": {"layers": 2, "width": 16, "heads": 2},
     "lstm-lm": {"layers": 2, "width": 16},
 }
-
-FULL = os.environ.get("MILLRACE_FULL") == "1"
 
 
 def small(name):

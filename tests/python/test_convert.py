@@ -3,7 +3,6 @@
 import copy
 import itertools
 import json
-import os
 import random
 
 import numpy as np
@@ -26,12 +25,12 @@ from converting import (
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
+from training import FULL
 
 from millrace import Error
 from millrace._convert import convert_evaluation, convert_prediction, convert_training, eager_step
 from millrace._convert.passes import backward
 
-FULL = os.environ.get("MILLRACE_FULL") == "1"
 pytestmark = pytest.mark.usefixtures("isolated")
 
 

@@ -1,7 +1,6 @@
 """Skipping dead rows changes no loss or gradient, for random masks and labels."""
 
 import copy
-import os
 import random
 
 import pytest
@@ -10,12 +9,12 @@ import transformers
 from converting import assert_close, infer, native_step
 from torch import nn
 from torch.nn import functional as F
+from training import FULL
 
 import millrace
 from millrace._convert import conversion
 
 pytestmark = pytest.mark.usefixtures("isolated")
-FULL = os.environ.get("MILLRACE_FULL") == "1"
 WORDS, WIDTH, IGNORED = 23, 8, -100
 
 

@@ -1,17 +1,16 @@
 """Patterns that become fused operators, and similar ones that must not, against the eager module."""
 
 import math
-import os
 
 import pytest
 import torch
 from converting import Net, assert_close, native_step, numbers, operators
 from torch import nn
 from torch.nn import functional as F
+from training import FULL
 
 from millrace._convert import convert_training, eager_step
 
-FULL = os.environ.get("MILLRACE_FULL") == "1"
 pytestmark = pytest.mark.usefixtures("isolated")
 attend = F.scaled_dot_product_attention
 

@@ -1,18 +1,16 @@
 """Convolutional networks in float32, where images are channels-last and norms are fused."""
 
 import contextlib
-import os
 
 import pytest
 import torch
 from parallelizing import REPLICAS, STAGES, assert_ran_on, assert_same_script, descend
 from torch import nn
 from torch.nn import functional as F
+from training import FULL
 
 from millrace._convert import convert_training
 from millrace._convert.check import check, eager
-
-FULL = os.environ.get("MILLRACE_FULL") == "1"
 
 
 class Block(nn.ModuleList):

@@ -34,11 +34,11 @@ from test_streaming import mapped
 from torch import nn
 from torch._subclasses.fake_tensor import FakeTensor
 from torch.nn.functional import cross_entropy, mse_loss
+from training import FULL
 
 import millrace
 from millrace._parallel.routing.attachment import attachment_of
 
-FULL = os.environ.get("MILLRACE_FULL") == "1"
 STEPS = 4
 STAGES = {"stages": 2, "microbatches": 2}
 

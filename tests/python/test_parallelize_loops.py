@@ -1,7 +1,5 @@
 """Ordinary training loops follow the same script without `parallelize`."""
 
-import os
-
 import pytest
 import torch
 from architectures import ARCHITECTURES
@@ -19,8 +17,8 @@ from parallelizing import (
 from torch import nn
 from torch.nn import functional as F
 from torch.optim import swa_utils
+from training import FULL
 
-FULL = os.environ.get("MILLRACE_FULL") == "1"
 STEPS = 20
 
 

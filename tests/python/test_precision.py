@@ -1,18 +1,16 @@
 """Converted models in mixed precision, against PyTorch's autocast."""
 
 import itertools
-import os
 
 import pytest
 import torch
 from architectures import ARCHITECTURES
 from torch import nn
 from torch.optim import SGD
-from training import TWO_STAGES, eager_loss, flat
+from training import FULL, TWO_STAGES, eager_loss, flat
 
 import millrace
 
-FULL = os.environ.get("MILLRACE_FULL") == "1"
 DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 LOSS_SCALE = 64.0
 

@@ -1,6 +1,5 @@
 """The comparison with eager PyTorch on later batches."""
 
-import os
 import random
 import warnings
 
@@ -12,7 +11,7 @@ from autocasting import onednn_runs
 from parallelizing import STAGES, STRICT, Net, descend, randn
 from torch import nn
 from torch.nn.functional import mse_loss
-from training import train_eagerly
+from training import FULL, train_eagerly
 
 import millrace
 from millrace._convert.calls import checks
@@ -22,7 +21,6 @@ from millrace._convert.module.guards import Guards
 pytestmark = pytest.mark.usefixtures("isolated")
 FIRST = 4
 FACTOR = 1.0
-FULL = os.environ.get("MILLRACE_FULL") == "1"
 PIPELINE = {"stages": 2, "microbatches": 2}
 
 

@@ -1,6 +1,5 @@
 """Tensor parallelism for converted models, against the eager module."""
 
-import os
 import re
 
 import pytest
@@ -8,11 +7,10 @@ import torch
 from architectures import ARCHITECTURES, TRANSFORMER, Case, tagged_text, text, token_loss
 from converting import Encoder
 from torch import nn
-from training import eager_loss, flat, mlp, points, sgd, train_eagerly
+from training import FULL, eager_loss, flat, mlp, points, sgd, train_eagerly
 
 import millrace
 
-FULL = os.environ.get("MILLRACE_FULL") == "1"
 TENSOR = {"split": "tensor", "split_parts": 2}
 THREE_AXES = TENSOR | {"workers": 8, "stages": 2, "replicas": 2, "microbatches": 2, "shard": "zero-1"}
 

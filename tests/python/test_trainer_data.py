@@ -97,6 +97,8 @@ def test_a_resumed_run_equals_the_unbroken_one(name):
         callback(on_checkpoint=stop_at(18)),
         stop_at(0),
     ]
+    # Keeps the loaders alive until the stopped runs are collected. A loader that the garbage collector
+    # frees waits five seconds for its persistent worker.
     sources = []
 
     def make_data():
@@ -106,7 +108,7 @@ def test_a_resumed_run_equals_the_unbroken_one(name):
     for seed, stop in enumerate(stops):
         resumed = fit(make_data, seed, run_dir="run", resume="auto", callbacks=[stop])
     assert_same_weights(resumed, fit(make_data), 0)
-    gc.collect()  # a loader that the collector frees waits five seconds for its persistent worker
+    gc.collect()
 
 
 def test_an_order_that_cannot_be_repeated_is_reported():

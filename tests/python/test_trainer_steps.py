@@ -2,7 +2,6 @@
 
 import copy
 import math
-import os
 import warnings
 
 import pytest
@@ -14,6 +13,7 @@ from torch.nn import functional as F
 from torch.optim import SGD, Adam, AdamW, RMSprop, lr_scheduler
 from training import (
     DATA_PARALLEL,
+    FULL,
     LAYOUTS,
     TOKEN_BATCHES,
     TWO_BY_TWO,
@@ -32,7 +32,6 @@ from training import (
 import millrace
 from millrace._training.backends import converted_check
 
-FULL = os.environ.get("MILLRACE_FULL") == "1"
 POINTS = [points(8, 0), points(5, 1), points(6, 2)]
 
 
