@@ -29,7 +29,8 @@ function(millrace_unity target)
   if(NOT MILLRACE_UNITY)
     return()
   endif()
-  set_target_properties(${target} PROPERTIES UNITY_BUILD ON UNITY_BUILD_MODE GROUP)
+  set_target_properties(${target} PROPERTIES UNITY_BUILD ON UNITY_BUILD_MODE GROUP
+                        UNITY_BUILD_RELOCATABLE ON)  # so that ccache finds the batches of another clone
   list(LENGTH ARGN num_sources)
   foreach(source IN LISTS ARGN)
     # An edit may add a name.

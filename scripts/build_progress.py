@@ -21,7 +21,7 @@ TORCH_WORK = 1.3  # the compile time of the sources that need libtorch, over tha
 
 def expected_seconds(source: Path, command: str) -> float:
     """The time to compile a unity batch, roughly."""
-    parts = re.findall(r'#include "(/.+)"', source.read_text()) if source.exists() else []
+    parts = re.findall(r'#include "(.+)"', source.read_text()) if source.exists() else []
     kilobytes = sum(Path(part).stat().st_size for part in parts if Path(part).exists()) / 1000
     if "-DUSE_DISTRIBUTED" in command:  # it includes libtorch
         headers_s = 4 if "cmake_pch" in command else 25
