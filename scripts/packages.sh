@@ -62,9 +62,24 @@ num_build_jobs() {
   }' /proc/meminfo
 }
 
-# install_requirements FILE: makes .venv if there is none, installs FILE into it, and activates it.
+# in_background COMMAND...: starts the command in a process group of its own, which is stopped if this
+# script ends before wait_for_background.
+in_background() {
+  set -m
+  "$@" < /dev/null &
+  background=$!
+  set +m
+  trap 'kill -- "-$background" 2> /dev/null || true' EXIT
+}
+
+wait_for_background() {
+  wait "$background"
+  trap - EXIT
+}
+
+# install_requirements FILE [PYTHON]: makes .venv if there is none, installs FILE into it, and activates it.
 install_requirements() {
-  [[ -x .venv/bin/pip ]] || python3 -m venv .venv
+  [[ -x .venv/bin/pip ]] || "${2:-python3}" -m venv .venv
   source .venv/bin/activate
   logged_install pip install --disable-pip-version-check --no-compile -r "$1"
 }
@@ -82,10 +97,19 @@ logged_build() (
   fi
 )
 
+# build_without_torch TARGET [NAME=VALUE...]: compiles what it can before PyTorch is installed. The later
+# build reuses every object, so it must have the same options.
+build_without_torch() {
+  local target=$1
+  shift
+  cmake --preset release -DMILLRACE_TORCH=OFF "${@/#/-D}" && cmake --build build/release --target "$target"
+}
+
 # install_millrace [NAME=VALUE...]: builds in build/release with these CMake options, and installs the
 # package into .venv. With methods=OFF before it, leaves out millrace/methods.
 install_millrace() {
   set -- MILLRACE_TORCH=ON "MILLRACE_METHODS=${methods:-ON}" "$@"  # the folder may be configured without them
-  logged_build pip install --verbose --disable-pip-version-check --no-build-isolation --no-deps \
+  # Without CXX, scikit-build-core takes the compiler that built Python, which may be too old.
+  CXX=${CXX:-c++} logged_build pip install --verbose --disable-pip-version-check --no-build-isolation --no-deps \
     --config-settings=build-dir=build/release "${@/#/--config-settings=cmake.define.}" .
 }
