@@ -2,15 +2,12 @@
 // functions.
 #pragma once
 
-#include <cstdint>
 #include <vector>
 
 #include "millrace/comm/arrival_log.h"
 #include "millrace/core/trace.h"
 
 namespace millrace {
-
-inline constexpr uint8_t kPrefetchMessage = 127;  // see remote/weight_prefetch.h
 
 // `logs` are by process, and so are the ends of the results. Another clock is aligned by the
 // quickest frames to and from process 0, which are taken to be equally quick. Without a frame in

@@ -7,8 +7,8 @@
 #include <ranges>
 
 #include "millrace/base/heap.h"
-#include "millrace/comm/transfers.h"
 #include "millrace/model/mapped_tensor.h"
+#include "millrace/transport/message.h"
 
 namespace millrace::remote {
 namespace {

@@ -33,6 +33,8 @@ inline constexpr uint8_t kRuleMessage = 112;
 inline constexpr uint8_t kWeightMessage = 123;
 inline constexpr uint8_t kGradientMessage = 124;
 inline constexpr uint8_t kInputMessage = 125;
+// Frozen weights that go to their next host while training continues.
+inline constexpr uint8_t kPrefetchMessage = 127;
 // From here on: batches and state, which pass between processes whatever their place in the plan.
 inline constexpr uint8_t kFirstProcessKind = 200;
 
