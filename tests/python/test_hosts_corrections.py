@@ -136,6 +136,18 @@ def test_training_goes_on_while_frozen_weights_travel_to_their_new_host(monkeypa
     assert hosts.layers_of_worker == 3
 
 
+def test_the_time_of_a_reload_is_not_credited_to_weights_that_had_already_arrived(monkeypatch):
+    hosts = Hosts()
+    monkeypatch.setattr("millrace._parallel.workers.replanner.prefetch_for", lambda *_: True)
+    clock = SimpleNamespace(monotonic=lambda: 30.0 * len(hosts.moves))
+    monkeypatch.setattr("millrace._parallel.workers.replanner.time", clock)
+    hosts.placement.fleet.job = SimpleNamespace(is_prefetching=lambda: False)
+    hosts.placement.wants_review = lambda _: False
+    hosts.train(4, slowness=(1, 3))
+    assert hosts.moves == [3]
+    assert hosts.replanner._reload_s == pytest.approx(30 - hosts.main.prediction.step_s)
+
+
 def test_a_plan_whose_weights_are_on_their_way_is_dropped_if_the_model_needs_another(monkeypatch):
     hosts = Hosts()
     monkeypatch.setattr("millrace._parallel.workers.replanner.prefetch_for", lambda *_: True)

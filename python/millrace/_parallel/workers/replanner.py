@@ -199,7 +199,8 @@ class Replanner:
 
     def _load(self, main: MainPlan, plan: SitePlan) -> None:
         """Moves the weights, and makes the next call load its program again."""
-        self._change, self._next = (time.monotonic(), plan.move_s + plan.step_s), None
+        move_s = 0.0 if plan is self._next else plan.move_s  # its frozen weights have already arrived
+        self._change, self._next = (time.monotonic(), move_s + plan.step_s), None
         if _layout_of(plan) != _layout_of(main.prediction):
             self._placement.ledger.reserved = Counter()
             self._placement.move_to(main.costs, main.keys, plan)
