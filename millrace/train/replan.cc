@@ -135,21 +135,21 @@ bool may_follow(const ResolvedRun& before, const ResolvedRun& job) {
 
 // Returns the planner's answer or the previous run, whichever pays more, if any does.
 std::optional<Replan> best_replan(const ResolvedRun& before, const Replan& answer,
-                                  const ReplanState& state) {
+                                  ReplanState& state) {
   const ResolvedRun& corrected = answer.run;
+  const ResolvedRun* previous = state.previous ? &*state.previous : nullptr;
   std::vector<const ResolvedRun*> runs;
   std::vector<PlanChange> changes;
-  for (const ResolvedRun* job : {&corrected, state.previous ? &*state.previous : nullptr}) {
+  for (const ResolvedRun* job : {&corrected, previous}) {
     if (job != nullptr && may_follow(before, *job)) {
-      // A change also drains the pipeline and starts a session, which takes about a step.
-      const double cost_s = answer.before_s + move_s(before.plan, job->plan, corrected.profile,
-                                                     corrected.cluster, corrected.simulated_as);
       runs.push_back(job);
-      changes.push_back({job->plan, job->predicted.step_s, cost_s});
+      changes.push_back({job->plan, job->predicted.step_s,
+                         move_s(before.plan, job->plan, corrected.profile, corrected.cluster,
+                                corrected.simulated_as)});
     }
   }
   const std::optional<std::size_t> best =
-      state.history.best_change(before.plan, answer.before_s, changes, state.horizon_steps);
+      state.policy.choose(before.plan, answer.before_s, changes, state.horizon_steps);
   return best ? std::optional(Replan{*runs[*best], answer.before_s}) : std::nullopt;
 }
 
@@ -163,7 +163,7 @@ std::optional<Replan> replan(const ResolvedRun& run, const Trace& measured, Worl
   std::optional<Replan> answer;
   std::exception_ptr failure;
   try {
-    state.history.note(run.plan, measured.step_s);
+    state.policy.note_steps(run.plan, measured.step_s);
     answer = best_replan(run, ask_again(run, measured, world), state);
     if (answer) {
       check_runs(answer->run);

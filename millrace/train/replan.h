@@ -3,11 +3,13 @@
 // the model anew; here every planner is asked again.
 #pragma once
 
+#include <cstdint>
 #include <optional>
 
 #include "millrace/comm/world.h"
 #include "millrace/core/trace.h"
-#include "millrace/planner/layout_history.h"
+#include "millrace/planner/replan_policy.h"
+#include "millrace/runtime/recorder.h"
 #include "millrace/train/prepare.h"
 
 namespace millrace {
@@ -19,9 +21,10 @@ struct Replan {
 
 // What a run keeps from one replanning to the next.
 struct ReplanState {
-  LayoutHistory history{};
+  // The interval doubles whenever the plan stays, because all ranks wait for the planner.
+  ReplanPolicy policy{{.intervals = {Recorder::kFirstSteps, 200}, .growth = 2}};
   std::optional<ResolvedRun> previous{};  // before the last change
-  double horizon_steps = kLeastHorizonSteps;
+  int64_t horizon_steps = replan_horizon(0);
 };
 
 // Runs the planner again, with times corrected by what each rank computed in `measured`

@@ -11,11 +11,11 @@
 #include "millrace/base/value_list.h"
 #include "millrace/config/parse.h"
 #include "millrace/planner/corrections.h"
-#include "millrace/planner/layout_history.h"
 #include "millrace/planner/move_time.h"
 #include "millrace/planner/placement/candidate.h"
 #include "millrace/planner/placement/traffic.h"
 #include "millrace/planner/plan_run.h"
+#include "millrace/planner/replan_policy.h"
 #include "millrace/sim/script_costs.h"
 #include "python/native/arguments.h"
 #include "python/native/bindings.h"
@@ -188,26 +188,45 @@ std::pair<std::vector<double>, double> corrected_links(const std::string& cluste
 Plan plan_in(const std::string& json) { return plan_from(parse_json(json, "a plan")); }
 
 // Plans cross as JSON. A change is one with its step and its cost.
-void bind_layout_history(py::module_& module) {
-  using Changes = std::vector<std::tuple<std::string, double, double>>;
-  module.attr("LEAST_HORIZON_STEPS") = kLeastHorizonSteps;
-  py::class_<LayoutHistory>(module, "LayoutHistory")
-      .def(py::init())
-      .def("note", [](LayoutHistory& history, const std::string& plan,
-                      double measured_s) { history.note(plan_in(plan), measured_s); })
-      .def("faster_than",
-           [](const LayoutHistory& history, const std::string& plan) {
-             return to_json(value_list(history.faster_than(plan_in(plan)),
+void bind_replan_policy(py::module_& module) {
+  using Changes = std::vector<std::tuple<std::string, double, double, bool>>;
+  using Times = std::vector<double>;
+  module.def("replan_horizon", [](int64_t steps_run) { return replan_horizon(steps_run); });
+  py::class_<ReplanPolicy>(module, "ReplanPolicy")
+      .def(py::init([](std::vector<int64_t> intervals, int64_t confirming_steps) {
+        return ReplanPolicy(
+            {.intervals = std::move(intervals), .confirming_steps = confirming_steps});
+      }))
+      .def_property_readonly("interval", &ReplanPolicy::interval)
+      .def_property_readonly("step_before_slowdown", &ReplanPolicy::step_before_slowdown)
+      .def_property_readonly("is_confirming", &ReplanPolicy::is_confirming)
+      .def_property_readonly("has_proposal", &ReplanPolicy::has_proposal)
+      .def("begin_layout", &ReplanPolicy::begin_layout)
+      .def("forget", &ReplanPolicy::forget)
+      .def("next_interval", &ReplanPolicy::next_interval)
+      .def("notice_slowdown", &ReplanPolicy::notice_slowdown)
+      .def("note_search", &ReplanPolicy::note_search)
+      .def("note_reload", &ReplanPolicy::note_reload)
+      .def("note_steps",
+           [](ReplanPolicy& policy, const std::string& plan, double measured_s, bool has_slowed) {
+             policy.note_steps(plan_in(plan), measured_s, has_slowed);
+           })
+      .def("wants_search",
+           [](ReplanPolicy& policy, const std::string& plan, const Times& before,
+              const Times& after) { return policy.wants_search(plan_in(plan), before, after); })
+      .def("plans_to_retry",
+           [](const ReplanPolicy& policy, const std::string& plan) {
+             return to_json(value_list(policy.plans_to_retry(plan_in(plan)),
                                        [](const Plan& each) { return to_value(each); }),
                             -1);
            })
-      .def("best_change", [](const LayoutHistory& history, const std::string& present,
-                             double present_s, const Changes& given, double horizon_steps) {
+      .def("choose", [](ReplanPolicy& policy, const std::string& present, double present_s,
+                        const Changes& given, int64_t horizon_steps) {
         std::vector<PlanChange> changes;
-        for (const auto& [plan, step_s, cost_s] : given) {
-          changes.push_back({plan_in(plan), step_s, cost_s});
+        for (const auto& [plan, step_s, move_s, reloads] : given) {
+          changes.push_back({plan_in(plan), step_s, move_s, reloads});
         }
-        return history.best_change(plan_in(present), present_s, changes, horizon_steps);
+        return policy.choose(plan_in(present), present_s, changes, horizon_steps);
       });
 }
 
@@ -224,7 +243,7 @@ void bind_placement(py::module_& module) {
   module.def("predict_one_device", &predict_one_device, without_gil);
   module.def("speed_corrections", &speed_corrections);
   module.def("link_corrections", &corrected_links, without_gil);
-  bind_layout_history(module);
+  bind_replan_policy(module);
   module.def("placed_stages", &placed_stages);
 }
 

@@ -4,7 +4,6 @@ those of STREAMS on the mock device too, which checks every access for a stream 
 import contextlib
 import copy
 import io
-import math
 import os
 import pickle
 import re
@@ -568,7 +567,10 @@ def only_the_steps_that_correct_the_plan_wait_for_each_pass():
     measuring = SimpleNamespace(**vars(replanner._native) | {"uses_fixed_costs": lambda: False})
     plain, waits = LanguageModel(), []
     with (
-        mock.patch.multiple(replanner, _native=measuring, _differs=lambda *_: True, _SLOWDOWN=math.inf),
+        mock.patch.object(replanner, "_native", measuring),
+        mock.patch.multiple(
+            measuring.ReplanPolicy, wants_search=lambda *_: True, notice_slowdown=lambda *_: False
+        ),
         mock.patch.object(replanner.Replanner, "_search") as judged,
         pair(plain, **one_device_on_each_host(stages=2, microbatches=3)) as model,
     ):

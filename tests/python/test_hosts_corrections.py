@@ -143,9 +143,11 @@ def test_the_time_of_a_reload_is_not_credited_to_weights_that_had_already_arrive
     monkeypatch.setattr("millrace._parallel.workers.replanner.time", clock)
     hosts.placement.fleet.job = SimpleNamespace(is_prefetching=lambda: False)
     hosts.placement.wants_review = lambda _: False
+    reloads_s = []
+    monkeypatch.setattr(_native.ReplanPolicy, "note_reload", lambda _, seconds: reloads_s.append(seconds))
     hosts.train(4, slowness=(1, 3))
     assert hosts.moves == [3]
-    assert hosts.replanner._reload_s == pytest.approx(30 - hosts.main.prediction.step_s)
+    assert reloads_s == [pytest.approx(30 - hosts.main.prediction.step_s)]
 
 
 def test_a_plan_whose_weights_are_on_their_way_is_dropped_if_the_model_needs_another(monkeypatch):

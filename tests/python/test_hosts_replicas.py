@@ -388,7 +388,7 @@ def test_a_correction_moves_the_weights_and_the_explanation_follows(adapt, keys,
 
     timed = SimpleNamespace(**vars(replanner._native) | {"uses_fixed_costs": lambda: False})
     monkeypatch.setattr(replanner, "_native", timed)
-    monkeypatch.setattr(replanner, "_differs", lambda *_: True)
+    monkeypatch.setattr(timed.ReplanPolicy, "wants_search", lambda *_: True)
     monkeypatch.setattr(replanner.Replanner, "_search", replicate)
 
     def script(wrap):

@@ -11,17 +11,13 @@
 #include "millrace/base/text.h"
 #include "millrace/comm/transfers.h"
 #include "millrace/comm/world_collectives.h"
-#include "millrace/runtime/recorder.h"
 #include "millrace/train/coordination.h"
 #include "millrace/train/state/checkpointing.h"
 
 namespace millrace {
 namespace {
 
-// replan = "online" runs the planner after this many steps, on the times of the last few. The
-// interval doubles whenever the plan stays, because all ranks wait for the planner.
-constexpr int64_t kReplanInterval = 200;
-constexpr int64_t kReplanMeasuredSteps = 20;
+constexpr int64_t kReplanMeasuredSteps = 20;  // at the end of each interval
 
 }  // namespace
 
@@ -34,21 +30,15 @@ int64_t in_whole_rounds(const Plan& plan, int64_t steps) {
 }
 
 void Replanner::start() {
-  replan_interval_ = kReplanInterval;
-  await_first_steps();
-}
-
-void Replanner::restart() {
-  replan_interval_ = broadcast(active_.world(), replan_interval_, kPatienceS);
-  cancel();
-  await_first_steps();
-}
-
-void Replanner::await_first_steps() {
   state_ = {};
+  cancel();
   if (active_.config().parallel.replan != "never") {
-    next_replan_ = active_.step() + in_whole_rounds(active_.run().plan, Recorder::kFirstSteps);
+    await_interval();
   }
+}
+
+void Replanner::await_interval() {
+  next_replan_ = active_.step() + in_whole_rounds(active_.run().plan, state_.policy.interval());
 }
 
 int64_t Replanner::limit_segment(int64_t steps) const {
@@ -69,12 +59,13 @@ bool Replanner::replan_if_due() {
   if (active_.config().parallel.replan == "once") {
     cancel();
   } else if (changed) {
-    replan_interval_ = kReplanInterval;
-    next_replan_ = active_.step() + in_whole_rounds(active_.run().plan, Recorder::kFirstSteps);
+    state_.policy.begin_layout();
+    await_interval();
   } else {
-    next_replan_ = active_.step() + in_whole_rounds(active_.run().plan, replan_interval_);
-    active_.session().tracer().look_anew(replan_interval_ - kReplanMeasuredSteps, replan_interval_);
-    replan_interval_ *= 2;
+    state_.policy.next_interval();
+    await_interval();
+    const int64_t interval = state_.policy.interval();
+    active_.session().tracer().look_anew(interval - kReplanMeasuredSteps, interval);
   }
   return changed;
 }
@@ -87,9 +78,7 @@ bool Replanner::change_plan(Trace measured) {
         join_arrivals(all_gather(world, world->counters().arrivals().since(since_s), kPatienceS));
   }
   const int64_t steps = active_.step();
-  const int64_t steps_left = active_.progress().expected_steps() - steps;
-  state_.horizon_steps = static_cast<double>(
-      steps_left > 0 ? steps_left : std::max<int64_t>(steps, kLeastHorizonSteps));
+  state_.horizon_steps = replan_horizon(steps, active_.progress().expected_steps() - steps);
   std::optional<Replan> found;
   try {
     found = replan(active_.run(), measured, active_.processes(), state_);

@@ -20,10 +20,8 @@ class Replanner {
   Replanner(ActiveRun& active, const RunControl& control, const Callback& callback)
       : active_(active), control_(control), callback_(callback) {}
 
-  // When fit() begins.
+  // When fit() begins, and after a recovery.
   void start();
-  // Collective, after a recovery. All processes take the interval of process 0.
-  void restart();
   void cancel() { next_replan_.reset(); }
   // Shortens a segment so that it ends where the planner runs.
   int64_t limit_segment(int64_t steps) const;
@@ -31,14 +29,13 @@ class Replanner {
   bool replan_if_due();
 
  private:
-  void await_first_steps();
+  void await_interval();
   bool change_plan(Trace measured);
 
   ActiveRun& active_;
   const RunControl& control_;
   const Callback& callback_;
   ReplanState state_;
-  int64_t replan_interval_ = 0;         // steps
   std::optional<int64_t> next_replan_;  // step at which the planner runs again
 };
 

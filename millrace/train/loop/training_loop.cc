@@ -174,7 +174,7 @@ void TrainingLoop::after_recovery(const RecoveryEvent& event) {
   if (active_.streamed()) {
     control_.stops_early = false;  // the callback that asked for it has gone back too
   }
-  replanner_.restart();
+  replanner_.start();
   relay_.run_callbacks([&] { callback_.on_recovery(event); });
   caller_state_.discard_user_state();
   callback_.on_replan(run().plan);

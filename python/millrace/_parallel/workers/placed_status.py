@@ -73,7 +73,7 @@ class PlacedStatus:
         """Returns what limits the step, or an empty text without a plan for the present hosts."""
         if (main := self._plans.main) is None or main.placed.streamed or self._placement.reviewed is None:
             return ""
-        if earlier_s := self._replanner.step_before_slowdown:
+        if earlier_s := self._replanner.policy.step_before_slowdown:
             return f"a host, a link or the script has slowed the step from {earlier_s:.2g} s; measuring which"
         step_s = self.step_s or main.prediction.step_s
         prediction, known_s, text = self._limit or (None, 0.0, "")
