@@ -8,6 +8,7 @@ from torch.nn import functional as F
 
 import millrace
 from millrace._convert import convert_training
+from millrace._convert.calls.conversion import CallConversion
 from millrace._convert.capture import dimensions
 
 pytestmark = pytest.mark.usefixtures("isolated")
@@ -48,3 +49,83 @@ def test_a_vision_language_model_converts_once_for_all_lengths(attempts):
 
     (explanation,) = assert_same_script(script, STAGES, tolerance=1e-5)
     assert explanation.conversions == 1 and attempts == [True, True]
+
+
+class Config:
+    def __init__(self):
+        self.scale = self.offset = None
+        self.factor = 1
+
+
+@pytest.fixture
+def conversions(monkeypatch):
+    made, original = [], CallConversion.finish
+    monkeypatch.setattr(CallConversion, "finish", lambda *args: made.append(1) or original(*args))
+    return made
+
+
+def test_a_classifier_that_decides_its_loss_converts_once(conversions):
+    sizes = {"num_hidden_layers": 1, "hidden_size": 8, "num_attention_heads": 2, "intermediate_size": 8}
+
+    def script(wrap):
+        config = transformers.ViTConfig(image_size=8, patch_size=4, num_labels=3, **sizes)
+        model = wrap(transformers.ViTForImageClassification(config).double())
+        for _ in range(3):
+            yield (loss := model(pixel_values=randn(4, 3, 8, 8), labels=torch.randint(3, (4,))).loss)
+            loss.backward()
+        assert config.problem_type == "single_label_classification"
+
+    assert_same_script(script, tolerance=1e-6)
+    assert len(conversions) == 1
+
+
+def test_only_the_settings_that_were_traced_keep_a_conversion(conversions):
+    def forward(net, x):
+        if net.config.scale is None:
+            net.config.scale, net.config.offset, factor = 2, 1, 1
+        else:
+            factor = net.config.factor
+        return net.a(x) * net.config.scale * factor + (net.config.offset or 0)
+
+    def script(wrap):
+        model = wrap(Net(forward, config=Config()))
+        undecided = {"scale": None, "offset": None}
+        for change, converts in [
+            ({}, True),
+            ({}, False),
+            (undecided, False),
+            ({"offset": None}, True),
+            ({"scale": 3, "offset": 1}, True),
+            ({"scale": 2, "factor": 5}, True),  # which only later calls read
+        ]:
+            vars(model.config).update(change)
+            before = len(conversions)
+            yield from (model(randn(4, 4)), model.config.scale, model.config.offset or 0)
+            counts.append((len(conversions) - before, converts))
+
+    counts = []
+    assert_same_script(script)
+    assert all(count == converts for count, converts in counts[6:])
+
+
+FIRST_CALL_DIFFERS = {
+    "operator": lambda y, is_first: y.relu() if is_first else y.tanh(),
+    "number": lambda y, is_first: y * (2 if is_first else 3),
+    "constant": lambda y, is_first: y * torch.tensor([is_first, 1, 2]),
+    "plain result": lambda y, is_first: (y, is_first),
+    "order of results": lambda y, is_first: (y, y.t())[:: 1 if is_first else -1],
+}
+
+
+@pytest.mark.parametrize("name", FIRST_CALL_DIFFERS)
+def test_a_first_call_that_differs_has_its_own_conversion(name, conversions):
+    def forward(net, x):
+        is_first, net.config.scale = net.config.scale is None, 1
+        return FIRST_CALL_DIFFERS[name](net.b(net.a(x)), is_first)
+
+    def script(wrap):
+        model = wrap(Net(forward, config=Config()))
+        yield from (model(randn(6, 4)) for _ in range(3))
+
+    assert_same_script(script)
+    assert len(conversions) == 2

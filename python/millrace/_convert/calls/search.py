@@ -28,6 +28,7 @@ from ..rejection import rejecting_failures, unsupported
 from . import arguments
 from .arguments import BatchDim, graph_inputs
 from .conversion import ONE_SAMPLE, UNDIVIDED, AsPlaced, CallConversion
+from .first_use import extend_to_later_calls
 from .integer_arguments import IntegerArguments
 from .tracing import Attribute, CallTask, Surroundings
 
@@ -277,8 +278,12 @@ class _Search:
         return ONE_SAMPLE
 
     def _trace(self, task: CallTask, is_symbolic: bool) -> Trace:
-        try:
+        def once() -> Trace:
             with state.isolated(task.model, task.training), state.quiet():
                 return _without_chunks(task, dimensions.trace_dynamic(task, is_symbolic), is_symbolic)
+
+        try:
+            extend_to_later_calls(task, trace := once(), once)
+            return trace
         finally:
             self.watched = task.watched

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.nn import TransformerEncoder
 
 from ..capture import capture, library_scans
-from ..capture.changes import Setting
+from ..capture.changes import Setting, restoring_settings
 from ..capture.checkpoints import CheckpointedUpdates
 from ..capture.fake_results import SYMBOLIC
 from ..capture.integers import stand_ins_for
@@ -196,11 +196,10 @@ def eager_results(
     structure: Structure = trace.structure
     reachable, things = objects.Reachable(roots), structure.use.match(roots) or []
     try:
-        output = _forward(model, given, structure.casts)
+        with restoring_settings(structure.settings):
+            output = _forward(model, given, structure.casts)
     finally:
         changes = reachable.restore()
-        for holder, name, _ in structure.settings:
-            holder[name] = None
     assigned = [vars(model.get_submodule(path))[name] for path, name in structure.assigned]
     known = {id(leaf.key) for leaf in structure.leaves if leaf.kind == "object"} | {*map(id, things)}
     result = (output, assigned, structure.use.written(things, changes))

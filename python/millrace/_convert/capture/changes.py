@@ -1,9 +1,10 @@
 """Finds and undoes the changes to the variables and objects that a model's code has reached."""
 
+import contextlib
 import itertools
 import operator
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 from typing import Any
 
@@ -13,6 +14,16 @@ from .holders import Cell, Memory, Namespace
 
 Setting = tuple[dict[str, object], str, object]
 """An object's attribute that was None, and the number or text that the model gave it on first use."""
+
+
+@contextlib.contextmanager
+def restoring_settings(settings: Sequence[Setting]) -> Iterator[None]:
+    before = [(holder, name, holder[name]) for holder, name, _ in settings]
+    try:
+        yield
+    finally:
+        for holder, name, value in before:
+            holder[name] = value
 
 
 class Changes:

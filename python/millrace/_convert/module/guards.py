@@ -143,6 +143,10 @@ class Guards:
     def add_registry(self, label: str, registry: Mapping[str, object]) -> None:
         self._registries.setdefault(id(registry), (label, registry))
 
+    def include(self, other: "Guards") -> None:
+        self._places = other._places | self._places
+        self._registries = other._registries | self._registries
+
     def discard(self, holder: Holder, name: str) -> bool:
         """Stops guarding a name, and returns whether it was read."""
         return self._places.pop((id(holder), name), None) is not None
