@@ -109,7 +109,6 @@ build_without_torch() {
 # package into .venv. With methods=OFF before it, leaves out millrace/methods.
 install_millrace() {
   set -- MILLRACE_TORCH=ON "MILLRACE_METHODS=${methods:-ON}" "$@"  # the folder may be configured without them
-  # Without CXX, scikit-build-core takes the compiler that built Python, which may be too old.
-  CXX=${CXX:-c++} logged_build pip install --verbose --disable-pip-version-check --no-build-isolation --no-deps \
+  logged_build pip install --verbose --disable-pip-version-check --no-build-isolation --no-deps \
     --config-settings=build-dir=build/release "${@/#/--config-settings=cmake.define.}" .
 }
