@@ -129,3 +129,33 @@ def test_a_first_call_that_differs_has_its_own_conversion(name, conversions):
 
     assert_same_script(script)
     assert len(conversions) == 2
+
+
+def test_a_first_call_that_reads_another_equal_tensor_has_its_own_conversion():
+    def script(wrap):
+        first, later = torch.ones(3), torch.ones(3)
+
+        def forward(net, x):
+            factor, net.config.scale = first if net.config.scale is None else later, 1
+            return net.b(net.a(x)) * factor
+
+        model = wrap(Net(forward, config=Config()))
+        for _ in range(3):
+            yield model(randn(6, 4))
+            later.mul_(2)
+
+    assert_same_script(script)
+
+
+@pytest.mark.filterwarnings("ignore:millrace")
+def test_later_calls_are_compared_with_pytorch_although_their_trace_is_equal():
+    def forward(net, x):
+        is_first, net.config.scale = net.config.scale is None, 1
+        y = net.b(net.a(x))
+        return y * 2 if not is_first and type(x) is torch.Tensor else y
+
+    def script(wrap):
+        model = wrap(Net(forward, config=Config()))
+        yield from (model(randn(6, 4)) for _ in range(3))
+
+    assert_same_script(script, train={})

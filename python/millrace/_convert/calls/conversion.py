@@ -13,6 +13,7 @@ from ... import _torch
 from ..._quantized import codes_of
 from .. import cache, driver
 from ..capture import effects
+from ..capture.changes import applied_settings
 from ..check.check import Mismatch
 from ..check.device_check import only_device
 from ..check.for_devices import Attempt, exactly
@@ -69,8 +70,9 @@ class CallConversion:
         key = cache.key(
             task, trace, [task.training, task.batch_dims, flags, [v.name for v in trace.differentiated]]
         )
-        with driver.deleting_on_mismatch(key):
-            checks.check_trace(task, trace)
+        for settings in self.structure.states:
+            with driver.deleting_on_mismatch(key), applied_settings(settings):
+                checks.check_trace(task, trace)
         trained = [name for name in trace.sources if name in task.trained]
         checkpoints = self.structure.checkpoints or bool(task.around and task.around.checkpoints)
         self.computation = Computation(
@@ -109,7 +111,9 @@ class CallConversion:
             with as_placed() if as_placed else contextlib.nullcontext():
                 for each in elsewhere:
                     each.local_tensor()
-                exactly(lambda: self._compare(model, tensors, objects, None, True, is_local))
+                for settings in self.structure.states:
+                    with applied_settings(settings):
+                        exactly(lambda: self._compare(model, tensors, objects, None, True, is_local))
         except Mismatch as error:
             # A placed module that cannot run in Python, as for want of memory, disproves nothing.
             if as_placed is None or error.__cause__ is None:

@@ -1,19 +1,17 @@
 """Lets one conversion serve both the call that decides a setting and the calls after it.
 
 Transformers' classifiers, for example, set ``config.problem_type`` from their first labels. That would
-invalidate the first conversion at once. Tracing again costs a fifth of converting again.
+invalidate the first conversion at once, and with it the plan and the workers' programs.
 """
 
 import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-import torch
-
 from ..._errors import Error
 from .. import cache
 from ..capture.budget import OverBudget
-from ..capture.changes import Setting, restoring_settings
+from ..capture.changes import Setting, applied_settings
 from ..capture.holders import Computed
 from ..capture.tracer import TraceError
 from ..ir.graph import Node, Value
@@ -27,11 +25,10 @@ def extend_to_later_calls(task: CallTask, first: Trace, trace_again: Callable[[]
     settings: list[Setting] = first.structure.settings
     if not settings:
         return
-    with restoring_settings(settings), contextlib.suppress(TraceError, Error, OverBudget):
-        for holder, name, value in settings:
-            holder[name] = value
+    with applied_settings(settings), contextlib.suppress(TraceError, Error, OverBudget):
         later = trace_again()
         if not later.structure.settings and _are_equal(task, first, later):
+            first.structure.serves_later_calls = True
             first.watched.include(later.watched)
             for holder, name, _ in settings:
                 first.watched.discard(holder, name)
@@ -49,13 +46,12 @@ def _were_traced(settings: Sequence[Setting]) -> bool:
 
 
 def _are_equal(task: CallTask, one: Trace, other: Trace) -> bool:
+    """Calls read a constant from the tensor itself, which may change, so equal values are not enough."""
+    constants = [name for name in one.tensors if name.startswith("constant.")]
     return (
         cache.key(task, one, None) == cache.key(task, other, None)
         and _description_of(one) == _description_of(other)
-        and all(
-            each is other.tensors[name] or torch.equal(each, other.tensors[name])
-            for name, each in one.tensors.items()
-        )
+        and all(one.tensors[name] is other.tensors[name] for name in constants)
     )
 
 

@@ -68,6 +68,12 @@ class Structure:
     use: objects.ObjectUse
     casts: autocast.Settings
     rebound: set[str] = field(default_factory=set)  # buffers that are assigned, not written into
+    serves_later_calls: bool = False  # whether the trace also holds once its ``settings`` are made
+
+    @property
+    def states(self) -> list[list[Setting]]:
+        """The settings to apply for each comparison with the module."""
+        return [[], self.settings] if self.serves_later_calls else [[]]
 
     def substitute(self, names: Mapping[str, Expr]) -> None:
         self.memory.substitute(names)

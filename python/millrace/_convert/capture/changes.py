@@ -26,6 +26,14 @@ def restoring_settings(settings: Sequence[Setting]) -> Iterator[None]:
             holder[name] = value
 
 
+@contextlib.contextmanager
+def applied_settings(settings: Sequence[Setting]) -> Iterator[None]:
+    with restoring_settings(settings):
+        for holder, name, value in settings:
+            holder[name] = value
+        yield
+
+
 class Changes:
     """Holds earlier states, most of them with a label for messages. A ``Watcher`` adds them."""
 
