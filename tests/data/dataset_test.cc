@@ -253,6 +253,16 @@ TEST(Synthetic, SameSeedSameDataWhateverTheBatchAndType) {
   EXPECT_EQ(part.target[1].item<int64_t>(), whole.target[7].item<int64_t>());
 }
 
+TEST(Synthetic, ASampleDoesNotDependOnHowManyThereAre) {
+  const DataSplits few = load("synthetic", synthetic_options(60, 1.0));
+  const DataSplits many = load("synthetic", synthetic_options(30000, 1.0));
+  std::vector<int64_t> indices(90);
+  std::iota(indices.begin(), indices.end(), 0);
+  const at::Tensor expected = many.train->get(indices.data(), 90, at::kFloat).input;
+  EXPECT_TRUE(all_of(*few.train).input.equal(expected.slice(0, 0, 60)));
+  EXPECT_TRUE(all_of(*few.test).input.equal(expected.slice(0, 60, 90)));
+}
+
 TEST(Synthetic, CountsAndFingerprint) {
   Value options = synthetic_options(61, 1.0);
   options.set("test_samples", Value::of(4));

@@ -38,6 +38,25 @@ std::vector<float> normals(const RandomKey& key, int64_t count) {
   return draws;
 }
 
+// An odd multiplier visits every place once before it repeats one.
+int64_t place_of(int64_t sample) {
+  return static_cast<int64_t>(static_cast<uint64_t>(sample) * 0x9E3779B1U % kRow);
+}
+
+// Returns the row. Few and small samples read little of it, and the rest is then left at zero.
+std::vector<float> noise_row(const RandomKey& key, int64_t samples, int64_t elements) {
+  if (samples >= kRow / elements) {
+    return normals(key, kRow + elements);
+  }
+  std::vector<float> row(static_cast<std::size_t>(kRow + elements));
+  for (int64_t sample = 0; sample < samples; ++sample) {
+    for (int64_t i = place_of(sample); i < place_of(sample) + elements; ++i) {
+      row[static_cast<std::size_t>(i)] = static_cast<float>(key.normal(static_cast<uint64_t>(i)));
+    }
+  }
+  return row;
+}
+
 template <typename T>
 void make_sample(const float* __restrict pattern, const float* __restrict row, float noise,
                  int64_t n, T* __restrict out) {
@@ -71,9 +90,7 @@ class Synthetic final : public Dataset {
       const int64_t sample = first_ + indices[i];
       target[i] = sample % source_->classes;
       const float* pattern = source_->patterns.data() + target[i] * elements;
-      // An odd multiplier visits every place once before it repeats one.
-      const auto place = static_cast<int64_t>(static_cast<uint64_t>(sample) * 0x9E3779B1U % kRow);
-      const float* row = source_->row.data() + place;
+      const float* row = source_->row.data() + place_of(sample);
       if (dtype == at::kFloat) {
         make_sample(pattern, row, source_->noise, elements,
                     batch.input.data_ptr<float>() + i * elements);
@@ -141,7 +158,8 @@ DataSplits synthetic(Reader& options, uint64_t seed) {
   source->noise = static_cast<float>(noise);
   const RandomKey key = RandomKey(seed).with("synthetic");
   source->patterns = normals(key.with("patterns"), total);
-  source->row = normals(key.with("noise"), kRow + total / classes);
+  const int64_t places = std::min(samples, kRow) + std::min(test_samples, kRow);
+  source->row = noise_row(key.with("noise"), places, total / classes);
   DataSplits splits;
   splits.train = std::make_unique<Synthetic>(source, 0, samples);
   splits.test = std::make_unique<Synthetic>(source, samples, test_samples);
