@@ -185,7 +185,23 @@ def frozen_for_a_while(model, x):
     return model.blocks[2](x)
 
 
+def branches_on_the_type(model, x):
+    for block in model.blocks:
+        x = block(x)
+        if type(x) is not torch.Tensor:
+            x = -x
+    return x
+
+
+def used_without_function_modes(model, x):
+    x = loop(model, x)
+    with torch._C.DisableTorchFunction():
+        return x.sin()
+
+
 IDIOMS = {
+    "branch on the type": branches_on_the_type,
+    "without function modes": used_without_function_modes,
     "frozen for a while": frozen_for_a_while,
     "refilled array": refills_an_array,
     "earlier outputs": reads_earlier_outputs,

@@ -47,6 +47,23 @@ class Placeholder(StandIn):
         return func(*args, **kwargs)
 
 
+def disguise(tensor: Placeholder, reveal_all: Callable[[], None]) -> None:
+    """Gives it the class ``Tensor``, since a model's code may branch on the type of a block's result."""
+
+    def dispatch(*arguments: Any) -> Any:
+        reveal_all()
+        return Placeholder.__torch_dispatch__(*arguments)
+
+    vars(tensor)["__torch_dispatch__"] = dispatch
+    tensor.__class__ = Tensor  # type: ignore[assignment]
+
+
+def reveal(tensor: Tensor) -> None:
+    """Undoes ``disguise``. Millrace's own code takes the class ``Tensor`` to mean that there is memory."""
+    del vars(tensor)["__torch_dispatch__"]
+    tensor.__class__ = Placeholder
+
+
 def _values(tensor: Placeholder) -> Tensor:
     if tensor.actual is not None:
         return tensor.actual

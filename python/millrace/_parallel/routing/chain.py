@@ -21,7 +21,7 @@ from ..._errors import Error
 from ..._remote.handle import Handle
 from ..calls.call import ConvertedCall, Values
 from ..calls.invocation import Invocation, laid_out
-from ..calls.placeholders import Detour, DetourNode, Placeholder, forbid_own_gradient
+from ..calls.placeholders import Detour, DetourNode, Placeholder, disguise, forbid_own_gradient, reveal
 from ..calls.variant import Runtime, Variant, is_fatal
 from .recomputation import is_in_function
 
@@ -65,6 +65,7 @@ class Chain:
 
     def __init__(self, runtime: Runtime, trains: bool | None) -> None:
         self._runtime, self._trains = runtime, trains
+        self._disguised = weakref.WeakValueDictionary[int, Tensor]()
         self._clear()
 
     def _clear(self) -> None:
@@ -76,7 +77,20 @@ class Chain:
         self._read, self._written = set[int](), set[int]()
         self._detour: tuple[Detour, Tensor | None] = (Detour(), None)
 
+    def disguise(self) -> None:
+        """Makes the placeholders look like plain tensors, until ``reveal`` or ``run``."""
+        for tensor in (each() for each in self._placeholders.values()):
+            if isinstance(tensor, Placeholder):
+                disguise(tensor, self.reveal)
+                self._disguised[id(tensor)] = tensor
+
+    def reveal(self) -> None:
+        while self._disguised:
+            reveal(self._disguised.popitem()[1])
+
     def _awaits(self, tensor: Tensor) -> bool:
+        if id(tensor) in self._disguised:
+            return True
         reference = self._placeholders.get(tensor.place) if isinstance(tensor, Placeholder) else None
         return reference is not None and reference() is tensor
 
@@ -153,6 +167,7 @@ class Chain:
         if not self.is_waiting:
             return
         self.is_waiting = False
+        self.reveal()
         # The last block comes first, because the first gradient is expected there.
         places = sorted(self._placeholders, key=lambda place: -place.link)
         alive = {place: found for place in places if (found := self._placeholders[place]()) is not None}

@@ -51,6 +51,7 @@ class _FirstUse(overrides.TorchFunctionMode):
 
     def set_active(self, active: bool) -> None:
         """Enters or leaves this mode, below the script's own, which may come and go at any time."""
+        (self._chain.disguise if active else self._chain.reveal)()
         modes = [_torch.pop_function_mode() for _ in range(_torch.count_function_modes())]
         modes = [mode for mode in reversed(modes) if mode is not self]
         if active:
