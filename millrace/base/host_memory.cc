@@ -7,6 +7,8 @@
 #include <fstream>
 #include <limits>
 #include <map>
+#include <optional>
+#include <string_view>
 
 #include "millrace/base/cgroup.h"
 #include "millrace/base/cores.h"
@@ -18,6 +20,19 @@ double bytes_of_pages(double pages) { return pages * static_cast<double>(::sysco
 
 double physical_bytes() { return bytes_of_pages(static_cast<double>(::sysconf(_SC_PHYS_PAGES))); }
 
+// Returns the bytes after a label in a file of /proc that counts in KiB.
+std::optional<double> labelled_bytes(const std::string& path, std::string_view label) {
+  std::ifstream file(path);
+  for (std::string word; file >> word;) {
+    if (double kib = 0; word == label && file >> kib) {
+      return kib * 1024;
+    }
+  }
+  return std::nullopt;
+}
+
+}  // namespace
+
 double anonymous_resident_bytes(const std::string& root) {
   double size = 0;
   double resident = 0;
@@ -26,7 +41,10 @@ double anonymous_resident_bytes(const std::string& root) {
   return bytes_of_pages(resident - of_files);
 }
 
-}  // namespace
+// Not getrusage(), whose peak a new program inherits from its parent.
+double peak_resident_bytes() {
+  return labelled_bytes("/proc/self/status", "VmHWM:").value_or(physical_bytes());
+}
 
 std::vector<MemoryPool> host_memory_pools(int num_ranks, const std::string& root) {
   const std::string host = machine_id();
@@ -41,14 +59,8 @@ std::vector<MemoryPool> host_memory_pools(int num_ranks, const std::string& root
 }
 
 MemoryPool available_memory_pool(const std::string& root) {
-  MemoryPool pool{machine_id() + " available", std::numeric_limits<double>::max()};
-  std::ifstream file(root + "/proc/meminfo");
-  for (std::string word; file >> word;) {
-    if (double kib = 0; word == "MemAvailable:" && file >> kib) {
-      pool.bytes = kib * 1024;
-    }
-  }
-  return pool;
+  return {machine_id() + " available", labelled_bytes(root + "/proc/meminfo", "MemAvailable:")
+                                           .value_or(std::numeric_limits<double>::max())};
 }
 
 double host_memory_bytes(const std::string& root) {

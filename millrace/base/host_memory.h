@@ -13,6 +13,11 @@ struct MemoryPool {
   double used_bytes = 0;  // of this pool by one rank, before it holds a model
 };
 
+// This process's resident memory, without mapped files.
+double anonymous_resident_bytes(const std::string& root = "");
+// The most that it has had resident, with them. The host's RAM if the kernel does not say.
+double peak_resident_bytes();
+
 // The host's RAM and every cgroup limit above this process, for one of its `num_ranks` ranks. The
 // process's anonymous resident memory counts as used; mapped files do not, because the kernel
 // shares and reclaims them. If the kernel reports a cgroup's whole use, that pool is what remains

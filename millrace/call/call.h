@@ -12,6 +12,7 @@
 #include <vector>
 
 #include "millrace/call/program.h"
+#include "millrace/call/spare_memory.h"
 
 namespace millrace {
 
@@ -62,6 +63,8 @@ struct Call {
   bool sends_weights = false;
   // Whether a rank waits for its GPU after each pass, so that its trace shows how long that took.
   bool is_timed = false;
+  // For the first phase: under Recompute::kLayer, layers keep their activations while this allows.
+  SpareMemoryClaim spare_memory;
   // Whether this process's weight gradients go into `kept_gradients`, without any exchange.
   bool keeps_gradients = false;
   StateDict kept_gradients;

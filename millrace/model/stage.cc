@@ -6,6 +6,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <unordered_set>
 #include <utility>
 
 #include "millrace/base/counted.h"
@@ -120,7 +121,23 @@ at::Tensor at_border(const at::Tensor& tensor) {
 
 // Whether layer `index` of a stage runs again in the backward pass.
 bool recomputes(const Stash& stash, std::size_t index) {
-  return stash.keeps_inputs_only && !(stash.keeps_last_layer && index + 1 == stash.saved.size());
+  const bool is_last = index + 1 == stash.saved.size();
+  return stash.keeps_inputs_only && !(stash.keeps_last_layer && is_last) && !stash.grants[index];
+}
+
+// Returns the bytes that `saved` holds, beyond those of the layer's inputs.
+int64_t activation_bytes(const Tensors& saved, at::TensorList inputs) {
+  std::unordered_set<const c10::StorageImpl*> seen;
+  const auto is_new = [&seen](const at::Tensor& tensor) {
+    return tensor.defined() && tensor.has_storage() &&
+           seen.insert(tensor.storage().unsafeGetStorageImpl()).second;
+  };
+  std::ranges::for_each(inputs, is_new);
+  int64_t bytes = 0;
+  for (const at::Tensor& tensor : saved) {
+    bytes += is_new(tensor) ? static_cast<int64_t>(tensor.storage().nbytes()) : 0;
+  }
+  return bytes;
 }
 
 }  // namespace
@@ -249,6 +266,7 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
   MILLRACE_CHECK(inputs.size() == inputs_.size() && context.buffers.size() == buffer_slots_.size());
   stash.saved.assign(steps_.size(), {});
   stash.kept.assign(steps_.size(), {});
+  stash.grants.assign(steps_.size(), nullptr);
   stash.loss_gradients.clear();
   stash.loss.reset();
   stash.context = context;
@@ -302,7 +320,10 @@ Tensors Stage::forward(const LayerContext& context, at::TensorList inputs,
     MILLRACE_CHECK(made.size() == step.num_outputs,
                    "layer " + step.layer->name() + " must return one tensor per output");
     std::ranges::move(made, values.begin() + static_cast<std::ptrdiff_t>(step.first_output));
-    if (keeps_inputs_only) {
+    if (keeps_inputs_only && stash.reserve && step.has_backward) {
+      stash.grants[i] = stash.reserve(activation_bytes(stash.saved[i], taken));
+    }
+    if (recomputes(stash, i)) {
       stash.saved[i] = context.training ? taken.vec() : Tensors();
     }
     if (!step.has_backward) {
@@ -458,6 +479,7 @@ Tensors Stage::walk_back(Pass pass, Stash& stash, PassParameters& parameters,
   }
   stash.loss_gradients.clear();
   stash.saved.clear();
+  stash.grants.clear();
   Tensors result(inputs_.size());
   for (std::size_t v = 0; v < inputs_.size(); ++v) {
     if (inputs_[v].needs_gradient) {

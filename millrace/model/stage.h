@@ -98,6 +98,10 @@ struct BorderGradient {
   at::Tensor tensor;
 };
 
+// A grant holds its bytes while it lives. The function returns null if it has too few.
+using MemoryGrant = std::shared_ptr<const void>;
+using ReserveMemory = std::function<MemoryGrant(int64_t bytes)>;
+
 // What a microbatch leaves between its forward and its backward.
 struct Stash {
   // Set before the forward: keep only every layer's inputs and run its forward again when its
@@ -113,6 +117,9 @@ struct Stash {
   bool defers_loss = false;
   at::Tensor loss = {};
   bool keeps_last_layer = false;  // exempts it from `keeps_inputs_only`
+  // If set, it exempts each layer whose activations it grants. The results stay the same.
+  ReserveMemory reserve{};
+  std::vector<MemoryGrant> grants{};  // per layer
 };
 
 // Told, while a backward runs, that it has added all it will to elements [begin, end) of the flat

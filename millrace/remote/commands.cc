@@ -212,8 +212,12 @@ RunPhase read_run(Reader& reader) {
   if (phase > static_cast<int64_t>(CallPhase::kBoth)) {
     reject_message("an unknown phase");
   }
-  return {reader.integer("call"), static_cast<CallPhase>(phase), read_output_gradients(reader),
-          reader.count("into", 0, 0), reader.boolean("keeps_gradients", false)};
+  return {reader.integer("call"),
+          static_cast<CallPhase>(phase),
+          read_output_gradients(reader),
+          reader.count("into", 0, 0),
+          reader.boolean("keeps_gradients", false),
+          reader.quantity("growth", 0)};
 }
 
 SetPrecision read_precision(Reader& reader) {

@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/base/cores.h"
 #include "millrace/base/heap.h"
 #include "millrace/base/text.h"
 #include "millrace/base/value_list.h"
@@ -164,6 +165,8 @@ void Job::measure_newcomers() {
   }
   const bool is_new = world().process() >= first_process;
   const int threads = threads_of_process(world());
+  processes_on_host_ = static_cast<int>(
+      std::ranges::count(all_gather(world(), machine_id(), kPatienceS), machine_id()));
   const UsableDevices own =
       choose_devices(world(), is_new ? choice_ : DeviceChoice{.devices = devices_}, threads);
   if (is_new) {

@@ -53,6 +53,7 @@ class Job {
   std::vector<ProcessSpeed> settle_speeds();
   at::Device device(int index) const;
   int threads() const { return threads_; }  // this process's share of its host's cores
+  int processes_on_host() const { return processes_on_host_; }  // this one included
   int64_t generation() const { return generation_.number; }
   const std::vector<int>& members() const { return generation_.members; }  // by process
   // In the script: see ControlPlane::set_patience().
@@ -119,6 +120,7 @@ class Job {
   int32_t num_prefetches_ = 0;
   Value hardware_;
   int threads_ = 1;
+  int processes_on_host_ = 1;
   WorldGeneration generation_;
   int first_newcomer_ = 0;  // in the script: the first member that has not been measured
 };

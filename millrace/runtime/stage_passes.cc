@@ -13,6 +13,7 @@ StagePasses::StagePasses(const StagePassesSetup& setup, RankMicrobatches& rank,
       stage_(setup.stage),
       borders_(setup.borders),
       recompute_(setup.recompute),
+      reserve_(setup.reserve),
       sends_gradients_(setup.schedule.sends_gradients),
       rank_(rank),
       neighbours_(stage_, borders_, communicator, setup.recorder, setup.codecs),
@@ -73,6 +74,7 @@ Tensors StagePasses::run_layers(Slot& slot, const Batch& batch, const LayerConte
   // Without another microbatch in flight, dropping the last layer's activations lowers no peak.
   slot.stash.keeps_last_layer =
       stage_.is_last() && (context.backward_follows || slots_.window() == 1);
+  slot.stash.reserve = reserve_;
   slot.stash.defers_loss = true;
   return stage_.forward(context, slot.inputs, parameters, batch.target, slot.stash, sums);
 }

@@ -41,6 +41,7 @@ struct StagePassesSetup {
   const LoweredSchedule& schedule;
   int64_t window = 1;  // the microbatches in flight lie within this many consecutive ones
   Recompute recompute = Recompute::kNothing;
+  ReserveMemory reserve{};              // see Stash
   std::vector<int> batch_norm_ranks{};  // these two are BatchNormGroup's arguments
   BatchNormRounds* batch_norm_rounds = nullptr;
   const LinkCodecs* codecs = nullptr;  // null: nothing is compressed
@@ -106,6 +107,7 @@ class StagePasses {
   const Stage& stage_;
   const StageBorders& borders_;
   const Recompute recompute_;
+  const ReserveMemory reserve_;
   const bool sends_gradients_;
   RankMicrobatches& rank_;
   Neighbours neighbours_;

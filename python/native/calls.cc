@@ -136,6 +136,10 @@ void bind_calls(py::module_& module) {
            [](Call& call, int rank, std::vector<int> inputs, std::vector<int64_t> microbatches) {
              call.input_routes.push_back({rank, std::move(inputs), std::move(microbatches)});
            })
+      .def("claim_spare_memory",
+           [](Call& call, double growth, int processes) {
+             call.spare_memory = {growth, processes};
+           })
       .def_readwrite("sends_weights", &Call::sends_weights)
       .def_readwrite("is_timed", &Call::is_timed)
       .def_readwrite("keeps_gradients", &Call::keeps_gradients)

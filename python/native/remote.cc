@@ -164,6 +164,7 @@ void bind_remote(py::module_& module) {
             measures ? remote::Measurement::kSpeedsLater : remote::Measurement::kNone);
       }))
       .def("hardware", [](const remote::Job& job) { return to_json(job.hardware(), -1); })
+      .def("processes_on_host", &remote::Job::processes_on_host)
       .def("settle_speeds", &remote::Job::settle_speeds, without_gil)
       .def("send", &remote::Job::send, without_gil)
       .def("receive", &receive_reply, without_gil)

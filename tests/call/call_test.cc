@@ -270,6 +270,25 @@ TEST_F(Calls, RecomputationChangesNoBit) {
   }
 }
 
+// Another grant fits under a limit of one byte only while nothing is kept.
+TEST_F(Calls, ActivationsInSpareMemoryChangeNoBitAndAreFreedByTheBackwardPass) {
+  const auto keeps_any = [] { return reserve_within(at::kCPU, 1)(1) == nullptr; };
+  for (Plan plan : layouts()) {
+    Call plain(load(plan), model_tensors(), inputs_of(5), {}, 0);
+    const StateDict expected = run_whole(plain, true);
+    plan.recompute = Recompute::kLayer;
+    SCOPED_TRACE(layout_text(plan));
+    for (const double growth : {0.0, 1.0, 1e9}) {
+      Call call(load(plan), model_tensors(), inputs_of(5), {}, 0);
+      call.spare_memory = {.growth = growth};
+      const CallResult forward = run(call, CallPhase::kForward);
+      EXPECT_EQ(keeps_any(), growth == 1);
+      expect_same_values(values_of(forward, run(call, CallPhase::kBackward)), expected, 0);
+      EXPECT_FALSE(keeps_any());
+    }
+  }
+}
+
 TEST_F(Calls, AWriteWaitsOnlyForThePendingPassesThatReadItsTensor) {
   const StateDict tensors = model_tensors();
   const at::Tensor unread = tensors.at("w1").clone();

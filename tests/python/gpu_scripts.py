@@ -1,5 +1,6 @@
 """Users' scripts on simulated GPUs, against the same script without the line on one of them."""
 
+import contextlib
 import copy
 import os
 import sys
@@ -651,3 +652,32 @@ def plans_get_the_measured_links_between_gpus():
         for other, link in zip(sites, site.gpu_links, strict=False):
             assert cluster.link(site, other) is cluster.link(other, site) is link and min(link.values()) > 0
     millrace.release(model)
+
+
+@scenario(SLOW, SIMULATED_GPU_MIB="512")
+def checkpoints_keep_activations_until_memory_runs_out():
+    from test_parallelize_spare_memory import Checkpointed
+
+    def step(module, optimizer, fills=False):
+        def fill(gradient):
+            with contextlib.suppress(torch.OutOfMemoryError):
+                while fills:
+                    filling.append(torch.empty_like(gradient))
+
+        take_counts()
+        output, filling = module(x), []
+        output.register_hook(fill)
+        output.square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        return take_counts()["aten::sin"]
+
+    x = torch.randn(1 << 15, 8, dtype=torch.float64, device="cuda")
+    plain = Checkpointed(blocks=12).cuda()
+    model = millrace.parallelize(copy.deepcopy(plain), **QUIET, **ONE_WORKER)
+    ours, theirs = (torch.optim.SGD(each.parameters(), 0.1) for each in (model, plain))
+    passes = [step(model, ours, fills=index == 4) for index in range(6)]
+    for _ in range(6):
+        step(plain, theirs)
+    assert passes[3] < passes[5] < passes[4], passes
+    assert_close(list(model.parameters()), list(plain.parameters()))

@@ -23,6 +23,7 @@ RankPass::RankPass(const Call& call, Communicator& communicator)
   const CallProgram& program = *call.program;
   const LoweredSchedule& schedule = program.schedule();
   const bool synchronizes = synchronizes_batch_norm(program.model(), schedule, program.plan().rule);
+  const ReserveMemory reserve = reserve_spare_memory(program.device_of(rank_), call.spare_memory);
   for (const auto& [index, planned] : program.stages_of(rank_)) {
     const StagePassesSetup setup{
         .index = index,
@@ -31,6 +32,7 @@ RankPass::RankPass(const Call& call, Communicator& communicator)
         .schedule = schedule,
         .window = program.num_microbatches(),
         .recompute = program.plan().recompute,
+        .reserve = reserve,
         .batch_norm_ranks = synchronizes ? schedule.stage_ranks[index] : std::vector<int>(),
         .codecs = &program.codecs(),
         .recorder = &*recorder_};

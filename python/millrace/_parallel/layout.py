@@ -22,6 +22,7 @@ from .._remote.fleet import Site
 from .._script_memory import OptimizerNeeds, process_memory
 from .._wording import byte_count, counted
 from . import world
+from .growth import CallGrowth
 
 _STAGE_KEYS = ("stages", "replicas", "workers", "chunks", "schedule", "plan")
 _REPLANNED_GROWTH = 4  # a call is planned again once its batch has grown by this factor
@@ -35,6 +36,7 @@ class CallPlan:
     Where memory is short, it holds only for inputs of at most ``most_elements``. ``memory`` describes the
     predicted peak of a plan for this host's cores. With ``sums_calls``, the workers keep each call's
     gradients until the script reads their sum. One that ``is_replaced`` has given way to a faster plan.
+    With a ``growth``, it recomputes only the activations for which there is no spare memory.
     """
 
     fields: PlanFile
@@ -46,6 +48,7 @@ class CallPlan:
     memory: str = ""
     sums_calls: bool = False
     is_replaced: bool = False
+    growth: CallGrowth | None = None
 
     @property
     def document(self) -> str:
@@ -126,6 +129,11 @@ class Layout:
     def stage_keys(self) -> dict[str, Any]:
         """Returns the keys of ``parallel`` that constrain the stages."""
         return {key: self.parallel[key] for key in _STAGE_KEYS if key in self.parallel}
+
+    def may_use_spare_memory(self, plan: CallPlan) -> bool:
+        """Whether the plan recomputes layers, although no key asks for that or describes the memory."""
+        is_free = self.parallel.keys().isdisjoint(("recompute", "memory_bytes", "cluster"))
+        return is_free and plan.fields["recompute"] == "layer" and not plan.streamed
 
     def placed_keys(
         self, graphs: CallGraphs, order: str | None, checkpoints: bool, samples: int, sites: Collection[Site]

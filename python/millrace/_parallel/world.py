@@ -46,6 +46,11 @@ def size() -> int:
     return processes if name == "torchrun" else 0
 
 
+def processes_on_host() -> int:
+    """Returns how many of a launcher's processes may share this host."""
+    return max(1, int(os.environ.get("LOCAL_WORLD_SIZE", max(size(), _launcher()[2]))))
+
+
 def warn_if_unconnected() -> None:
     """Warns if a launcher's processes each train alone. That may be intended, as in a parameter search."""
     name, _, processes = _launcher()

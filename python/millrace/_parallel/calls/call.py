@@ -3,7 +3,7 @@
 import contextlib
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, TypeVar, cast
 
 import torch
 from torch import Tensor
@@ -25,6 +25,7 @@ from ..._openmp import end_own_team
 from ..._remote.handle import Handle
 from ..._remote.tensor import fetched
 from ..ddp.distributed import is_in_backward
+from ..growth import UNKNOWN_GROWTH, CallGrowth
 from ..layout import CallPlan
 from ..reporting.timeline import PhaseTrace
 from ..workers.accumulation import Accumulation, SummedCall
@@ -44,6 +45,7 @@ _CANNOT_DELAY = (
     "gradients cannot be delayed for a call with float16, with inputs that need gradients, with hooks on its "
     "weights, with weights that were frozen since, or with create_graph=True; leave out the schedule"
 )
+_R = TypeVar("_R")
 _Saved = tuple[PlannedProgram, PendingCall]
 
 
@@ -109,6 +111,7 @@ class ConvertedCall:
         self._has_kept = False  # the workers have those instead, in the call of _saved
         self._holds = 0  # the pending sums that may have to repeat this call
         self._has_started = False
+        self._growth: CallGrowth | None = None  # of its plan, if it may have kept activations
         self._assumed_scale = 1.0  # the loss's gradient that _unscaled assumes
         self._differentiated: set[Value] = set()  # outputs whose graph the script has not retained
         self._sums: dict[str, int | str] = {}  # checksums of the module's tensors, if a repetition is likely
@@ -128,7 +131,7 @@ class ConvertedCall:
     def _run(self, finish: Callable[[Values], Values]) -> Values:
         variant = self.variant
         deferred = variant.deferred(self._symbols, self._tensors)
-        values = variant.runtime.workers.repeating(lambda: self._outputs(deferred))
+        values = self._repeating(lambda: self._outputs(deferred))
         variant.expects_backward = False
         if variant.is_guessing:
             self._sums = self._checksums()
@@ -141,6 +144,17 @@ class ConvertedCall:
         if variant.differentiable:
             values |= nodes.connect(self, values)
         return values
+
+    def _repeating(self, work: Callable[[], _R]) -> _R:
+        """As ``Workers.repeating``, and again without kept activations if a GPU runs out of memory."""
+        workers = self.variant.runtime.workers
+        try:
+            return workers.repeating(work)
+        except torch.OutOfMemoryError:
+            if self._growth is None:
+                raise
+            self._growth.has_failed, self._growth = True, None
+        return workers.repeating(work)  # the traceback no longer holds the activations
 
     def views_of(self, value: Value, output: Tensor) -> Values:
         """Takes the results that are views of this output."""
@@ -235,6 +249,10 @@ class ConvertedCall:
         drawn = sum(map(bool, self._parts)) if self._draws_on_gpu else 0
         earlier = drawn or (len(self._normalized) if mixes and normalizes_parts else 0)
         pending = program.loaded.start(self._tensors, self._inputs, self._seed, earlier or None)
+        if seeded and (growth := program.plan.growth) is not None:
+            factor = growth.note(self._native_flops, self.variant.runtime.workers.has_optimizer_state)
+            self._growth = growth if factor < UNKNOWN_GROWTH else None
+            pending.claim_spare_memory(factor)
         filled = [samples for samples in pending.sizes if samples]
         if len(filled) < drawn:
             raise Error("its repetition would have fewer microbatches", code="unsupported")
@@ -329,7 +347,7 @@ class ConvertedCall:
         else:
             try:
                 with variant.runtime.workers.lock, autocast.disabled():
-                    gradients = variant.runtime.workers.repeating(lambda: self._backward_natively(seeds))
+                    gradients = self._repeating(lambda: self._backward_natively(seeds))
             except Error as error:
                 # An operator has failed on these values. PyTorch then raises its own error.
                 is_bad_value = error.code == "invalid-argument" and not is_fatal(error)

@@ -25,6 +25,7 @@ from ..._devices import device_among
 from ..._errors import Error
 from ..._hosts import in_phase
 from ..._remote.handle import Handle
+from ..growth import CallGrowth
 from ..layout import CallPlan, Layout
 from ..reporting.report import Report
 from ..workers.base import LoadedProgram, Workers
@@ -315,6 +316,8 @@ class Variant:
                 if error.code in ("unsupported", "internal") and not is_fatal(error):  # it would fail again
                     self._graphs[key] = Error(error.message, code=error.code)
                 raise
+            if seeded and plan.growth is None and runtime.layout.may_use_spare_memory(plan):
+                plan.growth = CallGrowth()
             program = self._programs[key] = PlannedProgram(graphs, plan, loaded)
             is_plain = not self.is_block and not any(
                 each.encoding for each in computation.trace.weight_values

@@ -325,7 +325,8 @@ class Report:
             for index, stage in enumerate([] if plan.details else stages):
                 layers = [_layer_name(name, work.paths.get(plan, [])) for name in stage["layers"]]
                 rows.append(stage_row(index, layers, stage["ranks"]))
-            rows += [("memory", plan.memory)] if plan.memory else []
+            kept = ", and activations in spare memory" if plan.growth else ""
+            rows += [("memory", plan.memory + kept)] if plan.memory else []
         rows.append(("calls", f"{work.calls}, with {share:.0%} of their forward FLOPs on Millrace's workers"))
         if (other := self._work[False]) is not work and other.calls:
             rows.append(
@@ -408,4 +409,5 @@ def _summary(plan: CallPlan) -> str:
         f"{counted(fields['microbatches'], 'microbatch')}, "
         f"schedule {fields['schedule']}"
     )
-    return text if fields["recompute"] == "none" else f"{text}, activation checkpointing"
+    when = " if memory is short" if plan.growth else ""
+    return text if fields["recompute"] == "none" else f"{text}, activation checkpointing{when}"

@@ -31,6 +31,9 @@ class PendingCall(Protocol):
     traces: list[object]  # of the last phase; this and the next are as in PhaseTrace
     lanes: Mapping[int, Lane]
 
+    def claim_spare_memory(self, growth: float) -> None:
+        """Lets the first phase keep activations that its plan would recompute."""
+
     def run(self, phase: _native.Phase, gradients: Gradients) -> CallResult: ...
 
 
@@ -74,6 +77,10 @@ class Workers:
         """Precedes each call that the script makes."""
         if self._optimizer.count_call():
             self._use_optimizer(self._optimizer.needs)
+
+    @property
+    def has_optimizer_state(self) -> bool:
+        return self._optimizer.is_known
 
     def _use_optimizer(self, needs: OptimizerNeeds) -> None:
         self._layout.use_optimizer(needs)

@@ -13,6 +13,7 @@ from ..._formats import PlanFile
 from ..._remote.fleet import Fleet, Regrouped, Reply
 from ..._remote.handle import Ref
 from ..._remote.link import Command, WorkerLink, encode_batch
+from .. import world
 from .base import Gradients
 
 
@@ -96,7 +97,13 @@ class FleetCall:
         self._native = _native.Call(program.native, tensors, inputs, list(shares), seed, max_filled)
         self.sizes, self.runs_on_caller = self._native.sizes, program.native.runs_on_caller()
         self.traces: list[object] = []
+        self._growth = 0.0
         forget_with(self, program.links, self._number)
+
+    def claim_spare_memory(self, growth: float) -> None:
+        processes = self._loaded.fleet.job.processes_on_host() * world.processes_on_host()
+        self._growth = growth
+        self._native.claim_spare_memory(growth, processes)
 
     def _queue_start(
         self, link: WorkerLink, tensors: dict[str, Ref], inputs: list[Ref], **others: object
@@ -115,7 +122,7 @@ class FleetCall:
         program, fleet = self._loaded, self._loaded.fleet
         for link in program.links:
             link.flush()
-        command = {"do": "run", "call": self._number, "phase": int(phase)}
+        command = {"do": "run", "call": self._number, "phase": int(phase), "growth": self._growth}
         failures: list[Exception] = []
         self.traces = []
         try:

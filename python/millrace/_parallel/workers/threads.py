@@ -6,6 +6,7 @@ from torch import Tensor
 
 from ... import _native
 from ..._convert.calls.graphs import CallGraphs
+from .. import world
 from ..layout import CallPlan
 from ..reporting.timeline import Lane
 from .base import Gradients, Workers
@@ -56,6 +57,9 @@ class ThreadCall:
         self.sizes, self.runs_on_caller = native.sizes, runs_on_caller
         self.traces: list[object] = []
         self.lanes: Mapping[int, Lane] = {}
+
+    def claim_spare_memory(self, growth: float) -> None:
+        self._native.claim_spare_memory(growth, world.processes_on_host())
 
     def run(self, phase: _native.Phase, gradients: Gradients) -> _native.Result:
         result = self._workers.run(self._native, phase, gradients)
