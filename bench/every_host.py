@@ -6,18 +6,13 @@ resident and take turns. Needs root, ip, tc, tcmalloc and control groups of vers
 77 without them. Without a setting, it only writes the table from the results.
 """
 
-import argparse
 import contextlib
-import json
 import math
 import os
 import re
-import signal
 import statistics
-import sys
-import tempfile
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -31,10 +26,9 @@ from speed.machine import describe_machine
 from speed.processes import RunError
 from speed.report import paired_ratios
 from speed.resident import ResidentJob
-from speed.sections import update
+from speed.settings_table import Benchmark
 from speed.timing import alternate
 
-PAGE = Path(__file__).absolute().parents[1] / "docs/performance.md"
 HEADER = "| Training | Hosts (cores each) | Step, s | Predicted, s | Speedup over |"
 WARM_STEPS = 6  # after which Millrace has corrected its plan
 PIPEDREAM_DDP_SPEEDUP = 1.4
@@ -159,62 +153,11 @@ def row(setting: Setting, found: dict[str, Any]) -> str:
     return f"| {' | '.join([setting.title, hosts, step, predicted, ', '.join(speedups)])} |"
 
 
-@dataclass(frozen=True)
-class Benchmark:
-    """``name`` is that of its results, and of its section in the page."""
-
-    name: str
-    header: str
-    settings: Mapping[str, Setting]
-    measure: Callable[[Setting, int, Path], dict[str, Any]]
-    row: Callable[[Setting, dict[str, Any]], str]
-
-    def section(self, results: dict[str, Any]) -> str:
-        return self.table(results)
-
-    def table(self, results: dict[str, Any]) -> str:
-        rows = [
-            self.row(setting, results[name]) for name, setting in self.settings.items() if name in results
-        ]
-        return "\n".join([self.header, "| --- " * (self.header.count("|") - 1) + "|", *rows]) + "\n"
-
-    def main(self, description: str) -> None:
-        parser = argparse.ArgumentParser(description=description)
-        parser.add_argument("settings", nargs="*", metavar="SETTING", help=f"of: {', '.join(self.settings)}")
-        parser.add_argument("--rounds", type=int, default=5)
-        parser.add_argument(
-            "--tiny", action="store_true", help="use a tiny Llama, to try the benchmark itself"
-        )
-        parser.add_argument(
-            "--json", type=Path, help="keep the results in this file, and leave the page as it is"
-        )
-        args = parser.parse_args()
-        if unknown := set(args.settings) - set(self.settings):
-            parser.error(f"unknown setting: {', '.join(sorted(unknown))}")
-        if args.tiny and not args.json:
-            parser.error("--tiny needs --json")
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the namespaces are removed
-        path = args.json or Path(__file__).with_name(f"{self.name}.json")
-        results = json.loads(path.read_text()) if path.exists() else {}
-        failed = []
-        with tempfile.TemporaryDirectory() as folder:
-            for name in args.settings:
-                setting = replace(self.settings[name], shape=TINY) if args.tiny else self.settings[name]
-                try:
-                    results[name] = self.measure(setting, args.rounds, Path(folder))
-                except RunError as error:
-                    print(f"{name}: {error}", file=sys.stderr, flush=True)
-                    failed.append(name)
-                    continue
-                path.write_text(json.dumps(results, indent=1) + "\n")
-                print(self.row(setting, results[name]), flush=True)
-        if not args.json:
-            update(PAGE, {self.name: self.section(results)})
-        if failed:
-            sys.exit(f"failed: {', '.join(failed)}")
+def tiny(setting: Setting) -> Setting:
+    return replace(setting, shape=TINY)
 
 
-BENCHMARK = Benchmark("every_host", HEADER, SETTINGS, measure, row)
+BENCHMARK = Benchmark("every_host", HEADER, SETTINGS, measure, row, tiny)
 
 if __name__ == "__main__":
     BENCHMARK.main(__doc__)

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import every_host
 from hosts.settings import Setting, drawn_settings
 from speed.report import paired_ratios
+from speed.settings_table import Benchmark
 
 SEED = 0
 HEADER = "| Training | Hosts | Step, s | First prediction | Corrected | Speedup over the best by hand |"
@@ -41,7 +42,7 @@ def row(setting: Setting, found: dict[str, Any]) -> str:
     return f"| {setting.title} | {hosts} | {step_s:.3g} | {first:+.0%} | {corrected:+.0%} | {speedup:.2f} |"
 
 
-class Predictions(every_host.Benchmark):
+class Predictions(Benchmark[Setting]):
     def section(self, results: dict[str, Any]) -> str:
         _, first, corrected, speedups = zip(*map(figures_of, results.values()), strict=True)
         return (
@@ -52,7 +53,7 @@ class Predictions(every_host.Benchmark):
         )
 
 
-BENCHMARK = Predictions("predictions", HEADER, drawn_settings(SEED), every_host.measure, row)
+BENCHMARK = Predictions("predictions", HEADER, drawn_settings(SEED), every_host.measure, row, every_host.tiny)
 
 if __name__ == "__main__":
     BENCHMARK.main(__doc__)

@@ -23,6 +23,7 @@ from speed.link import linked_namespaces, set_rate_of_host
 from speed.machine import describe_machine
 from speed.report import paired_ratios
 from speed.resident import ResidentJob
+from speed.settings_table import Benchmark
 from speed.timing import alternate
 
 HEADER = "| Training | Hosts (cores each) | Runs | Third step, s | Last step, s | Late moves | Speedup over |"
@@ -106,7 +107,7 @@ def row(setting: Setting, found: dict[str, Any]) -> str:
     return f"| {' | '.join([setting.title, hosts, str(len(own)), *times, ', '.join(speedups)])} |"
 
 
-BENCHMARK = every_host.Benchmark("whole_runs", HEADER, WHOLE_RUNS, measure, row)
+BENCHMARK = Benchmark("whole_runs", HEADER, WHOLE_RUNS, measure, row, every_host.tiny)
 
 if __name__ == "__main__":
     BENCHMARK.main(__doc__)

@@ -1,7 +1,7 @@
 import sys
 from multiprocessing.connection import Client
 
-from . import checkpoints, downloaded, generating, scaling, training
+from . import checkpoints, downloaded, generating, recipes, scaling, training
 from .common import Script
 
 SCRIPTS: dict[str, Script] = {
@@ -13,6 +13,7 @@ SCRIPTS: dict[str, Script] = {
     "trainer-resume": checkpoints.trainer_resume,
     "fine-tune": downloaded.fine_tune,
     "scaling": scaling.train,
+    "recipe": recipes.train,
     "generate": generating.generate,
 }
 

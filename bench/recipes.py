@@ -1,0 +1,102 @@
+#!/usr/bin/env python3
+"""Times the steps of TRL's trainers with their defaults, with and without the line, on all cores.
+
+It downloads SmolLM2-135M-Instruct. All sides stay resident, take turns and get the same batches. PyTorch has
+tcmalloc. Without a job, it only writes the table from the results.
+"""
+
+import contextlib
+import math
+import os
+import statistics
+import sys
+import tempfile
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from speed.machine import describe_machine
+from speed.processes import RunError
+from speed.report import paired_ratios
+from speed.resident import Launch, ResidentJob, socket_in
+from speed.settings_table import Benchmark
+from speed.timing import alternate
+
+HEADER = "| Job | Step, s | Peak, GB | Speedup over |"
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+WARM_STEPS = 4  # which convert the model, also for other lengths
+LOSS_TOLERANCE = 0.05  # relative, between bfloat16 and float32
+_UNCHECKPOINTED = {"keys": {"gradient_checkpointing": False}}
+SIDES: dict[str, dict[str, Any]] = {
+    "Millrace": {"is_millrace": True},
+    "PyTorch": {},
+    "no checkpointing": _UNCHECKPOINTED,
+    "also float32": _UNCHECKPOINTED | {"float32": True},
+}
+
+
+class Job(NamedTuple):
+    title: str
+    trainer: str
+    lora: bool = True
+    float32: bool = False
+
+
+JOBS = {
+    "sft": Job("SFT, LoRA", "SFT"),
+    "dpo": Job("DPO, LoRA", "DPO"),
+    "sft-full": Job("SFT, full, float32", "SFT", lora=False, float32=True),
+}
+
+
+def sides_of(job: Job) -> list[str]:
+    """Leaves out PyTorch's bfloat16 on a processor without it, where a step takes minutes."""
+    if job.float32:
+        return list(SIDES)[:-1]
+    return list(SIDES) if "bf16" in Path("/proc/cpuinfo").read_text() else ["Millrace", "also float32"]
+
+
+def measure(job: Job, rounds: int, folder: Path) -> dict[str, Any]:
+    cores, replies = len(os.sched_getaffinity(0)), dict[str, list[Any]]()
+
+    def turn(name: str, resident: ResidentJob, steps: int) -> float:
+        replies.setdefault(name, []).extend(resident.ask(steps))
+        return float(replies[name][-1]["seconds"])
+
+    with contextlib.ExitStack() as stack:
+        turns = {}
+        for name in sides_of(job):
+            own = Path(tempfile.mkdtemp(dir=folder))
+            setup = job._asdict() | {"script": "recipe", "model": MODEL, "keys": {}, "is_millrace": False}
+            variables = {"MILLRACE_CACHE": str(folder / "cache"), "OMP_NUM_THREADS": str(cores)}
+            launch = Launch([sys.executable, "-m", "hosts.scripts", socket_in(own)], own, variables)
+            resident = stack.enter_context(ResidentJob([launch], 1, own, tcmalloc=name != "Millrace"))
+            resident.ask(setup | SIDES[name])
+            turn(name, resident, WARM_STEPS)
+            turns[name] = partial(turn, name, resident, 1)
+        step_s = alternate(turns, rounds)
+    losses = [[loss for reply in own for loss in reply["losses"]] for own in replies.values()]
+    if not all(
+        math.isclose(min(each), max(each), rel_tol=LOSS_TOLERANCE) for each in zip(*losses, strict=True)
+    ):
+        raise RunError(f"the losses differ: {losses}")
+    sides = {
+        name: {"step_s": step_s[name], "first_s": own[0]["seconds"], "peak_bytes": own[-1]["peak_bytes"]}
+        for name, own in replies.items()
+    }
+    return {"machine": describe_machine(cores), "sides": sides}
+
+
+def row(job: Job, found: dict[str, Any]) -> str:
+    (_, own), *others = found["sides"].items()
+    speedups = ", ".join(
+        f"{name} {statistics.median(paired_ratios(own['step_s'], other['step_s'])):.2f}"
+        for name, other in others
+    )
+    return f"| {job.title} | {statistics.median(own['step_s']):.3g} | {own['peak_bytes'] / 1e9:.1f} | {speedups} |"
+
+
+BENCHMARK = Benchmark("recipes", HEADER, JOBS, measure, row)
+
+if __name__ == "__main__":
+    BENCHMARK.main(__doc__)
