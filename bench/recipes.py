@@ -93,7 +93,8 @@ def row(job: Job, found: dict[str, Any]) -> str:
         f"{name} {statistics.median(paired_ratios(own['step_s'], other['step_s'])):.2f}"
         for name, other in others
     )
-    return f"| {job.title} | {statistics.median(own['step_s']):.3g} | {own['peak_bytes'] / 1e9:.1f} | {speedups} |"
+    step_s = statistics.median(own["step_s"])
+    return f"| {job.title} | {step_s:.3g} | {own['peak_bytes'] / 1e9:.1f} | {speedups} |"
 
 
 BENCHMARK = Benchmark("recipes", HEADER, JOBS, measure, row)

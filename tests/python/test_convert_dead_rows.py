@@ -73,6 +73,42 @@ def tokens(y, mask, labels, **options):
     return F.cross_entropy(y.flatten(0, 1), labels.flatten(), **options)
 
 
+class Scores(torch.autograd.Function):
+    """Scores each row's label, with a backward pass that `change` may make depend on the other rows."""
+
+    @staticmethod
+    def forward(ctx, rows, weight, labels, change):
+        ctx.save_for_backward(rows, weight, labels)
+        ctx.change = change
+        return (rows @ weight).log_softmax(-1).gather(1, labels[:, None])[:, 0]
+
+    @staticmethod
+    def backward(ctx, gradient):
+        rows, weight, labels = ctx.saved_tensors
+        terms = (torch.arange(WORDS) == labels[:, None]).double() - (rows @ weight).softmax(-1)
+        terms = terms * ctx.change(gradient, rows)[:, None]
+        return torch.zeros(rows.shape, dtype=rows.dtype).addmm(terms, weight.T), rows.T @ terms, None, None
+
+
+class OwnBackward(nn.Module):
+    def __init__(self, change):
+        super().__init__()
+        self.weight, self.change = nn.Parameter(torch.randn(WORDS, WORDS)), change
+
+    def forward(self, y, mask, labels):
+        rows, labels = y[:, :-1].flatten(0, 1), labels[:, 1:]
+        scores = Scores.apply(rows, self.weight, labels.clamp(min=0).flatten(), self.change)
+        return -scores.view(labels.shape).masked_fill(labels == IGNORED, 0).sum()
+
+
+CHANGES = {
+    "none": lambda gradient, rows: gradient,
+    "centred": lambda gradient, rows: gradient - gradient.mean() / 2,
+    "divided by the rows": lambda gradient, rows: gradient / rows.shape[0],
+    "scaled by all rows": lambda gradient, rows: gradient * rows.square().sum(),
+    "reversed": lambda gradient, rows: gradient.flip(0),
+}
+
 LOSSES = {
     "tokens": tokens,
     "shifted": lambda y, mask, labels: tokens(y[:, :-1], mask, labels[:, 1:]),
@@ -147,6 +183,13 @@ CASES = [
 def test_random_masks_and_labels(attentions, loss, monkeypatch):
     packed = assert_same_on_all_rows(Model(attentions, loss), monkeypatch)
     assert all(packed_layers(packed)[1:])
+
+
+@pytest.mark.parametrize("change", CHANGES if FULL else ["none", "divided by the rows"])
+def test_rows_stay_dead_only_through_a_backward_pass_that_keeps_them_apart(change, monkeypatch):
+    model = Model([causal], "tokens")
+    model.loss = OwnBackward(CHANGES[change])
+    assert packed_layers(assert_same_on_all_rows(model, monkeypatch))[1] == (change == "none")
 
 
 def test_an_unknown_operator_reads_all_rows(monkeypatch):

@@ -3,28 +3,28 @@
 #include <ATen/ops/arange.h>
 #include <ATen/ops/empty.h>
 #include <ATen/ops/ones.h>
+#include <ATen/ops/promote_types.h>
 #include <ATen/ops/zeros.h>
 #include <torch/library.h>
 
 #include <algorithm>
 #include <cstddef>
 #include <cstring>
-#include <limits>
 #include <optional>
+#include <ranges>
 #include <span>
 #include <tuple>
 #include <utility>
 #include <vector>
 
 #include "millrace/model/intra_op.h"
+#include "millrace/model/ops/key_mask.h"
 
 namespace millrace {
 namespace {
 
 // With fewer dead rows than one in so many, packing costs more than it saves.
 constexpr int64_t kRowsPerDeadRow = 16;
-// A key whose additive mask lies this far below the query's largest has probability 0.
-constexpr double kMaskedGap = 1e8;
 constexpr int64_t kNoRow = -1;
 
 std::tuple<at::Tensor, at::Tensor> find_live_rows(const at::Tensor& mask, int64_t samples,
@@ -38,59 +38,6 @@ std::tuple<at::Tensor, at::Tensor> find_live_rows(const at::Tensor& mask, int64_
   return {rows.reshape({1, rows.numel()}), live.alias()};
 }
 
-// The keys that one attention's queries may read.
-class KeyMask {
- public:
-  // `sizes` are the numbers of samples, queries and keys.
-  KeyMask(const std::optional<at::Tensor>& mask, bool causal, at::IntArrayRef sizes)
-      : mask_(mask && mask->defined() ? *mask : at::ones({}, at::kBool)), causal_(causal) {
-    TORCH_CHECK(mask_.is_cpu(), "expected a mask on the CPU");
-    if (mask_.scalar_type() != at::kBool && mask_.scalar_type() != at::kDouble) {
-      mask_ = mask_.to(at::kFloat);
-    }
-    mask_ = mask_.expand({sizes[0], mask_.dim() > 2 ? mask_.size(-3) : 1, sizes[1], sizes[2]});
-  }
-
-  void mark_keys(int64_t sample, int64_t query, bool* keys) const {
-    const int64_t count = causal_ ? std::min(query + 1, mask_.size(3)) : mask_.size(3);
-    const int64_t step = mask_.stride(3);
-    const int64_t heads = std::min(mask_.size(1), mask_.stride(1) == 0 ? 1 : mask_.size(1));
-    for (int64_t head = 0; head < heads; ++head) {
-      const int64_t first =
-          sample * mask_.stride(0) + head * mask_.stride(1) + query * mask_.stride(2);
-      if (mask_.scalar_type() == at::kBool) {
-        const bool* row = mask_.const_data_ptr<bool>() + first;
-        for (int64_t k = 0; k < count; ++k) {
-          keys[k] |= row[k * step];
-        }
-      } else if (mask_.scalar_type() == at::kFloat) {
-        mark_unmasked(mask_.const_data_ptr<float>() + first, step, count, keys);
-      } else {
-        mark_unmasked(mask_.const_data_ptr<double>() + first, step, count, keys);
-      }
-    }
-  }
-
- private:
-  // A query that masks all keys by one finite number reads them all.
-  template <typename Float>
-  static void mark_unmasked(const Float* row, int64_t step, int64_t count, bool* keys) {
-    constexpr Float kNever = -std::numeric_limits<Float>::infinity();
-    Float top = kNever;
-    for (int64_t k = 0; k < count; ++k) {
-      top = std::max(top, row[k * step]);
-    }
-    const Float least =
-        std::max(top - static_cast<Float>(kMaskedGap), std::numeric_limits<Float>::lowest());
-    for (int64_t k = 0; k < count; ++k) {
-      keys[k] |= !(row[k * step] < least);
-    }
-  }
-
-  at::Tensor mask_;  // [samples, heads, queries, keys]
-  bool causal_;
-};
-
 at::Tensor find_attended_rows(const at::Tensor& live,
                               const c10::List<std::optional<at::Tensor>>& masks,
                               at::IntArrayRef causal, int64_t keys, bool transitive) {
@@ -99,7 +46,7 @@ at::Tensor find_attended_rows(const at::Tensor& live,
               "expected live queries on the CPU, and a flag per mask");
   const int64_t samples = live.size(0);
   const int64_t queries = live.size(1);
-  std::vector<KeyMask> readers;
+  std::vector<internal::KeyMask> readers;
   for (std::size_t m = 0; m < masks.size(); ++m) {
     readers.emplace_back(masks.get(m), causal[m] != 0, std::vector{samples, queries, keys});
   }
@@ -113,7 +60,7 @@ at::Tensor find_attended_rows(const at::Tensor& live,
       for (int64_t query = queries; query-- > 0;) {
         if (is_live[query] && !done[query] && std::memchr(marked, 0, keys) != nullptr) {
           done[query] = found = true;
-          for (const KeyMask& reader : readers) {
+          for (const internal::KeyMask& reader : readers) {
             reader.mark_keys(sample, query, marked);
           }
         }
@@ -214,6 +161,39 @@ at::Tensor unpack_live_rows(const at::Tensor& self, const at::Tensor& rows, int6
   return copy_rows(self, {sample_dim, position_dim}, table.sizes(), sources);
 }
 
+// Returns the sources, or nothing if each row is its own.
+std::span<const int64_t> other_sources(const at::Tensor& self, const at::Tensor& sources,
+                                       int64_t sample_dim, int64_t position_dim) {
+  TORCH_CHECK(sources.sizes().equals({self.size(sample_dim), self.size(position_dim)}),
+              "expected a source for each row");
+  const std::span<const int64_t> listed = checked_rows(self, sources, sources.numel());
+  const bool is_own = std::ranges::equal(listed, std::views::iota(int64_t{0}, sources.numel()));
+  return listed.first(is_own ? 0 : listed.size());
+}
+
+at::Tensor repeat_equal_rows(const at::Tensor& self, const at::Tensor& sources, int64_t sample_dim,
+                             int64_t position_dim) {
+  const std::span<const int64_t> listed = other_sources(self, sources, sample_dim, position_dim);
+  return listed.empty() ? self.alias()
+                        : copy_rows(self, {sample_dim, position_dim}, sources.sizes(), listed);
+}
+
+// Adds 16-bit terms in float32.
+at::Tensor sum_equal_rows(const at::Tensor& self, const at::Tensor& sources, int64_t sample_dim,
+                          int64_t position_dim) {
+  if (other_sources(self, sources, sample_dim, position_dim).empty()) {
+    return self.alias();
+  }
+  const at::Tensor terms = self.movedim({sample_dim, position_dim}, {0, 1});
+  const at::Tensor rows = terms.to(at::promote_types(self.scalar_type(), at::kFloat))
+                              .reshape({sources.numel(), terms.numel() / sources.numel()});
+  const at::Tensor sums = at::zeros(rows.sizes(), rows.options());
+  sums.index_add_(0, sources.view(-1), rows);
+  return sums.to(self.scalar_type())
+      .view(terms.sizes())
+      .movedim({0, 1}, {sample_dim, position_dim});
+}
+
 }  // namespace
 
 TORCH_LIBRARY_FRAGMENT(millrace, library) {
@@ -226,6 +206,11 @@ TORCH_LIBRARY_FRAGMENT(millrace, library) {
   library.def(
       "unpack_rows(Tensor input, Tensor rows, int sample_dim, int position_dim, SymInt samples, "
       "SymInt positions) -> Tensor");
+  library.def(
+      "repeat_rows(Tensor input, Tensor sources, int sample_dim, int position_dim) -> Tensor");
+  library.def(
+      "sum_repeated_rows(Tensor input, Tensor sources, int sample_dim, int position_dim) -> "
+      "Tensor");
 }
 
 TORCH_LIBRARY_IMPL(millrace, CompositeExplicitAutograd, library) {
@@ -233,6 +218,8 @@ TORCH_LIBRARY_IMPL(millrace, CompositeExplicitAutograd, library) {
   library.impl("attended_rows", &find_attended_rows);
   library.impl("pack_rows", &pack_live_rows);
   library.impl("unpack_rows", &unpack_live_rows);
+  library.impl("repeat_rows", &repeat_equal_rows);
+  library.impl("sum_repeated_rows", &sum_equal_rows);
 }
 
 }  // namespace millrace

@@ -14,6 +14,10 @@ bool finds_live_rows(const GraphNode& node) {
   return node.op == "millrace::live_rows" && node.outputs.size() == 2;
 }
 
+bool finds_rows(const GraphNode& node) {
+  return finds_live_rows(node) || (node.op == "millrace::equal_rows" && node.outputs.size() == 2);
+}
+
 class PackingRemoval {
  public:
   void rewrite(Graph& graph) {
@@ -25,8 +29,7 @@ class PackingRemoval {
         sizes_[node.outputs[0]] = node.arguments;
         replaced_[node.outputs[1]] = GraphValue();  // attention's live queries
       }
-      const bool moves = node.op == "millrace::pack_rows" || node.op == "millrace::unpack_rows";
-      const auto* moved = moves ? node.arguments[0].as<GraphValue>() : nullptr;
+      const auto* moved = moves_rows(node) ? node.arguments[0].as<GraphValue>() : nullptr;
       if (moved != nullptr && node.outputs.size() == 1 && node.outputs[0].defined()) {
         replaced_[node.outputs[0]] = *moved;
       } else {
@@ -68,6 +71,11 @@ class PackingRemoval {
 
 }  // namespace
 
+bool moves_rows(const GraphNode& node) {
+  return node.op == "millrace::pack_rows" || node.op == "millrace::unpack_rows" ||
+         node.op == "millrace::repeat_rows" || node.op == "millrace::sum_repeated_rows";
+}
+
 LayerGraphs on_all_rows(LayerGraphs layer) {
   if (std::ranges::any_of(layer.forward.nodes, finds_live_rows)) {
     PackingRemoval removal;
@@ -93,7 +101,7 @@ void pack_rows(LoweredLayer& layer) {
   Graph finder{layer.forward.nodes, {}};
   std::erase_if(finder.nodes, [](const GraphNode& node) { return node.outputs.empty(); });
   for (GraphNode& node : finder.nodes) {
-    if (finds_live_rows(node)) {
+    if (finds_rows(node)) {
       for (GraphValue& output : node.outputs) {
         output = output.defined() ? output : packed.new_value();
         finder.outputs.push_back(output);
@@ -101,7 +109,7 @@ void pack_rows(LoweredLayer& layer) {
       }
     }
   }
-  std::erase_if(packed.forward.nodes, finds_live_rows);
+  std::erase_if(packed.forward.nodes, finds_rows);
   prune_layer(packed);
   layer.packed = std::make_shared<LayerVariant>(
       LayerVariant{std::move(packed), without_unused_nodes(std::move(finder), {})});

@@ -14,6 +14,7 @@
 #include "millrace/model/ir/node_arguments.h"
 #include "millrace/model/ir/operator_table.h"
 #include "millrace/model/ops/attention.h"
+#include "millrace/model/passes/packed_rows.h"
 #include "millrace/model/weight_casts.h"
 
 namespace millrace::internal {
@@ -75,7 +76,7 @@ CastPolicy cast_policy(const GraphNode& node, bool allows_autocast) {
   if (low.contains(name) || is_fused_attention(node.op) || is_fused_attention_backward(node.op)) {
     return allows_autocast ? CastPolicy::kLow : CastPolicy::kFloat32;
   }
-  if (any_dtype.contains(name) || name.ends_with("pack_rows") || is_view_operator(node.op)) {
+  if (any_dtype.contains(name) || moves_rows(node) || is_view_operator(node.op)) {
     return CastPolicy::kAsGiven;
   }
   if (!allows_autocast || float32.contains(name) || !is_elementwise(node.op) ||

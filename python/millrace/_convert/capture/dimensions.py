@@ -8,6 +8,7 @@ from ... import _torch
 from ..._errors import Error, invalid
 from ..._wording import counted
 from ..ir import sizes
+from ..ir.custom_gradient import CustomGradient
 from ..ir.sizes import Expr, Shape
 from ..ir.trace import Trace, symbol_values
 from ..rejection import unsupported
@@ -195,6 +196,8 @@ def _trace_shapes(task: Traceable, shapes: Shapes) -> Trace:
 def _rename(result: Trace, names: Mapping[str, Expr]) -> None:
     for node in dict.fromkeys([*result.nodes, *result.draws]):
         node.substitute(names)
+        if isinstance(node.op, CustomGradient):
+            node.op.final_names = names
     for value in result.inputs:
         value.shape = tuple(sizes.substitute(size, names) for size in value.shape)
     result.numbers = [sizes.substitute(number, names) for number in result.numbers]

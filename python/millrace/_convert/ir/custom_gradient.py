@@ -6,7 +6,7 @@ manifest contains one.
 
 import hashlib
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -38,6 +38,7 @@ class CustomGradient:
         self.sizes: list[Expr] = []
         self.seeds: list[Value | None] = []  # per result; None where it is not differentiable
         self.gradients: list[Value | None] = []  # per input
+        self.final_names: Mapping[str, Expr] = {}  # what the trace calls the symbols of the nodes
         self._scales = False
 
     def __str__(self) -> str:

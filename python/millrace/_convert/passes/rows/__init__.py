@@ -1,12 +1,14 @@
 """Skips the rows that cannot reach a program's outputs (docs/dead-rows.md).
 
 A row is the part of a tensor at one sample and one position. ``liveness`` finds the rows that each node
-must compute, as ``sets`` that the graphs derive from the batch. ``packing`` rewrites the layers.
+must compute, as ``sets`` that the graphs derive from the batch. ``equal`` leaves out the rows that
+repeat another sample's, and ``packing`` rewrites the layers.
 """
 
 from ...ir.trace import Trace
 from ..cuts import Layer
 from ..shares import MicrobatchProgram
+from .equal import share_equal_rows
 from .liveness import analyse
 from .packing import packed
 
@@ -15,4 +17,5 @@ def skip_dead_rows(trace: Trace, program: MicrobatchProgram, layers: list[Layer]
     if any(node.name.startswith("as_strided") for node in program.nodes):  # packing changes strides
         return layers
     liveness = analyse(trace, program, layers)
+    share_equal_rows(liveness, layers)
     return [packed(layer, liveness, trace) for layer in layers]

@@ -5,17 +5,19 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from ...ir import sizes, traits
+from ...ir.custom_gradient import CustomGradient
 from ...ir.graph import Node, Value, flops, leaves
 from ...ir.trace import Trace
 from ...ir.traits import Trait
 from ..cuts import Layer
 from ..shares import MicrobatchProgram
 from .axes import Axes, Axis, Operand, can_pack, code, row_operands
+from .custom_gradients import custom_operands
 from .known import Known
 from .origins import Origins
 from .sets import RowSet, RowSets
 
-_HEADS = (Axis(0), Axis(2))  # of [samples, heads, positions, width]
+HEADS = (Axis(0), Axis(2))  # of [samples, heads, positions, width]
 
 
 class Rows(NamedTuple):
@@ -42,8 +44,8 @@ class Liveness:
         self.nodes: dict[Node, RowNode] = {}
         self.origins: set[Node] = set()  # those that do leave rows unread
         self.queries: dict[Node, RowSet] = {}  # of attention
-        self._sets = RowSets(known)
-        self._origins = Origins(known, self._sets)
+        self.sets = RowSets(known)
+        self._origins = Origins(known, self.sets)
         self._live: dict[Value, Rows | None] = dict.fromkeys(outputs)  # None: all rows
         for node in reversed(nodes):
             if node.results[0] not in known:
@@ -65,7 +67,7 @@ class Liveness:
     def _union(self, one: Rows | None, other: Rows | None) -> Rows | None:
         if one is None or other is None or one.axes != other.axes:
             return None
-        united = self._sets.union(one.set, other.set)
+        united = self.sets.union(one.set, other.set)
         return Rows(united, one.axes) if united else None
 
     def _start(self, node: Node) -> dict[tuple[int, Value], Rows]:
@@ -73,7 +75,7 @@ class Liveness:
         if reading is None:
             return {}
         self.origins.add(node)
-        rows = Rows(self._sets.of_mask(reading.mask, [node]), reading.axes)
+        rows = Rows(self.sets.of_mask(reading.mask, [node]), reading.axes)
         if node.name == "nll_loss_forward" and not node.results[0].shape:
             operands = [Operand(index, node.args[index], rows.axes) for index in (0, 1)]
             self.nodes[node] = RowNode(rows.set, None, operands, must_pack=True)
@@ -86,7 +88,7 @@ class Liveness:
             len(v.shape) > max(rows.axes).dim and can_pack(v.shape, rows.axes, grid) for v in node.results
         )
         if node.name == "attention":
-            return self._attend(node, rows) if fits and rows.axes == _HEADS else {}
+            return self._attend(node, rows) if fits and rows.axes == HEADS else {}
         if node.name == "nll_loss_forward":
             return {(0, first): rows}
         if (
@@ -97,8 +99,10 @@ class Liveness:
             if sizes.depends_on_data(first.shape):
                 return {}
             mask = self._origins.scattered(node, (grid[0], first.shape[node.args[1]]), rows.set.live)
-            return {(0, first): Rows(self._sets.of_mask(mask, rows.set.origins), rows.axes)}
-        operands = row_operands(node, rows.axes, grid)
+            return {(0, first): Rows(self.sets.of_mask(mask, rows.set.origins), rows.axes)}
+        operands = (custom_operands if isinstance(node.op, CustomGradient) else row_operands)(
+            node, rows.axes, grid
+        )
         if operands is None:
             return {}
         reads = {
@@ -117,8 +121,8 @@ class Liveness:
         reads = {(0, query): rows}
         if code(key.shape[2]) > 1 and not sizes.depends_on_data(key.shape):
             attention = self.known.mask_within(mask), node.named["is_causal"]
-            if keys := self._sets.attended(rows.set, attention, key.shape[2]):
-                reads[1, key] = reads[2, value] = Rows(keys, _HEADS)
+            if keys := self.sets.attended(rows.set, attention, key.shape[2]):
+                reads[1, key] = reads[2, value] = Rows(keys, HEADS)
         return reads
 
 

@@ -8,6 +8,7 @@ from torch import Tensor
 from ...ir.operators import AutogradContext, millrace, save_arguments
 
 PACK, UNPACK = millrace.pack_rows.default, millrace.unpack_rows.default
+REPEAT = millrace.repeat_rows.default
 
 
 def _live_rows(mask: Any, samples: int, positions: int, total: int) -> tuple[Tensor, Tensor]:
@@ -25,6 +26,14 @@ def _moved(x: Tensor, rows: Tensor, sample_dim: int, position_dim: int, *grid: i
     return x.new_empty([*(grid or rows.shape), *others]).movedim((0, 1), dims)
 
 
+def _equal_rows(live: Tensor, *_: object) -> tuple[Tensor, Tensor]:
+    return live.new_empty(live.shape, dtype=torch.int64), live.new_empty(live.shape)
+
+
+def _differentiate_repeat(ctx: AutogradContext, gradient: Tensor) -> tuple[Tensor | None, ...]:
+    return millrace.sum_repeated_rows(gradient, *ctx.arguments[1:]), *[None] * 3
+
+
 def _differentiate_pack(ctx: AutogradContext, gradient: Tensor) -> tuple[Tensor | None, ...]:
     x, rows, *dims = ctx.arguments
     return UNPACK(gradient, rows, *dims, *(x.shape[dim] for dim in dims)), *[None] * 3
@@ -36,6 +45,9 @@ def _differentiate_unpack(ctx: AutogradContext, gradient: Tensor) -> tuple[Tenso
 
 torch.library.register_fake("millrace::live_rows", _live_rows)
 torch.library.register_fake("millrace::attended_rows", _attended_rows)
-for _op, _gradient in ((PACK, _differentiate_pack), (UNPACK, _differentiate_unpack)):
+torch.library.register_fake("millrace::equal_rows", _equal_rows)
+torch.library.register_fake("millrace::sum_repeated_rows", _moved)
+_GRADIENTS = {PACK: _differentiate_pack, UNPACK: _differentiate_unpack, REPEAT: _differentiate_repeat}
+for _op, _gradient in _GRADIENTS.items():
     torch.library.register_fake(_op, _moved)
     torch.library.register_autograd(_op, _gradient, setup_context=save_arguments)

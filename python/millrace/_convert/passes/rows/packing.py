@@ -1,6 +1,7 @@
 """Rewrites a layer to run on packed rows: [samples, positions, ...] becomes [1, live rows, ...].
 
-Between layers, and for attention, tensors keep their shapes, with zeros in the dead rows.
+Between layers, and for attention, tensors keep their shapes, with zeros in the dead rows. All their live rows
+have values, also those that were computed only once for several samples.
 """
 
 import functools
@@ -10,6 +11,7 @@ from dataclasses import replace
 import torch
 
 from ...ir import sizes
+from ...ir.custom_gradient import CustomGradient
 from ...ir.graph import (
     Argument,
     Node,
@@ -29,7 +31,7 @@ from ...ir.trace import Trace
 from ..cuts import Layer
 from .axes import Axes, Axis, Operand
 from .liveness import Liveness, RowNode, Rows
-from .operators import PACK, UNPACK
+from .operators import PACK, REPEAT, UNPACK
 
 
 def packed(layer: Layer, liveness: Liveness, trace: Trace) -> Layer:
@@ -116,6 +118,8 @@ class _Writer:
                 result.shape = _resized(value.shape, own.axes, own.set.rows.shape)
         if node.name in ("expand", "reshape"):
             args[1] = self._shape_argument(results[node.results[0]].shape)
+        elif isinstance(node.op, CustomGradient):  # each size that its backward pass reads counts the rows
+            args[3] = self._shape_argument([sizes.product(own.set.rows.shape)] * len(args[3]))
         self.nodes.append(replace(node, args=args, outputs=[each and results[each] for each in node.outputs]))
 
     def whole(self, value: Value) -> Value:
@@ -149,7 +153,10 @@ class _Writer:
             value = self._reshape(value, _resized([*shape[:dim], 1, *shape[dim:]], axes, old))
         grid = shape_argument(() if op is PACK else new)
         args = [self.whole(rows.set.rows), axes[0].dim, axes[1].dim, *grid]
-        return self._reshape(self._emit(op, _resized(value.shape, axes, new), value, *args), shape)
+        value = self._emit(op, _resized(value.shape, axes, new), value, *args)
+        if op is UNPACK and rows.set.sources:
+            value = self._emit(REPEAT, value.shape, value, self.whole(rows.set.sources), *args[1:3])
+        return self._reshape(value, shape)
 
     def _reshape(self, value: Value, shape: Shape) -> Value:
         if shape == value.shape:

@@ -22,7 +22,8 @@ class RowSet:
     """A set of live rows. ``rows`` and ``live`` are the results of ``millrace::live_rows``.
 
     ``origins`` are the nodes that leave the other rows unread. If the set has the keys that some ``queries``
-    read, it does so through ``attentions``.
+    read, it does so through ``attentions``. If it has one of each group of equal rows, the others are copied
+    from their ``sources``.
     """
 
     grid: Grid
@@ -32,6 +33,7 @@ class RowSet:
     subsets: set["RowSet"] = field(default_factory=set)
     queries: "RowSet | None" = None
     attentions: tuple[Attention, ...] = ()
+    sources: Value | None = None
 
 
 def is_same_grid(one: Grid, other: Grid) -> bool:
