@@ -9,6 +9,7 @@ import every_host
 import llama_link
 import lossy_codecs
 import predictions
+import recipes
 import scaling
 import whole_runs
 from experiments.harness import page as papers
@@ -57,6 +58,7 @@ def sections() -> dict[Path, Sections]:
         docs / "install.md": {"quickstart_run": summaries.quickstart_run()},
         docs / "performance.md": {
             **against_pytorch.sections(),
+            "recipes": recipes.BENCHMARK.table(raw_results("recipes")),
             "start_up": summaries.start_up(),
             "every_host": every_host.BENCHMARK.table(raw_results("every_host")),
             "whole_runs": whole_runs.BENCHMARK.table(raw_results("whole_runs")),

@@ -80,6 +80,14 @@ Call::Call(std::shared_ptr<const CallProgram> called, StateDict model_tensors, T
 
 Call::~Call() = default;
 
+std::pair<double, double> Call::live_shares() const {
+  if (!program->skips_rows()) {
+    return {1, 1};
+  }
+  const CallProgram::Binding binding(*program, tensors);
+  return live_share_bounds(program->model(), batch_of(inputs));
+}
+
 CallResult join_results(std::vector<CallResult> parts, const RunShares& run_shares) {
   CallResult joined = parts.empty() ? CallResult() : std::move(parts.front());
   std::map<std::string, Tensors> later_terms;

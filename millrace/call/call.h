@@ -45,6 +45,9 @@ struct Call {
   Call(const Call&) = delete;
   Call& operator=(const Call&) = delete;
 
+  // See live_share_bounds(). Both are 1 if the program computes all rows.
+  std::pair<double, double> live_shares() const;
+
   struct Microbatch {
     int64_t first = 0;
     int64_t samples = 0;

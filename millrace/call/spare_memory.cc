@@ -3,6 +3,7 @@
 #include <c10/core/CachingDeviceAllocator.h>
 #include <c10/core/DeviceGuard.h>
 
+#include <algorithm>
 #include <mutex>
 #include <unordered_map>
 #include <utility>
@@ -17,6 +18,7 @@ namespace {
 struct Grants {
   std::mutex mutex;
   std::unordered_map<at::Device, int64_t> bytes;
+  std::unordered_map<at::Device, int64_t> peaks;  // a script may reset those of its allocator
   bool is_cached = false;  // whether the host's allocators may still hold the memory of past grants
 };
 
@@ -38,8 +40,12 @@ DeviceUse use_of(at::Device device) {
   try {
     const c10::DeviceGuard guard(device);
     const auto reserved = allocator->getDeviceStats(device.index()).reserved_bytes.front();
-    return {static_cast<double>(allocator->getMemoryInfo(device.index()).first),
-            static_cast<double>(reserved.current), static_cast<double>(reserved.peak)};
+    const std::size_t free = allocator->getMemoryInfo(device.index()).first;
+    const std::lock_guard lock(grants().mutex);
+    int64_t& peak = grants().peaks[device];
+    peak = std::max(peak, reserved.peak);
+    return {static_cast<double>(free), static_cast<double>(reserved.current),
+            static_cast<double>(peak)};
   } catch (const c10::NotImplementedError&) {
     return {};
   }

@@ -217,7 +217,8 @@ RunPhase read_run(Reader& reader) {
           read_output_gradients(reader),
           reader.count("into", 0, 0),
           reader.boolean("keeps_gradients", false),
-          reader.quantity("growth", 0)};
+          {reader.quantity("growth", 0),
+           static_cast<int>(std::min<int64_t>(reader.count("jobs", 1, 1), INT16_MAX))}};
 }
 
 SetPrecision read_precision(Reader& reader) {

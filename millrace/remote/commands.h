@@ -141,7 +141,7 @@ struct RunPhase {
   std::vector<OptionalRefs> gradients{};
   int64_t into = 0;              // a mapped storage that takes the results, or 0 for new storages
   bool keeps_gradients = false;  // see Call
-  double growth = 0;             // see SpareMemoryClaim
+  SpareMemoryClaim claim{};      // "growth", and the "jobs" that may share the host
 };
 
 // "accumulate", "exchange" and "take" are the functions of Accumulator. The answer to "take" is

@@ -294,7 +294,7 @@ void Executor::run(const RunPhase& command) {
     job_.accumulator().wait(0);
   }
   call->keeps_gradients = command.keeps_gradients;
-  call->spare_memory = {command.growth, job_.processes_on_host()};
+  call->spare_memory = {command.claim.growth, command.claim.processes * job_.processes_on_host()};
   Value answer = store_result(job_.runner().run(*call, command.phase, gradients), command.into);
   answer.set("trace", trace_as_text(last_phase_trace(*call)));
   answers_.push(std::move(answer));

@@ -127,6 +127,7 @@ class Call:
     sends_weights: bool
     is_timed: bool
     keeps_gradients: bool
+    def live_shares(self) -> tuple[float, float]: ...
     def claim_spare_memory(self, growth: float, processes: int, /) -> None: ...
     def __init__(
         self,

@@ -140,6 +140,7 @@ void bind_calls(py::module_& module) {
            [](Call& call, double growth, int processes) {
              call.spare_memory = {growth, processes};
            })
+      .def("live_shares", &Call::live_shares)
       .def_readwrite("sends_weights", &Call::sends_weights)
       .def_readwrite("is_timed", &Call::is_timed)
       .def_readwrite("keeps_gradients", &Call::keeps_gradients)

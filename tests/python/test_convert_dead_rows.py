@@ -192,6 +192,21 @@ def test_rows_stay_dead_only_through_a_backward_pass_that_keeps_them_apart(chang
     assert packed_layers(assert_same_on_all_rows(model, monkeypatch))[1] == (change == "none")
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda gradient, rows: gradient + (rows[:, 0] > 0),
+        lambda gradient, rows: gradient.div(0.3, rounding_mode="trunc"),
+    ],
+    ids=["affine", "rounding"],
+)
+def test_a_backward_pass_that_only_looks_linear_is_noticed(change):
+    model = Model([], "tokens")
+    model.loss = OwnBackward(change)
+    with pytest.raises(millrace.Error, match="is not linear in the gradient"):
+        conversion.convert_training(model.double(), random_batch(0), None)
+
+
 def test_an_unknown_operator_reads_all_rows(monkeypatch):
     packed = assert_same_on_all_rows(Model([cumulative, cumulative], "pooled"), monkeypatch)
     assert packed_layers(packed) == [False, False, True, True]

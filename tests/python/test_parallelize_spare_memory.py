@@ -5,6 +5,7 @@ import itertools
 import pytest
 import torch
 from parallelizing import STRICT, assert_same_script, randn
+from test_convert_dead_rows import library
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -84,10 +85,28 @@ def test_kept_activations_give_pytorchs_values(options):
 
 def test_a_size_counts_as_known_only_after_an_optimizer_step():
     growth, optimizer = CallGrowth(), torch.optim.SGD([torch.zeros(1, requires_grad=True)])
-    assert growth.note(10, False) == UNKNOWN_GROWTH
+    assert growth.note(10, 10, False) == UNKNOWN_GROWTH
     optimizer.step()
-    assert growth.note(10, False) == UNKNOWN_GROWTH  # that was another model's optimizer
+    assert growth.note(10, 10, False) == UNKNOWN_GROWTH  # that was another model's optimizer
     optimizer.step()
-    assert [growth.note(flops, True) for flops in (5, 40, 40, 5)] == [1, 4, 4, 4]
+    assert [growth.note(flops, flops, True) for flops in (5, 40, 40, 5)] == [1, 4, 4, 4]
     optimizer.step()
-    assert growth.note(40, True) == 1
+    assert growth.note(40, 40, True) == 1
+    assert growth.note(20, 80, True) == 2
+
+
+def test_a_batch_with_more_live_rows_counts_as_larger(monkeypatch):
+    def note(*args):
+        found.append(original(*args))
+        return found[-1]
+
+    found, original = [], CallGrowth.note
+    monkeypatch.setattr(CallGrowth, "note", note)
+    model = library("LlamaForCausalLM", use_cache=False)
+    model.gradient_checkpointing_enable()
+    millrace.parallelize(model.train(), parallel={"workers": 1}, train=STRICT)
+    optimizer, ids = torch.optim.AdamW(model.parameters()), torch.arange(4)[:, None].expand(4, 20)
+    for live in (5, 5, 5, 20):
+        model(input_ids=ids, labels=ids.masked_fill(torch.arange(20) >= live, -100)).loss.backward()
+        optimizer.step()
+    assert found[-2] == pytest.approx(1) and found[-1] > 4

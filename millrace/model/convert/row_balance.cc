@@ -15,8 +15,11 @@ namespace {
 
 constexpr double kLeastBalancingGain = 1.02;
 
-// Element i estimates the FLOPs of the samples before sample i.
-std::vector<double> cumulative_row_loads(const Model& model, const Batch& whole) {
+// Element i estimates the FLOPs of the samples before sample i, by each layer's largest set of live
+// rows. That counts equal rows in full, as it must if their samples are in different microbatches.
+// `least` gets the same for all samples, by the smallest sets.
+std::vector<double> cumulative_row_loads(const Model& model, const Batch& whole,
+                                         double* least = nullptr) {
   const int64_t samples = whole.samples();
   Tensors inputs = microbatch_of(model, whole, 0, samples).inputs();
   std::ranges::transform(inputs, inputs.begin(), on_host);
@@ -30,16 +33,17 @@ std::vector<double> cumulative_row_loads(const Model& model, const Batch& whole)
     const Tensors masks = graph->live_rows(inputs);
     const double flops = layer->forward_flops({});
     for (int64_t sample = 0; sample < samples; ++sample) {
-      int64_t live = 0;
-      int64_t all = 0;
+      std::vector<double> shares(masks.empty() ? 1 : 0, 1.0);
       for (const at::Tensor& mask : masks) {
         const int64_t rows = mask.numel() / samples;
         const bool* first = mask.const_data_ptr<bool>() + sample * rows;
-        live += std::count(first, first + rows, true);
-        all += rows;
+        shares.push_back(static_cast<double>(std::count(first, first + rows, true)) /
+                         static_cast<double>(std::max<int64_t>(1, rows)));
       }
-      loads[sample + 1] +=
-          all == 0 ? flops : flops * static_cast<double>(live) / static_cast<double>(all);
+      loads[sample + 1] += flops * std::ranges::max(shares);
+      if (least != nullptr) {
+        *least += flops * std::ranges::min(shares);
+      }
     }
   }
   std::partial_sum(loads.begin(), loads.end(), loads.begin());
@@ -57,6 +61,20 @@ double largest_row_load(const std::vector<double>& cumulative, const std::vector
 }
 
 }  // namespace
+
+std::pair<double, double> live_share_bounds(const Model& model, const Batch& whole) {
+  double all = 0;
+  for (const LayerPtr& layer : model.layers) {
+    all += layer->forward_flops({}) * static_cast<double>(whole.samples());
+  }
+  try {
+    double least = 0;
+    const double most = all > 0 ? cumulative_row_loads(model, whole, &least).back() : 0;
+    return all > 0 ? std::pair(least / all, most / all) : std::pair(1.0, 1.0);
+  } catch (const Error&) {
+    return {0, 1};
+  }
+}
 
 std::vector<int64_t> balanced_sizes(const Model& model, const Batch& whole, int64_t parts) {
   if (parts < 2 || model.converted == nullptr || whole.samples() <= parts ||

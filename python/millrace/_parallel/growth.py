@@ -29,11 +29,14 @@ class CallGrowth:
 
     def __init__(self) -> None:
         self.has_failed = False
-        self._step = self._finished = self._started = 0
+        self._step = 0
+        self._finished = self._least = self._most = 0.0  # the last two are of the calls that have started
 
-    def note(self, flops: int, has_optimizer_state: bool) -> float:
-        """Returns the growth of a call that is about to start."""
+    def note(self, least: float, most: float, has_optimizer_state: bool) -> float:
+        """Takes the bounds of the FLOPs of a call that is about to start, and returns its growth."""
         if self._step != _counter().steps and has_optimizer_state:
-            self._finished = self._started
-        self._step, self._started = _counter().steps, max(self._started, flops)
-        return self._started / self._finished if self._finished and not self.has_failed else UNKNOWN_GROWTH
+            self._finished, self._most = self._least, 0
+        self._step, self._least, self._most = _counter().steps, max(self._least, least), max(self._most, most)
+        return (
+            max(1, self._most / self._finished) if self._finished and not self.has_failed else UNKNOWN_GROWTH
+        )

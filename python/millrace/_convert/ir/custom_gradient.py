@@ -98,9 +98,12 @@ def _is_linear(node: Node, linear: set[Value], varying: set[Value]) -> bool:
     if node.name == "addmm":
         return len(terms) == 2 and terms[0] is node.args[0]
     if traits.has(node.op, Trait.ADDITIVE):
-        numbers = [arg for name, arg in node.named.items() if name in ("self", "other", "value")]
+        summands = [arg for name, arg in node.named.items() if name in ("self", "other", "value", "src")]
         tensors = [value for value in node.inputs if value.dtype.is_floating_point]
-        return len(terms) == len(tensors) and all(isinstance(arg, Value) or arg == 0 for arg in numbers)
+        are_linear = (arg in linear if isinstance(arg, Value) else arg == 0 for arg in summands)
+        return len(terms) == len(tensors) and all(are_linear)
+    if node.named.get("rounding_mode"):
+        return False
     if node.op.is_view or traits.has(node.op, Trait.LINEAR) or node.name.endswith(("div", "_backward")):
         return terms == node.args[:1] and node.results[0].dtype.is_floating_point
     return traits.has(node.op, Trait.PRODUCT) and len(terms) == 1

@@ -249,10 +249,7 @@ class ConvertedCall:
         drawn = sum(map(bool, self._parts)) if self._draws_on_gpu else 0
         earlier = drawn or (len(self._normalized) if mixes and normalizes_parts else 0)
         pending = program.loaded.start(self._tensors, self._inputs, self._seed, earlier or None)
-        if seeded and (growth := program.plan.growth) is not None:
-            factor = growth.note(self._native_flops, self.variant.runtime.workers.has_optimizer_state)
-            self._growth = growth if factor < UNKNOWN_GROWTH else None
-            pending.claim_spare_memory(factor)
+        self._claim_memory(pending, program.plan.growth if seeded else None)
         filled = [samples for samples in pending.sizes if samples]
         if len(filled) < drawn:
             raise Error("its repetition would have fewer microbatches", code="unsupported")
@@ -261,6 +258,18 @@ class ConvertedCall:
             raise Error("its repetition would normalize other microbatches", code="unsupported")
         self._parts, self._normalized = pending.sizes, normalized
         return program, pending
+
+    def _claim_memory(self, pending: PendingCall, growth: CallGrowth | None) -> None:
+        """A call without a ``growth`` keeps nothing, but a larger one may need what others have kept."""
+        runtime, flops = self.variant.runtime, self._native_flops
+        if growth is not None:
+            least, most = pending.live_shares()
+            factor = growth.note(least * flops, most * flops, runtime.workers.has_optimizer_state)
+            self._growth = growth if factor < UNKNOWN_GROWTH else None
+            pending.claim_spare_memory(factor)
+            runtime.other_calls = runtime.other_calls or CallGrowth()
+        elif runtime.other_calls and runtime.other_calls.note(flops, flops, True) > 1:
+            pending.claim_spare_memory(UNKNOWN_GROWTH)
 
     def add_to_pending(self, seeds: Values, keeps_graph: bool, accumulates: Callable[[], bool]) -> bool:
         """Leaves the weights' gradients with the workers, if it can. Otherwise ``backward`` must follow.

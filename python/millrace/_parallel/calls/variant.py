@@ -90,6 +90,7 @@ class Runtime:
     report: Report
     chains: Chains = field(default_factory=Chains)
     mismatch: str = ""  # a difference from PyTorch that a repeated check found; all calls then run in Python
+    other_calls: CallGrowth | None = None  # those that keep no activations, once some call may
 
     def cpu_share(self, device: torch.device) -> float:
         """Returns the script's CPU's share of a call whose weights report this device."""

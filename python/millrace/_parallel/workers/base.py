@@ -31,6 +31,9 @@ class PendingCall(Protocol):
     traces: list[object]  # of the last phase; this and the next are as in PhaseTrace
     lanes: Mapping[int, Lane]
 
+    def live_shares(self) -> tuple[float, float]:
+        """Returns the least and the most of its FLOPs that skipping rows leaves."""
+
     def claim_spare_memory(self, growth: float) -> None:
         """Lets the first phase keep activations that its plan would recompute."""
 

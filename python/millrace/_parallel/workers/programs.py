@@ -97,13 +97,15 @@ class FleetCall:
         self._native = _native.Call(program.native, tensors, inputs, list(shares), seed, max_filled)
         self.sizes, self.runs_on_caller = self._native.sizes, program.native.runs_on_caller()
         self.traces: list[object] = []
-        self._growth = 0.0
+        self._claim: dict[str, float] = {}
         forget_with(self, program.links, self._number)
 
     def claim_spare_memory(self, growth: float) -> None:
-        processes = self._loaded.fleet.job.processes_on_host() * world.processes_on_host()
-        self._growth = growth
-        self._native.claim_spare_memory(growth, processes)
+        self._claim = {"growth": growth, "jobs": (jobs := world.processes_on_host())}
+        self._native.claim_spare_memory(growth, jobs * self._loaded.fleet.job.processes_on_host())
+
+    def live_shares(self) -> tuple[float, float]:
+        return self._native.live_shares()
 
     def _queue_start(
         self, link: WorkerLink, tensors: dict[str, Ref], inputs: list[Ref], **others: object
@@ -122,7 +124,7 @@ class FleetCall:
         program, fleet = self._loaded, self._loaded.fleet
         for link in program.links:
             link.flush()
-        command = {"do": "run", "call": self._number, "phase": int(phase), "growth": self._growth}
+        command = {"do": "run", "call": self._number, "phase": int(phase), **self._claim}
         failures: list[Exception] = []
         self.traces = []
         try:

@@ -58,6 +58,9 @@ class ThreadCall:
         self.traces: list[object] = []
         self.lanes: Mapping[int, Lane] = {}
 
+    def live_shares(self) -> tuple[float, float]:
+        return self._native.live_shares()
+
     def claim_spare_memory(self, growth: float) -> None:
         self._native.claim_spare_memory(growth, world.processes_on_host())
 

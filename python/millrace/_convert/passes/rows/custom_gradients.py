@@ -14,7 +14,7 @@ _SUMS = ("addmm", "mm", "sum")
 _RESHAPES = ("expand", "reshape")
 
 
-class _MixesRows(Exception):
+class _CannotPack(Exception):
     pass
 
 
@@ -35,7 +35,7 @@ def custom_operands(marker: Node, axes: Axes, grid: Grid) -> list[Operand] | Non
             if (own := rows.axes_of(value))
         ]
         _check_backward(*_in_outer_sizes(op, sizes.product(grid)), rows)
-    except _MixesRows:
+    except _CannotPack:
         return None
     return operands
 
@@ -54,7 +54,7 @@ def _in_outer_sizes(op: CustomGradient, count: sizes.Expr) -> tuple[list[Node], 
 
     def resized(shape: sizes.Shape) -> sizes.Shape:
         if any(sizes.symbols(size) and code_of(size) not in given for size in shape):
-            raise _MixesRows
+            raise _CannotPack
         return tuple(count if sizes.symbols(size) else size for size in shape)
 
     copies = {value: Value(value.dtype, value.shape) for value in (*op.reads, *seeds)}
@@ -76,7 +76,7 @@ class _MergedRows:
     def axes_of(self, value: Value) -> Axes | None:
         dims = [dim for dim, size in enumerate(value.shape) if sizes.symbols(size)]
         if len(dims) > 1 or not all(self.is_count(value.shape[dim]) for dim in dims):
-            raise _MixesRows
+            raise _CannotPack
         return tuple(Axis(dims[0], step) for step in self._steps) if dims else None
 
 
@@ -87,17 +87,17 @@ def _check_backward(nodes: list[Node], seeds: list[Value], rows: _MergedRows) ->
         given = {value: own for value in node.inputs if (own := rows.axes_of(value))}
         axes, *others = map(rows.axes_of, node.results)
         if node.is_extension or any(each != axes for each in others) or _uses_count_as_number(node):
-            raise _MixesRows
+            raise _CannotPack
         if axes is None:
             if given and (node.name not in _SUMS or varying.isdisjoint(given)):
-                raise _MixesRows
+                raise _CannotPack
             summed.update(node.results if given or not summed.isdisjoint(node.inputs) else ())
         elif not summed.isdisjoint(node.inputs):
-            raise _MixesRows
+            raise _CannotPack
         elif given or not traits.has(node.op, Trait.FILL):
             operands = row_operands(node, axes, rows.grid)
             if operands is None or {each.value: each.axes for each in operands} != given:
-                raise _MixesRows
+                raise _CannotPack
 
 
 def _uses_count_as_number(node: Node) -> bool:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 import torch
 
 from ...ir import sizes
+from ...ir.custom_gradient import CustomGradient
 from ...ir.graph import Node, Value
 from ...ir.operators import millrace
 from ..cuts import Layer
@@ -46,7 +47,7 @@ class _Proof:
         values = (*node.inputs, *node.results)
         if node.results[0] in self._known or not any(sizes.has_batch(value.shape) for value in values):
             return
-        if _narrows_float64(node):
+        if _rounds_coarsely(node):
             raise _MayDiffer
         own = self._liveness.nodes.get(node)
         if node.name == "embedding":
@@ -96,10 +97,13 @@ class _Proof:
         )
 
 
-def _narrows_float64(node: Node) -> bool:
-    """Such a cast rounds a sum of gradients otherwise than its terms, by far more than float64 does."""
-    is_cast = node.name == "_to_copy" and node.results[0].dtype.is_floating_point
-    return is_cast and node.args[0].dtype == torch.float64 != node.results[0].dtype
+def _rounds_coarsely(node: Node) -> bool:
+    """Whether a cast may round a sum of gradients far more coarsely than the model's own dtype would."""
+    if isinstance(node.op, CustomGradient):
+        return any(map(_rounds_coarsely, node.op.nodes))
+    if node.name != "_to_copy" or not (dtype := node.results[0].dtype).is_floating_point:
+        return False
+    return dtype.itemsize == 1 or node.args[0].dtype == torch.float64 != dtype
 
 
 def share_equal_rows(liveness: Liveness, layers: Sequence[Layer]) -> None:
@@ -127,7 +131,7 @@ def share_equal_rows(liveness: Liveness, layers: Sequence[Layer]) -> None:
         dims = [dim for each in inputs for dim in each[1:]]
         masks, causal = [mask for mask, _ in attentions], [int(flag) for _, flag in attentions]
         args = [rows.live, [each.value for each in inputs], dims, masks, causal]
-        results = [Value(torch.int64, rows.grid), Value(torch.bool, rows.grid)]
+        results: list[Value | None] = [Value(torch.int64, rows.grid), Value(torch.bool, rows.grid)]
         sources, computed = liveness.known.add(Node(millrace.equal_rows.default, args, results))
         result = liveness.sets.of_mask(computed, rows.origins)
         result.sources = sources
