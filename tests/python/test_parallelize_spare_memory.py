@@ -5,7 +5,6 @@ import itertools
 import pytest
 import torch
 from parallelizing import STRICT, assert_same_script, randn
-from test_convert_dead_rows import library
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
@@ -44,6 +43,15 @@ class Block(nn.Module):
 
     def forward(self, x):
         return x + self.down(self.between(self.up(x)).sin())
+
+
+class Tagger(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embedding, self.blocks = nn.Embedding(4, 8).double(), Checkpointed(blocks=2)
+
+    def forward(self, ids, labels):
+        return nn.functional.cross_entropy(self.blocks(self.embedding(ids)).flatten(0, 1), labels.flatten())
 
 
 def steps(model, count):
@@ -102,11 +110,9 @@ def test_a_batch_with_more_live_rows_counts_as_larger(monkeypatch):
 
     found, original = [], CallGrowth.note
     monkeypatch.setattr(CallGrowth, "note", note)
-    model = library("LlamaForCausalLM", use_cache=False)
-    model.gradient_checkpointing_enable()
-    millrace.parallelize(model.train(), parallel={"workers": 1}, train=STRICT)
+    model = millrace.parallelize(Tagger(), parallel={"workers": 1}, train=STRICT)
     optimizer, ids = torch.optim.AdamW(model.parameters()), torch.arange(4)[:, None].expand(4, 20)
     for live in (5, 5, 5, 20):
-        model(input_ids=ids, labels=ids.masked_fill(torch.arange(20) >= live, -100)).loss.backward()
+        model(ids, ids.masked_fill(torch.arange(20) >= live, -100)).backward()
         optimizer.step()
-    assert found[-2] == pytest.approx(1) and found[-1] > 4
+    assert found[-2] == pytest.approx(1) and found[-1] == pytest.approx(4)
