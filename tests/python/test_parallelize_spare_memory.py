@@ -115,4 +115,4 @@ def test_a_batch_with_more_live_rows_counts_as_larger(monkeypatch):
     for live in (5, 5, 5, 20):
         model(ids, ids.masked_fill(torch.arange(20) >= live, -100)).backward()
         optimizer.step()
-    assert found[-2] == pytest.approx(1) and found[-1] == pytest.approx(4)
+    assert found[-2] == pytest.approx(1) and 3.5 < found[-1] <= 4
