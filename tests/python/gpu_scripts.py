@@ -381,8 +381,7 @@ def under_trl(**options):
     millrace.release(model)
     assert_close(ours, theirs, rtol=2e-3, atol=0)
     assert plan.native_share == 1 and not plan.fallbacks, plan
-    # With several microbatches, activation checkpointing repeats the head's forward pass too.
-    assert found["launches"] == (2 if plan.microbatches == 1 else 3 * plan.microbatches), found
+    assert found["launches"] == 2 * plan.microbatches, found  # nothing is recomputed
     assert found["aten::addmm.dtype_out"], found
     return found, expected, plan
 
