@@ -19,7 +19,7 @@ class _CannotPack(Exception):
 
 
 def custom_operands(marker: Node, axes: Axes, grid: Grid) -> list[Operand] | None:
-    """Is to a ``CustomGradient`` what ``row_operands`` is to an operator."""
+    """Finds the operands with rows. None unless the backward pass keeps rows apart."""
     op = marker.op
     assert isinstance(op, CustomGradient)
     rows = _MergedRows(axes, grid)
