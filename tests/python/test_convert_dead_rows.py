@@ -197,8 +197,9 @@ def test_rows_stay_dead_only_through_a_backward_pass_that_keeps_them_apart(chang
     [
         lambda gradient, rows: gradient + (rows[:, 0] > 0),
         lambda gradient, rows: gradient.div(0.3, rounding_mode="trunc"),
+        lambda gradient, rows: torch.stack([gradient, rows[:, 0] > 0]).sum(0),
     ],
-    ids=["affine", "rounding"],
+    ids=["affine", "rounding", "stacked"],
 )
 def test_a_backward_pass_that_only_looks_linear_is_noticed(change):
     model = Model([], "tokens")

@@ -15,9 +15,11 @@ from torch import Tensor
 from ... import _torch
 from ..rejection import unsupported
 from . import traits
-from .graph import Node, Value, dependents, replay, to_json
+from .graph import Node, Value, dependents, leaves, replay, to_json
 from .sizes import Expr
 from .traits import Trait
+
+_SUMMANDS = ("self", "other", "value", "values", "src", "source", "tensors")  # of additive operators
 
 
 class CustomGradient:
@@ -98,7 +100,7 @@ def _is_linear(node: Node, linear: set[Value], varying: set[Value]) -> bool:
     if node.name == "addmm":
         return len(terms) == 2 and terms[0] is node.args[0]
     if traits.has(node.op, Trait.ADDITIVE):
-        summands = [arg for name, arg in node.named.items() if name in ("self", "other", "value", "src")]
+        summands = leaves([arg for name, arg in node.named.items() if name in _SUMMANDS])
         tensors = [value for value in node.inputs if value.dtype.is_floating_point]
         are_linear = (arg in linear if isinstance(arg, Value) else arg == 0 for arg in summands)
         return len(terms) == len(tensors) and all(are_linear)
