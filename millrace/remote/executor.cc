@@ -1,10 +1,9 @@
 #include "millrace/remote/executor.h"
 
-#include <sys/resource.h>
-
 #include <utility>
 
 #include "millrace/base/heap.h"
+#include "millrace/base/host_memory.h"
 #include "millrace/base/value_list.h"
 #include "millrace/call/call_trace.h"
 #include "millrace/call/profile.h"
@@ -64,12 +63,6 @@ bool belongs_to_world(const Command& command) {
          std::holds_alternative<StartCall>(command) || is_collective(command);
 }
 
-int64_t peak_resident_bytes() {
-  rusage usage{};
-  ::getrusage(RUSAGE_SELF, &usage);
-  return int64_t{usage.ru_maxrss} * 1024;
-}
-
 Value trace_as_text(const Trace& trace) { return Value::of(to_json(to_value(trace), -1)); }
 
 }  // namespace
@@ -95,7 +88,7 @@ std::optional<std::string> Executor::obey(std::string_view message) {
   Value header;
   header.set("number", Value::of(batch.number));
   header.set("answers", std::move(answers_));
-  header.set("peak_bytes", Value::of(peak_resident_bytes()));
+  header.set("peak_bytes", Value::of(static_cast<int64_t>(peak_resident_bytes())));
   if (error_) {
     header.set("error", *std::exchange(error_, std::nullopt));
   }
