@@ -18,8 +18,11 @@ struct Heads {
   int64_t head_stride = 0;
   int64_t row_stride = 0;
 
+  int64_t offset(int64_t sample, int64_t head, int64_t index) const {
+    return sample * sample_stride + head * head_stride + index * row_stride;
+  }
   Float* row(int64_t sample, int64_t head, int64_t index) const {
-    return data + sample * sample_stride + head * head_stride + index * row_stride;
+    return data + offset(sample, head, index);
   }
 };
 

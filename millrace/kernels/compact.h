@@ -4,6 +4,7 @@
 #include <array>
 #include <cstdint>
 
+#include "millrace/kernels/float_format.h"
 #include "millrace/kernels/kernel.h"
 #include "millrace/kernels/matmul.h"
 #include "millrace/kernels/threads.h"
@@ -107,8 +108,6 @@ constexpr int64_t compact_bytes(CompactFormat format, int64_t count, int64_t blo
   return (count + block.elements - 1) / block.elements * block.bytes;
 }
 
-enum class Rounding { kNone, kBfloat16, kFloat16 };
-
 struct CompactMatrix {
   CompactFormat format = CompactFormat::kBfloat16;
   const uint8_t* data = nullptr;
@@ -117,7 +116,7 @@ struct CompactMatrix {
   int64_t offset = 0;        // elements to skip in each stored row; a multiple of kCompactAlignment
   int64_t block_elements = 0;  // see compact_block()
   // Decoded values are rounded to these in turn, as a cast of the decoded matrix would round them.
-  std::array<Rounding, 2> roundings = {};
+  std::array<FloatFormat, 2> roundings = {};
 
   CompactMatrix from(int64_t row, int64_t column) const {
     CompactMatrix part = *this;

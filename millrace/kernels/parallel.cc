@@ -61,7 +61,8 @@ void parallel_compact_matmul(const Threads& threads, const Matmul& product,
 void parallel_pointwise(const Threads& threads, std::span<const PointwiseValue> program,
                         int64_t count) {
   constexpr int64_t kElementAlignment = 512;
-  for_ranges(threads, {count, kElementFlops, kElementAlignment},
+  const int64_t width = reduced_width(program);
+  for_ranges(threads, {count, kElementFlops, width > 0 ? width : kElementAlignment},
              [&](WorkRange range) { pointwise_range(program, range.first, range.end()); });
 }
 

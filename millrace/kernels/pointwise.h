@@ -1,6 +1,6 @@
 // Chains of pointwise operations, computed chunk by chunk so that intermediates stay in the cache.
 //
-// Each operation rounds its result to float32. An element's bits therefore depend neither on its
+// Each operation rounds its result to its format. An element's bits therefore depend neither on its
 // position nor on the other operations of the program.
 #pragma once
 
@@ -10,6 +10,7 @@
 #include <variant>
 #include <vector>
 
+#include "millrace/kernels/float_format.h"
 #include "millrace/kernels/kernel.h"
 #include "millrace/kernels/philox.h"
 
@@ -26,6 +27,8 @@ enum class PointwiseOp {
   kCube,  // (a * a) * a
   kLess,
   kLessEqual,
+  kEqual,
+  kNot,
   kSelect,  // a ? b : c
   kRelu,
   kThresholdBackward,  // b <= c ? 0 : a
@@ -40,10 +43,24 @@ enum class PointwiseOp {
   kGeluBackward,
   kTanhGelu,
   kTanhGeluBackward,
+  kExp,
 };
 
 // Whether IEEE 754 defines the result, so that every implementation gives the same bits.
 constexpr bool is_exact(PointwiseOp op) { return op < PointwiseOp::kTanh; }
+constexpr bool gives_booleans(PointwiseOp op) {
+  return op >= PointwiseOp::kLess && op <= PointwiseOp::kNot;
+}
+
+enum class ReductionOp { kSum, kMaximum };
+
+// One element per row of an earlier value. No operation can read it. All reductions of a program
+// have the same width.
+struct RowReduction {
+  ReductionOp op = ReductionOp::kSum;
+  std::size_t operand = 0;
+  int64_t width = 1;
+};
 
 struct PointwiseOperation {
   PointwiseOp op = PointwiseOp::kCopy;
@@ -55,19 +72,24 @@ struct StridedArray {
     int64_t size = 1;
     int64_t stride = 0;  // 0 broadcasts
   };
-  std::variant<const float*, const bool*> data;
-  std::vector<Extent> extents;  // at least one, the innermost first
+  std::variant<const void*, const bool*> data;  // numbers are in the value's format
+  std::vector<Extent> extents;                  // at least one, the innermost first
 };
 
 struct PointwiseValue {
-  std::variant<float, StridedArray, UniformDraws, PointwiseOperation> source;
-  // Where an operation or draw is stored, if anywhere. It may overwrite a contiguous array that no
-  // later operation reads.
-  float* floats = nullptr;
+  std::variant<float, StridedArray, UniformDraws, PointwiseOperation, RowReduction> source;
+  // Where an operation, reduction or draw is stored, if anywhere. It may overwrite a contiguous
+  // array that no later operation reads.
+  void* floats = nullptr;
   bool* booleans = nullptr;
+  FloatFormat format = FloatFormat::kFloat32;
 };
 
-// Computes the elements from `begin` to before `end` of each value.
+// Returns the width of the program's reductions, or 0 if it has none.
+int64_t reduced_width(std::span<const PointwiseValue> program);
+
+// Computes the elements from `begin` to before `end` of each value. With reductions, these must be
+// whole rows.
 MILLRACE_KERNEL(pointwise_range,
                 void(std::span<const PointwiseValue> program, int64_t begin, int64_t end));
 

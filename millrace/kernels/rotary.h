@@ -5,6 +5,7 @@
 #include <cstdint>
 
 #include "millrace/kernels/attention.h"
+#include "millrace/kernels/float_format.h"
 #include "millrace/kernels/kernel.h"
 #include "millrace/kernels/threads.h"
 
@@ -13,12 +14,13 @@ namespace millrace::kernels {
 // output = input * cos + turned * sin, where each pair (a, b) of a row is turned into (-b, a).
 struct Rotary {
   std::array<int64_t, 4> sizes = {};  // the last is even
-  Heads<const float> input;
+  Heads<const void> input;
   Heads<const float> cos;
   Heads<const float> sin;
-  Heads<float> output;
+  Heads<void> output;
   bool interleaved = false;  // pairs are neighbours; otherwise they are half a row apart
   bool transposed = false;   // the transpose of that linear map, for the gradient
+  FloatFormat format = FloatFormat::kFloat32;  // of the input and the output
 };
 
 // `range` counts through the first two dimensions.

@@ -3,6 +3,7 @@
 
 #include <cstdint>
 
+#include "millrace/kernels/float_format.h"
 #include "millrace/kernels/kernel.h"
 #include "millrace/kernels/threads.h"
 
@@ -11,20 +12,21 @@ namespace millrace::kernels {
 struct RowNorm {
   int64_t rows = 0;
   int64_t width = 0;
-  const float* input = nullptr;
+  const void* input = nullptr;
   const float* weight = nullptr;  // may be null
   // Per row. The forward pass writes them.
   float* means = nullptr;  // null for RMS normalization
   float* inverse_deviations = nullptr;
+  FloatFormat format = FloatFormat::kFloat32;  // of the input, the output and their gradients
 };
 
 // `bias` may be null.
 MILLRACE_KERNEL(row_norm_forward, void(const RowNorm& norm, const float* bias, float epsilon,
-                                       float* output, WorkRange rows));
-MILLRACE_KERNEL(row_norm_backward, void(const RowNorm& norm, const float* gradient,
-                                        float* input_gradient, WorkRange rows));
-// Either result may be null. That of the bias is the sum of the rows, and needs only `norm`'s
-// sizes.
+                                       void* output, WorkRange rows));
+MILLRACE_KERNEL(row_norm_backward, void(const RowNorm& norm, const void* gradient,
+                                        void* input_gradient, WorkRange rows));
+// Only for float32. Either result may be null. That of the bias is the sum of the rows, and needs
+// only `norm`'s sizes.
 MILLRACE_KERNEL(row_norm_weight_gradients,
                 void(const RowNorm& norm, const float* gradient, float* of_weight, float* of_bias,
                      WorkRange columns));

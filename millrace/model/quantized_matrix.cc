@@ -37,11 +37,8 @@ at::Tensor new_codes(int64_t rows, int64_t row_bytes) {
   return at::from_blob(memory, {rows, row_bytes}, unmap, at::dtype(at::kByte));
 }
 
-kernels::Rounding kernel_rounding(std::optional<at::ScalarType> dtype) {
-  if (!dtype) {
-    return kernels::Rounding::kNone;
-  }
-  return dtype == at::kHalf ? kernels::Rounding::kFloat16 : kernels::Rounding::kBfloat16;
+kernels::FloatFormat kernel_rounding(std::optional<at::ScalarType> dtype) {
+  return float_format(dtype.value_or(at::kFloat));
 }
 
 }  // namespace

@@ -98,7 +98,7 @@ TEST(CompactKernels, ProductsHaveTheBitsOfTheDecodedMatrix) {
       const bool is_any = i % 2 == 0 && !has_any_block(format);
       bytes[i] = static_cast<uint8_t>(is_any ? draws.between(0, 255) : draws.between(56, 63));
     }
-    const auto rounding = [&draws] { return static_cast<Rounding>(draws.between(0, 2)); };
+    const auto rounding = [&draws] { return static_cast<FloatFormat>(draws.between(0, 2)); };
     const CompactMatrix right{
         format, bytes.data(), row_bytes, transposed, 0, block, {rounding(), rounding()}};
     const std::vector<float> left = draws.floats(size.rows * size.depth);

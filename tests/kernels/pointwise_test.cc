@@ -6,6 +6,7 @@
 #include <limits>
 #include <map>
 #include <numbers>
+#include <numeric>
 #include <vector>
 
 namespace millrace::kernels {
@@ -33,6 +34,7 @@ std::map<Op, double> pointwise_references(double a, double b, double c) {
           {Op::kCube, static_cast<float>(a * a) * a},
           {Op::kLess, a < b},
           {Op::kLessEqual, a <= b},
+          {Op::kEqual, a == b},
           {Op::kSelect, a != 0 ? b : c},
           {Op::kRelu, std::max(a, 0.0)},
           {Op::kThresholdBackward, b <= c ? 0 : a},
@@ -111,6 +113,61 @@ TEST(PointwiseKernel, ActivationsKeepNan) {
   for (const InstructionSet set : instruction_sets()) {
     for (const Op op : {Op::kRelu, Op::kTanh, Op::kSigmoid, Op::kSilu, Op::kGelu, Op::kTanhGelu}) {
       EXPECT_TRUE(std::isnan(one_operation(set, op, nan, nan, nan)[0])) << static_cast<int>(op);
+    }
+  }
+}
+
+TEST(PointwiseKernel, ExpCoversTheRangeOfFloat32) {
+  Floats x = {-INFINITY, INFINITY};
+  for (int i = -1300; i < 1300; ++i) {
+    x.push_back(static_cast<float>(i) * 0.1001F);
+  }
+  for (const InstructionSet set : instruction_sets()) {
+    const Floats found = one_operation(set, Op::kExp, x, x, x);
+    for (std::size_t i = 0; i < x.size(); ++i) {
+      ASSERT_FLOAT_EQ(found[i], std::exp(x[i])) << name_of(set) << ", " << x[i];
+    }
+  }
+}
+
+TEST(PointwiseKernel, CopiesEveryNumberOf16Bits) {
+  std::vector<uint16_t> all(65536);
+  std::ranges::iota(all, 0);
+  for (const InstructionSet set : instruction_sets()) {
+    for (const FloatFormat format : {FloatFormat::kBfloat16, FloatFormat::kFloat16}) {
+      std::vector<uint16_t> copied(all.size(), 7);
+      const std::vector<PointwiseValue> program = {
+          {StridedArray{all.data(), {{65536, 1}}}, nullptr, nullptr, format},
+          {PointwiseOperation{Op::kCopy, {0}}, copied.data(), nullptr, format}};
+      pointwise_range.on(set)(program, 0, 65535);
+      const int infinity = format == FloatFormat::kFloat16 ? 0x7c00 : 0x7f80;
+      const auto is_nan = [infinity](uint16_t bits) { return (bits & 0x7fff) > infinity; };
+      for (std::size_t i = 0; i + 1 < all.size(); ++i) {
+        ASSERT_TRUE(is_nan(all[i]) ? is_nan(copied[i]) : copied[i] == all[i]) << name_of(set) << i;
+      }
+      EXPECT_EQ(copied.back(), 7);
+    }
+  }
+}
+
+TEST(PointwiseKernel, ReducesRows) {
+  constexpr int64_t kRows = 3;
+  for (const InstructionSet set : instruction_sets()) {
+    for (const int64_t width : {1, 70, 512, 1237}) {
+      const Floats x = normal_floats(RandomKey(6), kRows * width, 1);
+      Floats sums(kRows);
+      Floats maxima(kRows);
+      const std::vector<PointwiseValue> program = {
+          array_value(x),
+          {RowReduction{ReductionOp::kSum, 0, width}, sums.data()},
+          {RowReduction{ReductionOp::kMaximum, 0, width}, maxima.data()}};
+      pointwise_range.on(set)(program, width, kRows * width);
+      pointwise_range.on(set)(program, 0, width);
+      for (int64_t i = 0; i < kRows; ++i) {
+        const auto row = std::span(x).subspan(i * width, width);
+        EXPECT_NEAR(sums[i], std::accumulate(row.begin(), row.end(), 0.0), 1e-5);
+        EXPECT_EQ(maxima[i], std::ranges::max(row));
+      }
     }
   }
 }

@@ -24,7 +24,7 @@ struct ExactRowNorm {
       return norm.weight == nullptr ? 1.0 : norm.weight[j];
     };
     for (int64_t i = 0; i < norm.rows; ++i) {
-      const float* x = norm.input + i * norm.width;
+      const float* x = static_cast<const float*>(norm.input) + i * norm.width;
       const float* g = gradient + i * norm.width;
       const double mean = norm.means == nullptr ? 0 : mean_of([&](int64_t j) { return x[j]; });
       const double deviation =

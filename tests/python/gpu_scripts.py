@@ -345,7 +345,7 @@ class CountedKernel:
         return launch
 
 
-def under_trl(**options):
+def under_trl(sizes=None, **options):
     """Returns the last step's counts with and without the line, and the explanation."""
     import datasets
     import transformers
@@ -374,7 +374,7 @@ def under_trl(**options):
     library, steps = sys.modules["trl.kernels.chunked_logprob"], []
     kernels = CountedKernel(library._forward_tile), CountedKernel(library._backward_tile)
     library._forward_kernel, library._backward_kernel = kernels
-    plain = adapted(language_model(num_hidden_layers=3))
+    plain = adapted(language_model(num_hidden_layers=3, **sizes or {}))
     model = millrace.parallelize(copy.deepcopy(plain), **QUIET, **options)
     (ours, found), (theirs, expected) = fine_tune(model), fine_tune(plain)
     plan = millrace.explain(model)
@@ -389,6 +389,64 @@ def under_trl(**options):
 @scenario(QUICK)
 def trl_keeps_its_kernels():
     assert_costs_no_more(*under_trl(devices="all"))
+
+
+PACKED = {"hidden_size": 64, "vocab_size": 1 << 17}  # enough weights for a GPU to skip rows
+
+
+class OnlyLoss(nn.Module):
+    """Logits that are returned from the script's GPU count as read."""
+
+    def __init__(self, model):
+        super().__init__()
+        self.model = model
+
+    def forward(self, **batch):
+        return self.model(**batch, use_cache=False).loss
+
+
+def padded(device):
+    """A third of the rows are padding, and all samples begin alike."""
+    tokens = torch.randint(3, VOCABULARY, (4, 12), generator=torch.Generator().manual_seed(0))
+    tokens[:, :3] = tokens[0, :3].clone()
+    mask = torch.arange(12) < torch.tensor([[12], [9], [6], [5]])
+    batch = {"input_ids": tokens, "attention_mask": mask.long(), "labels": tokens.where(mask, -100)}
+    return lambda model: model(**{name: each.to(device) for name, each in batch.items()})
+
+
+def skips_rows(inputs):
+    found, expected, _ = compare(OnlyLoss(language_model(**PACKED)), padded, inputs, devices=GPUS[:1])
+    assert found["product_flops"] < 0.6 * expected["product_flops"], (found, expected)
+    assert found["host_waits"] <= expected["host_waits"] + (inputs == "cuda"), (found, expected)
+    assert found["masked_attention"] == 2, found
+
+
+@scenario(QUICK)
+def rows_are_skipped():
+    skips_rows("cuda")
+
+
+@scenario(SLOW)
+def rows_of_a_batch_on_the_host_need_no_wait():
+    skips_rows("cpu")
+
+
+@scenario(SLOW)
+def packed_rows_keep_fused_dropout():
+    model = language_model("GPT2", **PACKED | {"hidden_size": 128})
+    for module in model.modules():
+        if isinstance(module, nn.Dropout):
+            module.p = 0.1
+    found = train(millrace.parallelize(OnlyLoss(model), **QUIET, devices=GPUS[:1]), padded("cuda"))
+    assert found.losses.isfinite().all() and found.counts["aten::index_select"], found
+    assert found.counts["aten::_fused_dropout"] == 5, found
+
+
+@scenario(SLOW)
+def trl_skips_rows():
+    found, expected, _ = under_trl({"hidden_size": 768, "intermediate_size": 1536}, devices=GPUS[:1])
+    assert found["aten::index_select"] and found["operator_calls"] <= expected["operator_calls"], found
+    assert found["host_waits"] <= expected["host_waits"] + 1, (found, expected)
 
 
 @scenario(SLOW)

@@ -62,6 +62,14 @@ def take_events():
     return [(process, device, kind, rest) for process, _, device, kind, *rest in map(str.split, lines)]
 
 
+def _product_flops(details):
+    if details[0].partition(".")[0] not in ("aten::mm", "aten::addmm", "aten::addmm_"):
+        return 0
+    factors = details[1:3] if details[0].startswith("aten::mm") else details[2:4]
+    (rows, depth), (_, columns) = (json.loads(each[each.index("[") :]) for each in factors)
+    return 2 * rows * depth * columns
+
+
 def take_counts():
     """Since the last call: operators in all and by name, the host's waits, and the bytes that were copied."""
     counts = Counter()
@@ -69,6 +77,7 @@ def take_counts():
         assert kind != "launch", f"the simulator cannot compute {details}"
         if kind == "operator":
             counts.update(["operator_calls", details[0]])
+            counts["product_flops"] += _product_flops(details)
             counts["masked_attention"] += details[0].endswith("efficient_attention") and len(details) > 4
             counts["grouped_attention"] += details[0].endswith("flash_attention") and details[1] != details[2]
         elif kind == "wait":

@@ -3,7 +3,7 @@
 #include <bit>
 #include <cmath>
 
-#include "millrace/kernels/simd/vector.h"
+#include "millrace/kernels/simd/float_formats.h"
 
 namespace millrace::kernels::MILLRACE_TARGET {
 namespace {
@@ -15,38 +15,6 @@ float widen_bfloat16(uint16_t bits) { return std::bit_cast<float>(uint32_t{bits}
 
 uint16_t round_to_bfloat16(float value) {
   return static_cast<uint16_t>((std::bit_cast<uint32_t>(value) + 0x8000) >> 16);
-}
-
-uint16_t load_uint16(const uint8_t* from) {
-  uint16_t bits = 0;
-  std::memcpy(&bits, from, sizeof(bits));
-  return bits;
-}
-
-// Loads 16 bits into the upper half of each lane.
-IntVector load_16_bit_lanes(const uint8_t* from) {
-#if defined(__AVX512F__)
-  const __m256i bits = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(from));
-  return IntVector(_mm512_maskz_cvtepu16_epi32(0xffff, bits)) << 16;
-#elif defined(__AVX2__)
-  const __m128i bits = _mm_loadu_si128(reinterpret_cast<const __m128i*>(from));
-  return IntVector(_mm256_cvtepu16_epi32(bits)) << 16;
-#else
-  IntVector lanes{};
-  for (int64_t i = 0; i < kLanes; ++i) {
-    lanes[i] = load_uint16(from + 2 * i);
-  }
-  return lanes << 16;
-#endif
-}
-
-Vector widen_float16(IntVector bits) {
-  constexpr int32_t kExponentOffset = (127 - 15) << 23;
-  const IntVector magnitude = (bits & INT32_MAX) >> 3;
-  const IntVector normal = magnitude + kExponentOffset;
-  const auto subnormal = IntVector(__builtin_convertvector(magnitude, Vector) * 0x1p-37F);
-  const IntVector finite = magnitude < (1 << 23) ? subnormal : normal;
-  return Vector((magnitude < (31 << 23) ? finite : normal + kExponentOffset) | (bits & INT32_MIN));
 }
 
 Vector load_float16_scale(const uint8_t* from) {
@@ -244,37 +212,6 @@ Vector decode_across_blocks(const CompactMatrix& matrix, const uint8_t* row, int
   return (is_fp8 ? widen_float8(codes) : bnb_levels(matrix.format, codes)) * scales;
 }
 
-template <CompactFormat kFormat>
-[[gnu::always_inline]] inline Vector decode_16_bits(const uint8_t* from, int64_t count) {
-  uint8_t padded[2 * kLanes] = {};
-  if (count < kLanes) {
-    std::copy_n(from, 2 * count, padded);
-    from = padded;
-  }
-  const IntVector bits = load_16_bit_lanes(from);
-  return kFormat == CompactFormat::kFloat16 ? widen_float16(bits) : Vector(bits);
-}
-
-// Rounds to the nearest value of the narrower type, and ties to even.
-[[gnu::always_inline]] inline Vector round_to(Rounding rounding, Vector values) {
-  constexpr int32_t kInfinity = 255 << 23;
-  if (rounding == Rounding::kNone) {
-    return values;
-  }
-  const IntVector magnitude = IntVector(values) & INT32_MAX;
-  if (rounding == Rounding::kBfloat16) {
-    const IntVector bits = IntVector(magnitude > kInfinity ? broadcast(NAN) : values);
-    return Vector((bits + 0x7fff + ((bits >> 16) & 1)) & ~0xffff);
-  }
-  // The sum with this power of two has the spacing that float16 has at the value.
-  const Vector power = Vector(magnitude & kInfinity);
-  const Vector shift =
-      (power > 0x1p15F ? broadcast(0x1p15F) : maximum(power, broadcast(0x1p-14F))) * 0x1p13F;
-  const Vector rounded = (Vector(magnitude) + shift) - shift;
-  return Vector(IntVector(rounded > 65504.0F ? broadcast(INFINITY) : rounded) |
-                (IntVector(values) & INT32_MIN));
-}
-
 // Goes down a few rows at a time, which share the position in their blocks.
 template <CompactFormat kFormat>
 void decode_rows_of(const CompactMatrix matrix, int64_t rows, int64_t count, float* to,
@@ -289,8 +226,10 @@ void decode_rows_of(const CompactMatrix matrix, int64_t rows, int64_t count, flo
       for (int64_t i = first; i < std::min(rows, first + kRowsAtOnce); ++i) {
         const uint8_t* row = matrix.data + i * matrix.stride_bytes;
         Vector values{};
-        if constexpr (kFormat == CompactFormat::kBfloat16 || kFormat == CompactFormat::kFloat16) {
-          values = decode_16_bits<kFormat>(row + block_start, lanes);
+        if constexpr (kFormat == CompactFormat::kBfloat16) {
+          values = load_16_bits<FloatFormat::kBfloat16>(row + block_start, lanes);
+        } else if constexpr (kFormat == CompactFormat::kFloat16) {
+          values = load_16_bits<FloatFormat::kFloat16>(row + block_start, lanes);
         } else if (has_any_block(kFormat) && size.elements % kLanes != 0) {
           values = decode_across_blocks(matrix, row, column, lanes);
         } else {

@@ -39,6 +39,15 @@ inline Vector exp(Vector x) {
   return x > 88.3F ? broadcast(__builtin_inff()) : result;
 }
 
+// Also gives the largest finite results, and subnormal ones. Within 3 units in the last place.
+inline Vector exp_of_any(Vector x) {
+  const Vector shift = x > 64.0F ? broadcast(32) : x < -64.0F ? broadcast(-32) : Vector{};
+  const Vector factor = x > 64.0F    ? broadcast(7.89629602e13F)
+                        : x < -64.0F ? broadcast(1.26641655e-14F)
+                                     : broadcast(1);
+  return exp(x - shift) * factor;
+}
+
 inline Vector sigmoid(Vector x) { return 1.0F / (1.0F + exp(-x)); }
 
 // Keeps its relative accuracy near zero.

@@ -2,6 +2,7 @@
 
 #include <type_traits>
 
+#include "millrace/kernels/simd/float_formats.h"
 #include "millrace/kernels/simd/math.h"
 
 namespace millrace::kernels::MILLRACE_TARGET {
@@ -74,6 +75,10 @@ void compute_chunk(PointwiseOp op, ChunkOperation each) {
       return each([](Vector a, Vector b) { return a < b ? broadcast(1) : Vector{}; });
     case PointwiseOp::kLessEqual:
       return each([](Vector a, Vector b) { return a <= b ? broadcast(1) : Vector{}; });
+    case PointwiseOp::kEqual:
+      return each([](Vector a, Vector b) { return a == b ? broadcast(1) : Vector{}; });
+    case PointwiseOp::kNot:
+      return each([](Vector a) { return 1.0F - a; });
     case PointwiseOp::kSelect:
       return each([](Vector a, Vector b, Vector c) { return a != 0 ? b : c; });
     case PointwiseOp::kRelu:
@@ -100,7 +105,47 @@ void compute_chunk(PointwiseOp op, ChunkOperation each) {
       return each([](Vector a) { return a * tanh_gelu_gate(a); });
     case PointwiseOp::kTanhGeluBackward:
       return each([](Vector a, Vector b) { return a * tanh_gelu_slope(b); });
+    case PointwiseOp::kExp:
+      return each([](Vector a) { return exp_of_any(a); });
   }
+}
+
+void round_chunk(FloatFormat format, ChunkOperation each) {
+  if (format == FloatFormat::kBfloat16) {
+    each([](Vector a) { return round_to(FloatFormat::kBfloat16, a); });
+  } else if (format == FloatFormat::kFloat16) {
+    each([](Vector a) { return round_to(FloatFormat::kFloat16, a); });
+  }
+}
+
+// Combines a chunk's elements with four independent partial results.
+template <typename Combine>
+[[gnu::flatten]] float reduce_chunk(const float* chunk, int64_t count, float neutral,
+                                    Combine combine) {
+  Vector parts[] = {broadcast(neutral), broadcast(neutral), broadcast(neutral), broadcast(neutral)};
+  int64_t j = 0;
+  for (; j + 4 * kLanes <= count; j += 4 * kLanes) {
+#pragma GCC unroll 4
+    for (int64_t p = 0; p < 4; ++p) {
+      parts[p] = combine(parts[p], load(chunk + j + p * kLanes));
+    }
+  }
+  for (; j < count; j += kLanes) {
+    const IntVector is_inside = lane_numbers() < static_cast<int32_t>(count - j);
+    parts[0] = combine(parts[0], is_inside ? load(chunk + j, count - j) : broadcast(neutral));
+  }
+  return across_lanes(combine(combine(parts[0], parts[1]), combine(parts[2], parts[3])),
+                      combine)[0];
+}
+
+// Returns the reduction of a row's earlier elements, which is `before`, and of this chunk.
+double reduce(ReductionOp op, double before, const float* chunk, int64_t count) {
+  if (op == ReductionOp::kSum) {
+    return before + reduce_chunk(chunk, count, 0, [](Vector a, Vector b) { return a + b; });
+  }
+  // NOLINTNEXTLINE(misc-redundant-expression): it keeps NaN
+  const auto larger = [](Vector a, Vector b) { return a != a ? a : maximum(a, b); };
+  return reduce_chunk(chunk, count, static_cast<float>(before), larger);
 }
 
 template <typename Element>
@@ -116,7 +161,20 @@ void copy_strided(const Element* from, int64_t stride, int64_t count, float* out
   }
 }
 
-void gather_chunk(const StridedArray& array, int64_t first, int64_t count, float* out) {
+void widen_strided(FloatFormat format, const uint16_t* from, int64_t stride, int64_t count,
+                   float* out) {
+  uint16_t gathered[kPointwiseChunk];
+  if (stride != 1) {
+    for (int64_t i = 0; i < count; ++i) {
+      gathered[i] = from[i * stride];
+    }
+    from = gathered;
+  }
+  widen(format, from, 0, count, out);
+}
+
+void gather_chunk(const StridedArray& array, FloatFormat format, int64_t first, int64_t count,
+                  float* out) {
   const StridedArray::Extent inner = array.extents.front();
   for (int64_t done = 0; done < count;) {
     int64_t offset = 0;
@@ -126,20 +184,26 @@ void gather_chunk(const StridedArray& array, int64_t first, int64_t count, float
       rest /= extent.size;
     }
     const int64_t size = std::min(count - done, inner.size - (first + done) % inner.size);
-    if (const auto* floats = std::get_if<const float*>(&array.data)) {
-      copy_strided(*floats + offset, inner.stride, size, out + done);
-    } else {  // as bytes, which the compiler converts a vector at a time
+    const auto* numbers = std::get_if<const void*>(&array.data);
+    if (numbers == nullptr) {  // as bytes, which the compiler converts a vector at a time
       const auto* bytes = reinterpret_cast<const uint8_t*>(std::get<const bool*>(array.data));
       copy_strided(bytes + offset, inner.stride, size, out + done);
+    } else if (format == FloatFormat::kFloat32) {
+      copy_strided(static_cast<const float*>(*numbers) + offset, inner.stride, size, out + done);
+    } else {
+      widen_strided(format, static_cast<const uint16_t*>(*numbers) + offset, inner.stride, size,
+                    out + done);
     }
     done += size;
   }
 }
 
-const float* contiguous_floats(const StridedArray& array) {
-  const auto* floats = std::get_if<const float*>(&array.data);
+const float* contiguous_floats(const StridedArray& array, FloatFormat format) {
+  const auto* numbers = std::get_if<const void*>(&array.data);
   const bool contiguous = array.extents.size() == 1 && array.extents.front().stride == 1;
-  return floats != nullptr && contiguous ? *floats : nullptr;
+  return numbers != nullptr && contiguous && format == FloatFormat::kFloat32
+             ? static_cast<const float*>(*numbers)
+             : nullptr;
 }
 
 class PointwiseRun {
@@ -148,7 +212,7 @@ class PointwiseRun {
       : program_(program),
         chunk_(std::min(kPointwiseChunk, round_up(count, kLanes))),
         scratch_(chunk_ * std::ssize(program)),
-        chunks_(program.size()) {
+        states_(program.size()) {
     for (std::size_t v = 0; v < program.size(); ++v) {
       const float* constant = std::get_if<float>(&program[v].source);
       std::fill_n(scratch_of(v), chunk_, constant == nullptr ? 0.0F : *constant);
@@ -158,9 +222,13 @@ class PointwiseRun {
   void run_chunk(int64_t first, int64_t count) {
     for (std::size_t v = 0; v < program_.size(); ++v) {
       const PointwiseValue& value = program_[v];
-      const float* chunk = chunks_[v] = compute(v, first, count);
-      if (value.floats != nullptr && chunk != value.floats + first) {
-        std::copy_n(chunk, count, value.floats + first);
+      if (std::holds_alternative<RowReduction>(value.source)) {
+        add_to_reduction(v, first, count);
+        continue;
+      }
+      const float* chunk = states_[v].chunk = compute(v, first, count);
+      if (value.floats != nullptr && chunk == scratch_of(v)) {
+        narrow(value.format, chunk, count, value.floats, first);
       }
       if (value.booleans != nullptr) {
         std::transform(chunk, chunk + count, value.booleans + first,
@@ -170,21 +238,46 @@ class PointwiseRun {
   }
 
  private:
+  struct ValueState {
+    const float* chunk = nullptr;  // the current one
+    double reduced = 0;            // of the current row so far
+  };
+
   float* scratch_of(std::size_t v) const { return scratch_.data() + v * chunk_; }
 
-  // Returns where the elements are. A chunk that ends inside a vector goes through the scratch.
+  void add_to_reduction(std::size_t v, int64_t first, int64_t count) {
+    const PointwiseValue& value = program_[v];
+    const auto& [op, operand, width] = std::get<RowReduction>(value.source);
+    double& reduced = states_[v].reduced;
+    if (first % width == 0) {
+      reduced = op == ReductionOp::kSum ? 0 : -INFINITY;
+    }
+    reduced = reduce(op, reduced, states_[operand].chunk, count);
+    if (value.floats != nullptr && (first + count) % width == 0) {
+      const auto result = static_cast<float>(reduced);
+      narrow(value.format, &result, 1, value.floats, first / width);
+    }
+  }
+
+  // Returns where the elements are. A chunk that is stored in 16 bits, or that ends inside a
+  // vector, goes through the scratch.
   const float* compute(std::size_t v, int64_t first, int64_t count) const {
     const PointwiseValue& value = program_[v];
     const bool whole = count % kLanes == 0;
-    float* out = whole && value.floats != nullptr ? value.floats + first : scratch_of(v);
+    float* out = whole && value.floats != nullptr && value.format == FloatFormat::kFloat32
+                     ? static_cast<float*>(value.floats) + first
+                     : scratch_of(v);
     if (const auto* operation = std::get_if<PointwiseOperation>(&value.source)) {
       const auto [a, b, c] = operation->operands;
-      compute_chunk(operation->op, {chunks_[a], chunks_[b], chunks_[c], out, count});
+      compute_chunk(operation->op,
+                    {states_[a].chunk, states_[b].chunk, states_[c].chunk, out, count});
+      round_chunk(value.format, {out, out, out, out, count});
     } else if (const auto* array = std::get_if<StridedArray>(&value.source)) {
-      if (const float* floats = contiguous_floats(*array); whole && floats != nullptr) {
+      if (const float* floats = contiguous_floats(*array, value.format);
+          whole && floats != nullptr) {
         return floats + first;
       }
-      gather_chunk(*array, first, count, out);
+      gather_chunk(*array, value.format, first, count, out);
     } else if (const auto* draws = std::get_if<UniformDraws>(&value.source)) {
       fill_uniform(*draws, first, count, out);
     }
@@ -194,7 +287,7 @@ class PointwiseRun {
   std::span<const PointwiseValue> program_;
   int64_t chunk_;
   Scratch scratch_;
-  std::vector<const float*> chunks_;  // the current one of each value
+  std::vector<ValueState> states_;
 };
 
 }  // namespace
@@ -217,8 +310,12 @@ void pointwise_block(PointwiseOp op, const float* a, const float* b, float* resu
 
 void pointwise_range(std::span<const PointwiseValue> program, int64_t begin, int64_t end) {
   PointwiseRun run(program, end - begin);
-  for (int64_t first = begin; first < end; first += kPointwiseChunk) {
-    run.run_chunk(first, std::min(kPointwiseChunk, end - first));
+  const int64_t reduced = reduced_width(program);
+  const int64_t width = reduced > 0 ? reduced : end - begin;
+  for (int64_t row = begin; row < end; row += width) {
+    for (int64_t first = row; first < row + width; first += kPointwiseChunk) {
+      run.run_chunk(first, std::min(kPointwiseChunk, row + width - first));
+    }
   }
 }
 

@@ -1,6 +1,6 @@
 #include "millrace/kernels/rotary.h"
 
-#include "millrace/kernels/simd/vector.h"
+#include "millrace/kernels/simd/float_formats.h"
 
 namespace millrace::kernels::MILLRACE_TARGET {
 namespace {
@@ -23,12 +23,16 @@ void rotate_pairs(const Rotary& rotary, WorkRange range) {
       rotary.interleaved
           ? (rotary.transposed ? &rotate_row<true, true> : &rotate_row<true, false>)
           : (rotary.transposed ? &rotate_row<false, true> : &rotate_row<false, false>);
+  const RowBuffer inputs(rotary.format, rotary.sizes[3]);
+  const RowBuffer results(rotary.format, rotary.sizes[3]);
   for (int64_t index = range.first; index < range.end(); ++index) {
     const int64_t i = index / rotary.sizes[1];
     const int64_t j = index % rotary.sizes[1];
     for (int64_t k = 0; k < rotary.sizes[2]; ++k) {
-      rotate(rotary.input.row(i, j, k), rotary.cos.row(i, j, k), rotary.sin.row(i, j, k),
-             rotary.sizes[3] / 2, rotary.output.row(i, j, k));
+      const float* x = inputs.read(rotary.input.data, rotary.input.offset(i, j, k));
+      results.write(rotary.output.data, rotary.output.offset(i, j, k), [&](float* out) {
+        rotate(x, rotary.cos.row(i, j, k), rotary.sin.row(i, j, k), rotary.sizes[3] / 2, out);
+      });
     }
   }
 }

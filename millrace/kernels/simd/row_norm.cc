@@ -3,22 +3,10 @@
 #include <cmath>
 #include <vector>
 
-#include "millrace/kernels/simd/vector.h"
+#include "millrace/kernels/simd/float_formats.h"
 
 namespace millrace::kernels::MILLRACE_TARGET {
 namespace {
-
-// Calls `visit(j, count)` for each vector of a row.
-template <typename Visit>
-[[gnu::always_inline]] inline void for_row_vectors(int64_t width, const Visit& visit) {
-  int64_t j = 0;
-  for (; j + kLanes <= width; j += kLanes) {
-    visit(j, kLanes);
-  }
-  if (j < width) {
-    visit(j, width - j);
-  }
-}
 
 // Of `term(j, count)` over a row. Long rows are summed in pieces, which bounds the rounding error.
 template <typename Term>
@@ -54,7 +42,7 @@ void sum_rows(int64_t rows, WorkRange columns, float* out, const Term& term) {
   for (int64_t first = 0; first < rows; first += kRowsAtOnce) {
     std::fill_n(sums, round_up(columns.count, kLanes), 0.0F);
     for (int64_t i = first; i < std::min(rows, first + kRowsAtOnce); ++i) {
-      for_row_vectors(columns.count, [&](int64_t j, int64_t count) {
+      for_vectors(columns.count, [&](int64_t j, int64_t count) {
         store(sums + j, load(sums + j) + term(i, columns.first + j, count));
       });
     }
@@ -67,11 +55,13 @@ void sum_rows(int64_t rows, WorkRange columns, float* out, const Term& term) {
 
 }  // namespace
 
-void row_norm_forward(const RowNorm& norm, const float* bias, float epsilon, float* output,
+void row_norm_forward(const RowNorm& norm, const float* bias, float epsilon, void* output,
                       WorkRange rows) {
   const int64_t width = norm.width;
+  const RowBuffer inputs(norm.format, width);
+  const RowBuffer results(norm.format, width);
   for (int64_t i = rows.first; i < rows.end(); ++i) {
-    const float* x = norm.input + i * width;
+    const float* x = inputs.read(norm.input, i * width);
     float mean = 0;
     const auto centred = [&](int64_t j, int64_t count) { return load(x + j, count) - mean; };
     if (norm.means != nullptr) {
@@ -82,31 +72,40 @@ void row_norm_forward(const RowNorm& norm, const float* bias, float epsilon, flo
     const float variance = row_mean(
         width, [&](int64_t j, int64_t count) { return centred(j, count) * centred(j, count); });
     const float inverse = norm.inverse_deviations[i] = 1 / std::sqrt(variance + epsilon);
-    for_row_vectors(width, [&](int64_t j, int64_t count) {
-      const Vector scaled = centred(j, count) * inverse * load_or(norm.weight, j, count, 1);
-      store(output + i * width + j, scaled + load_or(bias, j, count, 0), count);
+    results.write(output, i * width, [&](float* out) {
+      for_vectors(width, [&](int64_t j, int64_t count) {
+        const Vector scaled = centred(j, count) * inverse * load_or(norm.weight, j, count, 1);
+        store(out + j, scaled + load_or(bias, j, count, 0), count);
+      });
     });
   }
 }
 
-void row_norm_backward(const RowNorm& norm, const float* gradient, float* input_gradient,
+void row_norm_backward(const RowNorm& norm, const void* gradient, void* input_gradient,
                        WorkRange rows) {
   const int64_t width = norm.width;
+  const RowBuffer inputs(norm.format, width);
+  const RowBuffer gradients(norm.format, width);
+  const RowBuffer results(norm.format, width);
   for (int64_t i = rows.first; i < rows.end(); ++i) {
+    const float* x = inputs.read(norm.input, i * width);
+    const float* given = gradients.read(gradient, i * width);
     const float mean = norm.means == nullptr ? 0 : norm.means[i];
     const float inverse = norm.inverse_deviations[i];
     const auto normalized = [&](int64_t j, int64_t count) {
-      return (load(norm.input + i * width + j, count) - mean) * inverse;
+      return (load(x + j, count) - mean) * inverse;
     };
     const auto weighted = [&](int64_t j, int64_t count) {
-      return load(gradient + i * width + j, count) * load_or(norm.weight, j, count, 1);
+      return load(given + j, count) * load_or(norm.weight, j, count, 1);
     };
     const float slope = row_mean(
         width, [&](int64_t j, int64_t count) { return weighted(j, count) * normalized(j, count); });
     const float offset = norm.means == nullptr ? 0 : row_mean(width, weighted);
-    for_row_vectors(width, [&](int64_t j, int64_t count) {
-      store(input_gradient + i * width + j,
-            (weighted(j, count) - offset - normalized(j, count) * slope) * inverse, count);
+    results.write(input_gradient, i * width, [&](float* out) {
+      for_vectors(width, [&](int64_t j, int64_t count) {
+        store(out + j, (weighted(j, count) - offset - normalized(j, count) * slope) * inverse,
+              count);
+      });
     });
   }
 }
@@ -128,7 +127,7 @@ void row_norm_weight_gradients(const RowNorm& norm, const float* gradient, float
   if (of_weight != nullptr) {
     sum_rows(norm.rows, columns, of_weight, [&](int64_t i, int64_t j, int64_t count) {
       const float mean = norm.means == nullptr ? 0 : norm.means[i];
-      const Vector centred = read(norm.input, i, j, count) - mean;
+      const Vector centred = read(static_cast<const float*>(norm.input), i, j, count) - mean;
       return plain(i, j, count) * (centred * norm.inverse_deviations[i]);
     });
   }

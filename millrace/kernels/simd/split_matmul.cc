@@ -87,9 +87,9 @@ struct SplitEncoding {
 
 bool holds_bfloat16(const CompactMatrix& matrix) {
   const auto [first, second] = matrix.roundings;
-  const Rounding last = second == Rounding::kNone ? first : second;
-  return last == Rounding::kBfloat16 ||
-         (last == Rounding::kNone && matrix.format == CompactFormat::kBfloat16);
+  const FloatFormat last = second == FloatFormat::kFloat32 ? first : second;
+  return last == FloatFormat::kBfloat16 ||
+         (last == FloatFormat::kFloat32 && matrix.format == CompactFormat::kBfloat16);
 }
 
 }  // namespace

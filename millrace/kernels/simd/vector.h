@@ -81,6 +81,18 @@ inline void store(float* to, Vector value, int64_t count) {
 #endif
 }
 
+// Calls `visit(j, count)` for each vector of a row.
+template <typename Visit>
+[[gnu::always_inline]] inline void for_vectors(int64_t width, const Visit& visit) {
+  int64_t j = 0;
+  for (; j + kLanes <= width; j += kLanes) {
+    visit(j, kLanes);
+  }
+  if (j < width) {
+    visit(j, width - j);
+  }
+}
+
 // Gives every lane the combination of all lanes, in pairs.
 template <int64_t kDistance = kLanes / 2, typename Lanes, typename Combine>
 Lanes across_lanes(Lanes values, const Combine& combine) {

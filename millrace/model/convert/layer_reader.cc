@@ -38,6 +38,17 @@ TensorSpec output_spec(Reader& reader, const BatchSignature& signature) {
   return spec;
 }
 
+// Packing adds about 20 launches to a block, and one wait to a pass. In a smaller model, a GPU
+// computes the dead rows in less time.
+bool pays_for_packing_on_devices(const ConvertedParts& parts) {
+  constexpr int64_t kLeastWeights = 1 << 24;
+  int64_t weights = 0;
+  for (const auto& [name, tensor] : parts.tensors) {
+    weights += tensor.value.defined() ? tensor.value.numel() : 0;
+  }
+  return weights >= kLeastWeights;
+}
+
 struct ConvertedLayerReader {
   Reader& reader;
   const ConvertedParts& parts;
@@ -56,6 +67,7 @@ struct ConvertedLayerReader {
     graphs.is_converted = true;
     layer.prefixes_tensor_names = false;
     layer.mixes_samples = reader.boolean("mixes_samples", false);
+    layer.packs_on_devices = pays_for_packing_on_devices(parts);
     add_inputs(num_previous);
     read_parameters();
     read_buffers();

@@ -28,9 +28,11 @@ const at::Tensor* tag_of_mask(const at::Tensor& mask) {
 
 }  // namespace
 
-BatchMask::BatchMask(const Graph& graph, const LayerGraphs& layer, const std::string& name)
+BatchMask::BatchMask(const Graph& graph, const LayerGraphs& layer, std::size_t num_row_inputs,
+                     const std::string& name)
     : symbols_(layer.symbols),
-      inputs_(layer.inputs),
+      inputs_(layer.inputs.begin(),
+              layer.inputs.end() - static_cast<std::ptrdiff_t>(num_row_inputs)),
       reads_(free_values(graph)),
       graph_(graph, layer, name) {
   for (const GraphNode& node : graph.nodes) {

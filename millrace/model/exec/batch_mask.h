@@ -16,8 +16,9 @@ namespace millrace::internal {
 // An attention mask that depends only on a layer's inputs. Immutable.
 class BatchMask {
  public:
-  // `graph` returns the mask.
-  BatchMask(const Graph& graph, const LayerGraphs& layer, const std::string& name);
+  // `graph` returns the mask. In the layer's inputs, `num_row_inputs` others follow the batch.
+  BatchMask(const Graph& graph, const LayerGraphs& layer, std::size_t num_row_inputs,
+            const std::string& name);
 
   GraphValue value() const { return graph_.outputs().front(); }
   // The mask on the device, or one of the mask tags. `values` holds the layer's inputs.
@@ -28,7 +29,7 @@ class BatchMask {
   const at::Tensor* find_tag(const Tensors& host_batch, const Tensors& layer_values) const;
 
   GraphValue symbols_;
-  GraphValues inputs_;  // of the layer
+  GraphValues inputs_;  // of the layer, up to the batch
   ValueSet reads_;
   SharedGraph graph_;
   std::vector<SizeExpression> sizes_;  // that the graph evaluates

@@ -13,9 +13,11 @@
 #include "millrace/model/compact_tensor.h"
 #include "millrace/model/exec/pointwise_chain.h"
 #include "millrace/model/exec/product_epilogue.h"
+#include "millrace/model/exec/zero_rows.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/ir/arguments.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/kernel_settings.h"
 #include "millrace/model/ops/cpu/widening.h"
 #include "millrace/model/unwritten_sums.h"
 #include "millrace/model/weight_casts.h"
@@ -153,6 +155,7 @@ struct CompiledGraph::Step {
   std::vector<std::size_t> device_arguments{};  // a graph names the CPU there, or nothing
   std::optional<internal::PointwiseNode> pointwise{};
   std::optional<internal::FusedEpilogue> epilogue{};
+  std::optional<internal::ProductArguments> product{};  // if it skips rows of zeros
   FirstTerm first_term = FirstTerm::kNotAdded;
 
   // Pushes the arguments, and gives up the values that no later step reads.
@@ -209,9 +212,17 @@ struct CompiledGraph::Step {
       op.dispatch(stack);
     }
   }
+
+  // Like call(). Returns false, and does nothing, unless it is a product with enough rows of zeros.
+  bool call_on_nonzero_rows(torch::jit::Stack& stack, const LayerContext& context,
+                            const std::string& layer) const {
+    return product && find_matrix_product_hook(context) == nullptr &&
+           internal::multiply_nonzero_rows(*product, stack, [&] { call(stack, context, layer); });
+  }
 };
 
-CompiledGraph::CompiledGraph(const Graph& graph, ValueSet kept, std::string layer)
+CompiledGraph::CompiledGraph(const Graph& graph, ValueSet kept, std::string layer,
+                             ZeroRows zero_rows)
     : outputs_(graph.outputs), layer_(std::move(layer)) {
   ValueSet live = std::move(kept);
   live.insert(outputs_.begin(), outputs_.end());
@@ -228,7 +239,11 @@ CompiledGraph::CompiledGraph(const Graph& graph, ValueSet kept, std::string laye
         step.device_arguments.push_back(i);
       }
     }
-    step.pointwise = internal::pointwise_node(*node);
+    step.pointwise = internal::pointwise_node(*node).or_else(
+        [&node] { return internal::row_reduction_node(*node); });
+    if (zero_rows == ZeroRows::kSkipped) {
+      step.product = internal::product_arguments(*node);
+    }
     step.first_term = first_term_of(node->op, expected);
     const auto place = static_cast<std::size_t>(graph.nodes.rend() - node) - 1;
     step.epilogue = internal::FusedEpilogue::find(graph, place, last_readers);
@@ -362,7 +377,9 @@ Tensors CompiledGraph::run(Tensors& values, SymbolValues symbols,
         continue;
       }
       step.take_arguments(stack, values, symbols);
-      if (const std::size_t fused = run_with_epilogue(s, stack, values, symbols, context)) {
+      if (step.call_on_nonzero_rows(stack, context, layer_)) {
+        store_results(stack, step.outputs, values);
+      } else if (const std::size_t fused = run_with_epilogue(s, stack, values, symbols, context)) {
         s += fused - 1;
       } else {
         step.call(stack, context, layer_);

@@ -11,11 +11,15 @@
 
 namespace millrace {
 
+// What matrix products on the CPU do with rows of zeros; see zero_rows.h.
+enum class ZeroRows { kComputed, kSkipped };
+
 class CompiledGraph {
  public:
   // run() releases each value at its last use, except those in `kept`. `layer` is named in errors.
   // Throws Error(kBadFile) for an unknown operator or a wrong argument.
-  explicit CompiledGraph(const Graph& graph, ValueSet kept = {}, std::string layer = "");
+  explicit CompiledGraph(const Graph& graph, ValueSet kept = {}, std::string layer = "",
+                         ZeroRows zero_rows = ZeroRows::kComputed);
   ~CompiledGraph();
   CompiledGraph(const CompiledGraph&) = delete;
   CompiledGraph& operator=(const CompiledGraph&) = delete;

@@ -12,7 +12,9 @@
 #include "millrace/base/text.h"
 #include "millrace/model/exec/batch_mask.h"
 #include "millrace/model/exec/compiled_graph.h"
+#include "millrace/model/exec/row_finder.h"
 #include "millrace/model/exec/shared_graph.h"
+#include "millrace/model/float32_mode.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/ir/arguments.h"
 #include "millrace/model/ir/operator_table.h"
@@ -68,16 +70,6 @@ ValueSet needed_before(Graph graph, const ValueSet& later) {
   return free_values(graph);
 }
 
-// `found` holds the outputs of LayerVariant::row_finder.
-bool has_dead_rows(const Tensors& found) {
-  for (std::size_t i = 0; i + 1 < found.size(); i += 2) {
-    if (found[i].numel() < found[i + 1].numel()) {
-      return true;
-    }
-  }
-  return false;
-}
-
 }  // namespace
 
 // The compiled graphs, and what each leaves for the later ones.
@@ -88,7 +80,7 @@ class GraphLayer::Program {
       : roles_(std::move(lowered)) {
     compile_variants(layer, num_own);
     for (const Graph& mask : roles_.batch_masks) {
-      masks_.emplace_back(mask, roles_, layer);
+      masks_.emplace_back(mask, roles_, roles_.num_row_inputs, layer);
     }
     for (const Graph& shared : roles_.shared_graphs) {
       shared_.emplace_back(shared, roles_, layer);
@@ -117,7 +109,7 @@ class GraphLayer::Program {
     kept_.assign(kept.begin(), kept.end());
 
     forward_.emplace(forward, saved, layer);
-    input_gradient_.emplace(backward, kept, layer);
+    input_gradient_.emplace(backward, kept, layer, zero_rows());
     if (roles_.is_converted) {
       compile_interleaved(backward, accumulating, num_own, layer);
     }
@@ -125,9 +117,10 @@ class GraphLayer::Program {
       joined_.emplace(*joined, ValueSet(), layer);
     }
     backward.outputs.clear();
-    only_kept_.emplace(without_unused_nodes(std::move(backward), kept), kept, layer);
+    only_kept_.emplace(without_unused_nodes(std::move(backward), kept), kept, layer, zero_rows());
     weight_gradient_.emplace(
-        std::exchange(roles_.joined_weight_gradient, {}).value_or(accumulating), ValueSet(), layer);
+        std::exchange(roles_.joined_weight_gradient, {}).value_or(accumulating), ValueSet(), layer,
+        zero_rows());
   }
 
   ProgramKey key() const { return {roles_.inputs.size(), roles_.target}; }
@@ -136,9 +129,13 @@ class GraphLayer::Program {
 
   Tensors forward(const LayerContext& context, at::TensorList inputs, const Tensors& weights,
                   Tensors& saved) const {
-    if (Tensors rows = find_rows(context, inputs); has_dead_rows(rows)) {
-      rows.insert(rows.begin(), inputs.begin(), inputs.begin() + std::ssize(roles_.inputs));
-      return forward_by(*packed_, context, rows, weights, saved);
+    // All layers run on all rows under tensor parallelism, and while a device draws the CPU's
+    // masks.
+    if (row_finder_ && context.peers == nullptr &&
+        (context.device().is_cpu() || !exact_kernels())) {
+      if (const Tensors packed = row_finder_->packed_inputs(context, inputs); !packed.empty()) {
+        return forward_by(*packed_, context, packed, weights, saved);
+      }
     }
     Tensors values(roles_.num_values);
     Tensors contiguous;
@@ -224,17 +221,17 @@ class GraphLayer::Program {
     return results;
   }
 
-  // Runs the row finder, if there is one. Under tensor parallelism, all layers run on all rows.
-  Tensors find_rows(const LayerContext& context, at::TensorList inputs) const {
-    if (packed_ == nullptr || context.peers != nullptr) {
-      return {};
-    }
-    Tensors values(packed_->roles_.num_values);
-    put_values(roles_.inputs, inputs, values);
-    return row_finder_->results(context, values);
+  // Runs the row finder on the CPU, if there is one.
+  Tensors find_rows(at::TensorList inputs) const {
+    return row_finder_ ? row_finder_->find({}, inputs) : Tensors();
   }
 
  private:
+  ZeroRows zero_rows() const {
+    return roles_.is_converted && roles_.target == internal::Target::kCpu ? ZeroRows::kSkipped
+                                                                          : ZeroRows::kComputed;
+  }
+
   void compile_variants(const std::string& layer, std::size_t num_own) {
     if (const auto packed = std::exchange(roles_.packed, nullptr)) {
       row_finder_.emplace(packed->row_finder, packed->layer, layer);
@@ -306,7 +303,7 @@ class GraphLayer::Program {
     const std::vector<Graph> graphs = internal::interleaved_backward(backward, accumulating, sums);
     ValueSet later = {roles_.symbols};
     for (auto graph = graphs.rbegin(); graph != graphs.rend(); ++graph) {
-      interleaved_.emplace_back(*graph, later, layer);
+      interleaved_.emplace_back(*graph, later, layer, zero_rows());
       later.merge(free_values(*graph));
     }
   }
@@ -358,7 +355,7 @@ class GraphLayer::Program {
   std::unique_ptr<const Program> chunked_;  // see LayerVariant; null for most layers
   std::function<bool(const Tensors& values)> chunking_applies_;
   std::unique_ptr<const Program> packed_;  // likewise
-  std::optional<internal::SharedGraph> row_finder_;
+  std::optional<internal::RowFinder> row_finder_;
   std::vector<internal::SharedGraph> shared_;
   // Only for converted layers on a device.
   std::vector<internal::BatchMask> masks_;
@@ -405,7 +402,7 @@ const GraphLayer::Program& GraphLayer::program_for(const LayerContext& context,
   std::unique_ptr<const Program>& program = programs_[key];
   if (program == nullptr) {
     internal::LoweredLayer layer{definition_.graphs(num_inputs), key.second,
-                                 definition_.mixes_samples};
+                                 definition_.mixes_samples, definition_.packs_on_devices};
     const auto& [target, passes] = internal::pass_lists().at(key.second);
     internal::run_passes(passes, layer, fmt::format("layer {} on {}", in_quotes(name()), target));
     program = std::make_unique<Program>(std::move(layer), name(), definition_.parameters.size());
@@ -459,7 +456,7 @@ Tensors GraphLayer::backward_interleaved(const LayerContext& context, Tensors& s
 Tensors GraphLayer::live_rows(at::TensorList batch) const {
   Tensors inputs(definition_.num_inputs - batch.size());
   inputs.insert(inputs.end(), batch.begin(), batch.end());
-  const Tensors found = program_for({}, inputs.size()).find_rows({}, inputs);
+  const Tensors found = program_for({}, inputs.size()).find_rows(inputs);
   Tensors masks;
   for (std::size_t i = 1; i < found.size(); i += 2) {
     masks.push_back(found[i]);

@@ -62,6 +62,9 @@ struct LayerDefinition {
   bool prefixes_tensor_names = true;  // with the layer's name
   bool mixes_samples = false;
   bool joins_kept = false;
+  // Whether a device skips dead rows too. Equal for a model's layers: only one that skips them may
+  // follow another.
+  bool packs_on_devices = false;
   std::set<std::size_t> host_inputs{};  // for reads_on_host()
   std::function<TensorSpecs(const Layer& layer, const TensorSpecs& inputs)> outputs{};
   // Called at the first pass. Its graphs take inputs of every shape that `outputs` accepts.

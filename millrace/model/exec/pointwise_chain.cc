@@ -1,11 +1,13 @@
 #include "millrace/model/exec/pointwise_chain.h"
 
 #include <ATen/EmptyTensor.h>
+#include <ATen/ops/empty.h>
 #include <ATen/ops/empty_strided.h>
 #include <c10/util/accumulate.h>
 #include <c10/util/strides.h>
 
 #include <algorithm>
+#include <cmath>
 #include <exception>
 #include <numeric>
 #include <utility>
@@ -21,6 +23,8 @@ namespace {
 
 // Limits a chain's values, each of which takes a chunk of the cache.
 constexpr std::size_t kMostChainValues = 64;
+// libtorch reduces shorter rows faster, many at a time.
+constexpr int64_t kLeastReducedWidth = 512;
 
 bool is_same_layout(const ElementLayout& a, const ElementLayout& b) {
   return a.sizes == b.sizes && a.strides == b.strides;
@@ -108,9 +112,28 @@ kernels::StridedArray strided_array(const at::Tensor& tensor, const ElementLayou
   if (tensor.scalar_type() == at::kBool) {
     array.data = tensor.const_data_ptr<bool>();
   } else {
-    array.data = tensor.const_data_ptr<float>();
+    array.data = tensor.const_data_ptr();
   }
   return array;
+}
+
+// Returns the node with the constants that libtorch uses in this dtype. Nothing if one overflows,
+// which some operators report.
+std::optional<PointwiseNode> with_constants_in(PointwiseNode node, at::ScalarType dtype) {
+  using enum kernels::PointwiseOp;
+  if (!is_16_bit_float(dtype) || node.op == kMultiply || node.op == kDivide ||
+      node.op == kThresholdBackward) {
+    return node;
+  }
+  for (auto& [value, constant] : node.operands) {
+    const float rounded = dtype == at::kHalf ? static_cast<float>(at::Half(constant))
+                                             : static_cast<float>(at::BFloat16(constant));
+    if (std::isinf(rounded) != std::isinf(constant)) {
+      return std::nullopt;
+    }
+    constant = rounded;
+  }
+  return node;
 }
 
 }  // namespace
@@ -121,22 +144,52 @@ bool PointwiseChain::append(const PointwiseNode& node,
     return false;
   }
   if (!node.op) {
-    return append_draws(node.output, arguments);
+    return node.reduction ? append_reduction(node) : append_draws(node.output, arguments);
   }
-  if (!has_suitable_dtypes(node) || !adopt(result_layout(*node.op, operand_layouts(node)))) {
+  const std::optional<at::ScalarType> common = common_dtype(node);
+  if (!common) {
+    return false;
+  }
+  const std::optional<PointwiseNode> typed = with_constants_in(node, *common);
+  std::optional<ElementLayout> layout = result_layout(*node.op, operand_layouts(node));
+  if (!typed || !layout || (common == at::kLong && !has_small_integers(node, *layout)) ||
+      !adopt(std::move(layout))) {
     return false;
   }
   kernels::PointwiseOperation operation{*node.op};
   for (std::size_t i = 0; i < node.operands.size(); ++i) {
-    operation.operands.at(i) = add_operand(node.operands[i]);
+    operation.operands.at(i) = add_operand(typed->operands[i]);
   }
   for (std::size_t i = 0; i < node.operands.size(); ++i) {
     described_[operation.operands.at(i)].last_reader = program_.size();
   }
-  const bool compares = operation.op == kernels::PointwiseOp::kLess ||
-                        operation.op == kernels::PointwiseOp::kLessEqual;
-  program_.push_back({operation});
-  described_.push_back({.value = node.output, .is_result = true, .is_boolean = compares});
+  const at::ScalarType dtype = kernels::gives_booleans(operation.op) ? at::kBool : *common;
+  program_.push_back({.source = operation, .format = float_format(dtype)});
+  described_.push_back({.value = node.output, .dtype = dtype, .is_result = true});
+  return true;
+}
+
+bool PointwiseChain::append_reduction(const PointwiseNode& node) {
+  const std::optional<OperandType> type = type_of(node.operands.front().value);
+  if (!node.reduction || !type || !type->has_dims || !has_float_format(type->dtype)) {
+    return false;
+  }
+  const ElementLayout given = operand_layouts(node).front();
+  const int64_t width = given.sizes.back();
+  if (width < kLeastReducedWidth || !given.contiguous || !adopt(contiguous_layout(given.sizes))) {
+    return false;
+  }
+  at::DimVector sizes = given.sizes;
+  sizes.pop_back();
+  if (node.keeps_dim) {
+    sizes.push_back(1);
+  }
+  const std::size_t operand = add_operand(node.operands.front());
+  described_[operand].last_reader = program_.size();
+  program_.push_back({.source = kernels::RowReduction{*node.reduction, operand, width},
+                      .format = float_format(type->dtype)});
+  described_.push_back(
+      {.value = node.output, .dtype = type->dtype, .is_result = true, .reduced_sizes = sizes});
   return true;
 }
 
@@ -168,36 +221,78 @@ std::optional<std::size_t> PointwiseChain::find(GraphValue value) const {
   return std::nullopt;
 }
 
-// Returns the value's dtype, unless the kernel cannot read it.
-std::optional<at::ScalarType> PointwiseChain::dtype_of(GraphValue value) const {
-  if (const std::optional<std::size_t> found = find(value)) {
-    return described_[*found].is_boolean ? at::kBool : at::kFloat;
+// Returns nothing if the kernel cannot read the value.
+std::optional<PointwiseChain::OperandType> PointwiseChain::type_of(GraphValue value) const {
+  if (const std::optional<std::size_t> found = find(value); found && described_[*found].is_result) {
+    const ChainValue& result = described_[*found];
+    return result.reduced_sizes ? std::nullopt
+                                : std::optional(OperandType{result.dtype, !layout_.sizes.empty()});
   }
   const at::Tensor& tensor = values_[value.index];
-  const bool is_mask = tensor.defined() && tensor.is_cpu() && tensor.scalar_type() == at::kBool &&
-                       tensor.layout() == at::kStrided && tensor.numel() > 0;
-  if (is_mask || is_cpu_float(tensor)) {
-    return tensor.scalar_type();
+  if (!is_cpu_array(tensor)) {
+    return std::nullopt;
   }
-  return std::nullopt;
+  return OperandType{tensor.scalar_type(), tensor.dim() > 0};
 }
 
-// Whether libtorch would compute the node in float32.
-bool PointwiseChain::has_suitable_dtypes(const PointwiseNode& node) const {
-  const bool casts = node.op == kernels::PointwiseOp::kCopy;
-  const bool takes_masks = casts || node.op == kernels::PointwiseOp::kMultiply;
-  bool decided = false;  // constants adopt the dtype of a tensor
+// Returns the dtype to which libtorch converts the operands, if the kernel gives the same results.
+std::optional<at::ScalarType> PointwiseChain::common_dtype(const PointwiseNode& node) const {
+  using enum kernels::PointwiseOp;
+  std::optional<OperandType> common;  // constants adopt the dtype of a tensor
   for (std::size_t i = 0; i < node.operands.size(); ++i) {
-    const GraphValue value = node.operands[i].value;
-    const std::optional<at::ScalarType> dtype =
-        value.defined() ? dtype_of(value) : std::optional(at::kFloat);
-    const bool is_condition = i == 0 && node.op == kernels::PointwiseOp::kSelect;
-    if (!dtype || (!takes_masks && is_condition != (*dtype == at::kBool))) {
+    if (!node.operands[i].value.defined()) {
+      continue;
+    }
+    const std::optional<OperandType> type = type_of(node.operands[i].value);
+    const bool needs_mask = node.op == kNot || (i == 0 && node.op == kSelect);
+    if (!type) {
+      return std::nullopt;
+    }
+    if (type->dtype == at::kBool && (needs_mask || node.op == kMultiply || node.op == kCopy)) {
+      continue;
+    }
+    if (needs_mask || (!has_float_format(type->dtype) && type->dtype != at::kLong)) {
+      return std::nullopt;
+    }
+    if (!common || common->dtype == type->dtype) {
+      common = type;
+    } else if (common->has_dims && type->has_dims && common->dtype != at::kLong &&
+               type->dtype != at::kLong) {
+      common->dtype = at::kFloat;
+    } else {
+      return std::nullopt;
+    }
+  }
+  if (node.op == kCopy) {
+    // A weight's copy in 16 bits may be cached.
+    const bool may_be_cached = node.cast_dtype != at::kFloat && !find(node.operands[0].value);
+    return may_be_cached || (common && common->dtype == at::kLong) ? std::nullopt
+                                                                   : std::optional(node.cast_dtype);
+  }
+  if (node.op == kNot) {
+    return at::kBool;
+  }
+  // In 16 bits, libtorch also rounds the square within a cube.
+  return !common || (node.op == kCube && common->dtype != at::kFloat)
+             ? std::nullopt
+             : std::optional(common->dtype);
+}
+
+// Whether the node compares a row of integers with a column of them, and float32 holds them all.
+bool PointwiseChain::has_small_integers(const PointwiseNode& node,
+                                        const ElementLayout& result) const {
+  if (!node.op || !kernels::gives_booleans(*node.op) || result.sizes.empty() ||
+      result.sizes.back() < kLeastReducedWidth) {
+    return false;
+  }
+  return std::ranges::all_of(node.operands, [&](const PointwiseNode::Operand& operand) {
+    if (!operand.value.defined()) {
       return false;
     }
-    decided = decided || (value.defined() && (casts || *dtype == at::kFloat));
-  }
-  return decided;
+    const at::Tensor& tensor = values_[operand.value.index];
+    return tensor.numel() < c10::multiply_integers(result.sizes) &&
+           tensor.to(at::kFloat).abs_().max().item<float>() < 0x1p24F;
+  });
 }
 
 std::vector<ElementLayout> PointwiseChain::operand_layouts(const PointwiseNode& node) const {
@@ -228,8 +323,13 @@ std::size_t PointwiseChain::add_operand(const PointwiseNode::Operand& operand) {
   ChainValue described{operand.value};
   if (operand.value.defined()) {
     const at::Tensor& tensor = values_[operand.value.index];
-    described.is_boolean = tensor.scalar_type() == at::kBool;
-    program_.push_back({strided_array(tensor, layout_)});
+    described.dtype = tensor.scalar_type();
+    if (described.dtype == at::kLong) {
+      described.converted = tensor.to(at::kFloat);
+    }
+    program_.push_back({.source = strided_array(
+                            described.converted.defined() ? described.converted : tensor, layout_),
+                        .format = float_format(described.dtype)});
   } else {
     program_.push_back({operand.constant});
   }
@@ -239,9 +339,12 @@ std::size_t PointwiseChain::add_operand(const PointwiseNode::Operand& operand) {
 
 // Takes over an operand's tensor if nothing reads that afterwards.
 at::Tensor PointwiseChain::tensor_for(std::size_t result, const ValueSet& dead) {
-  const bool is_boolean = described_[result].is_boolean;
+  const at::ScalarType dtype = described_[result].dtype;
+  if (const std::optional<at::DimVector>& sizes = described_[result].reduced_sizes) {
+    return at::empty(*sizes, dtype);
+  }
   for (const ChainValue& operand : described_) {
-    if (is_boolean || !operand.value.defined() || operand.is_result || operand.is_boolean ||
+    if (!operand.value.defined() || operand.is_result || operand.dtype != dtype ||
         operand.last_reader > result || !dead.contains(operand.value)) {
       continue;
     }
@@ -250,7 +353,7 @@ at::Tensor PointwiseChain::tensor_for(std::size_t result, const ValueSet& dead) 
       return std::exchange(tensor, at::Tensor());
     }
   }
-  return at::empty_strided(layout_.sizes, layout_.strides, is_boolean ? at::kBool : at::kFloat);
+  return at::empty_strided(layout_.sizes, layout_.strides, dtype);
 }
 
 void PointwiseChain::run(const ValueSet& dead) {
@@ -260,10 +363,10 @@ void PointwiseChain::run(const ValueSet& dead) {
       continue;
     }
     const at::Tensor& tensor = values_[result.value.index] = tensor_for(i, dead);
-    if (result.is_boolean) {
+    if (result.dtype == at::kBool) {
       program_[i].booleans = tensor.data_ptr<bool>();
     } else {
-      program_[i].floats = tensor.data_ptr<float>();
+      program_[i].floats = tensor.data_ptr();
     }
   }
   kernels::parallel_pointwise(intra_op_threads(), program_, c10::multiply_integers(layout_.sizes));

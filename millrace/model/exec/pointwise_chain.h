@@ -1,9 +1,9 @@
-// Consecutive pointwise nodes of a running graph, computed in one pass over memory. Private to
-// `model`.
+// Consecutive pointwise nodes of a running graph, and reductions of their rows, computed in one
+// pass over memory. Private to `model`.
 //
 // Graphs carry no dtypes or shapes, so a chain is formed at each run. Where it is cut changes
 // neither bits nor strides: an exact operation gives libtorch's, and an approximation such as tanh
-// runs here for every float32 tensor, if need be as a chain of one.
+// runs here for every tensor of 16 or 32 bits, if need be as a chain of one.
 #pragma once
 
 #include <ATen/core/DimVector.h>
@@ -29,8 +29,9 @@ class PointwiseChain {
   // The values of the graph. They must not change before run().
   PointwiseChain(Tensors& values, SymbolValues symbols) : values_(values), symbols_(symbols) {}
 
-  // Returns false, and changes nothing, unless the node works on float32 or booleans in host memory
-  // and its result has the layout of the earlier ones. Wrong arguments are left to libtorch too.
+  // Returns false, and changes nothing, unless the node works on such tensors or booleans in host
+  // memory and its result has the layout of the earlier ones. Wrong arguments are left to libtorch
+  // too.
   bool append(const PointwiseNode& node, const std::vector<CompiledArgument>& arguments);
 
   // Releases the `dead` values, which it may overwrite, and defines the results that are not dead.
@@ -40,15 +41,24 @@ class PointwiseChain {
   // Describes an element of `program_`.
   struct ChainValue {
     GraphValue value;  // no value for a constant
+    at::ScalarType dtype = at::kFloat;
     bool is_result = false;
-    bool is_boolean = false;
     std::size_t last_reader = 0;
+    std::optional<at::DimVector> reduced_sizes{};  // of a reduction
+    at::Tensor converted{};                        // an integer operand in float32
+  };
+
+  struct OperandType {
+    at::ScalarType dtype;
+    bool has_dims;
   };
 
   bool append_draws(GraphValue output, const std::vector<CompiledArgument>& arguments);
+  bool append_reduction(const PointwiseNode& node);
   std::optional<std::size_t> find(GraphValue value) const;
-  std::optional<at::ScalarType> dtype_of(GraphValue value) const;
-  bool has_suitable_dtypes(const PointwiseNode& node) const;
+  std::optional<OperandType> type_of(GraphValue value) const;
+  std::optional<at::ScalarType> common_dtype(const PointwiseNode& node) const;
+  bool has_small_integers(const PointwiseNode& node, const ElementLayout& result) const;
   std::vector<ElementLayout> operand_layouts(const PointwiseNode& node) const;
   bool adopt(std::optional<ElementLayout> layout);
   std::size_t add_operand(const PointwiseNode::Operand& operand);

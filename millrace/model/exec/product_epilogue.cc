@@ -51,9 +51,8 @@ std::optional<FusedEpilogue> FusedEpilogue::find(
   }
   found.other_ = operands.size() == 2 ? operands.back().value : GraphValue();
   const bool has_other = found.other_.defined() && !products.contains(found.other_);
-  const bool compares =
-      found.op_ == kernels::PointwiseOp::kLess || found.op_ == kernels::PointwiseOp::kLessEqual;
-  if (!found.reshaped_.defined() || operands.front().value != found.reshaped_ || compares ||
+  const bool changes_dtype = kernels::gives_booleans(found.op_) || node->cast_dtype != at::kFloat;
+  if (!found.reshaped_.defined() || operands.front().value != found.reshaped_ || changes_dtype ||
       (operands.size() == 2 && !has_other)) {
     return std::nullopt;
   }

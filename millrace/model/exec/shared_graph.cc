@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "millrace/device/copies.h"
 #include "millrace/model/ir/arguments.h"
 #include "millrace/model/mapped_tensor.h"
 
@@ -42,6 +43,30 @@ at::Tensor constant_operand(const LayerContext& context, const GraphConstant& co
 SharedResults::SharedResults() : outer_(std::exchange(current_shared_results, this)) {}
 
 SharedResults::~SharedResults() { current_shared_results = outer_; }
+
+Tensors SharedResults::copies(Tensors tensors, at::Device device) {
+  std::vector<std::pair<at::Tensor, at::Tensor>> own;
+  auto& known = current_shared_results == nullptr ? own : current_shared_results->copies_;
+  const auto find = [&known](const at::Tensor& tensor) {
+    return std::ranges::find_if(known,
+                                [&](const auto& pair) { return pair.first.is_same(tensor); });
+  };
+  const auto is_elsewhere = [device](const at::Tensor& tensor) {
+    return tensor.defined() && tensor.is_cpu() != device.is_cpu();
+  };
+  Tensors missing;
+  std::ranges::copy_if(tensors, std::back_inserter(missing), [&](const at::Tensor& tensor) {
+    return is_elsewhere(tensor) && find(tensor) == known.end();
+  });
+  const Tensors moved = device.is_cpu() ? download_all(missing) : missing;
+  for (std::size_t i = 0; i < missing.size(); ++i) {
+    known.emplace_back(missing[i], on_device(moved[i], device));
+  }
+  for (at::Tensor& tensor : tensors) {
+    tensor = is_elsewhere(tensor) ? find(tensor)->second : tensor;
+  }
+  return tensors;
+}
 
 SharedGraph::SharedGraph(const Graph& graph, const LayerGraphs& layer, const std::string& name)
     : outputs_(graph.outputs),
@@ -85,7 +110,10 @@ Tensors SharedGraph::results(const LayerContext& context, const Tensors& values)
 
 Tensors SharedGraph::compute(const LayerContext& context, Tensors values) const {
   const at::Tensor symbols = values[operands_.front().index];
-  for (const auto& [value, constant] : constants_) {
+  for (auto [value, constant] : constants_) {
+    if (context.device().is_cpu()) {
+      constant.stored = SharedResults::copies({constant.stored}, at::kCPU).front();
+    }
     values[value.index] = constant_operand(context, constant);
   }
   return graph_->run(values, symbols_in(symbols), context);

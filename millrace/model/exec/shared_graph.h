@@ -8,6 +8,8 @@
 #include <map>
 #include <memory>
 #include <string>
+#include <utility>
+#include <vector>
 
 #include "millrace/model/exec/compiled_graph.h"
 
@@ -24,6 +26,10 @@ class SharedResults {
   SharedResults(const SharedResults&) = delete;
   SharedResults& operator=(const SharedResults&) = delete;
 
+  // Returns the tensors on `device`, which is the CPU or else that of this thread's stream. Each is
+  // copied once while the thread keeps results. The host waits at most once. Undefined ones stay.
+  static Tensors copies(Tensors tensors, at::Device device);
+
  private:
   friend class SharedGraph;
 
@@ -35,6 +41,7 @@ class SharedResults {
 
   const SharedResults* outer_;
   mutable std::deque<Entry> entries_;
+  mutable std::vector<std::pair<at::Tensor, at::Tensor>> copies_;  // each after its original
 };
 
 // A graph that reads only a layer's inputs and constants. Immutable.

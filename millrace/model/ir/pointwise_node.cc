@@ -25,11 +25,20 @@ std::optional<double> constant_number(const GraphArgument& argument) {
   return constant->toScalar().toDouble();
 }
 
-// `arguments` are those of aten::_to_copy.
-bool only_casts_to_float32(const GraphList& arguments) {
+// Returns the dtype of an aten::_to_copy that changes nothing else on the CPU, if kernels write it.
+std::optional<at::ScalarType> float_cast_dtype(const GraphList& arguments) {
   const auto is_default = [&arguments](int position) { return is_none(arguments.at(position)); };
-  return constant_number(arguments.at(1)) == static_cast<double>(static_cast<int>(at::kFloat)) &&
-         is_default(2) && is_default(3) && is_default(4) && is_default(6);
+  const auto* device = arguments.at(3).as<c10::IValue>();
+  if ((is_default(2) || equals_integer(arguments[2], static_cast<int>(at::kStrided))) &&
+      (is_default(3) || (device != nullptr && device->isDevice() && device->toDevice().is_cpu())) &&
+      is_default(4) && is_default(6)) {
+    for (const at::ScalarType dtype : {at::kFloat, at::kBFloat16, at::kHalf}) {
+      if (equals_integer(arguments[1], static_cast<int>(dtype))) {
+        return dtype;
+      }
+    }
+  }
+  return std::nullopt;
 }
 
 // The operator, followed by the arguments that select what it computes.
@@ -40,7 +49,7 @@ std::string variant_of(const GraphNode& node) {
     return op + (approximate == "none" ? " erf" : approximate == "tanh" ? " tanh" : "");
   }
   if (op == "aten::_to_copy") {
-    return only_casts_to_float32(node.arguments) ? op + " float32" : op;
+    return float_cast_dtype(node.arguments) ? op + " float" : op;
   }
   if (op == "aten::pow.Tensor_Scalar" || op.starts_with("aten::add.") ||
       op.starts_with("aten::sub.") || op.starts_with("aten::rsub.")) {
@@ -52,7 +61,7 @@ std::string variant_of(const GraphNode& node) {
 
 const PointwiseForm* find_pointwise_form(const GraphNode& node) {
   static const std::map<std::string, PointwiseForm> forms = {
-      {"aten::_to_copy float32", {PointwiseOp::kCopy, {0}}},
+      {"aten::_to_copy float", {PointwiseOp::kCopy, {0}}},
       {"aten::neg", {PointwiseOp::kNegate, {0}}},
       {"aten::add.Tensor 1", {PointwiseOp::kAdd, {0, 1}}},
       {"aten::add.Scalar 1", {PointwiseOp::kAdd, {0, 1}}},
@@ -69,10 +78,18 @@ const PointwiseForm* find_pointwise_form(const GraphNode& node) {
       {"aten::gt.Scalar", {PointwiseOp::kLess, {1, 0}}},
       {"aten::le.Scalar", {PointwiseOp::kLessEqual, {0, 1}}},
       {"aten::ge.Scalar", {PointwiseOp::kLessEqual, {1, 0}}},
+      {"aten::eq.Scalar", {PointwiseOp::kEqual, {0, 1}}},
+      {"aten::lt.Tensor", {PointwiseOp::kLess, {0, 1}}},
+      {"aten::gt.Tensor", {PointwiseOp::kLess, {1, 0}}},
+      {"aten::le.Tensor", {PointwiseOp::kLessEqual, {0, 1}}},
+      {"aten::ge.Tensor", {PointwiseOp::kLessEqual, {1, 0}}},
+      {"aten::eq.Tensor", {PointwiseOp::kEqual, {0, 1}}},
+      {"aten::bitwise_not", {PointwiseOp::kNot, {0}}},
       {"aten::where.self", {PointwiseOp::kSelect, {0, 1, 2}}},
       {"aten::masked_fill.Scalar", {PointwiseOp::kSelect, {1, 2, 0}}},
       {"aten::relu", {PointwiseOp::kRelu, {0}}},
       {"aten::threshold_backward", {PointwiseOp::kThresholdBackward, {0, 1, 2}}},
+      {"aten::exp", {PointwiseOp::kExp, {0}}},
       {"aten::tanh", {PointwiseOp::kTanh, {0}}},
       {"aten::tanh_backward", {PointwiseOp::kTanhBackward, {0, 1}}},
       {"aten::sigmoid", {PointwiseOp::kSigmoid, {0}}},
@@ -119,6 +136,9 @@ std::optional<PointwiseNode> pointwise_node(const GraphNode& node) {
     return std::nullopt;
   }
   result.op = form->op;
+  if (form->op == PointwiseOp::kCopy) {
+    result.cast_dtype = float_cast_dtype(node.arguments).value_or(at::kFloat);
+  }
   for (const std::size_t position : form->arguments) {
     const std::optional<PointwiseNode::Operand> operand =
         pointwise_operand(node.arguments.at(position));
@@ -128,6 +148,22 @@ std::optional<PointwiseNode> pointwise_node(const GraphNode& node) {
     result.operands.push_back(*operand);
   }
   return result;
+}
+
+std::optional<PointwiseNode> row_reduction_node(const GraphNode& node) {
+  const GraphList& given = node.arguments;  // self, dim, keepdim, and a sum's dtype
+  const bool sums = node.op == "aten::sum.dim_IntList" && is_none(given.back());
+  if ((!sums && node.op != "aten::amax") || node.outputs.size() != 1 ||
+      !node.outputs.front().defined() || !given.at(0).value().defined() ||
+      given.at(1) != GraphList{-1}) {
+    return std::nullopt;
+  }
+  return PointwiseNode{
+      .op = std::nullopt,
+      .operands = {{given[0].value()}},
+      .output = node.outputs.front(),
+      .reduction = sums ? kernels::ReductionOp::kSum : kernels::ReductionOp::kMaximum,
+      .keeps_dim = equals_integer(given.at(2), 1)};
 }
 
 }  // namespace millrace::internal

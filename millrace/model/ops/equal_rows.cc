@@ -135,7 +135,7 @@ std::tuple<at::Tensor, at::Tensor> find_equal_rows(
       first = source_of[row] = first.value_or(row);
     }
   }
-  return {sources.view(live.sizes()), computed};
+  return {computed.equal(live) ? at::empty({0}, at::kLong) : sources.view(live.sizes()), computed};
 }
 
 }  // namespace

@@ -1,4 +1,4 @@
-// The operators that find and pack live rows (docs/model-folder.md). They run on the CPU only.
+// The operators that find and pack live rows (docs/model-folder.md). Only the CPU finds them.
 #include <ATen/core/List.h>
 #include <ATen/ops/arange.h>
 #include <ATen/ops/empty.h>
@@ -8,10 +8,10 @@
 #include <torch/library.h>
 
 #include <algorithm>
+#include <array>
 #include <cstddef>
 #include <cstring>
 #include <optional>
-#include <ranges>
 #include <span>
 #include <tuple>
 #include <utility>
@@ -135,14 +135,36 @@ std::span<const int64_t> checked_rows(const at::Tensor& self, const at::Tensor& 
   return listed;
 }
 
+// Views or copies a tensor as [samples * positions, ...].
+at::Tensor flat_rows(const at::Tensor& self, at::IntArrayRef dims) {
+  return self.movedim(dims, {0, 1}).flatten(0, 1);
+}
+
+// The inverse of flat_rows().
+at::Tensor in_grid(const at::Tensor& rows, at::IntArrayRef dims, at::IntArrayRef grid) {
+  return rows.unflatten(0, grid).movedim({0, 1}, dims);
+}
+
+at::Tensor zeros_for_rows(const at::Tensor& rows, int64_t count) {
+  std::vector<int64_t> shape = rows.sizes().vec();
+  shape.front() = count;
+  return at::zeros(shape, rows.options());
+}
+
+// Returns the rows that `listed` names, in its shape.
+at::Tensor gather_rows(const at::Tensor& self, const at::Tensor& listed, at::IntArrayRef dims) {
+  if (!self.is_cpu()) {
+    return in_grid(flat_rows(self, dims).index_select(0, listed.view(-1)), dims, listed.sizes());
+  }
+  return copy_rows(self, dims, listed.sizes(),
+                   checked_rows(self, listed, self.size(dims[0]) * self.size(dims[1])));
+}
+
 at::Tensor pack_live_rows(const at::Tensor& self, const at::Tensor& rows, int64_t sample_dim,
                           int64_t position_dim) {
-  const int64_t samples = self.size(sample_dim);
-  const int64_t positions = self.size(position_dim);
-  const std::span<const int64_t> listed = checked_rows(self, rows, samples * positions);
-  return rows.sizes().equals({samples, positions})
+  return rows.sizes().equals({self.size(sample_dim), self.size(position_dim)})
              ? self.alias()
-             : copy_rows(self, {sample_dim, position_dim}, rows.sizes(), listed);
+             : gather_rows(self, rows, {sample_dim, position_dim});
 }
 
 at::Tensor unpack_live_rows(const at::Tensor& self, const at::Tensor& rows, int64_t sample_dim,
@@ -151,6 +173,12 @@ at::Tensor unpack_live_rows(const at::Tensor& self, const at::Tensor& rows, int6
               "expected a tensor that is packed by these rows");
   if (rows.sizes().equals({samples, positions})) {
     return self.alias();
+  }
+  if (!self.is_cpu()) {
+    const at::Tensor packed = flat_rows(self, {sample_dim, position_dim});
+    return in_grid(
+        zeros_for_rows(packed, samples * positions).index_copy_(0, rows.view(-1), packed),
+        {sample_dim, position_dim}, {samples, positions});
   }
   const at::Tensor table = at::empty({samples, positions}, at::kLong).fill_(kNoRow);
   const std::span sources(table.data_ptr<int64_t>(), static_cast<std::size_t>(table.numel()));
@@ -161,37 +189,32 @@ at::Tensor unpack_live_rows(const at::Tensor& self, const at::Tensor& rows, int6
   return copy_rows(self, {sample_dim, position_dim}, table.sizes(), sources);
 }
 
-// Returns the sources, or nothing if each row is its own.
-std::span<const int64_t> other_sources(const at::Tensor& self, const at::Tensor& sources,
-                                       int64_t sample_dim, int64_t position_dim) {
-  TORCH_CHECK(sources.sizes().equals({self.size(sample_dim), self.size(position_dim)}),
-              "expected a source for each row");
-  const std::span<const int64_t> listed = checked_rows(self, sources, sources.numel());
-  const bool is_own = std::ranges::equal(listed, std::views::iota(int64_t{0}, sources.numel()));
-  return listed.first(is_own ? 0 : listed.size());
+// Empty sources mean that each row is its own.
+bool has_equal_rows(const at::Tensor& self, const at::Tensor& sources, at::IntArrayRef dims) {
+  TORCH_CHECK(
+      sources.numel() == 0 || sources.sizes().equals({self.size(dims[0]), self.size(dims[1])}),
+      "expected a source for each row");
+  return sources.numel() > 0;
 }
 
 at::Tensor repeat_equal_rows(const at::Tensor& self, const at::Tensor& sources, int64_t sample_dim,
                              int64_t position_dim) {
-  const std::span<const int64_t> listed = other_sources(self, sources, sample_dim, position_dim);
-  return listed.empty() ? self.alias()
-                        : copy_rows(self, {sample_dim, position_dim}, sources.sizes(), listed);
+  const std::array dims = {sample_dim, position_dim};
+  return has_equal_rows(self, sources, dims) ? gather_rows(self, sources, dims) : self.alias();
 }
 
 // Adds 16-bit terms in float32.
 at::Tensor sum_equal_rows(const at::Tensor& self, const at::Tensor& sources, int64_t sample_dim,
                           int64_t position_dim) {
-  if (other_sources(self, sources, sample_dim, position_dim).empty()) {
+  const std::array dims = {sample_dim, position_dim};
+  if (!has_equal_rows(self, sources, dims)) {
     return self.alias();
   }
-  const at::Tensor terms = self.movedim({sample_dim, position_dim}, {0, 1});
-  const at::Tensor rows = terms.to(at::promote_types(self.scalar_type(), at::kFloat))
-                              .reshape({sources.numel(), terms.numel() / sources.numel()});
-  const at::Tensor sums = at::zeros(rows.sizes(), rows.options());
-  sums.index_add_(0, sources.view(-1), rows);
-  return sums.to(self.scalar_type())
-      .view(terms.sizes())
-      .movedim({0, 1}, {sample_dim, position_dim});
+  const at::Tensor terms =
+      flat_rows(self, dims).to(at::promote_types(self.scalar_type(), at::kFloat));
+  const at::Tensor sums = zeros_for_rows(terms, sources.numel());
+  return in_grid(sums.index_add_(0, sources.view(-1), terms).to(self.scalar_type()), dims,
+                 sources.sizes());
 }
 
 }  // namespace

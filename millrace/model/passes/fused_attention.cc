@@ -313,7 +313,8 @@ void use_fused_attention(LoweredLayer& layer) {
 // Moves each mask that depends only on the layer's inputs out of the forward graph, so that the
 // executor can replace a causal one by causal_mask_tag(); see exec/batch_mask.h.
 void take_batch_masks(LoweredLayer& layer) {
-  const ValueSet inputs(layer.inputs.begin(), layer.inputs.end());
+  const ValueSet inputs(layer.inputs.begin(),
+                        layer.inputs.end() - static_cast<std::ptrdiff_t>(layer.num_row_inputs));
   const auto is_aten = [](const GraphNode& node) { return node.op.starts_with("aten::"); };
   for (const GraphValue mask : values_used_only_as_masks(layer)) {
     Graph graph{layer.forward.nodes, GraphValues(1, mask)};

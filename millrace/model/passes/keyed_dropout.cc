@@ -15,6 +15,7 @@
 #include <vector>
 
 #include "millrace/model/float32_mode.h"
+#include "millrace/model/ir/node_arguments.h"
 #include "millrace/model/ir/operator_table.h"
 #include "millrace/model/ir/use_def.h"
 #include "millrace/model/ops/operators.h"
@@ -77,13 +78,18 @@ Tensors masked_scale_kernel(const KernelCall& call) {
 Tensors draw_and_scale_kernel(const KernelCall& call) {
   const MaskProduct product(call);
   const MaskDraw draw(call, 4);
-  const std::vector<int64_t> shape =
-      at::infer_size(call.arguments[1].toIntVector(), c10::multiply_integers(draw.size));
+  std::vector<int64_t> shape = call.arguments[1].toIntVector();
+  if (std::ranges::contains(shape, -1)) {
+    shape = at::infer_size(shape, c10::multiply_integers(draw.size));
+  }
   if (product.is_plain(shape) && product.scale == 1 / draw.keep &&
       can_fuse_dropout(product.self, call.context)) {
     return fused_dropout(product.self, draw.keep, draw.draws.key_of(0));
   }
-  const at::Tensor mask = draw.on(call.context.device()).view(shape);
+  const at::Tensor mask = draw.on(call.context.device())
+                              .view(-1)
+                              .narrow(0, 0, c10::multiply_integers(shape))
+                              .view(shape);
   return {product.with(mask), mask};
 }
 
@@ -93,7 +99,7 @@ const InternalOperator kKeepMaskOperator(
 const InternalOperator kMaskedScaleOperator(
     "millrace::masked_scale(Tensor self, Tensor mask, float scale, int dtype) -> Tensor",
     &masked_scale_kernel);
-// Both at once. Returns the product, and the mask in `shape`.
+// Both at once. Returns the product, and the mask in `shape`, which is smaller on packed rows.
 const InternalOperator kDrawAndScaleOperator(
     "millrace::draw_and_scale(Tensor self, SymInt[] shape, float scale, int dtype, SymInt[] size, "
     "int batch_dim, int site, Tensor key, float keep) -> (Tensor, Tensor)",
@@ -160,18 +166,26 @@ class DropoutRewrite {
       node = index_.uses(node->outputs[0]).front().node;
       if (node->op == "aten::reshape") {
         product.arguments[1] = node->arguments[1];
+      } else if (node->op == "millrace::pack_rows") {
+        GraphList sizes = list_at(product, 1);
+        for (const int64_t axis : {0, 1}) {
+          sizes.at(wrap_dim(constant_of(node->arguments[2 + axis]), sizes.size())) =
+              Dimensions{value_at(*node, 1), axis, axis + 1, /*product=*/true};
+        }
+        product.arguments[1] = std::move(sizes);
       }
     }
     node->outputs[0] = layer_.new_value();
   }
 
-  // The uses of the node's result, past operators that only rearrange it.
+  // The uses of the node's result, past operators that only rearrange or pack it.
   std::vector<ValueUse> uses_after_moves(const GraphNode& node) const {
     if (node.outputs.size() != 1) {
       return {ValueUse()};
     }
     std::vector<ValueUse> uses = index_.uses(node.outputs[0]);
-    if (uses.size() == 1 && (uses[0].is("aten::reshape", 0) || uses[0].is("aten::clone", 0))) {
+    if (uses.size() == 1 && (uses[0].is("aten::reshape", 0) || uses[0].is("aten::clone", 0) ||
+                             uses[0].is("millrace::pack_rows", 0))) {
       return uses_after_moves(*uses[0].node);
     }
     return uses;

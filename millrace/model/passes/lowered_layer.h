@@ -20,9 +20,11 @@ struct LayerVariant;
 struct LoweredLayer : LayerGraphs {
   Target target = Target::kCpu;
   bool mixes_samples = false;       // Layer::mixes_samples()
+  bool packs_on_devices = false;    // see LayerDefinition
   bool depends_on_strides = false;  // the executor must make the inputs contiguous
   bool has_channels_last = false;   // some value is expected to be channels-last
   bool has_chunked_loss = false;
+  std::size_t num_row_inputs = 0;  // the last of a packed variant's inputs
   ValueSet image_gradients{};      // those of `gradients` that should be given channels-last
   ValueSet overwritten_buffers{};  // that the forward graph updates in place
   // Each returns an attention mask, which the executor supplies to the forward graph.

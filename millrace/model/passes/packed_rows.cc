@@ -5,6 +5,7 @@
 #include <memory>
 #include <utility>
 
+#include "millrace/model/ops/attention.h"
 #include "millrace/model/passes/lowered_layer.h"
 
 namespace millrace::internal {
@@ -109,7 +110,14 @@ void pack_rows(LoweredLayer& layer) {
       }
     }
   }
+  packed.num_row_inputs = finder.outputs.size();
   std::erase_if(packed.forward.nodes, finds_rows);
+  for (GraphNode* node : all_nodes(packed)) {
+    // A device's fused kernels compute all queries.
+    if (layer.target == Target::kDevice && node->op.starts_with("millrace::attention")) {
+      node->arguments.at(AttentionCall::kLiveQueries) = GraphArgument();
+    }
+  }
   prune_layer(packed);
   layer.packed = std::make_shared<LayerVariant>(
       LayerVariant{std::move(packed), without_unused_nodes(std::move(finder), {})});

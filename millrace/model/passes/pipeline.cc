@@ -23,6 +23,7 @@ namespace pass_conditions {
 bool always(const LoweredLayer& /*layer*/) { return true; }
 bool is_converted(const LoweredLayer& layer) { return layer.is_converted; }
 bool mixes_samples(const LoweredLayer& layer) { return layer.mixes_samples; }
+bool packs_on_devices(const LoweredLayer& layer) { return layer.packs_on_devices; }
 bool has_channels_last(const LoweredLayer& layer) { return layer.has_channels_last; }
 
 bool in_full_precision(const LoweredLayer& layer) {

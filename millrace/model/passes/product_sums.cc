@@ -21,9 +21,13 @@ at::Tensor run_inner_product(const GraphOperator& op, const KernelCall& outer,
   if (op.cpu_accepts(call)) {
     return op.run_cpu_kernel(call).front();
   }
-  if (!run_widened(op, call)) {
-    op.dispatch(stack);
+  if (run_widened(op, call)) {
+    return stack.front().toTensor();
   }
+  if (stack.size() > 2 && call.tensor(0).dim() == 2 && is_exclusive(call.tensor(0))) {
+    return call.tensor(0).addmm_(call.tensor(1), call.tensor(2));
+  }
+  op.dispatch(stack);
   return stack.front().toTensor();
 }
 
@@ -42,8 +46,8 @@ Tensors add_product_kernel(const KernelCall& call) {
           : at::infer_size(call.arguments[3].toIntVector(), c10::multiply_integers(matrix));
   const bool is_bias =
       addend.sizes().equals({matrix[1]}) && !sizes.empty() && sizes.back() == matrix[1];
-  if (is_cpu_float(left) && is_cpu_float(addend) && (is_bias || addend.sizes() == sizes) &&
-      addend.is_contiguous()) {
+  if (is_cpu_float_or_half(left) && is_cpu_array(addend) && addend.dtype() == left.dtype() &&
+      (is_bias || addend.sizes() == sizes) && addend.is_contiguous()) {
     torch::jit::Stack stack = {is_bias ? addend : addend.view(matrix), left, right, 1, 1};
     addend.reset();  // so that the product may overwrite it
     return {run_inner_product(addmm, call, stack).reshape(sizes)};

@@ -1,9 +1,11 @@
 // Fused pointwise chains and cross-entropy, against the same graphs on libtorch's operators.
+#include <ATen/ops/arange.h>
 #include <ATen/ops/scalar_tensor.h>
 #include <ATen/ops/tensor.h>
 #include <ATen/record_function.h>
 #include <gmock/gmock.h>
 
+#include <cmath>
 #include <functional>
 #include <memory>
 #include <string>
@@ -76,18 +78,87 @@ std::vector<std::pair<at::Tensor, at::Tensor>> operand_pairs(at::ScalarType dtyp
           {number, number}};
 }
 
+void expect_results_of_libtorch(const ChainBody& body, const at::Tensor& x, const at::Tensor& y) {
+  const Tensors expected = run_body(body, x, y, CpuKernels::kLibtorch);
+  const Tensors found = run_body(body, x, y, CpuKernels::kAuto);
+  for (std::size_t i = 0; i < expected.size(); ++i) {
+    SCOPED_TRACE(c10::str(x.dtype(), y.dtype(), x.strides(), y.strides(), " output ", i));
+    EXPECT_EQ(found[i].scalar_type(), expected[i].scalar_type());
+    EXPECT_EQ(found[i].strides().vec(), expected[i].strides().vec());
+    EXPECT_TRUE(found[i].allclose(expected[i], 0, 0, /*equal_nan=*/true));
+  }
+}
+
 TEST(PointwiseFusion, ExactOperationsGiveTheBitsAndStridesOfLibtorch) {
-  for (const at::ScalarType dtype : {at::kFloat, at::kDouble, at::kBFloat16}) {
+  for (const at::ScalarType dtype : {at::kFloat, at::kDouble, at::kBFloat16, at::kHalf}) {
     for (const auto& [x, y] : operand_pairs(dtype)) {
-      const Tensors expected = run_body(&exact_chain, x, y, CpuKernels::kLibtorch);
-      const Tensors found = run_body(&exact_chain, x, y, CpuKernels::kAuto);
-      for (std::size_t i = 0; i < expected.size(); ++i) {
-        SCOPED_TRACE(c10::str(dtype, x.strides(), y.strides(), " output ", i));
-        EXPECT_EQ(found[i].scalar_type(), expected[i].scalar_type());
-        EXPECT_EQ(found[i].strides().vec(), expected[i].strides().vec());
-        EXPECT_TRUE(found[i].equal(expected[i]));
-      }
+      expect_results_of_libtorch(&exact_chain, x, y);
     }
+  }
+}
+
+// libtorch rounds some constants to the tensor's dtype, and others not.
+GraphValues constants_and_casts(const GraphBuilder& op, GraphValue x, GraphValue y) {
+  const GraphValue sum = op("aten::add.Tensor", {x, y});
+  GraphValues results = {sum};
+  for (const char* name :
+       {"aten::add.Tensor", "aten::sub.Scalar", "aten::rsub.Scalar", "aten::mul.Tensor",
+        "aten::div.Tensor", "aten::lt.Scalar", "aten::ge.Scalar", "aten::eq.Scalar"}) {
+    results.push_back(op(name, {x, 0.3}));
+  }
+  results.push_back(op("aten::threshold_backward", {y, x, 0.3}));
+  results.push_back(op("aten::bitwise_not", {op("aten::gt.Tensor", {x, y})}));
+  results.push_back(op("aten::where.self", {results.back(), x, y}));
+  for (const at::ScalarType dtype : {at::kBFloat16, at::kHalf, at::kFloat}) {
+    results.push_back(op("aten::_to_copy", {sum, static_cast<int>(dtype)}));
+  }
+  return results;
+}
+
+TEST(PointwiseFusion, EveryNumberOf16BitsGivesTheResultsOfLibtorch) {
+  const at::Tensor bits = at::arange(-32768, 32768, at::kShort);
+  for (const at::ScalarType dtype : {at::kBFloat16, at::kHalf}) {
+    for (const at::ScalarType other : {at::kBFloat16, at::kHalf, at::kFloat}) {
+      const at::Tensor x = bits.view(dtype);
+      const at::Tensor factors = random_tensor({65536}, at::kFloat, 1);
+      expect_results_of_libtorch(&constants_and_casts, x, x.mul(factors).to(other));
+      expect_results_of_libtorch(&constants_and_casts, x, at::scalar_tensor(0.7, other));
+    }
+  }
+}
+
+// Returns the masked rows, their maxima, and the sums of their exponentials.
+GraphValues masked_rows(const GraphBuilder& op, GraphValue x, GraphValue first_hidden) {
+  const GraphValue columns = op("aten::arange", {1300});
+  const GraphValue hidden = op("aten::ge.Tensor", {columns, first_hidden});
+  const GraphValue masked = op("aten::masked_fill.Scalar", {x, hidden, -double{INFINITY}});
+  return {masked, op("aten::amax", {masked, GraphList{-1}, true}),
+          op("aten::sum.dim_IntList", {op("aten::exp", {masked}), GraphList{-1}})};
+}
+
+TEST(PointwiseFusion, ReducesWideRows) {
+  const at::Tensor first_hidden =
+      at::tensor(std::vector<int64_t>{0, 1, 513, 1299, 9000, 9000}).view({6, 1});
+  for (const at::ScalarType dtype : {at::kFloat, at::kBFloat16}) {
+    const at::Tensor x = random_tensor({6, 1300}, dtype, 1).clone();
+    x[5][700].fill_(NAN);
+    const Tensors expected = run_body(&masked_rows, x, first_hidden, CpuKernels::kLibtorch);
+    const Tensors found = run_body(&masked_rows, x, first_hidden, CpuKernels::kAuto);
+    for (std::size_t i = 0; i < expected.size(); ++i) {
+      const double bound = i < 2 ? 0 : dtype == at::kFloat ? 1e-6 : 0x1p-7;
+      EXPECT_EQ(found[i].sizes().vec(), expected[i].sizes().vec());
+      EXPECT_TRUE(found[i].allclose(expected[i], bound, 0, /*equal_nan=*/true)) << dtype << i;
+    }
+  }
+}
+
+TEST(PointwiseFusion, ComparesLargeIntegersExactly) {
+  const ChainBody body = [](const GraphBuilder& op, GraphValue x, GraphValue y) {
+    return GraphValues{op("aten::bitwise_not", {op("aten::eq.Tensor", {x, y})})};
+  };
+  for (const int64_t first : {0, (1 << 24) - 300, 1 << 30}) {
+    const at::Tensor row = at::arange(first, first + 600, at::kLong);
+    expect_results_of_libtorch(body, row, row.view({600, 1}));
   }
 }
 

@@ -29,9 +29,11 @@ at::Tensor composite_rotary(const at::Tensor& x, const at::Tensor& cos, const at
 bool accepts_rotary(const KernelCall& call) {
   const at::Tensor& x = call.tensor(0);
   const auto fits = [&x](const at::Tensor& table) {
-    return is_cpu_float(table) && at::is_expandable_to(table.sizes(), x.sizes());
+    return is_cpu_array(table) && table.dtype() == x.dtype() &&
+           at::is_expandable_to(table.sizes(), x.sizes());
   };
-  return is_cpu_float(x, 4) && x.size(3) % 2 == 0 && fits(call.tensor(1)) && fits(call.tensor(2));
+  return is_cpu_float_or_half(x) && x.dim() == 4 && x.size(3) % 2 == 0 && fits(call.tensor(1)) &&
+         fits(call.tensor(2));
 }
 
 // The result keeps the input's order of heads and positions in memory.
@@ -40,17 +42,19 @@ Tensors cpu_rotary(const KernelCall& call) {
   const int64_t outer = given.stride(2) > given.stride(1) ? 2 : 1;
   Tensors operands;
   for (std::size_t i = 0; i < 3; ++i) {
-    const at::Tensor view = call.tensor(i).expand(given.sizes()).transpose(1, outer);
+    const at::Tensor operand = i == 0 ? given : call.tensor(i).to(at::kFloat);
+    const at::Tensor view = operand.expand(given.sizes()).transpose(1, outer);
     operands.push_back(view.stride(3) == 1 ? view : view.contiguous());
   }
-  const at::Tensor out = at::empty(operands[0].sizes(), at::kFloat);
+  const at::Tensor out = at::empty(operands[0].sizes(), given.scalar_type());
   const kernels::Rotary rotary{{out.size(0), out.size(1), out.size(2), out.size(3)},
-                               heads_of<const float>(operands[0]),
+                               heads_of<const void>(operands[0]),
                                heads_of<const float>(operands[1]),
                                heads_of<const float>(operands[2]),
-                               heads_of<float>(out),
+                               heads_of<void>(out),
                                call.arguments[3].toBool(),
-                               call.arguments[4].toBool()};
+                               call.arguments[4].toBool(),
+                               float_format(given.scalar_type())};
   const kernels::Work work{out.size(0) * out.size(1),
                            kernels::kElementFlops * static_cast<double>(out.stride(1))};
   kernels::for_ranges(intra_op_threads(), work,

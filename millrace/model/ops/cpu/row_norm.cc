@@ -20,26 +20,33 @@
 namespace millrace::internal {
 namespace {
 
+at::Tensor at_least_float32(const at::Tensor& tensor) {
+  return tensor.defined() && is_16_bit_float(tensor.scalar_type()) ? tensor.to(at::kFloat) : tensor;
+}
+
+// The inverse RMS has at least float32, and every product with it therefore too.
 std::tuple<at::Tensor, at::Tensor> composite_rms_norm(const at::Tensor& input,
                                                       const std::optional<at::Tensor>& weight,
                                                       double epsilon) {
-  const at::Tensor inverse = input.pow(2).mean(-1, /*keepdim=*/true).add_(epsilon).rsqrt_();
-  return {weight ? input.mul(inverse).mul_(*weight) : input.mul(inverse), inverse};
+  const at::Tensor inverse =
+      at_least_float32(input).pow(2).mean(-1, /*keepdim=*/true).add_(epsilon).rsqrt_();
+  const at::Tensor normalized = input.mul(inverse);
+  return {(weight ? normalized.mul_(*weight) : normalized).to(input.scalar_type()), inverse};
 }
 
 at::Tensor composite_rms_norm_backward(const at::Tensor& input,
                                        const std::optional<at::Tensor>& weight,
                                        const at::Tensor& inverse, const at::Tensor& gradient) {
-  const at::Tensor weighted = weight ? gradient.mul(*weight) : gradient;
+  const at::Tensor weighted = weight ? at_least_float32(gradient).mul(*weight) : gradient;
   const at::Tensor normalized = input.mul(inverse);
   const at::Tensor slope = weighted.mul(normalized).mean(-1, /*keepdim=*/true);
-  return weighted.sub(normalized.mul_(slope)).mul_(inverse);
+  return weighted.sub(normalized.mul_(slope)).mul_(inverse).to(input.scalar_type());
 }
 
 at::Tensor composite_rms_norm_weight_gradient(const at::Tensor& input, const at::Tensor& weight,
                                               const at::Tensor& inverse,
                                               const at::Tensor& gradient) {
-  return input.mul(inverse).mul_(gradient).sum_to_size(weight.sizes());
+  return input.mul(inverse).mul_(gradient).sum_to_size(weight.sizes()).to(weight.scalar_type());
 }
 
 float* writable_or_null(const at::Tensor& tensor) {
@@ -66,6 +73,7 @@ struct RowNormCall {
   at::Tensor means = {};
   at::Tensor inverse = {};
   at::Tensor gradient = {};
+  bool takes_16_bits = false;  // in all but the statistics
 
   std::vector<int64_t> statistics_sizes() const {
     std::vector<int64_t> sizes = input.sizes().vec();
@@ -75,58 +83,71 @@ struct RowNormCall {
 
   bool suits_forward() const {
     const auto is_row = [this](const at::Tensor& each) {
-      return !each.defined() || has(each, shape);
+      return !each.defined() || (is_readable(each) && each.sizes() == shape);
     };
-    return is_cpu_float(input) && !shape.empty() && std::ssize(shape) <= input.dim() &&
+    return is_readable(input) && !shape.empty() && std::ssize(shape) <= input.dim() &&
            std::equal(shape.rbegin(), shape.rend(), input.sizes().rbegin()) && is_row(weight) &&
            is_row(bias);
   }
   bool suits_backward() const {
-    return suits_forward() && has(gradient, input.sizes()) && has(inverse, statistics_sizes()) &&
+    return suits_forward() && is_cpu_array(gradient) && gradient.dtype() == input.dtype() &&
+           gradient.is_same_size(input) && has(inverse, statistics_sizes()) &&
            (!means.defined() || has(means, inverse.sizes()));
   }
 
   at::Tensor forward(double epsilon) {
     inverse = at::empty(statistics_sizes(), at::kFloat);
-    return map_rows([&](const kernels::RowNorm& norm, float* out, kernels::WorkRange rows) {
+    return map_rows([&](const kernels::RowNorm& norm, void* out, kernels::WorkRange rows) {
       kernels::row_norm_forward(norm, floats_or_null(bias), static_cast<float>(epsilon), out, rows);
     });
   }
 
   at::Tensor input_gradient() {
-    return map_rows([&](const kernels::RowNorm& norm, float* out, kernels::WorkRange rows) {
-      kernels::row_norm_backward(norm, floats_or_null(gradient), out, rows);
+    return map_rows([&](const kernels::RowNorm& norm, void* out, kernels::WorkRange rows) {
+      kernels::row_norm_backward(norm, gradient.const_data_ptr(), out, rows);
     });
   }
 
   Tensors weight_gradients(bool of_weight, bool of_bias) {
     Tensors results = {of_weight ? at::empty(shape, at::kFloat) : at::Tensor(),
                        of_bias ? at::empty(shape, at::kFloat) : at::Tensor()};
+    input = at_least_float32(input);
+    gradient = at_least_float32(gradient);
     const kernels::RowNorm norm = make_contiguous();
     sum_over_rows(norm, gradient, results[0], results[1]);
     return results;
   }
 
  private:
+  bool is_readable(const at::Tensor& tensor) const {
+    return takes_16_bits ? is_cpu_float_or_half(tensor) : is_cpu_float(tensor);
+  }
+
   static bool has(const at::Tensor& tensor, at::IntArrayRef sizes) {
     return is_cpu_float(tensor) && tensor.sizes() == sizes;
   }
 
   kernels::RowNorm make_contiguous() {
+    weight = at_least_float32(weight);
     for (at::Tensor* tensor : {&input, &weight, &bias, &means, &inverse, &gradient}) {
       if (tensor->defined()) {
         *tensor = tensor->contiguous();
       }
     }
-    return {inverse.numel(),        c10::multiply_integers(shape), floats_or_null(input),
-            floats_or_null(weight), writable_or_null(means),       writable_or_null(inverse)};
+    return {inverse.numel(),
+            c10::multiply_integers(shape),
+            input.const_data_ptr(),
+            floats_or_null(weight),
+            writable_or_null(means),
+            writable_or_null(inverse),
+            float_format(input.scalar_type())};
   }
 
   template <typename Visit>
   at::Tensor map_rows(const Visit& visit) {
     const kernels::RowNorm norm = make_contiguous();
-    at::Tensor result = at::empty(input.sizes(), at::kFloat);
-    float* out = result.data_ptr<float>();
+    at::Tensor result = at::empty(input.sizes(), input.scalar_type());
+    void* out = result.data_ptr();
     kernels::for_ranges(intra_op_threads(),
                         {norm.rows, kernels::kElementFlops * static_cast<double>(norm.width)},
                         [&](kernels::WorkRange rows) { visit(norm, out, rows); });
@@ -137,6 +158,7 @@ struct RowNormCall {
 RowNormCall rms_norm_call(const KernelCall& call) {
   RowNormCall norm{
       call.tensor(0), {call.tensor(0).size(-1)}, tensor_or_undefined(call.arguments[1])};
+  norm.takes_16_bits = true;
   if (call.arguments[2].isTensor()) {
     norm.inverse = call.tensor(2);
     norm.gradient = call.tensor(3);
@@ -159,7 +181,8 @@ Tensors cpu_rms_norm_backward(const KernelCall& call) {
 }
 
 Tensors cpu_rms_norm_weight_gradient(const KernelCall& call) {
-  return {rms_norm_call(call).weight_gradients(true, false).front()};
+  return {
+      rms_norm_call(call).weight_gradients(true, false).front().to(call.tensor(1).scalar_type())};
 }
 
 RowNormCall layer_norm_call(const KernelCall& call) {

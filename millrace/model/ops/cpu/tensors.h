@@ -7,14 +7,24 @@
 #include <type_traits>
 
 #include "millrace/kernels/attention.h"
+#include "millrace/kernels/float_format.h"
 #include "millrace/kernels/matmul.h"
+#include "millrace/model/compact_tensor.h"
 
 namespace millrace::internal {
 
-// Whether a kernel can read it: float32 in host memory, with elements.
+// Whether it is an array in host memory, with elements.
+inline bool is_cpu_array(const at::Tensor& tensor) {
+  return tensor.defined() && tensor.is_cpu() && tensor.layout() == at::kStrided &&
+         !tensor.is_neg() && tensor.numel() > 0;
+}
+// Whether it is one in any kernels::FloatFormat.
+inline bool is_cpu_float_or_half(const at::Tensor& tensor) {
+  return is_cpu_array(tensor) && has_float_format(tensor.scalar_type());
+}
+// Whether it is one in float32.
 inline bool is_cpu_float(const at::Tensor& tensor) {
-  return tensor.defined() && tensor.is_cpu() && tensor.scalar_type() == at::kFloat &&
-         tensor.layout() == at::kStrided && !tensor.is_neg() && tensor.numel() > 0;
+  return is_cpu_array(tensor) && tensor.scalar_type() == at::kFloat;
 }
 inline bool is_cpu_float(const at::Tensor& tensor, int64_t dims) {
   return is_cpu_float(tensor) && tensor.dim() == dims;
@@ -41,8 +51,13 @@ kernels::Heads<Element> heads_of(const at::Tensor& tensor) {
   if (!tensor.defined()) {
     return {};
   }
-  return {tensor.data_ptr<std::remove_const_t<Element>>(), tensor.stride(0), tensor.stride(1),
-          tensor.stride(2)};
+  kernels::Heads<Element> heads{nullptr, tensor.stride(0), tensor.stride(1), tensor.stride(2)};
+  if constexpr (std::is_void_v<Element>) {
+    heads.data = tensor.data_ptr();
+  } else {
+    heads.data = tensor.data_ptr<std::remove_const_t<Element>>();
+  }
+  return heads;
 }
 
 }  // namespace millrace::internal

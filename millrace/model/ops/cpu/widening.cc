@@ -54,11 +54,17 @@ c10::IValue* right_factor(const GraphOperator& op, torch::jit::Stack& stack) {
                                           : nullptr;
 }
 
-bool is_emulated_call(const GraphOperator& op, const KernelCall& call) {
+bool should_widen(const GraphOperator& op, const KernelCall& call) {
   // Mixed precision asks for libtorch's 16-bit kernels.
   const ParameterStore* store = call.context.store;
   const bool is_mixed = store != nullptr && store->precision() != Precision::kFull;
-  return is_emulated_dtype(call.tensor(0).scalar_type()) && !is_mixed &&
+  const at::ScalarType dtype = call.tensor(0).scalar_type();
+  // Millrace's attention skips masked keys and dead queries. Only AMX makes up for computing them.
+  const auto is_own_attention = [&] {
+    return is_16_bit_float(dtype) && op.schema().name().starts_with("millrace::attention") &&
+           !kernels::has_matrix_unit();
+  };
+  return !is_mixed && (is_emulated_dtype(dtype) || is_own_attention()) &&
          num_rounded_results(op) > 0;
 }
 
@@ -98,7 +104,7 @@ bool run_widened(const GraphOperator& op, const KernelCall& call) {
   }
   const at::ScalarType dtype = call.tensor(0).scalar_type();
   c10::IValue* right = right_factor(op, stack);
-  if (!is_emulated_call(op, call) &&
+  if (!should_widen(op, call) &&
       (right == nullptr || !is_compact_factor(right->toTensor().scalar_type(), dtype))) {
     return false;
   }

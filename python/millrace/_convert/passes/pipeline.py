@@ -54,7 +54,7 @@ AFTER_ROWS = [
     LayerPass("convert.keep_unfused", _keep_unfused, is_optional=False),
     # The other fusions come last, so that no pass above needs rules for their operators.
     LayerPass("convert.narrow_factor", _patterns(pointwise.scale_narrow_factor)),
-    LayerPass("convert.rms_norm", _patterns(rms_norm.fuse, rms_norm.fuse_weight)),
+    LayerPass("convert.rms_norm", _patterns(rms_norm.fuse, rms_norm.fuse_weight, rms_norm.fuse_casts)),
     LayerPass("convert.rotary", _patterns(rotary.fuse)),
     LayerPass("convert.gelu", _patterns(pointwise.fuse_gelu)),
     LayerPass("convert.causal_convolution", _patterns(convolution.pad_only_the_start)),
@@ -62,6 +62,8 @@ AFTER_ROWS = [
 ]
 # The graphs for a part of a sequence have their own rewrite in place of the one in the middle.
 PASSES = [*BEFORE_ROWS, LayerPass("convert.dead_rows", skip_dead_rows), *AFTER_ROWS]
+# The switches of `derived`, whose passes run on autograd's graphs.
+IDENTITIES, WIDE_ROWS = "convert.identities", "convert.wide_rows"
 
 
 def _selected(variable: str, names: set[str], known: list[str]) -> list[str]:
@@ -74,8 +76,9 @@ def _selected(variable: str, names: set[str], known: list[str]) -> list[str]:
 def switches() -> tuple[list[str], list[str], bool]:
     """Returns the converter's disabled passes, its passes to dump, and whether to verify."""
     disabled, dumped, verifies = _native.pass_switches()
+    optional = [*(each.name for each in PASSES if each.is_optional), IDENTITIES, WIDE_ROWS]
     return (
-        _selected("MILLRACE_DISABLE_PASSES", disabled, [each.name for each in PASSES if each.is_optional]),
+        _selected("MILLRACE_DISABLE_PASSES", disabled, optional),
         _selected("MILLRACE_DUMP_PASSES", dumped, [each.name for each in PASSES]),
         verifies,
     )

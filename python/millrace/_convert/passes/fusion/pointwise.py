@@ -2,11 +2,14 @@
 
 import math
 
+import torch
+
 from ...ir.graph import Node, Value, aten, readers
 from ..cuts import Layer
-from .rewriter import FULL_PRECISION, Rewriter
+from .rewriter import FLOATS, FULL_PRECISION, Rewriter
 
 _ACTIVATIONS = {"gelu", "relu", "sigmoid", "silu", "tanh"}
+_WIDE_RANGE = (*FULL_PRECISION, torch.bfloat16)  # a factor may overflow float16 where the product does not
 
 
 def fuse_gelu(graph: Rewriter, output: Value) -> None:
@@ -18,7 +21,7 @@ def fuse_gelu(graph: Rewriter, output: Value) -> None:
 
     for half, gate in graph.operands(output, "mul"):
         for tangent, one in graph.operands(gate, "add"):
-            tanh = graph.producer(tangent, "tanh") if one == 1 and output.dtype in FULL_PRECISION else None
+            tanh = graph.producer(tangent, "tanh") if one == 1 and output.dtype in FLOATS else None
             for x, cubic in graph.operands(
                 source(tanh.args[0], math.sqrt(2 / math.pi)) if tanh else None, "add"
             ):
@@ -30,7 +33,7 @@ def scale_narrow_factor(graph: Rewriter, output: Value) -> None:
     """Turns ``(a @ b) * s`` into ``(a * s) @ b`` where ``a`` is much smaller, as in a low-rank adapter."""
     scaling = graph.producer(output, "mul", "div")
     scaled, factor = graph.unscaled(output)
-    if not scaling or scaled is not scaling.args[0] or output.dtype not in FULL_PRECISION:
+    if not scaling or scaled is not scaling.args[0] or output.dtype not in _WIDE_RANGE:
         return
     reshape = graph.producer(scaled, "reshape")
     matrix = reshape.args[0] if reshape else scaled

@@ -5,10 +5,12 @@ from typing import Any
 
 import torch
 
+from ...ir import half
 from ...ir.graph import Argument, Node, Operator, Value, bind, needed, readers
 from ...ir.sizes import Shape
 
 FULL_PRECISION = (torch.float32, torch.float64)
+FLOATS = (*FULL_PRECISION, *half.DTYPES)
 
 
 def is_number(argument: Argument) -> bool:

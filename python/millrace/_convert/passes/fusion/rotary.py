@@ -7,11 +7,11 @@ from torch import Tensor
 
 from ...ir.graph import Value
 from ...ir.operators import AutogradContext, millrace, save_arguments
-from .rewriter import FULL_PRECISION, Rewriter, is_last_dim
+from .rewriter import FLOATS, Rewriter, is_last_dim
 
 
 def fuse(graph: Rewriter, output: Value) -> None:
-    if len(output.shape) != 4 or output.dtype not in FULL_PRECISION:
+    if len(output.shape) != 4 or output.dtype not in FLOATS:
         return
     for terms in graph.operands(output, "add"):
         for (x, cos), (turned, sin) in itertools.product(*(graph.operands(term, "mul") for term in terms)):

@@ -122,6 +122,8 @@ def _source_dim(node: Node, index: int, value: Value, dim: int) -> int | None:
     if is_elementwise or (name, index) == ("addmm", 0):
         own = dim + own_rank - rank
         return None if own < 0 or value.shape[own] == 1 else own
+    if name == "row_kernel" and dim == 0:
+        return 0
     if name in ("mm", "addmm") and dim == 0:
         return 0 if index == (name == "addmm") else None
     named = node.named

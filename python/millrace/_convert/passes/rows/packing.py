@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import torch
 
-from ...ir import sizes
+from ...ir import sizes, traits
 from ...ir.custom_gradient import CustomGradient
 from ...ir.graph import (
     Argument,
@@ -28,8 +28,9 @@ from ...ir.graph import (
 )
 from ...ir.sizes import Expr, Shape
 from ...ir.trace import Trace
+from ...ir.traits import Trait
 from ..cuts import Layer
-from .axes import Axes, Axis, Operand
+from .axes import Axes, Axis, Operand, row_operands
 from .liveness import Liveness, RowNode, Rows
 from .operators import PACK, REPEAT, UNPACK
 
@@ -88,6 +89,7 @@ class _Writer:
         self._packed: dict[tuple[Value | tuple[Value, Shape], Rows], Value] = {}
         self._computed_on: dict[Value, Rows] = {}
         self._sizes: dict[Expr, SizeOf] = {}
+        self._producers: dict[Value, Node] = {}  # of the values that are computed whole
 
     def add(self, node: Node) -> None:
         for value in node.inputs:
@@ -96,6 +98,7 @@ class _Writer:
             # Its backward kernel accepts no other strides.
             self._whole[scores] = self._emit(aten.contiguous.default, scores.shape, self._whole[scores])
         self.nodes.append(node.copy(self._whole))
+        self._producers.update(dict.fromkeys(node.results, node))
         if node.name == "live_rows":
             rows = self.nodes[-1].results[0]
             for size in (SizeOf(rows, 0, 1), SizeOf(rows, 1, 2), SizeOf(rows, 0, 2)):
@@ -136,12 +139,30 @@ class _Writer:
             shape = _resized((1,) * added + value.shape, axes, own.set.grid)
         rows = Rows(own.set, axes)
         key = value if operand.own_axes else (value, shape), rows
+        if key not in self._packed and operand.own_axes and (small := self._smaller_operands(value, rows)):
+            self.add_packed(self._producers[value], RowNode(own.set, axes, small, must_pack=False))
         if key not in self._packed:
             whole = self.whole(value)
             if not operand.own_axes:
                 whole = self._emit(aten.expand.default, shape, whole, shape_argument(shape))
             self._packed[key] = self._move(PACK, whole, rows)
         return self._packed[key]
+
+    def _smaller_operands(self, value: Value, rows: Rows) -> list[Operand] | None:
+        """Returns the operands to pack in the value's place, if it is broadcast from narrower rows.
+
+        An example is the mask that compares each class with a row's label.
+        """
+        node = self._producers.get(value)
+        if not node or node.op.is_view or not traits.has(node.op, Trait.ELEMENTWISE):
+            return None
+        operands = row_operands(node, rows.axes, rows.set.grid) or []
+
+        def is_smaller(each: Operand) -> bool:
+            is_broadcast = each.value.shape != value.shape or self._smaller_operands(each.value, rows)
+            return bool(each.own_axes and is_broadcast)
+
+        return operands if operands and all(map(is_smaller, operands)) else None
 
     def _move(self, op: Operator, value: Value, rows: Rows) -> Value:
         """Packs or unpacks a value, reshaped so that each axis has the dimension that the operators need."""
