@@ -45,6 +45,7 @@ class Job(NamedTuple):
 JOBS = {
     "sft": Job("SFT, LoRA", "SFT"),
     "dpo": Job("DPO, LoRA", "DPO"),
+    "grpo": Job("GRPO, LoRA, given answers", "GRPO"),
     "sft-full": Job("SFT, full, float32", "SFT", lora=False, float32=True),
 }
 

@@ -4,6 +4,7 @@ import importlib
 import random
 import resource
 import time
+from collections.abc import Callable
 from pydoc_data.topics import topics
 from typing import Any
 
@@ -17,8 +18,12 @@ _SAMPLES, _LORA_RANK = 256, 16
 _COLUMNS = {
     "SFT": {"prompt": ("user", 8, 60), "completion": ("assistant", 8, 70)},
     "DPO": {"prompt": ("user", 40, 100), "chosen": ("assistant", 8, 40), "rejected": ("assistant", 8, 40)},
+    "GRPO": {"prompt": ("user", 30, 60)},
 }
-_BATCHES = {"SFT": 4, "DPO": 2}
+_BATCHES = {"SFT": 4, "DPO": 2, "GRPO": 8}
+# What the sides must agree on. DPO's and GRPO's losses are differences, in which rounding dominates.
+_COMPARED = {"SFT": "loss", "DPO": "logps/chosen", "GRPO": "entropy"}
+_ANSWER_TOKENS = 48
 
 
 def _chats(trainer: str) -> Any:
@@ -33,11 +38,26 @@ def _chats(trainer: str) -> Any:
     return importlib.import_module("datasets").Dataset.from_dict(columns)
 
 
+def _fixed_answers(tokenizer: Any) -> Callable[..., torch.Tensor]:
+    """Stands for ``generate``, so that every side trains on the same tokens, and only training is timed."""
+    text, generator = tokenizer(" ".join(topics.values())[:100_000]).input_ids, random.Random(0)
+
+    def answer() -> list[int]:
+        first, length = generator.randrange(len(text) - _ANSWER_TOKENS), generator.randint(8, _ANSWER_TOKENS)
+        return [*text[first : first + length], *[tokenizer.eos_token_id] * (_ANSWER_TOKENS - length)]
+
+    return lambda input_ids, **_: torch.cat([input_ids, torch.tensor([answer() for _ in input_ids])], 1)
+
+
+def _distinct_words(completions: list[Any], **_: object) -> list[float]:
+    return [len(set(each[0]["content"].split())) / _ANSWER_TOKENS for each in completions]
+
+
 class _Turns(transformers.TrainerCallback):
     """Reports after as many steps as the last message has asked for."""
 
-    def __init__(self, report: Report) -> None:
-        self._report, self._losses = report, list[float]()
+    def __init__(self, report: Report, compared: str) -> None:
+        self._report, self._compared, self._losses = report, compared, list[float]()
         self._wait()
 
     def _wait(self, **fields: object) -> None:
@@ -45,7 +65,7 @@ class _Turns(transformers.TrainerCallback):
         self._losses, self._start_s = [], time.perf_counter()
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any = None, **_: Any) -> None:
-        self._losses.append(float(logs["loss"]))
+        self._losses.append(float(logs[self._compared]))
         if len(self._losses) == self._count:
             peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
             seconds = time.perf_counter() - self._start_s
@@ -61,12 +81,18 @@ def train(setup: Setup, report: Report) -> None:
         importlib.import_module("millrace").parallelize(model)
     keys = {"use_cpu": True, "logging_steps": 1, "save_strategy": "no", "disable_tqdm": True}
     keys |= {"per_device_train_batch_size": _BATCHES[kind], "bf16": not setup["float32"]} | setup["keys"]
+    options = {}
+    if kind == "GRPO":
+        keys |= {"num_generations": _BATCHES[kind], "max_completion_length": _ANSWER_TOKENS}
+        options["reward_funcs"] = _distinct_words
+        model.generate = _fixed_answers(transformers.AutoTokenizer.from_pretrained(setup["model"]))
     torch.manual_seed(0)  # for the adapters
     trainer = getattr(trl, f"{kind}Trainer")(
         model,
         args=getattr(trl, f"{kind}Config")(**keys),
         train_dataset=_chats(kind),
         peft_config=lora_config(_LORA_RANK) if setup["lora"] else None,
+        **options,
     )
-    trainer.add_callback(_Turns(report))
+    trainer.add_callback(_Turns(report, _COMPARED[kind]))
     trainer.train()
