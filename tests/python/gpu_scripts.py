@@ -395,7 +395,7 @@ PACKED = {"hidden_size": 64, "vocab_size": 1 << 17}  # enough weights for a GPU 
 
 
 class OnlyLoss(nn.Module):
-    """Logits that are returned from the script's GPU count as read."""
+    """A GPU computes the rows of all outputs, also of unread logits."""
 
     def __init__(self, model):
         super().__init__()

@@ -32,18 +32,29 @@ def all_operators(converted):
 
 
 @pytest.mark.parametrize(
-    ("function", "left"),
+    ("function", "casts"),
     [
-        (lambda x: (x.sin().double().float() * 1).sin(), False),
-        (lambda x: x.sin().bfloat16().float().sin(), True),
+        (lambda x: (x.sin().bfloat16().float().bfloat16() * 1).float().sin(), 2),
+        (lambda x: x.sin().bfloat16().half().bfloat16().float().sin(), 4),
     ],
     ids=["exact", "rounding"],
 )
-def test_only_identities_are_bypassed(function, left):
+def test_only_identities_are_bypassed(function, casts):
     model, batch = nn.Sequential(Middle(function), Middle(torch.sin)), (torch.randn(4, 8), torch.randn(4, 8))
     converted = convert_training(model, batch, F.mse_loss)
-    assert ("_to_copy" in all_operators(converted)) == left
-    assert_trains_like_pytorch(converted, model, batch, F.mse_loss, [4], 1e-2 if left else 2e-6)
+    assert all_operators(converted).count("_to_copy") == casts
+    assert_trains_like_pytorch(converted, model, batch, F.mse_loss, [4], 2e-6)
+
+
+@pytest.mark.parametrize("widen", [lambda y: torch.zeros(y.shape) + y, lambda y: y.double().float()])
+def test_mixed_precision_keeps_what_widens_a_value(widen):
+    torch.manual_seed(0)
+    model, batch = Middle(lambda y: widen(y) + 1000 - 1000), (torch.randn(4, 8), torch.randn(4, 8))
+    with torch.autocast("cpu"):
+        expected = F.mse_loss(model(batch[0]), batch[1]).item()
+    optimizer, keys = torch.optim.SGD(model.parameters(), 0.1), {"precision": "bf16", "fallback": "error"}
+    with millrace.Trainer(model, optimizer, loss=F.mse_loss, parallel={"workers": 1}, train=keys) as trainer:
+        assert float(trainer.step(batch)) == pytest.approx(expected, rel=2e-3)
 
 
 def test_an_output_that_equals_a_weight_or_another_output_has_its_own_memory():
@@ -120,4 +131,13 @@ def test_rows_without_a_gradient_take_no_products(dtype, parallel):
         for ours, theirs in zip(model.parameters(), plain.parameters(), strict=True):
             bound = 16 * torch.finfo(dtype).eps * float(theirs.grad.abs().max())
             torch.testing.assert_close(ours.grad, theirs.grad, rtol=0, atol=bound)
-    assert flops[1] == 4 * flops[2] == 64 * flops[3] > 0 == flops[4]
+    assert flops[1] == 4 * flops[2] == 64 * flops[3] == 64 * flops[4] > 0
+
+
+def test_a_nan_reaches_a_weights_gradient_through_rows_of_zeros():
+    plain, x = nn.Linear(256, 256, bias=False), torch.randn(64, 256)
+    x[:40] = 0
+    model = millrace.parallelize(copy.deepcopy(plain), parallel={"workers": 1}, train={"fallback": "error"})
+    for each in (plain, model):
+        each(x).square().sum(-1).sqrt().sum().backward()
+    assert plain.weight.grad.isnan().all() and model.weight.grad.isnan().all()

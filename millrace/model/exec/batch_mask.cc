@@ -41,11 +41,11 @@ BatchMask::BatchMask(const Graph& graph, const LayerGraphs& layer, std::size_t n
 }
 
 at::Tensor BatchMask::compute(const LayerContext& context, const Tensors& values) const {
-  const at::Tensor* tag = find_tag(context.host_batch, values);
+  const at::Tensor* tag = find_tag(context, values);
   return tag != nullptr ? *tag : graph_.results(context, values).front();
 }
 
-const at::Tensor* BatchMask::find_tag(const Tensors& host_batch,
+const at::Tensor* BatchMask::find_tag(const LayerContext& context,
                                       const Tensors& layer_values) const {
   Tensors values(layer_values.size());
   values[symbols_.index] = layer_values[symbols_.index];
@@ -54,12 +54,8 @@ const at::Tensor* BatchMask::find_tag(const Tensors& host_batch,
     if (!reads_.contains(inputs_[i])) {
       continue;
     }
-    const std::size_t from_end = inputs_.size() - i;  // a layer takes the batch last
-    if (from_end > host_batch.size()) {
-      return nullptr;
-    }
-    const at::Tensor& input = host_batch[host_batch.size() - from_end];
-    if (!input.is_cpu() || !input.eq(1).all().item<bool>()) {
+    const at::Tensor input = host_input(context, i, inputs_.size());
+    if (!input.defined() || !input.eq(1).all().item<bool>()) {
       return nullptr;
     }
     values[inputs_[i].index] = input;

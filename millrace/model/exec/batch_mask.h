@@ -26,7 +26,7 @@ class BatchMask {
 
  private:
   // Returns null for a mask that has no tag.
-  const at::Tensor* find_tag(const Tensors& host_batch, const Tensors& layer_values) const;
+  const at::Tensor* find_tag(const LayerContext& context, const Tensors& layer_values) const;
 
   GraphValue symbols_;
   GraphValues inputs_;  // of the layer, up to the batch

@@ -62,8 +62,8 @@ struct LayerDefinition {
   bool prefixes_tensor_names = true;  // with the layer's name
   bool mixes_samples = false;
   bool joins_kept = false;
-  // Whether a device skips dead rows too. Equal for a model's layers: only one that skips them may
-  // follow another.
+  // Whether a device skips dead rows too. It is equal for a model's layers, because the zeros that
+  // one leaves in those rows could become NaN in a later one that computes them.
   bool packs_on_devices = false;
   std::set<std::size_t> host_inputs{};  // for reads_on_host()
   std::function<TensorSpecs(const Layer& layer, const TensorSpecs& inputs)> outputs{};

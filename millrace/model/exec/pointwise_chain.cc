@@ -10,6 +10,7 @@
 #include <cmath>
 #include <exception>
 #include <numeric>
+#include <span>
 #include <utility>
 
 #include "millrace/kernels/parallel.h"
@@ -118,14 +119,14 @@ kernels::StridedArray strided_array(const at::Tensor& tensor, const ElementLayou
 }
 
 // Returns the node with the constants that libtorch uses in this dtype. Nothing if one overflows,
-// which some operators report.
+// which some operators report. A second factor, a divisor and a threshold stay in float32.
 std::optional<PointwiseNode> with_constants_in(PointwiseNode node, at::ScalarType dtype) {
   using enum kernels::PointwiseOp;
-  if (!is_16_bit_float(dtype) || node.op == kMultiply || node.op == kDivide ||
-      node.op == kThresholdBackward) {
+  if (!is_16_bit_float(dtype) || node.op == kThresholdBackward) {
     return node;
   }
-  for (auto& [value, constant] : node.operands) {
+  const std::size_t count = node.op == kMultiply || node.op == kDivide ? 1 : node.operands.size();
+  for (auto& [value, constant] : std::span(node.operands).first(count)) {
     const float rounded = dtype == at::kHalf ? static_cast<float>(at::Half(constant))
                                              : static_cast<float>(at::BFloat16(constant));
     if (std::isinf(rounded) != std::isinf(constant)) {

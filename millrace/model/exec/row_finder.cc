@@ -25,13 +25,11 @@ RowFinder::RowFinder(const Graph& graph, const LayerGraphs& packed, const std::s
 
 Tensors RowFinder::find(const LayerContext& context, at::TensorList inputs) const {
   MILLRACE_CHECK(inputs_.size() <= inputs.size());
-  const Tensors& given = context.host_batch;
   Tensors values(num_values_);
   for (std::size_t i = 0; i < inputs_.size(); ++i) {
-    const std::size_t from_end = inputs_.size() - i;  // a layer takes the batch last
-    const bool is_given = from_end <= given.size() && given[given.size() - from_end].is_cpu();
     if (reads_.contains(inputs_[i])) {
-      values[inputs_[i].index] = is_given ? given[given.size() - from_end] : inputs[i];
+      const at::Tensor given = host_input(context, i, inputs_.size());
+      values[inputs_[i].index] = given.defined() ? given : inputs[i];
     }
   }
   return context.device().is_cpu() ? graph_.results(context, values)

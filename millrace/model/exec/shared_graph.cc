@@ -40,6 +40,13 @@ at::Tensor constant_operand(const LayerContext& context, const GraphConstant& co
                                   : context.store->constant(constant.stored, constant.dtype);
 }
 
+at::Tensor host_input(const LayerContext& context, std::size_t index, std::size_t count) {
+  const Tensors& batch = context.host_batch;
+  const bool is_given =
+      count - index <= batch.size() && batch[batch.size() + index - count].is_cpu();
+  return is_given ? batch[batch.size() + index - count] : at::Tensor();
+}
+
 SharedResults::SharedResults() : outer_(std::exchange(current_shared_results, this)) {}
 
 SharedResults::~SharedResults() { current_shared_results = outer_; }

@@ -18,6 +18,10 @@ namespace millrace::internal {
 // Returns a constant as the graphs read it, on the context's device.
 at::Tensor constant_operand(const LayerContext& context, const GraphConstant& constant);
 
+// Returns input `index` of a layer's `count` as the batch has it on the host. Undefined if it is
+// not there. A layer takes the batch last.
+at::Tensor host_input(const LayerContext& context, std::size_t index, std::size_t count);
+
 // While one lives, its thread keeps the latest results of shared graphs.
 class SharedResults {
  public:

@@ -5,6 +5,7 @@
 
 #include <algorithm>
 #include <cstring>
+#include <span>
 #include <utility>
 #include <vector>
 
@@ -21,31 +22,50 @@ bool is_row_matrix(const at::Tensor& tensor) {
   return is_cpu_float_or_half(tensor) && tensor.dim() == 2 && tensor.stride(1) == 1;
 }
 
-// Looks at a cache line at a time, so a row with a gradient costs one load.
-template <typename Bits>
-bool is_zero(const Bits* row, int64_t count) {
-  constexpr int64_t kLine = 64 / sizeof(Bits);
-  for (int64_t first = 0; first < count; first += kLine) {
-    Bits any = 0;
-    for (int64_t j = first; j < std::min(count, first + kLine); ++j) {
-      any |= row[j];
-    }
-    if (static_cast<Bits>(any << 1U) != 0) {  // without the sign
-      return false;
-    }
-  }
-  return true;
-}
-
-bool is_zero_row(const at::Tensor& matrix, int64_t row) {
+// Calls `visit` with the bits of a row's elements.
+template <typename Visit>
+bool with_row_bits(const at::Tensor& matrix, int64_t row, const Visit& visit) {
   const void* data = matrix.const_data_ptr();
   const int64_t offset = row * matrix.stride(0);
+  const auto count = static_cast<std::size_t>(matrix.size(1));
   return matrix.scalar_type() == at::kFloat
-             ? is_zero(static_cast<const uint32_t*>(data) + offset, matrix.size(1))
-             : is_zero(static_cast<const uint16_t*>(data) + offset, matrix.size(1));
+             ? visit(std::span(static_cast<const uint32_t*>(data) + offset, count))
+             : visit(std::span(static_cast<const uint16_t*>(data) + offset, count));
 }
 
-// Returns the rows that are zero in none of the matrices, if the others are enough to pay for
+// Looks at a cache line at a time, so a row with a gradient costs one load.
+bool is_zero_row(const at::Tensor& matrix, int64_t row) {
+  return with_row_bits(matrix, row, []<typename Bits>(std::span<const Bits> elements) {
+    constexpr std::size_t kLine = 64 / sizeof(Bits);
+    Bits any = 0;
+    for (std::size_t first = 0; first < elements.size() && any == 0; first += kLine) {
+      for (const Bits bits : elements.subspan(first, std::min(kLine, elements.size() - first))) {
+        any |= static_cast<Bits>(bits << 1U);  // without the sign
+      }
+    }
+    return any == 0;
+  });
+}
+
+bool is_finite_row(const at::Tensor& matrix, int64_t row) {
+  const at::ScalarType dtype = matrix.scalar_type();
+  const uint32_t exponent = dtype == at::kFloat ? 0x7f800000 : dtype == at::kHalf ? 0x7c00 : 0x7f80;
+  return with_row_bits(matrix, row, [exponent](auto elements) {
+    return std::ranges::count_if(
+               elements, [exponent](uint32_t bits) { return (bits & exponent) == exponent; }) == 0;
+  });
+}
+
+// Whether the row is zero in the only matrix, or else zero in one and finite in the other.
+bool adds_nothing(at::TensorList matrices, int64_t row) {
+  if (is_zero_row(matrices.front(), row)) {
+    return matrices.size() == 1 || is_finite_row(matrices.back(), row);
+  }
+  return matrices.size() > 1 && is_zero_row(matrices.back(), row) &&
+         is_finite_row(matrices.front(), row);
+}
+
+// Returns the rows that add something, and at least one, if the others are enough to pay for
 // gathering. A row's share of the product is the outer product of `inner` and `outer` elements.
 std::optional<std::vector<int64_t>> nonzero_rows(at::TensorList matrices, int64_t inner,
                                                  int64_t outer) {
@@ -58,11 +78,11 @@ std::optional<std::vector<int64_t>> nonzero_rows(at::TensorList matrices, int64_
   std::vector<int64_t> rows;
   rows.reserve(count);
   for (int64_t row = 0; row < count; ++row) {
-    if (std::ranges::none_of(matrices,
-                             [row](const auto& each) { return is_zero_row(each, row); })) {
+    if (!adds_nothing(matrices, row)) {
       rows.push_back(row);
     }
   }
+  rows.resize(std::max<std::size_t>(1, rows.size()));
   const auto zeros = static_cast<double>(count - std::ssize(rows));
   return zeros > least_share * static_cast<double>(count) ? std::optional(std::move(rows))
                                                           : std::nullopt;

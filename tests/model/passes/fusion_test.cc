@@ -106,6 +106,9 @@ GraphValues constants_and_casts(const GraphBuilder& op, GraphValue x, GraphValue
         "aten::div.Tensor", "aten::lt.Scalar", "aten::ge.Scalar", "aten::eq.Scalar"}) {
     results.push_back(op(name, {x, 0.3}));
   }
+  for (const char* name : {"aten::mul.Tensor", "aten::div.Tensor", "aten::sub.Tensor"}) {
+    results.push_back(op(name, {0.3, x}));
+  }
   results.push_back(op("aten::threshold_backward", {y, x, 0.3}));
   results.push_back(op("aten::bitwise_not", {op("aten::gt.Tensor", {x, y})}));
   results.push_back(op("aten::where.self", {results.back(), x, y}));

@@ -7,18 +7,18 @@ from collections.abc import Iterable, Sequence
 
 import torch
 
-from ..ir import traits
-from ..ir.graph import Node, Value, aten
+from ..ir import half, traits
+from ..ir.graph import Node, Value
 from ..ir.sizes import Shape
 from ..ir.traits import Trait
 
 # These return their first argument if every row is live.
 _ROW_MOVES = ("pack_rows", "repeat_rows", "sum_repeated_rows", "unpack_rows")
-_WIDE_ROW = 512  # elements, from which a pointwise chain also reduces rows
+_WIDE_ROW = 512  # kLeastReducedWidth of model/exec/pointwise_chain.cc
 
 
 def bypass_identities(nodes: Sequence[Node], outputs: Iterable[Value | None]) -> None:
-    """Lets the readers of a product with 1, or of a cast to more bits and back, read its source.
+    """Lets the readers of a product with 1, or of a cast from 16 bits and back, read its source.
 
     Memory that the graph is given or returns keeps its copies, because the script may modify it.
     """
@@ -33,7 +33,6 @@ def bypass_identities(nodes: Sequence[Node], outputs: Iterable[Value | None]) ->
     for node in nodes:
         if not sources.keys().isdisjoint(node.inputs):
             node.args = node.arguments(sources)
-        _add_zero_as_number(node)
         if source := _identity_source(node):
             owner = owners.get(source, source)
             if owner.node and returned.isdisjoint([owner, *node.results]):
@@ -41,36 +40,23 @@ def bypass_identities(nodes: Sequence[Node], outputs: Iterable[Value | None]) ->
 
 
 def _identity_source(node: Node) -> Value | None:
-    source = None
+    """Keeps what may widen a value: under ``train.precision``, one that is traced in float32 has 16 bits."""
+    dtype, source = node.results[0].dtype, None
     if node.name == "mul" and type(node.args[1]) in (int, float) and node.args[1] == 1:
-        source = node.args[0]
-    elif _is_cast(node) and (first := node.args[0].node) and _is_cast(first):
-        is_wider = first.results[0].dtype in (torch.float32, torch.float64)
-        if is_wider and first.results[0].dtype.itemsize >= node.results[0].dtype.itemsize:
-            source = first.args[0]
-    is_same = isinstance(source, Value) and source.dtype == node.results[0].dtype
-    return source if is_same and node.results[0].dtype.is_floating_point else None
+        source = node.args[0] if node.allows_autocast and dtype.is_floating_point else None
+    elif dtype in half.DTYPES and _is_cast(node) and (first := node.args[0].node) and _is_cast(first):
+        source = first.args[0] if first.results[0].dtype in (torch.float32, torch.float64) else None
+    return source if isinstance(source, Value) and source.dtype == dtype else None
 
 
 def _is_cast(node: Node) -> bool:
     return node.name == "_to_copy" and node.named["memory_format"] is None
 
 
-def _add_zero_as_number(node: Node) -> None:
-    """Turns ``zeros + x`` into ``x + 0``, which still makes a negative zero positive."""
-    if node.op is not aten.add.Tensor or node.args[2] != 1:
-        return
-    fill, other = getattr(node.args[0], "node", None), node.args[1]
-    is_zero = fill and (fill.name == "zeros" or (fill.name == "full" and fill.args[1] == 0))
-    result = node.results[0]
-    if is_zero and isinstance(other, Value) and (other.dtype, other.shape) == (result.dtype, result.shape):
-        node.args = [other, 0, 1] if other.dtype.is_floating_point else node.args
-
-
 def group_wide_rows(nodes: Sequence[Node]) -> list[Node]:
     """Makes the pointwise nodes on one matrix of wide rows consecutive, with the sums and maxima of its rows.
 
-    They then take one pass over memory. Only small nodes move, such as those that read one number per row.
+    They then take one pass over memory. Only constants and small nodes move, such as a row's maximum.
     """
     done: list[Node] = []
     group: list[Node] = []
@@ -113,6 +99,9 @@ def _wide_shape(node: Node) -> Shape | None:
 
 
 def _is_small(node: Node) -> bool:
-    is_plain = traits.has(node.op, Trait.ELEMENTWISE) or traits.has(node.op, Trait.FILL)
-    is_pure = is_plain or node.op.is_view or node.name in ("arange", *_ROW_MOVES)
+    if traits.has(node.op, Trait.FILL):
+        return not any(map(_is_wide, node.inputs))
+    is_pure = (
+        traits.has(node.op, Trait.ELEMENTWISE) or node.op.is_view or node.name in ("arange", *_ROW_MOVES)
+    )
     return is_pure and not node.is_extension and not any(map(_is_wide, [*node.inputs, *node.results]))
