@@ -168,7 +168,6 @@ PassCase image_block_case(const char* name, ImageCase kind) {
 
 PassCase padded_rows_case() {
   CaseBuilder c("padded rows");
-  c.made.runs_on_device = false;
   const GraphValue x = c.input({2, 8, 3});
   const GraphValue mask = c.given(at::arange(16, at::kLong).view({2, 8}).lt(11));
   const GraphValue rows = c.f.call("millrace::live_rows", {mask, 2, 8, 16}, 2)[0];

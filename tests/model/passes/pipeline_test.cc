@@ -55,7 +55,7 @@ class ScopedSwitch {
 // What the target's passes print for the case with this value of MILLRACE_DUMP_PASSES.
 std::string dump_of(const PassCase& given, Target target, const char* names) {
   const ScopedSwitch dump(kDump, names);
-  LoweredLayer layer{given.graphs, target, !given.buffers.empty()};
+  LoweredLayer layer{given.graphs, target, !given.buffers.empty(), /*packs_on_devices=*/true};
   ::testing::internal::CaptureStderr();
   const std::string error =
       message_of([&] { run_passes(internal::pass_lists().at(target).passes, layer, given.name); },
@@ -78,7 +78,8 @@ Tensors copies_on(at::Device device, Tensors tensors) {
 Tensors results_of_case(const PassCase& given, Target target, bool interleaved) {
   LayerDefinition definition{.name = given.name,
                              .num_inputs = given.graphs.inputs.size(),
-                             .mixes_samples = !given.buffers.empty()};
+                             .mixes_samples = !given.buffers.empty(),
+                             .packs_on_devices = true};
   Tensors zeros;
   for (const at::Tensor& weight : given.weights) {
     definition.parameters.push_back({std::to_string(zeros.size()), weight.sizes().vec()});
@@ -127,7 +128,11 @@ Tensors results_of_case(const PassCase& given, Target target, bool interleaved) 
 }
 
 void expect_same_without(const char* disabled, const PassCase& given, Target target) {
-  const ExactFloat32 exact;  // otherwise a device draws other dropout masks than the CPU
+  // With it, a device draws the CPU's dropout masks, and therefore packs no rows.
+  std::optional<ExactFloat32> exact;
+  if (given.name != "padded rows") {
+    exact.emplace();
+  }
   for (const bool interleaved : {false, true}) {
     const Tensors on = results_of_case(given, target, interleaved);
     const ScopedSwitch disable(kDisable, disabled);
