@@ -12,6 +12,7 @@ from training import assert_steps_match
 
 import millrace
 from millrace._parallel.routing import timing
+from millrace._parallel.routing.dispatch import Dispatcher
 
 pytestmark = pytest.mark.filterwarnings("ignore:millrace")
 
@@ -82,6 +83,28 @@ def test_timing_does_not_part_two_passes(faster_with_gradients, monkeypatch):
     )
     model = dropping(whole, None)
     assert_cached_passes_repeat(model, randn(2, 4, 4))
+    millrace.release(model)
+
+
+def test_a_small_model_skips_the_dispatcher_and_repeats_its_draws(monkeypatch):
+    monkeypatch.setattr(timing, "workers_are_faster", lambda *_: not torch.is_grad_enabled())
+    model, x, hooked = dropping(whole, None), randn(4, 4), []
+    model(x)
+    model.register_forward_hook(lambda *_: hooked.append(True))
+    with monkeypatch.context() as patch:
+        patch.delattr(Dispatcher, "call")
+        assert model(x).requires_grad and hooked == [True]
+    assert millrace.explain(model).calls == 2
+    assert_cached_passes_repeat(model, randn(2, 4, 4))
+    found = []
+    for call in (
+        model,
+        *(functools.partial(checkpoint, model, use_reentrant=each) for each in (False, True)),
+    ):
+        torch.manual_seed(0)
+        call(own := x.clone().requires_grad_()).sum().backward()
+        found.append(own.grad)
+    torch.testing.assert_close(found[1:], found[:1] * 2)
     millrace.release(model)
 
 

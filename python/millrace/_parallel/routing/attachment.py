@@ -22,14 +22,14 @@ from .. import world
 from ..calls.invocation import Args, Kwargs
 from ..calls.variant import Runtime
 from ..ddp import distributed
-from ..layout import Layout
+from ..layout import Layout, elements
 from ..reporting.report import Report
 from ..reporting.report_file import update_report_file
 from ..workers.base import Workers
 from ..workers.threads import ThreadWorkers
 from . import compilation, python_call
 from .dispatch import Dispatcher, tensors_among
-from .recomputation import Choice, Choices, DrawHistory, Role, is_in_function
+from .recomputation import Choice, Choices, DrawHistory, Role, is_in_function, may_be_repeated
 
 _AS_IT_IS = object()  # stands for the result of a call that is left to PyTorch
 _RULE_NOTE = (
@@ -40,6 +40,7 @@ _RULE_NOTE = (
 
 class _ModelThread(threading.local):
     is_inside = False  # whether this thread is in a call of the model
+    is_direct = False  # whether that call is a small one, which has skipped the dispatcher
 
 
 def _workers_for(model: Module, layout: Layout, fleet: Fleet | None, report: Report) -> Workers:
@@ -178,7 +179,10 @@ class _Interceptor:
             return self._enter(module, args, kwargs)
         # A clone that copied the module's __dict__ holds this object too.
         caller = sys._getframe(1).f_locals.get("self")
-        return self._enter(caller if isinstance(caller, Module) else module, args, kwargs)
+        module = caller if isinstance(caller, Module) else module
+        if self.attachment.thread.is_direct and self._replaced is None and not may_be_repeated():
+            return getattr(module, _torch.CALL)(*args, **kwargs)
+        return self._enter(module, args, kwargs)
 
     @torch.compiler.disable(recursive=False)  # type: ignore[no-untyped-call, untyped-decorator]
     def _enter(self, module: Module, args: Args, kwargs: Kwargs) -> object:
@@ -212,6 +216,9 @@ class _Interceptor:
             return _AS_IT_IS
         if _replaces_itself(getattr(self._attributes.get("forward"), "__code__", None)):
             return _AS_IT_IS
+        is_small = self.dispatcher.small_size and not callback
+        if is_small and (output := self._call_directly(module, args, kwargs)) is not _AS_IT_IS:
+            return output
         history = self.attachment.draws
         self.attachment.runtime.workers.enter(module)
         choice = self._choices.next(self._role(python_call.this_thread.call))
@@ -235,6 +242,32 @@ class _Interceptor:
             history.add(key(), choice)
         if choice.draws:
             self._choices.add_to_reentrant(choice)
+        return output
+
+    def _call_directly(self, module: Module, args: Args, kwargs: Kwargs) -> object:
+        """Leaves a small call to PyTorch, since the dispatcher would add a quarter to its step.
+
+        Returns ``_AS_IT_IS`` for any other call. Every repetition of a small one runs in Python too.
+        """
+        attachment, tensors = self.attachment, tensors_among(args, kwargs)
+        thread, report = attachment.thread, attachment.report
+        if (
+            elements(tensors) >= self.dispatcher.small_size
+            or self._own_role is not Role.ENTRY
+            or (attachment.replica or attachment.compiler or self._replaced)
+            or (thread.is_inside or python_call.this_thread.call or attachment.draws.has_worker_draws)
+            or (may_be_repeated() or distributed.is_in_backward())
+        ):
+            return _AS_IT_IS
+        trains = torch.is_grad_enabled()
+        report.timeline.begin_call(trains)
+        update_report_file(report)
+        thread.is_inside = thread.is_direct = True
+        try:
+            output = getattr(module, _torch.CALL)(*args, **kwargs)
+        finally:
+            thread.is_inside = thread.is_direct = False
+        report.count_python(self.dispatcher.path, tensors, trains)
         return output
 
     def _dispatch(

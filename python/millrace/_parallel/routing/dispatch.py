@@ -49,9 +49,10 @@ class Dispatcher:
     """Runs the calls of one module. ``reach_blocks`` makes sure that all submodules are intercepted."""
 
     def __init__(self, runtime: Runtime, path: str, reach_blocks: Callable[[], None]) -> None:
-        self.runtime, self._path, self._reach_blocks = runtime, path, reach_blocks
+        self.runtime, self.path, self._reach_blocks = runtime, path, reach_blocks
         self.conversions = Conversions(runtime, path)
         self._slower: dict[bool, _Slower] = {}  # by gradient mode
+        self.small_size = 0.0  # inputs below it run wholly in Python, with and without gradients
         self._lacks_blocks = False
         # By conversion, and then by whether a checkpoint is around its call.
         self._recomputed = weakref.WeakKeyDictionary[
@@ -74,7 +75,7 @@ class Dispatcher:
             self._check_repeatable(module, invocation)
             with self._drawing(choice, module, invocation):
                 output, call = self._run(choice, invocation)
-            report.count_native(self._path, invocation.given, trains, invocation.flops, call.plan)
+            report.count_native(self.path, invocation.given, trains, invocation.flops, call.plan)
             return output
 
         if not is_in_function() and not distributed.is_in_backward():
@@ -87,7 +88,7 @@ class Dispatcher:
             with state.isolated(module, trains), effects.undone({"model": module}), aligned:
                 state.copy_buffers(module)
                 module.forward(*args, **kwargs)
-            report.check_fallback(self._path, str(fallback))
+            report.check_fallback(self.path, str(fallback))
         self.runtime.workers.before_python()
         start, tensors = time.perf_counter(), tensors_among(args, kwargs)
         # Compiled code cannot run around blocks. They take its place only if the script asks for a layout.
@@ -95,21 +96,21 @@ class Dispatcher:
         if opens := choice.keep_opening(fallback.opens and not keeps_compiled):
             self._reach_blocks()
             self.runtime.chains.start_call()
-            measures = report.measures(self._path, trains)
+            measures = report.measures(self.path, trains)
             with PythonCall(self.runtime, trains, measures) as around, alignment.aligned(gpus):
                 around.takes_checkpointed = not _may_update(module, fallback)
                 output = module.forward(*args, **kwargs)
-            report.count_around_blocks(self._path, tensors, trains, around.python_flops)
+            report.count_around_blocks(self.path, tensors, trains, around.python_flops)
             self._lacks_blocks = not around.has_blocks
         else:
             compiles = not self.runtime.layout.is_placed and not choice.draws
             with alignment.aligned(gpus), _repeating_draws(choice):
                 output = compilation.run_forward(module, compiled if compiles else None, args, kwargs)
-            report.count_python(self._path, tensors, trains)
+            report.count_python(self.path, tensors, trains)
         self._remember(fallback)
         ran_blocks = opens and around.has_blocks
         is_uncompiled = ran_blocks and (compiled is not None or compilation.has_compiled_parts(module))
-        report.fallback(self._path, str(fallback), time.perf_counter() - start, ran_blocks, is_uncompiled)
+        report.fallback(self.path, str(fallback), time.perf_counter() - start, ran_blocks, is_uncompiled)
         return self.runtime.workers.ordinary(output, tensors)
 
     def call_block(
@@ -126,7 +127,7 @@ class Dispatcher:
             may_update = _may_update(module, fallback)
             around.takes_checkpointed &= not (may_update and is_checkpointed)
             is_heavy = has_matrices(module)
-            opens = choice.keep_opening(fallback.opens and self.runtime.workers.may_open(self._path, module))
+            opens = choice.keep_opening(fallback.opens and self.runtime.workers.may_open(self.path, module))
             # While blocks wait, PyTorch's encoder would not take its path for padded batches.
             if isinstance(module, torch.nn.TransformerEncoder) or (is_heavy and not opens) or choice.draws:
                 around.flush()
@@ -139,7 +140,7 @@ class Dispatcher:
             output = module.forward(*args, **kwargs)
         self._remember(fallback)
         if is_heavy and str(fallback):
-            self.runtime.report.note_fallback(self._path, str(fallback))
+            self.runtime.report.note_fallback(self.path, str(fallback))
         return output
 
     def _choose(
@@ -298,6 +299,8 @@ class Dispatcher:
             raise InPython(f"an argument is on {device}, and its weights are not")
         size = elements(given)
         has_choice = layout.is_open and not choice.is_repeated and not choice.draws
+        if has_choice and size < self.small_size:
+            raise InPython(FASTER_IN_PYTHON)
         if has_choice and (slower := self._slower.get(trains)) and size < slower.size:
             raise InPython(FASTER_IN_PYTHON, slower.opens)
         flush = around.flush if around else lambda: None
@@ -324,6 +327,8 @@ class Dispatcher:
             if not variant.is_faster:
                 opens = timing.may_win_by_blocks(invocation)
                 self._slower[trains] = _Slower(size * timing.valid_growth(invocation), opens)
+                if trains and timing.is_small(invocation):
+                    self.small_size = self._slower[trains].size
                 raise InPython(FASTER_IN_PYTHON, opens)
         return invocation
 
@@ -335,7 +340,7 @@ class Dispatcher:
         ):
             given = list(map(_with_values, invocation.given))
             self.runtime.repeat_check(
-                self._path, lambda: conversion.repeat_check(module, given, invocation.objects, at)
+                self.path, lambda: conversion.repeat_check(module, given, invocation.objects, at)
             )
 
 

@@ -87,6 +87,7 @@ class DrawHistory:
 
     def __init__(self, gpus: Sequence[torch.device]) -> None:
         self._gpus, self._choices = gpus, OrderedDict[int, Choice]()
+        self.has_worker_draws = False
 
     def states(self, tensors: Sequence[Tensor]) -> list[bytes]:
         """Returns the states of the generators that a call with these arguments may use."""
@@ -100,11 +101,13 @@ class DrawHistory:
 
     def add(self, key: int, choice: Choice) -> None:
         self._choices.setdefault(key, choice)
+        self.has_worker_draws |= bool(choice.draws or choice.opens)
         if len(self._choices) > _REMEMBERED_CALLS:
             self._choices.popitem(last=False)
 
     def clear(self) -> None:
         self._choices.clear()
+        self.has_worker_draws = False
 
 
 class Choices:
@@ -157,6 +160,11 @@ def cannot_repeat(reason: str) -> RuntimeError:
 def is_in_function() -> bool:
     """Whether the ``forward`` of an ``autograd.Function``, such as a reentrant checkpoint, is running."""
     return not _torch.is_fwd_grad_enabled() and not torch.is_inference_mode_enabled()
+
+
+def may_be_repeated() -> bool:
+    """Whether a checkpoint of either kind may be around the present call."""
+    return bool(_torch.top_saved_tensors_hooks(True)) or is_in_function()
 
 
 def _pack_hooks() -> list[Callable[..., object]]:

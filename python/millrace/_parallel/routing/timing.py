@@ -41,6 +41,11 @@ def is_due(invocation: Invocation, calls: int) -> bool:
     return invocation.variant.is_block or invocation.flops < _SMALL_FLOPS or calls >= 2
 
 
+def is_small(invocation: Invocation) -> bool:
+    """Whether this is a whole call in which Millrace's fixed costs matter."""
+    return not invocation.variant.is_block and invocation.flops < _SMALL_FLOPS
+
+
 def may_win_by_blocks(invocation: Invocation) -> bool:
     """Whether a model that is faster in Python is large enough to convert and time each of its blocks."""
     return not invocation.variant.is_block and invocation.flops >= _LARGE_FLOPS
@@ -118,6 +123,9 @@ def _speedup(module: Module, invocation: Invocation) -> float:
         return ConvertedCall(variant, own.inputs(), tensors, own.symbols, 0)
 
     def on_workers(own: Invocation) -> Values:
+        """Also pays for the guards and for finding the weights, as each real call does."""
+        conversion.change()
+        own.tensors()
         return converted(own).run(dict)
 
     def in_python(own: Invocation) -> Values:
