@@ -13,6 +13,7 @@
 
 #include "millrace/call/internal/rank_pass.h"
 #include "millrace/model/device.h"
+#include "millrace/model/intra_op.h"
 #include "millrace/runtime/failure.h"
 #include "millrace/runtime/pooled_tensors.h"
 
@@ -49,30 +50,39 @@ CallRunner::CallRunner(World& world, CoreTurns* turns, uint16_t lane)
   }
 }
 
-void CallRunner::run_on(const std::vector<int>& ranks, const std::function<void(int)>& work) {
-  team_.run(
-      ranks, [this](const Error& cause) { world_.abort(cause); },
-      [&](int rank) {
-        const WorkScope working(world_.activity());
-        work(rank);
-      });
-}
-
 // On the main thread, an operator in Python would turn Ctrl-C into its own failure.
 bool runs_on_caller(const CallProgram& program) {
+  const auto ranks = static_cast<int>(program.ranks().size());
+  const int threads = program.plan().threads;
   return !program.has_extensions() && program.gpus().empty() &&
-         program.plan().num_used_ranks() == 1 && program.ranks().size() == 1 &&
-         program.plan().threads == at::get_num_threads();
+         program.plan().num_used_ranks() == ranks &&
+         (ranks == 1 ? threads == at::get_num_threads() : threads == 1 && has_team_of(ranks));
 }
 
-// The rank sees none of the caller's modes, as on a thread of its own.
-void CallRunner::run_here(int rank, const std::function<void(int)>& work) {
+void CallRunner::run_on(const CallProgram& program, const std::function<void(int)>& work) {
+  const std::vector<int>& ranks = program.ranks();
+  const auto abort = [this](const Error& cause) { world_.abort(cause); };
+  const auto run_rank = [&](int rank) {
+    const WorkScope working(world_.activity());
+    work(rank);
+  };
+  if (!runs_on_caller(program)) {
+    team_.run(ranks, abort, run_rank);
+    return;
+  }
+  // A rank sees none of the caller's modes, as on a thread of its own.
   static const at::ThreadLocalState* const kOfNewThread =
       std::async(std::launch::async, [] { return new at::ThreadLocalState; }).get();
-  const at::ThreadLocalStateGuard guard(*kOfNewThread);
-  const WorkScope working(world_.activity());
+  const auto run_without_modes = [&](int rank) {
+    const at::ThreadLocalStateGuard guard(*kOfNewThread);
+    run_rank(rank);
+  };
+  if (ranks.size() > 1) {
+    run_ranks_on_own_team(ranks, abort, run_without_modes);
+    return;
+  }
   try {
-    work(rank);
+    run_without_modes(ranks.front());
   } catch (...) {
     throw error_of(std::current_exception());
   }
@@ -119,7 +129,7 @@ void CallRunner::run_on_gpus(const CallProgram& program, const std::function<voi
     }
   };
   try {
-    run_on(program.ranks(), [&](int rank) {
+    run_on(program, [&](int rank) {
       const c10::MultiStreamGuard own_streams(streams.at(rank));
       const c10::DeviceGuard own_device(program.device_of(rank));
       work(rank);
@@ -185,10 +195,8 @@ CallResult CallRunner::run(Call& call, CallPhase phase, const std::vector<Tensor
                               .inputs = is_alone ? &inputs : nullptr,
                               .turns = is_alone ? turns_ : nullptr});
   };
-  if (runs_on_caller(program)) {
-    run_here(ranks.front(), run_pass);
-  } else if (!ranks.empty()) {
-    program.gpus().empty() ? run_on(ranks, run_pass) : run_on_gpus(program, run_pass);
+  if (!ranks.empty()) {
+    program.gpus().empty() ? run_on(program, run_pass) : run_on_gpus(program, run_pass);
   }
   if (exchanges) {  // relays may be waiting for the gradients that sum_gradients() sends
     exchange.await_weights(std::numeric_limits<int>::max());
@@ -232,7 +240,7 @@ CallResult CallRunner::join_ranks(const CallProgram& program, std::vector<CallRe
     return join_results(std::move(parts));
   }
   return join_results(std::move(parts), [&](const ShareWork& work) {
-    run_on(ranks, [&](int rank) {
+    run_on(program, [&](int rank) {
       work(static_cast<int>(std::ranges::find(ranks, rank) - ranks.begin()),
            static_cast<int>(ranks.size()));
     });

@@ -26,8 +26,9 @@
 
 namespace millrace {
 
-// Whether the program's only rank would use as many threads as the calling thread has. It then runs
-// on that thread and its team, whose caches hold the weights that the optimizer has just written.
+// Whether the calling thread's team has as many threads as the program's only rank needs, or one
+// for each of its ranks. The ranks then run on that team, which would otherwise spin beside them,
+// and whose caches hold the weights that the optimizer has just written.
 bool runs_on_caller(const CallProgram& program);
 
 class CallRunner {
@@ -53,8 +54,7 @@ class CallRunner {
 
  private:
   CallResult join_ranks(const CallProgram& program, std::vector<CallResult> parts);
-  void run_on(const std::vector<int>& ranks, const std::function<void(int)>& work);
-  void run_here(int rank, const std::function<void(int)>& work);
+  void run_on(const CallProgram& program, const std::function<void(int)>& work);
   void run_on_gpus(const CallProgram& program, const std::function<void(int)>& work);
   c10::Stream copy_stream(int rank, at::Device source);
   std::map<int, LayerPeers*> peers_of(const CallProgram& program, int rank);  // by stage

@@ -1,6 +1,8 @@
 #include "millrace/model/intra_op.h"
 
 #include <ATen/Parallel.h>
+#include <c10/util/ParallelGuard.h>
+#include <c10/util/ScopeExit.h>
 #include <dlfcn.h>
 #include <sched.h>
 #include <torch/csrc/stable/c/shim.h>
@@ -14,12 +16,18 @@
 namespace millrace {
 namespace {
 
-// Calls a function of the OpenMP or MKL that libtorch has loaded, if there is one.
-template <typename Result>
-void call_thread_setter(const char* name, int count) {
-  if (void* function = ::dlsym(RTLD_DEFAULT, name)) {
-    reinterpret_cast<Result (*)(int)>(function)(count);
-  }
+// Calls a function of the OpenMP or MKL that libtorch has loaded. Without one, it returns zero.
+template <typename Result, typename... Arguments>
+Result call_if_loaded(const char* name, Arguments... arguments) {
+  auto* const function = reinterpret_cast<Result (*)(Arguments...)>(::dlsym(RTLD_DEFAULT, name));
+  return function != nullptr ? function(arguments...) : Result();
+}
+
+// Sets the count of the calling thread alone, and returns the one that MKL had for it.
+int set_own_threads(int count) {
+  at::get_num_threads();  // adopts the process's default now, so that it replaces nothing later
+  call_if_loaded<void>("omp_set_num_threads", count);
+  return call_if_loaded<int>("MKL_Set_Num_Threads_Local", count);
 }
 
 struct IntraOpRegion {
@@ -55,9 +63,9 @@ void run_intra_op_region(int64_t parts, const kernels::Threads::Part& part) {
 // Gives the calling thread's team that thread's CPUs. Under OMP_PROC_BIND, OpenMP would bind the
 // teams of all ranks to the same places.
 void share_affinity_with_team(int count) {
-  auto* const binding = reinterpret_cast<int (*)()>(::dlsym(RTLD_DEFAULT, "omp_get_proc_bind"));
   cpu_set_t mask;
-  if (binding != nullptr && binding() != 0 && ::sched_getaffinity(0, sizeof(mask), &mask) == 0) {
+  if (call_if_loaded<int>("omp_get_proc_bind") != 0 &&
+      ::sched_getaffinity(0, sizeof(mask), &mask) == 0) {
     run_intra_op_region(count,
                         [&mask](int64_t /*part*/) { ::sched_setaffinity(0, sizeof(mask), &mask); });
   }
@@ -70,9 +78,7 @@ void share_affinity_with_team(int count) {
 void set_intra_op_threads(int count) {
   at::set_num_threads(1);
   if (count > 1) {
-    at::get_num_threads();  // adopts that default now, so that it replaces nothing later
-    call_thread_setter<void>("omp_set_num_threads", count);
-    call_thread_setter<int>("MKL_Set_Num_Threads_Local", count);
+    set_own_threads(count);
     share_affinity_with_team(count);
   }
 }
@@ -81,11 +87,27 @@ kernels::Threads intra_op_threads() { return {at::get_num_threads(), &run_intra_
 
 void run_on_one_thread(const std::function<void()>& work) {
   std::async(std::launch::async, [&work] {
-    at::get_num_threads();  // as in set_intra_op_threads()
-    call_thread_setter<void>("omp_set_num_threads", 1);
-    call_thread_setter<int>("MKL_Set_Num_Threads_Local", 1);
+    set_own_threads(1);
     work();
   }).get();
+}
+
+bool has_team_of(int count) {
+  return at::get_num_threads() == count && !at::in_parallel_region() &&
+         call_if_loaded<int>("omp_get_dynamic") == 0 &&
+         call_if_loaded<int>("omp_get_thread_limit") >= count &&
+         call_if_loaded<int>("omp_get_max_active_levels") > 0;
+}
+
+// OpenMP restores its own count when the region ends.
+void run_on_team(const std::function<void(int index)>& work) {
+  run_intra_op_region(at::get_num_threads(), [&work](int64_t index) {
+    const c10::ParallelGuard allows_operators(false);
+    const auto restore_mkl = c10::make_scope_exit([before = set_own_threads(1)] {
+      call_if_loaded<int>("MKL_Set_Num_Threads_Local", before);
+    });
+    work(static_cast<int>(index));
+  });
 }
 
 void parallel_ranges(int64_t items, int64_t item_elements,

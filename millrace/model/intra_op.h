@@ -18,6 +18,13 @@ kernels::Threads intra_op_threads();
 // Calls `work` on a new thread that has no team, and waits for it. No other thread is affected.
 void run_on_one_thread(const std::function<void()>& work);
 
+// Whether the calling thread's team has exactly `count` threads, which OpenMP will not reduce.
+bool has_team_of(int count);
+
+// Calls `work` on all threads of such a team at once, so the calls may wait for each other. Each
+// has one intra-op thread meanwhile.
+void run_on_team(const std::function<void(int index)>& work);
+
 // Calls `visit` on ranges that cover the items, each of which is a pass over `item_elements`
 // elements. `visit` may use data pointers, but no tensor operators. Rethrows its first exception.
 void parallel_ranges(int64_t items, int64_t item_elements,

@@ -30,6 +30,11 @@ class Team {
   std::map<int, Background> threads_;     // by rank
 };
 
+// Team::run() on the caller's intra-op threads. It needs has_team_of(ranks.size()).
+void run_ranks_on_own_team(const std::vector<int>& ranks,
+                           const std::function<void(const Error&)>& abort,
+                           const std::function<void(int)>& work);
+
 // Team::run() on threads that end with it.
 void run_ranks(const std::vector<int>& ranks, const std::function<void(const Error&)>& abort,
                const std::function<void(int)>& work);

@@ -1,7 +1,8 @@
 """Ends the script's idle OpenMP threads while the workers compute.
 
-GNU OpenMP stops spinning once all its teams together have more threads than there are CPUs. A worker's
-threads would then sleep and wake for every operator.
+They spin for milliseconds after each operator, on the workers' cores. GNU OpenMP also stops spinning once
+all its teams together have more threads than there are CPUs, so that a worker's threads would sleep and wake
+for every operator.
 """
 
 import ctypes
@@ -23,6 +24,6 @@ def _pause() -> Callable[[int], int] | None:
 
 
 def end_own_team() -> None:
-    """Ends this thread's OpenMP team. Starting the next one takes time, so call it before long passes."""
+    """Ends this thread's OpenMP team. Its next parallel operator starts a new one."""
     if torch.get_num_threads() > 1 and (pause := _pause()):
         pause(_SOFT_PAUSE)

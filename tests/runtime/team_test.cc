@@ -4,6 +4,7 @@
 #include <sched.h>
 
 #include <atomic>
+#include <latch>
 #include <mutex>
 #include <set>
 #include <stdexcept>
@@ -15,9 +16,32 @@
 #include "millrace/model/intra_op.h"
 #include "millrace/runtime/board.h"
 #include "millrace/runtime/gate.h"
+#include "tests/base/caught.h"
 
 namespace millrace {
 namespace {
+
+TEST(Team, RanksOnTheCallersTeamRunAtOnceWithOneThreadEach) {
+  Team team;
+  team.set_threads(3, {});
+  const auto ignore = [](const Error&) {};
+  team.run({0}, ignore, [&](int) {
+    ASSERT_TRUE(has_team_of(3));
+    EXPECT_FALSE(has_team_of(2));
+    std::latch all(3);
+    std::atomic<int> sum = 0;
+    run_ranks_on_own_team({1, 2, 4}, ignore, [&](int rank) {
+      all.arrive_and_wait();
+      EXPECT_EQ(intra_op_threads().count, 1);
+      EXPECT_FALSE(has_team_of(1));
+      sum += rank;
+    });
+    EXPECT_EQ(sum, 7);
+    const auto fail_in_last = [](int rank) { MILLRACE_CHECK(rank != 4); };
+    EXPECT_EQ(caught([&] { run_ranks_on_own_team({1, 2, 4}, ignore, fail_in_last); }).rank(), 4);
+    EXPECT_EQ(intra_op_threads().count, 3);
+  });
+}
 
 TEST(Team, ARankKeepsItsThreadAlsoAfterAFailure) {
   static thread_local int runs_here = 0;
