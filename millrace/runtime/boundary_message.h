@@ -27,4 +27,12 @@ at::Tensor encode_sparse_gradient(const Sparsifier& codec, const at::Tensor& for
 at::Tensor decode_boundary(const Codec& codec, const TensorSpec& spec, int64_t samples,
                            const at::Tensor& message);
 
+// Returns a lossless message in which equal rows, such as those of padding, appear once. It has the
+// shape, an int32 index per row, and the distinct rows. A row is the last dimension. Returns the
+// tensor itself unless it has floating-point values on the host, and the message is smaller.
+at::Tensor encode_distinct_rows(const at::Tensor& tensor);
+
+// Throws Error(kInternal) if the message is malformed.
+at::Tensor decode_distinct_rows(at::ScalarType dtype, const at::Tensor& message);
+
 }  // namespace millrace

@@ -166,6 +166,9 @@ void Neighbours::send(const Action& action, Tensors& tensors,
                     ? encode_sparse_gradient(dynamic_cast<const Sparsifier&>(*codec), sparse_input,
                                              message)
                     : encode_boundary(*codec, border.spec, message);
+    } else if (sends_distinct_rows_ && message.defined() &&
+               message.scalar_type() == border.spec.dtype) {
+      message = encode_distinct_rows(message);
     }
     sends.push_back({action.peer, tag, std::move(message)});
     ++tag.tensor;
@@ -205,6 +208,10 @@ std::optional<at::Tensor> Neighbours::receive_one(const Action& action, const Bo
   if (tensor.defined() && tensor.scalar_type() == at::kShort &&
       tensor.sizes().equals(kFailureShape)) {
     return std::nullopt;
+  }
+  if (codec == nullptr && tensor.defined() && tensor.scalar_type() == at::kByte &&
+      at::isFloatingType(border.spec.dtype)) {
+    tensor = decode_distinct_rows(border.spec.dtype, tensor);
   }
   if (known && fingerprint_of(tensor) != expected) {
     internal::throw_unlike_message(communicator_.rank(), {action.peer, tag}, expected,

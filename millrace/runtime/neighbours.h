@@ -59,6 +59,8 @@ class Neighbours {
              Recorder* recorder, const LinkCodecs* codecs = nullptr);
 
   void set_routes(SendRoutes routes) { routes_ = std::move(routes); }
+  // See encode_distinct_rows(). The receiver needs no such setting.
+  void send_distinct_rows(bool is_on) { sends_distinct_rows_ = is_on; }
 
   // SEND_F: takes outputs of the stage, by its outputs(). SEND_B: input gradients, by its inputs().
   // A tensor that no later send needs is moved out.
@@ -95,6 +97,7 @@ class Neighbours {
   // number on the link.
   std::map<std::tuple<int64_t, int32_t, int32_t>, at::Tensor> sparse_inputs_;
   SendRoutes routes_;
+  bool sends_distinct_rows_ = false;
 };
 
 }  // namespace millrace

@@ -20,6 +20,7 @@ StagePasses::StagePasses(const StagePassesSetup& setup, RankMicrobatches& rank,
       batch_norm_(communicator, setup.batch_norm_ranks, index_, setup.batch_norm_rounds),
       slots_(setup.window),
       scratch_buffers_(recompute_ == Recompute::kNothing ? Tensors() : stage_.new_buffers()) {
+  neighbours_.send_distinct_rows(setup.sends_distinct_rows);
   neighbours_.set_routes(send_routes(setup.schedule, communicator.rank()));
 }
 

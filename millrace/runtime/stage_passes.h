@@ -46,6 +46,7 @@ struct StagePassesSetup {
   BatchNormRounds* batch_norm_rounds = nullptr;
   const LinkCodecs* codecs = nullptr;  // null: nothing is compressed
   Recorder* recorder = nullptr;        // of the messages; may be null
+  bool sends_distinct_rows = false;    // see Neighbours
 };
 
 class StagePasses {

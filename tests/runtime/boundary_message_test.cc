@@ -29,6 +29,29 @@ TEST(BoundaryMessage, OnlyADynamicShapeTravelsWithTheValues) {
   EXPECT_TRUE(at::equal(decode_boundary(*codec, dynamic, 1, shaped), rounded));
 }
 
+// Six rows of 16 doubles, of which three differ.
+at::Tensor repeated_rows() {
+  return at::arange(48, at::kDouble).view({1, 3, 16}).repeat({2, 1, 1});
+}
+
+TEST(BoundaryMessage, EqualRowsTravelOnce) {
+  const at::Tensor message = encode_distinct_rows(repeated_rows());
+  EXPECT_EQ(message.numel(), 4 * 8 + 6 * 4 + 3 * 16 * 8);
+  EXPECT_TRUE(at::equal(decode_distinct_rows(at::kDouble, message), repeated_rows()));
+
+  const at::Tensor distinct = repeated_rows()[0];
+  EXPECT_TRUE(encode_distinct_rows(distinct).is_same(distinct));
+}
+
+TEST(BoundaryMessage, ATruncatedMessageOfRowsIsRejected) {
+  const at::Tensor message = encode_distinct_rows(repeated_rows());
+  for (const int64_t length : {0, 20, 32, 52, 439}) {
+    const Error error =
+        caught([&] { decode_distinct_rows(at::kDouble, message.narrow(0, 0, length)); });
+    EXPECT_THAT(error.message(), ::testing::HasSubstr("message")) << length;
+  }
+}
+
 TEST(BoundaryMessage, AMessageOfAnotherSizeIsRejected) {
   const std::shared_ptr<const Codec> codec = make_link_codec({.name = "bf16"});
   const TensorSpec dynamic{.sample_shape = {3}, .dynamic = true};

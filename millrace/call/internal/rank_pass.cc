@@ -35,7 +35,9 @@ RankPass::RankPass(const Call& call, Communicator& communicator)
         .reserve = reserve,
         .batch_norm_ranks = synchronizes ? schedule.stage_ranks[index] : std::vector<int>(),
         .codecs = &program.codecs(),
-        .recorder = &*recorder_};
+        .recorder = &*recorder_,
+        .sends_distinct_rows =
+            program.skips_rows() && program.plan().num_used_ranks() > std::ssize(program.ranks())};
     LocalStage& own =
         stages_.emplace(index, LocalStage{planned, {setup, *this, communicator_}}).first->second;
     for (auto& [earlier, producer] : stages_) {
