@@ -182,3 +182,64 @@ def test_the_line_gives_pytorchs_gradients(parallel):
             each(**with_extras(seed))["loss"].backward()
     found, expected = ([weight.grad for weight in each.parameters()] for each in (model, plain))
     torch.testing.assert_close(found, expected, rtol=1e-9, atol=1e-9)
+
+
+class Scores(Model):
+    """Returns all logits, as for a loss in the script. ``last`` may depend on the samples' order."""
+
+    def __init__(self, last):
+        super().__init__([masked, windowed])
+        self.last = last
+
+    def forward(self, input_ids, attention_mask):
+        x, length = self.embedding(input_ids), input_ids.shape[1]
+        allowed = attention_mask.bool()[:, None, None].expand(-1, 1, length, length)
+        for block in self.blocks:
+            x = block(x, allowed, None, None)
+        return self.last(self.head(x), input_ids)
+
+
+def pairs(seed):
+    """Three prompts of 12 tokens, each with two answers of 4, half a batch apart."""
+    torch.manual_seed(seed)
+    ids = torch.cat([torch.randint(1, WORDS, (3, 12)).repeat(2, 1), torch.randint(1, WORDS, (6, 4))], 1)
+    return ids, torch.ones_like(ids)
+
+
+def multiplied_rows(run):
+    """The rows of all products with a block's first weight, in any thread."""
+    everywhere = torch.profiler._ExperimentalConfig(profile_all_threads=True)
+    with torch.profiler.profile(record_shapes=True, experimental_config=everywhere) as profile:
+        run()
+    shapes = [each.input_shapes for each in profile.events() if each.name == "aten::addmm"]
+    return sum(left[0] for _, left, right, *_ in shapes if right == [WIDTH, 3 * WIDTH])
+
+
+LAST = {
+    "nothing": (lambda y, ids: y, 3 * 12 + 6 * 4),
+    "time first": (lambda y, ids: y.transpose(0, 1).contiguous(), 3 * 12 + 6 * 4),
+    "the sum of all tokens": (lambda y, ids: y / ids.sum(), 3 * 12 + 6 * 4),
+    "the first sample's token": (lambda y, ids: y * ids[0, -1], None),
+    "the sample's place": (lambda y, ids: y * torch.arange(len(y))[:, None, None], None),
+}
+
+
+@pytest.mark.parametrize("name", LAST if FULL else ["nothing", "the first sample's token"])
+def test_a_pair_shares_its_prompt_within_a_replica(name):
+    last, rows = LAST[name]
+    plain = Scores(last).double()
+    model = millrace.parallelize(copy.deepcopy(plain), parallel={"replicas": 3}, verbose=False)
+    for seed in range(3):
+        found, expected = model(*pairs(seed)), plain(*pairs(seed))
+        torch.testing.assert_close(found, expected, rtol=1e-9, atol=1e-9)
+        torch.autograd.backward([found, expected], [torch.randn_like(expected)] * 2)
+    found, expected = ([weight.grad for weight in each.parameters()] for each in (model, plain))
+    torch.testing.assert_close(found, expected, rtol=1e-9, atol=1e-9)
+    if rows is not None:
+        assert rows - 3 <= multiplied_rows(lambda: model(*pairs(3))) / 2 <= rows  # answers may begin alike
+
+
+def test_a_layers_outputs_have_a_live_row_of_their_sample_in_each_dead_one():
+    packed, rows = torch.tensor([[[1.0], [2.0], [3.0]]]), torch.tensor([[1, 2, 7]])
+    filled = torch.ops.millrace.unpack_rows(packed, rows, 0, 1, 3, 3, True)
+    assert filled[..., 0].tolist() == [[1, 1, 2], [1, 1, 1], [3, 3, 3]]

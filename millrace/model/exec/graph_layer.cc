@@ -456,12 +456,7 @@ Tensors GraphLayer::backward_interleaved(const LayerContext& context, Tensors& s
 Tensors GraphLayer::live_rows(at::TensorList batch) const {
   Tensors inputs(definition_.num_inputs - batch.size());
   inputs.insert(inputs.end(), batch.begin(), batch.end());
-  const Tensors found = program_for({}, inputs.size()).find_rows(inputs);
-  Tensors masks;
-  for (std::size_t i = 1; i < found.size(); i += 2) {
-    masks.push_back(found[i]);
-  }
-  return masks;
+  return program_for({}, inputs.size()).find_rows(inputs);
 }
 
 LayerPtr make_graph_layer(LayerDefinition definition) {

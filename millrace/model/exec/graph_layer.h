@@ -117,8 +117,8 @@ class GraphLayer final : public MultiOutputLayer {
                                at::TensorList grads, const Tensors& sums,
                                const std::function<void(std::size_t)>& added) const;
 
-  // Returns a mask [samples, positions] of the live rows for each set of rows that a converted
-  // layer packs. `batch` has the inputs that do not come from the previous layer.
+  // Returns both results of each millrace::live_rows and millrace::equal_rows of a converted layer.
+  // `batch` has the inputs that do not come from the previous layer.
   Tensors live_rows(at::TensorList batch) const;
 
  private:

@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "millrace/model/ops/key_mask.h"
+#include "millrace/model/ops/row_packing.h"
 
 namespace millrace {
 namespace {
@@ -135,7 +136,12 @@ std::tuple<at::Tensor, at::Tensor> find_equal_rows(
       first = source_of[row] = first.value_or(row);
     }
   }
-  return {computed.equal(live) ? at::empty({0}, at::kLong) : sources.view(live.sizes()), computed};
+  if (computed.equal(live) ||
+      !internal::packing_pays(std::count(is_computed, is_computed + live.numel(), true),
+                              live.numel())) {
+    return {at::empty({0}, at::kLong), live.clone(at::MemoryFormat::Contiguous)};
+  }
+  return {sources.view(live.sizes()), computed};
 }
 
 }  // namespace

@@ -12,6 +12,7 @@
 #include <cstddef>
 #include <cstring>
 #include <optional>
+#include <ranges>
 #include <span>
 #include <tuple>
 #include <utility>
@@ -19,12 +20,11 @@
 
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ops/key_mask.h"
+#include "millrace/model/ops/row_packing.h"
 
 namespace millrace {
 namespace {
 
-// With fewer dead rows than one in so many, packing costs more than it saves.
-constexpr int64_t kRowsPerDeadRow = 16;
 constexpr int64_t kNoRow = -1;
 
 std::tuple<at::Tensor, at::Tensor> find_live_rows(const at::Tensor& mask, int64_t samples,
@@ -32,7 +32,7 @@ std::tuple<at::Tensor, at::Tensor> find_live_rows(const at::Tensor& mask, int64_
   const at::Tensor live = mask.to(at::kBool).expand({samples, positions}).contiguous();
   TORCH_CHECK(live.is_cpu() && total == live.numel(), "expected the size of a mask on the CPU");
   const at::Tensor rows = live.view(-1).nonzero();
-  if ((total - rows.numel()) * kRowsPerDeadRow < total) {
+  if (!internal::packing_pays(rows.numel(), total)) {
     return {at::arange(total).view(live.sizes()), at::ones(live.sizes(), at::kBool)};
   }
   return {rows.reshape({1, rows.numel()}), live.alias()};
@@ -167,8 +167,16 @@ at::Tensor pack_live_rows(const at::Tensor& self, const at::Tensor& rows, int64_
              : gather_rows(self, rows, {sample_dim, position_dim});
 }
 
+// Gives each dead row the first live row of its sample, or else the first of all.
+void fill_dead_rows(std::span<int64_t> sources, int64_t positions) {
+  for (const auto sample : sources | std::views::chunk(positions)) {
+    const auto live = std::ranges::find_if(sample, [](int64_t row) { return row != kNoRow; });
+    std::ranges::replace(sample, kNoRow, live == sample.end() ? 0 : int64_t{*live});
+  }
+}
+
 at::Tensor unpack_live_rows(const at::Tensor& self, const at::Tensor& rows, int64_t sample_dim,
-                            int64_t position_dim, int64_t samples, int64_t positions) {
+                            int64_t position_dim, int64_t samples, int64_t positions, bool fills) {
   TORCH_CHECK(rows.sizes().equals({self.size(sample_dim), self.size(position_dim)}),
               "expected a tensor that is packed by these rows");
   if (rows.sizes().equals({samples, positions})) {
@@ -185,6 +193,9 @@ at::Tensor unpack_live_rows(const at::Tensor& self, const at::Tensor& rows, int6
   int64_t next = 0;
   for (const int64_t row : checked_rows(self, rows, table.numel())) {
     sources[row] = next++;
+  }
+  if (fills && next > 0) {
+    fill_dead_rows(sources, positions);
   }
   return copy_rows(self, {sample_dim, position_dim}, table.sizes(), sources);
 }
@@ -228,7 +239,7 @@ TORCH_LIBRARY_FRAGMENT(millrace, library) {
   library.def("pack_rows(Tensor input, Tensor rows, int sample_dim, int position_dim) -> Tensor");
   library.def(
       "unpack_rows(Tensor input, Tensor rows, int sample_dim, int position_dim, SymInt samples, "
-      "SymInt positions) -> Tensor");
+      "SymInt positions, bool fills=False) -> Tensor");
   library.def(
       "repeat_rows(Tensor input, Tensor sources, int sample_dim, int position_dim) -> Tensor");
   library.def(

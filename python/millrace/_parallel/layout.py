@@ -63,6 +63,10 @@ class CallPlan:
         return max(stage_replicas(self.fields))
 
     @property
+    def divides_batch(self) -> bool:
+        return self.replicas > 1 or self.fields["microbatches"] > 1
+
+    @property
     def normalizes_parts(self) -> bool:
         return normalizes_parts(self.fields)
 
@@ -71,7 +75,8 @@ class CallPlan:
 
 
 def elements(inputs: Sequence[Tensor]) -> int:
-    return max([1, *(tensor.numel() for tensor in inputs if isinstance(tensor.numel(), int))])
+    """Returns the size of the largest tensor whose size is known, and at least 1."""
+    return max([1] + [size for tensor in inputs if isinstance(size := tensor.numel(), int)])
 
 
 class Layout:

@@ -61,7 +61,7 @@ class Computation:
             checks.check_graphs(built, example, tensors, self.trained, seeded)
             if splits_sequence:
                 add_sequence_graphs(built.manifest, with_tensors, program, (), PassThrough)
-            return {"manifest": built.manifest, "joins": built.joins}
+            return {"manifest": built.manifest, "joins": built.joins, "may_reorder": built.may_reorder}
 
         def divided() -> dict[str, object]:
             divide = functools.partial((self.division or shares.OutputShares(trace)).program, outputs)

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from ..ir import half, sizes
-from ..ir.graph import Value, dependents, map_leaves, to_json
+from ..ir.graph import Node, Value, dependents, map_leaves, needed, to_json
 from ..ir.model_format import GraphEntry, Header, JsonArgument, Manifest, has_batch_norm, value_name
 from ..ir.sizes import JsonExpr
 from ..ir.trace import Trace
@@ -19,6 +19,7 @@ from ..passes import cuts, manifest, shares
 from ..passes.backward import Differentiator
 
 Join = str | list[JsonExpr]
+_SYMMETRIC = {"all", "amax", "amin", "any", "count_nonzero", "max", "mean", "min", "sum"}
 
 
 class CallResult(Protocol):
@@ -38,12 +39,14 @@ class CallGraphs:
 
     That is their ``sum``, their ``mean`` by samples, the ``first`` of equal ones, or a concatenation. The
     last is a list that holds the number of rows, in each of which the samples follow one another.
+    ``may_reorder`` says that equal rows are shared, and that the order of the samples changes no result.
     """
 
     trace: Trace
     outputs: list[Value]
     manifest: Manifest
     joins: list[Join]
+    may_reorder: bool
 
     @property
     def native(self) -> tuple[str, list[int]]:
@@ -54,13 +57,17 @@ class CallGraphs:
         return has_batch_norm(self.manifest)
 
     def join(
-        self, found: Mapping[int, Sequence[Tensor]], parts: Sequence[int], symbols: Mapping[str, int]
+        self,
+        found: Mapping[int, Sequence[Tensor]],
+        parts: Sequence[int],
+        symbols: Mapping[str, int],
+        samples: Tensor | None = None,
     ) -> dict[Value, Tensor]:
-        """New tensors, into which the user may write."""
+        """Returns new tensors, into which the user may write. The microbatches had ``samples`` in turn."""
         order, joined, single = sorted(found), {}, {}
         for index, (value, kind) in enumerate(zip(self.outputs, self.joins, strict=True)):
             pieces = [found[microbatch][index] for microbatch in order]
-            if len(pieces) == 1 or kind == "first":
+            if kind == "first" or (len(pieces) == 1 and samples is None):
                 whole = single[value] = pieces[0]
             elif isinstance(kind, str):
                 whole = torch.zeros_like(pieces[0], dtype=half.widened(pieces[0].dtype))
@@ -70,27 +77,39 @@ class CallGraphs:
             else:
                 whole = pieces[0].new_empty(value.shape_at(symbols))
                 rows = sizes.evaluate(kind[0], symbols)
-                if whole.numel():
+                if whole.numel() and samples is not None:
+                    places = samples.to(whole.device).split(list(filter(None, parts)))
+                    for own, piece in zip(places, pieces, strict=True):
+                        whole.view(rows, len(samples), -1).index_copy_(
+                            1, own, piece.reshape(rows, len(own), -1)
+                        )
+                elif whole.numel():
                     torch.cat([piece.reshape(rows, -1) for piece in pieces], 1, out=whole.view(rows, -1))
             joined[value] = whole
         return joined | contiguous_clones(single)
 
     def split(
-        self, gradients: Mapping[Value, Tensor], parts: Sequence[int], symbols: Mapping[str, int]
+        self,
+        gradients: Mapping[Value, Tensor],
+        parts: Sequence[int],
+        symbols: Mapping[str, int],
+        samples: Tensor | None = None,
     ) -> list[list[Tensor | None]]:
-        """The gradients of each microbatch's outputs."""
+        """Returns the gradients of each microbatch's outputs. ``samples`` is as for ``join``."""
         result: list[list[Tensor | None]] = [[None] * len(self.outputs) for _ in parts]
         for value, gradient in gradients.items():
             index, first = self.outputs.index(value), 0
             kind, gradient = self.joins[index], gradient.resolve_conj().resolve_neg()
             for own, part in zip(result, parts, strict=True):
-                if part == symbols["B"] or kind == "sum":
+                if kind == "sum" or (part == symbols["B"] and samples is None):
                     own[index] = gradient
                 elif isinstance(kind, str):
                     own[index] = gradient * (part / symbols["B"])
                 elif part:
                     rows = gradient.reshape(sizes.evaluate(kind[0], symbols), symbols["B"], -1)
-                    own[index] = rows[:, first : first + part].reshape(value.shape_at({**symbols, "B": part}))
+                    span = slice(first, first + part)
+                    rows = rows[:, span if samples is None else samples[span]]
+                    own[index] = rows.reshape(value.shape_at({**symbols, "B": part}))
                 first += part
         return result
 
@@ -132,7 +151,26 @@ def build(
             entry["input_gradient"] = to_json([], [None] * len(layer.previous + trace.differentiated), {})
             entry["weight_gradient"] = to_json([], [], {})
     result = manifest.complete(header, program, entries, trace.sources, {})
-    return CallGraphs(trace, outputs, result, _joins(trace, outputs, program))
+    shares_rows = any(node.name == "equal_rows" for layer in layers for node in layer.nodes)
+    may_reorder = shares_rows and _ignores_order(trace, program)
+    return CallGraphs(trace, outputs, result, _joins(trace, outputs, program), may_reorder)
+
+
+def _ignores_order(trace: Trace, program: shares.MicrobatchProgram) -> bool:
+    """Whether the samples may run in any order. In a divisible batch, only statistics can depend on it."""
+    if program.why_undivided or trace.draws or trace.differentiated or trace.updates:
+        return False
+
+    def has_samples(values: Sequence[Value]) -> bool:
+        return any(sizes.has_batch(value.shape) for value in values)
+
+    def is_symmetric(node: Node) -> bool:
+        if has_samples(node.results):
+            return node.name != "arange"
+        return not has_samples(node.inputs) or (node.name in _SYMMETRIC and len(node.results) == 1)
+
+    statistics = needed(program.nodes, program.statistics)
+    return all(map(is_symmetric, statistics)) and not any(map(shares.mixes_samples, program.nodes))
 
 
 def _joins(trace: Trace, outputs: list[Value], program: shares.MicrobatchProgram) -> list[Join]:

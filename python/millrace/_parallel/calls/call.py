@@ -31,7 +31,7 @@ from ..reporting.timeline import PhaseTrace
 from ..workers.accumulation import Accumulation, SummedCall
 from ..workers.base import PendingCall
 from ..workers.placed_calls import GradientSum, PlacedCall
-from . import nodes
+from . import nodes, sample_order
 from .deferred import DeferredTensor, Forward, take_view
 from .variant import PlannedProgram, Variant, is_fatal
 
@@ -39,7 +39,6 @@ if TYPE_CHECKING:  # a run on one host does not load it
     from ..workers.placed import PlacedWorkers
 
 Values = dict[Value, Tensor]
-_LONG_PASS_FLOPS = 1 << 30
 _LARGE_BYTES = 1 << 20
 _CANNOT_DELAY = (
     "gradients cannot be delayed for a call with float16, with inputs that need gradients, with hooks on its "
@@ -80,7 +79,8 @@ class ConvertedCall:
         if gpus and not variant.is_block and len(inputs) > 1:  # the first is a counter
             self._output_device = device_among(inputs)
         self._widens = leaves_autocast(self._output_device)
-        self._draws_on_gpu = trace.draws and (self._device.type != "cpu" or variant.runtime.workers.has_gpus)
+        self._is_on_gpu = self._device.type != "cpu" or variant.runtime.workers.has_gpus
+        self._draws_on_gpu = trace.draws and self._is_on_gpu
         self._streams = [torch.accelerator.current_stream(gpu) for gpu in gpus]
         given = reference.given_values(trace, inputs, self._own, self._seed)
         # The script may refill its batch before the backward pass.
@@ -91,7 +91,7 @@ class ConvertedCall:
         for value, copy in zip(trace.inputs, self._inputs, strict=True):
             if value in trace.differentiated and not given[value].is_leaf:
                 given[value] = nodes.Substitute.apply(given[value], copy)
-        if variant.runtime.workers.has_gpus or self._device.type != "cpu":
+        if self._is_on_gpu:
             self._inputs = with_full_masks_on_host(variant.computation.header["inputs"], self._inputs)
         self.leaves = {value: given[value] for value in variant.leaves}
         old = contiguous_clones({name: self._own[name].detach() for name in trace.updates if name in tensors})
@@ -105,6 +105,7 @@ class ConvertedCall:
         }
         self._seeded = variant.seeded
         self._parts: list[int] = []  # the samples of each microbatch
+        self._order: Tensor | None = None  # in which they take the samples, if that is not the script's
         self._normalized: list[int] = []  # the samples of each group that batch norm normalizes
         self._saved: _Saved | None = None  # until the backward pass
         self._unscaled: Values | None = None  # gradients that were computed with the model's own loss
@@ -173,7 +174,7 @@ class ConvertedCall:
         graphs, self.plan = program.graphs, program.plan
         if not is_in_backward():
             variant.repeat_check(graphs, self._inputs, self._tensors, self._symbols)
-        self._free_cores(program.plan, pending)
+        self._free_cores(pending)
         is_expected = variant.expects_backward and (not scale or scale.is_predictable)
         if variant.is_loss(self._seeded) and is_expected and not self.plan.fields.get("pending_calls"):
             if self.plan.sums_calls and isinstance(pending, PlacedCall):
@@ -182,12 +183,14 @@ class ConvertedCall:
             self._assumed_scale = scale.value if scale else 1.0
             (loss,) = self._seeded
             seeds = {loss: torch.full((), self._assumed_scale, dtype=loss.dtype, device=self._device)}
-            result = self._run_phase(pending, Phase.BOTH, graphs.split(seeds, self._parts, self._symbols))
+            result = self._run_phase(
+                pending, Phase.BOTH, graphs.split(seeds, self._parts, self._symbols, self._order)
+            )
             self._unscaled = None if self._has_kept else graphs.gradients(result)
         else:
             result = self._run_phase(pending, Phase.FORWARD, [])
             self._saved = (program, pending)
-        joined = graphs.join(result.outputs, self._parts, self._symbols)
+        joined = graphs.join(result.outputs, self._parts, self._symbols, self._order)
         return {value: self._for_script(value, tensor) for value, tensor in joined.items()}
 
     def _for_script(self, value: Value, tensor: Tensor) -> Tensor:
@@ -210,16 +213,14 @@ class ConvertedCall:
     ) -> CallResult:
         runtime, start_s = self.variant.runtime, time.monotonic()
         result = pending.run(phase, gradients)
-        is_on_gpu = self._device.type != "cpu" or runtime.workers.has_gpus
         runtime.report.timeline.add(
-            PhaseTrace(start_s, time.monotonic(), pending.traces, pending.lanes, is_on_gpu)
+            PhaseTrace(start_s, time.monotonic(), pending.traces, pending.lanes, self._is_on_gpu)
         )
         return result
 
-    def _free_cores(self, plan: CallPlan, pending: PendingCall) -> None:
-        """Ends this thread's OpenMP team before a long pass, so that it does not spin beside the workers."""
-        has_team = plan.fields.get("threads", 1) > 1 and not pending.runs_on_caller
-        if self._native_flops > _LONG_PASS_FLOPS and has_team:
+    def _free_cores(self, pending: PendingCall) -> None:
+        """Ends this thread's OpenMP team, which would spin on the cores that the workers need."""
+        if not pending.runs_on_caller and not self._is_on_gpu:
             end_own_team()
 
     def _forward(self, wanted: Sequence[Value]) -> Forward:
@@ -248,7 +249,7 @@ class ConvertedCall:
         # A GPU draws its random numbers per microbatch.
         drawn = sum(map(bool, self._parts)) if self._draws_on_gpu else 0
         earlier = drawn or (len(self._normalized) if mixes and normalizes_parts else 0)
-        pending = program.loaded.start(self._tensors, self._inputs, self._seed, earlier or None)
+        pending = program.loaded.start(self._tensors, self._ordered(program), self._seed, earlier or None)
         self._claim_memory(pending, program.plan.growth if seeded else None)
         filled = [samples for samples in pending.sizes if samples]
         if len(filled) < drawn:
@@ -258,6 +259,12 @@ class ConvertedCall:
             raise Error("its repetition would normalize other microbatches", code="unsupported")
         self._parts, self._normalized = pending.sizes, normalized
         return program, pending
+
+    def _ordered(self, program: PlannedProgram) -> list[Tensor]:
+        """Returns the inputs in an order in which the samples with equal beginnings share a microbatch."""
+        is_divided = program.graphs.may_reorder and program.plan.divides_batch
+        self._order = sample_order.grouped(self._inputs, self._trace.inputs) if is_divided else None
+        return sample_order.reordered(self._inputs, self._trace.inputs, self._order)
 
     def _claim_memory(self, pending: PendingCall, growth: CallGrowth | None) -> None:
         """A call without a ``growth`` keeps nothing, but a larger one may need what others have kept."""
@@ -314,7 +321,7 @@ class ConvertedCall:
             self._versions = {}
         show = None if has_kept else self.variant.runtime.report.timeline.adding_later(pending.lanes)
         summed = SummedCall(lambda tensors: self._repeat(seeds, tensors), self._release, show)
-        gradients = [] if has_kept else program.graphs.split(seeds, self._parts, self._symbols)
+        gradients = [] if has_kept else program.graphs.split(seeds, self._parts, self._symbols, self._order)
         scale = float(*seeds.values()) if has_kept else 1.0
         accumulation.add(pending, self._weights_with_gradients(seeds), gradients, scale, summed)
 
@@ -428,8 +435,10 @@ class ConvertedCall:
         else:
             (program, pending), phase = self._start_again(seeded), Phase.BOTH
         variant.seeded = seeded
-        self._free_cores(program.plan, pending)
-        result = self._run_phase(pending, phase, program.graphs.split(seeds, self._parts, self._symbols))
+        self._free_cores(pending)
+        result = self._run_phase(
+            pending, phase, program.graphs.split(seeds, self._parts, self._symbols, self._order)
+        )
         return program.graphs.gradients(result)
 
     def _checksums(self) -> dict[str, int | str]:

@@ -8,7 +8,7 @@ repeat another sample's, and ``packing`` rewrites the layers.
 from ...ir.trace import Trace
 from ..cuts import Layer
 from ..shares import MicrobatchProgram
-from .equal import share_equal_rows
+from .equal import causal_grid, share_equal_rows
 from .liveness import analyse
 from .packing import packed
 
@@ -17,5 +17,7 @@ def skip_dead_rows(trace: Trace, program: MicrobatchProgram, layers: list[Layer]
     if any(node.name.startswith("as_strided") for node in program.nodes):  # packing changes strides
         return layers
     liveness = analyse(trace, program, layers)
-    share_equal_rows(liveness, layers)
+    if not share_equal_rows(liveness, layers) and (grid := causal_grid(layers)):
+        whole = analyse(trace, program, layers, grid)  # outputs that are read whole have equal rows too
+        liveness = whole if share_equal_rows(whole, layers) else liveness
     return [packed(layer, liveness, trace) for layer in layers]

@@ -146,3 +146,7 @@ def _source_dim(node: Node, index: int, value: Value, dim: int) -> int | None:
         if dim in kept:
             return dim
     raise _MixesRows
+
+
+def is_grid(grid: Grid) -> bool:
+    return sizes.batch_dim(grid) is not None and not sizes.depends_on_data(grid) and min(map(code, grid)) > 1

@@ -15,7 +15,7 @@ from ...ir.custom_gradient import CustomGradient
 from ...ir.graph import Node, Value
 from ...ir.operators import millrace
 from ..cuts import Layer
-from .axes import Axes, Axis, Grid, Operand, code
+from .axes import Axes, Axis, Grid, Operand, code, is_grid
 from .liveness import HEADS, Liveness
 from .sets import Attention, RowSet, is_same_grid
 
@@ -74,8 +74,7 @@ class _Proof:
 
     def _attend(self, node: Node) -> Axes:
         mask = node.args[3]
-        may_be_causal = node.named["is_causal"] if mask is None else mask in self._known
-        if node.named["dropout_p"] or not may_be_causal:
+        if not _may_be_causal(node) or not (mask is None or mask in self._known):
             raise _MayDiffer
         for index, value in enumerate(node.args[:3]):
             if code(value.shape[2]) != code(self._grid[1]):
@@ -106,10 +105,28 @@ def _rounds_coarsely(node: Node) -> bool:
     return dtype.itemsize == 1 or node.args[0].dtype == torch.float64 != dtype
 
 
-def share_equal_rows(liveness: Liveness, layers: Sequence[Layer]) -> None:
-    """Gives the nodes of the first layers sets that have only one of each group of equal rows."""
+def _may_be_causal(attention: Node) -> bool:
+    """Whether some of its results may be equal for equal beginnings."""
+    is_masked = attention.named["is_causal"] or attention.args[3] is not None
+    return is_masked and not attention.named["dropout_p"]
+
+
+def causal_grid(layers: Sequence[Layer]) -> Grid | None:
+    """Returns the samples and positions of the first attention, if it may have equal rows."""
+    first = next((node for layer in layers for node in layer.nodes if node.name == "attention"), None)
+    if first is None or not _may_be_causal(first):
+        return None
+    grid = first.args[0].shape[0], first.args[0].shape[2]
+    return grid if is_grid(grid) and sizes.has_batch(grid[:1]) else None
+
+
+def share_equal_rows(liveness: Liveness, layers: Sequence[Layer]) -> bool:
+    """Gives the nodes of the first layers sets that have only one of each group of equal rows.
+
+    Returns whether there are such layers.
+    """
     if not liveness.queries:
-        return
+        return False
     grid = next(reversed(liveness.queries.values())).grid  # that of the first attention
     proof, covered, inputs, attentions = (
         _Proof(liveness, grid),
@@ -139,3 +156,4 @@ def share_equal_rows(liveness: Liveness, layers: Sequence[Layer]) -> None:
 
     for own in filter(None, map(liveness.nodes.get, dict.fromkeys(covered) if attentions else ())):
         own.set = distinct(own.set)
+    return bool(attentions)

@@ -11,11 +11,11 @@ from ...ir.trace import Trace
 from ...ir.traits import Trait
 from ..cuts import Layer
 from ..shares import MicrobatchProgram
-from .axes import Axes, Axis, Operand, can_pack, code, row_operands
+from .axes import Axes, Axis, Grid, Operand, can_pack, code, row_operands
 from .custom_gradients import custom_operands
 from .known import Known
 from .origins import Origins
-from .sets import RowSet, RowSets
+from .sets import RowSet, RowSets, is_same_grid
 
 HEADS = (Axis(0), Axis(2))  # of [samples, heads, positions, width]
 
@@ -37,15 +37,20 @@ class RowNode:
 
 class Liveness:
     def __init__(
-        self, known: Known, nodes: Sequence[Node], outputs: Sequence[Value], origins: Collection[Node]
+        self,
+        known: Known,
+        nodes: Sequence[Node],
+        outputs: Sequence[Value],
+        origins: Collection[Node],
+        grid: Grid | None,
     ) -> None:
-        """Only the nodes in ``origins`` may leave rows unread."""
+        """Only the nodes in ``origins`` may leave rows unread. All rows of ``grid`` are a set too."""
         self.known = known
         self.nodes: dict[Node, RowNode] = {}
         self.origins: set[Node] = set()  # those that do leave rows unread
         self.queries: dict[Node, RowSet] = {}  # of attention
         self.sets = RowSets(known)
-        self._origins = Origins(known, self.sets)
+        self._origins, self._grid = Origins(known, self.sets), grid
         self._live: dict[Value, Rows | None] = dict.fromkeys(outputs)  # None: all rows
         for node in reversed(nodes):
             if node.results[0] not in known:
@@ -58,11 +63,21 @@ class Liveness:
         reads = self._follow(node, rows) if rows else {}
         if not reads and may_be_origin:
             reads = self._start(node)
+        if not reads and not rows and (every := self._every_row(node.results[0])):
+            reads = self._follow(node, every)
         for index, argument in enumerate(node.args):
             for leaf in leaves(argument):
                 if isinstance(value := getattr(leaf, "value", leaf), Value) and value not in self.known:
                     read = reads.get((index, value))
                     self._live[value] = self._union(self._live.get(value, read), read)
+
+    def _every_row(self, value: Value) -> Rows | None:
+        if self._grid is None or len(value.shape) < 3:
+            return None
+        for axes in ((Axis(0), Axis(1)), HEADS):
+            if is_same_grid((value.shape[0], value.shape[axes[1].dim]), self._grid):
+                return Rows(self.sets.of_mask(self.sets.full_mask(self._grid), []), axes)
+        return None
 
     def _union(self, one: Rows | None, other: Rows | None) -> Rows | None:
         if one is None or other is None or one.axes != other.axes:
@@ -126,10 +141,15 @@ class Liveness:
         return reads
 
 
-def analyse(trace: Trace, program: MicrobatchProgram, layers: Sequence[Layer]) -> Liveness:
-    """Finds the live rows, ignoring the dead rows that would spare no matrix multiplication."""
+def analyse(
+    trace: Trace, program: MicrobatchProgram, layers: Sequence[Layer], grid: Grid | None = None
+) -> Liveness:
+    """Finds the live rows, ignoring the dead rows that would spare no matrix multiplication.
+
+    A node that computes all rows of ``grid`` gets those as its set.
+    """
     nodes = list(dict.fromkeys(node for layer in layers for node in layer.nodes))
     outputs = [*program.outputs, *program.updates.values()]
-    first = Liveness(Known(trace, nodes), nodes, outputs, set(nodes))
+    first = Liveness(Known(trace, nodes), nodes, outputs, set(nodes), grid)
     useful = {origin for node, own in first.nodes.items() if flops(node) for origin in own.set.origins}
-    return first if useful == first.origins else Liveness(Known(trace, nodes), nodes, outputs, useful)
+    return first if useful == first.origins else Liveness(Known(trace, nodes), nodes, outputs, useful, grid)

@@ -20,10 +20,10 @@ def _attended_rows(live: Tensor, masks: object, causal: object, keys: int, trans
     return live.new_empty((live.shape[0], keys))
 
 
-def _moved(x: Tensor, rows: Tensor, sample_dim: int, position_dim: int, *grid: int) -> Tensor:
+def _moved(x: Tensor, rows: Tensor, sample_dim: int, position_dim: int, *options: int) -> Tensor:
     dims = sample_dim, position_dim
     others = [size for dim, size in enumerate(x.shape) if dim not in dims]
-    return x.new_empty([*(grid or rows.shape), *others]).movedim((0, 1), dims)
+    return x.new_empty([*(options[:2] or rows.shape), *others]).movedim((0, 1), dims)
 
 
 def _equal_rows(live: Tensor, *_: object) -> tuple[Tensor, Tensor]:
@@ -40,7 +40,7 @@ def _differentiate_pack(ctx: AutogradContext, gradient: Tensor) -> tuple[Tensor 
 
 
 def _differentiate_unpack(ctx: AutogradContext, gradient: Tensor) -> tuple[Tensor | None, ...]:
-    return PACK(gradient, *ctx.arguments[1:4]), *[None] * 5
+    return PACK(gradient, *ctx.arguments[1:4]), *[None] * 6
 
 
 torch.library.register_fake("millrace::live_rows", _live_rows)

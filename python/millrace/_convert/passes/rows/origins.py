@@ -8,7 +8,7 @@ import torch
 
 from ...ir import sizes
 from ...ir.graph import Node, Value, aten, shape_argument
-from .axes import Axes, Axis, Grid, code
+from .axes import Axes, Axis, Grid, code, is_grid
 from .known import Known
 from .sets import RowSets
 
@@ -48,7 +48,7 @@ class Origins:
 
     def _indexed(self, node: Node) -> RowsRead | None:
         sets, grid = self._sets, node.args[0].shape[:2]
-        if not _is_grid(grid):
+        if not is_grid(grid):
             return None
         true = sets.mask(aten.ones.default, (), [], dtype=torch.bool)
         chosen = sets.mask(aten.index_put.default, grid, sets.empty_mask(grid), node.args[1], true)
@@ -75,14 +75,13 @@ class Origins:
         if (
             samples is None
             or dim in (samples, len(shape) - 1)
-            or not _is_grid(grid := (shape[samples], shape[dim]))
+            or not is_grid(grid := (shape[samples], shape[dim]))
         ):
             return None
         if node.name == "slice" and node.args[2] != -1 and node.args[3] != 1:
             return None
         own = grid[:1] if node.name == "select" else (grid[0], node.results[0].shape[dim])
-        ones = self._sets.mask(aten.ones.default, own, shape_argument(own), dtype=torch.bool)
-        return RowsRead(0, (Axis(samples), Axis(dim)), self.scattered(node, grid, ones))
+        return RowsRead(0, (Axis(samples), Axis(dim)), self.scattered(node, grid, self._sets.full_mask(own)))
 
     def scattered(self, view: Node, grid: Grid, mask: Value) -> Value:
         """Turns the mask of a ``select`` or ``slice`` of positions into the mask of its operand."""
@@ -99,7 +98,7 @@ class Origins:
             grid, axes = merged, (Axis(dims[0], code(merged[1])), Axis(dims[0]))
         else:
             return None
-        if not _is_grid(grid) or code(sizes.product(mask.shape)) != code(sizes.product(grid)):
+        if not is_grid(grid) or code(sizes.product(mask.shape)) != code(sizes.product(grid)):
             return None
         mask = self._sets.mask(aten.reshape.default, grid, mask, shape_argument(grid))
         if sizes.has_batch(grid[:1]):
@@ -117,9 +116,5 @@ class Origins:
             if not sources:
                 return
             value = sources[0]
-            pairs = filter(_is_grid, itertools.pairwise(value.shape))
+            pairs = filter(is_grid, itertools.pairwise(value.shape))
             yield from (pair for pair in pairs if code(pair[0]) * code(pair[1]) == size)
-
-
-def _is_grid(grid: Grid) -> bool:
-    return sizes.batch_dim(grid) is not None and not sizes.depends_on_data(grid) and min(map(code, grid)) > 1

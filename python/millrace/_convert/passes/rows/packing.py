@@ -1,7 +1,8 @@
 """Rewrites a layer to run on packed rows: [samples, positions, ...] becomes [1, live rows, ...].
 
-Between layers, and for attention, tensors keep their shapes, with zeros in the dead rows. All their live rows
-have values, also those that were computed only once for several samples.
+Between layers, and for attention, tensors keep their shapes. All their live rows have values, also those that
+were computed only once for several samples. Dead rows hold zeros, but a CPU fills those of a layer's outputs
+with a live row: a GPU may compute all rows of the next layer, and divide by the norm of each.
 """
 
 import functools
@@ -41,7 +42,7 @@ def packed(layer: Layer, liveness: Liveness, trace: Trace) -> Layer:
     sets = [*(own.set for own in chosen.values()), *queries.values()]
     if not sets:
         return layer
-    writer = _Writer()
+    writer = _Writer(layer.outputs)
     for node in dict.fromkeys([*liveness.known.nodes_for(each.rows for each in sets), *layer.nodes]):
         if node in chosen:
             writer.add_packed(node, chosen[node])
@@ -83,8 +84,9 @@ def _resized(shape: Sequence[Expr], axes: Axes, grid: Sequence[Expr]) -> Shape:
 class _Writer:
     """Copies nodes, and packs or unpacks each value where it is first needed in that form."""
 
-    def __init__(self) -> None:
+    def __init__(self, outputs: Sequence[Value]) -> None:
         self.nodes: list[Node] = []
+        self._outputs = outputs
         self._whole: dict[Value, Value] = {}
         self._packed: dict[tuple[Value | tuple[Value, Shape], Rows], Value] = {}
         self._computed_on: dict[Value, Rows] = {}
@@ -127,7 +129,7 @@ class _Writer:
 
     def whole(self, value: Value) -> Value:
         if value not in self._whole and (rows := self._computed_on.get(value)):
-            self._whole[value] = self._move(UNPACK, self._packed[value, rows], rows)
+            self._whole[value] = self._move(UNPACK, self._packed[value, rows], rows, value in self._outputs)
         return self._whole.get(value, value)
 
     def _operand(self, operand: Operand, node: Node, own: RowNode) -> Value:
@@ -164,7 +166,7 @@ class _Writer:
 
         return operands if operands and all(map(is_smaller, operands)) else None
 
-    def _move(self, op: Operator, value: Value, rows: Rows) -> Value:
+    def _move(self, op: Operator, value: Value, rows: Rows, fills: bool = False) -> Value:
         """Packs or unpacks a value, reshaped so that each axis has the dimension that the operators need."""
         axes, grids = rows.axes, [rows.set.grid, rows.set.rows.shape]
         old, new = grids if op is PACK else grids[::-1]
@@ -172,8 +174,8 @@ class _Writer:
         if dim == axes[1].dim:
             axes = (Axis(dim), Axis(dim + 1)) if axes[1].step == 1 else (Axis(dim + 1), Axis(dim))
             value = self._reshape(value, _resized([*shape[:dim], 1, *shape[dim:]], axes, old))
-        grid = shape_argument(() if op is PACK else new)
-        args = [self.whole(rows.set.rows), axes[0].dim, axes[1].dim, *grid]
+        others = [] if op is PACK else [*shape_argument(new), fills]
+        args = [self.whole(rows.set.rows), axes[0].dim, axes[1].dim, *others]
         value = self._emit(op, _resized(value.shape, axes, new), value, *args)
         if op is UNPACK and rows.set.sources:
             value = self._emit(REPEAT, value.shape, value, self.whole(rows.set.sources), *args[1:3])

@@ -53,6 +53,9 @@ class RowSets:
     def empty_mask(self, grid: Grid) -> Value:
         return self.mask(aten.zeros.default, grid, shape_argument(grid), dtype=torch.bool)
 
+    def full_mask(self, shape: Shape) -> Value:
+        return self.mask(aten.ones.default, shape, shape_argument(shape), dtype=torch.bool)
+
     def of_mask(self, mask: Value, origins: Iterable[Node], *subsets: RowSet) -> RowSet:
         if mask not in self._sets:
             grid = mask.shape[0], mask.shape[1]
