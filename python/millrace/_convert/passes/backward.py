@@ -14,7 +14,7 @@ from ..capture.tracer import TraceError
 from ..ir.graph import ModuleCall, Node, Value, aten, bind, dependents, needed, shape_argument, to_json
 from ..ir.model_format import GraphEntry
 from ..rejection import unsupported
-from . import derived, pipeline
+from . import identities, pipeline, wide_rows
 from .cuts import Layer
 
 
@@ -124,10 +124,10 @@ class Differentiator:
         }
         disabled = pipeline.switches()[0]
         if pipeline.IDENTITIES not in disabled:
-            derived.bypass_identities(recorder.nodes, (value for each in outputs for value in each))
+            identities.bypass_identities(recorder.nodes, (value for each in outputs for value in each))
         nodes = _split(recorder.nodes[:count], recorder.nodes[count:], outputs, fixed, weights)
         if pipeline.WIDE_ROWS not in disabled:
-            nodes = list(map(derived.group_wide_rows, nodes))
+            nodes = list(map(wide_rows.group_wide_rows, nodes))
         return _LayerGraphs(own, nodes, outputs, first_site)
 
 

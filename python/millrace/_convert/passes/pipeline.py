@@ -62,7 +62,7 @@ AFTER_ROWS = [
 ]
 # The graphs for a part of a sequence have their own rewrite in place of the one in the middle.
 PASSES = [*BEFORE_ROWS, LayerPass("convert.dead_rows", skip_dead_rows), *AFTER_ROWS]
-# The switches of `derived`, whose passes run on autograd's graphs.
+# The switches of the two passes that run on autograd's graphs.
 IDENTITIES, WIDE_ROWS = "convert.identities", "convert.wide_rows"
 
 

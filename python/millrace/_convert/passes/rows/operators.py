@@ -9,6 +9,8 @@ from ...ir.operators import AutogradContext, millrace, save_arguments
 
 PACK, UNPACK = millrace.pack_rows.default, millrace.unpack_rows.default
 REPEAT = millrace.repeat_rows.default
+# These return their first argument if every row is live.
+ROW_MOVES = ("pack_rows", "repeat_rows", "sum_repeated_rows", "unpack_rows")
 
 
 def _live_rows(mask: Any, samples: int, positions: int, total: int) -> tuple[Tensor, Tensor]:
