@@ -2,7 +2,7 @@
 """Times the steps of TRL's trainers with their defaults, with and without the line, on all cores.
 
 It downloads SmolLM2-135M-Instruct. All sides stay resident, take turns and get the same batches. PyTorch has
-tcmalloc. Without a job, it only writes the table from the results.
+tcmalloc, and compiles block by block. Without a job, it only writes the table from the results.
 """
 
 import contextlib
@@ -26,12 +26,15 @@ HEADER = "| Job | Step, s | Peak, GB | Speedup over |"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 WARM_STEPS = 4  # which convert the model, also for other lengths
 LOSS_TOLERANCE = 0.05  # relative, between bfloat16 and float32
-_UNCHECKPOINTED = {"keys": {"gradient_checkpointing": False}}
+_TUNED = {"gradient_checkpointing": False}
+_PADDING_FREE = _TUNED | {"padding_free": True, "max_length": None}
 SIDES: dict[str, dict[str, Any]] = {
     "Millrace": {"is_millrace": True},
     "PyTorch": {},
-    "no checkpointing": _UNCHECKPOINTED,
-    "also float32": _UNCHECKPOINTED | {"float32": True},
+    "no checkpointing": {"keys": _TUNED},
+    "float32": {"keys": _TUNED, "float32": True},
+    "compiled": {"keys": _TUNED, "float32": True, "compiles": True},
+    "padding-free": {"keys": _PADDING_FREE, "float32": True, "compiles": True},
 }
 
 
@@ -46,15 +49,23 @@ JOBS = {
     "sft": Job("SFT, LoRA", "SFT"),
     "dpo": Job("DPO, LoRA", "DPO"),
     "grpo": Job("GRPO, LoRA, given answers", "GRPO"),
+    "kto": Job("KTO, LoRA", "KTO"),
+    "reward": Job("Reward model, LoRA", "Reward"),
     "sft-full": Job("SFT, full, float32", "SFT", lora=False, float32=True),
 }
 
 
 def sides_of(job: Job) -> list[str]:
-    """Leaves out PyTorch's bfloat16 on a processor without it, where a step takes minutes."""
+    """Leaves out PyTorch's bfloat16 on a processor without it, where a step takes minutes.
+
+    Only SFT can do without padding.
+    """
+    unused = set() if job.trainer == "SFT" else {"padding-free"}
     if job.float32:
-        return list(SIDES)[:-1]
-    return list(SIDES) if "bf16" in Path("/proc/cpuinfo").read_text() else ["Millrace", "also float32"]
+        unused |= {"float32"}
+    elif "bf16" not in Path("/proc/cpuinfo").read_text():
+        unused |= {"PyTorch", "no checkpointing"}
+    return [name for name in SIDES if name not in unused]
 
 
 def measure(job: Job, rounds: int, folder: Path) -> dict[str, Any]:
@@ -68,7 +79,8 @@ def measure(job: Job, rounds: int, folder: Path) -> dict[str, Any]:
         turns = {}
         for name in sides_of(job):
             own = Path(tempfile.mkdtemp(dir=folder))
-            setup = job._asdict() | {"script": "recipe", "model": MODEL, "keys": {}, "is_millrace": False}
+            setup = job._asdict() | {"script": "recipe", "model": MODEL, "keys": {}}
+            setup |= {"is_millrace": False, "compiles": False}
             variables = {"MILLRACE_CACHE": str(folder / "cache"), "OMP_NUM_THREADS": str(cores)}
             launch = Launch([sys.executable, "-m", "hosts.scripts", socket_in(own)], own, variables)
             resident = stack.enter_context(ResidentJob([launch], 1, own, tcmalloc=name != "Millrace"))

@@ -53,10 +53,10 @@ def parallelized(model: Any, setup: Setup) -> Any:
     return millrace.parallelize(model, parallel=parallel)
 
 
-def lora_config(rank: int = 8) -> Any:
+def lora_config(rank: int = 8, task: str = "CAUSAL_LM") -> Any:
     import peft
 
-    return peft.LoraConfig(r=rank, lora_alpha=rank, target_modules="all-linear", task_type="CAUSAL_LM")
+    return peft.LoraConfig(r=rank, lora_alpha=rank, target_modules="all-linear", task_type=task)
 
 
 def tokens(shape: Shape, step: int) -> Tensor:

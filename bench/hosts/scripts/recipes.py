@@ -15,14 +15,17 @@ from .common import Report, Setup, lora_config
 
 _SAMPLES, _LORA_RANK = 256, 16
 # The columns of each job's data: the speaker, and the least and most words.
+_PAIRS = {"prompt": ("user", 40, 100), "chosen": ("assistant", 8, 40), "rejected": ("assistant", 8, 40)}
 _COLUMNS = {
     "SFT": {"prompt": ("user", 8, 60), "completion": ("assistant", 8, 70)},
-    "DPO": {"prompt": ("user", 40, 100), "chosen": ("assistant", 8, 40), "rejected": ("assistant", 8, 40)},
+    "DPO": _PAIRS,
+    "Reward": _PAIRS,
+    "KTO": {"prompt": ("user", 8, 40), "completion": ("assistant", 8, 40)},
     "GRPO": {"prompt": ("user", 30, 60)},
 }
-_BATCHES = {"SFT": 4, "DPO": 2, "GRPO": 8}
-# What the sides must agree on. DPO's and GRPO's losses are differences, in which rounding dominates.
-_COMPARED = {"SFT": "loss", "DPO": "logps/chosen", "GRPO": "entropy"}
+_BATCHES = {"SFT": 4, "DPO": 2, "GRPO": 8, "KTO": 4, "Reward": 2}
+# What the sides must agree on. Most losses are differences, in which rounding dominates.
+_COMPARED = {"SFT": "loss", "DPO": "logps/chosen", "GRPO": "entropy", "KTO": "logps/chosen", "Reward": "loss"}
 _ANSWER_TOKENS = 48
 
 
@@ -35,7 +38,8 @@ def _chats(trainer: str) -> Any:
         return [{"role": role, "content": " ".join(words[first : first + generator.randint(least, most)])}]
 
     columns = {name: [message(*kind) for _ in range(_SAMPLES)] for name, kind in _COLUMNS[trainer].items()}
-    return importlib.import_module("datasets").Dataset.from_dict(columns)
+    labels = {"label": [index % 8 > 0 for index in range(_SAMPLES)]} if trainer == "KTO" else {}
+    return importlib.import_module("datasets").Dataset.from_dict(columns | labels)
 
 
 def _fixed_answers(tokenizer: Any) -> Callable[..., torch.Tensor]:
@@ -72,16 +76,26 @@ class _Turns(transformers.TrainerCallback):
             self._wait(seconds=seconds, losses=self._losses, peak_bytes=peak_bytes)
 
 
+def _load(setup: Setup) -> Any:
+    dtype = torch.float32 if setup["float32"] else "auto"
+    if setup["trainer"] != "Reward":
+        factory: Any = transformers.AutoModelForCausalLM
+        return factory.from_pretrained(setup["model"], dtype=dtype)
+    factory = transformers.AutoModelForSequenceClassification
+    model = factory.from_pretrained(setup["model"], dtype=dtype, num_labels=1)
+    torch.nn.init.constant_(model.score.weight, 1e-3)  # the same in every dtype
+    return model
+
+
 def train(setup: Setup, report: Report) -> None:
     """Each message is a number of steps."""
     trl, kind = importlib.import_module("trl"), setup["trainer"]
-    factory: Any = transformers.AutoModelForCausalLM
-    model = factory.from_pretrained(setup["model"], dtype=torch.float32 if setup["float32"] else "auto")
+    model = _load(setup)
     if setup["is_millrace"]:
         importlib.import_module("millrace").parallelize(model)
     keys = {"use_cpu": True, "logging_steps": 1, "save_strategy": "no", "disable_tqdm": True}
     keys |= {"per_device_train_batch_size": _BATCHES[kind], "bf16": not setup["float32"]} | setup["keys"]
-    options = {}
+    options, task = {}, "SEQ_CLS" if kind == "Reward" else "CAUSAL_LM"
     if kind == "GRPO":
         keys |= {"num_generations": _BATCHES[kind], "max_completion_length": _ANSWER_TOKENS}
         options["reward_funcs"] = _distinct_words
@@ -91,8 +105,10 @@ def train(setup: Setup, report: Report) -> None:
         model,
         args=getattr(trl, f"{kind}Config")(**keys),
         train_dataset=_chats(kind),
-        peft_config=lora_config(_LORA_RANK) if setup["lora"] else None,
+        peft_config=lora_config(_LORA_RANK, task) if setup["lora"] else None,
         **options,
     )
+    for block in model.model.layers if setup["compiles"] else ():
+        block.compile(dynamic=True)
     trainer.add_callback(_Turns(report, _COMPARED[kind]))
     trainer.train()
