@@ -1,6 +1,7 @@
 """Rows that several samples share are computed once, and only if everything that reaches them is equal."""
 
 import copy
+import json
 import random
 
 import pytest
@@ -13,6 +14,7 @@ from training import FULL
 
 import millrace
 from millrace._convert import conversion
+from millrace._parallel.routing.attachment import attachment_of
 
 pytestmark = pytest.mark.usefixtures("isolated")
 
@@ -243,3 +245,18 @@ def test_a_layers_outputs_have_a_live_row_of_their_sample_in_each_dead_one():
     packed, rows = torch.tensor([[[1.0], [2.0], [3.0]]]), torch.tensor([[1, 2, 7]])
     filled = torch.ops.millrace.unpack_rows(packed, rows, 0, 1, 3, 3, True)
     assert filled[..., 0].tolist() == [[1, 1, 2], [1, 1, 1], [3, 3, 3]]
+
+
+def test_stages_in_two_processes_send_equal_rows_once():
+    plain = Scores(LAST["nothing"][0]).double()
+    parallel = {"stages": 2, "microbatches": 1}
+    model = millrace.parallelize(copy.deepcopy(plain), processes=2, parallel=parallel, verbose=False)
+    for each in (plain, model):
+        each(*pairs(0)).square().sum().backward()
+    found, expected = ([weight.grad for weight in each.parameters()] for each in (model, plain))
+    torch.testing.assert_close(found, expected, rtol=1e-9, atol=1e-9)
+    forward = attachment_of(model).report.timeline.calls(True)[-1].phases[0]
+    ranks = [rank for trace in forward.traces for rank in json.loads(str(trace))["ranks"]]
+    sent = max(event.get("bytes", 0) for rank in ranks for event in rank["events"])
+    assert 0.5 < sent / (6 * 16 * WIDTH * 8) < 0.9
+    millrace.release(model)
