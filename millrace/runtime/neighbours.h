@@ -59,6 +59,7 @@ class Neighbours {
              Recorder* recorder, const LinkCodecs* codecs = nullptr);
 
   void set_routes(SendRoutes routes) { routes_ = std::move(routes); }
+  bool has_codecs() const { return codecs_ != nullptr && !codecs_->empty(); }
   // See encode_distinct_rows(). The receiver needs no such setting.
   void send_distinct_rows(bool is_on) { sends_distinct_rows_ = is_on; }
 

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "millrace/model/ops/row_packing.h"
 #include "millrace/runtime/internal/resumable_pass.h"
 
 namespace millrace {
@@ -77,6 +78,7 @@ Tensors StagePasses::run_layers(Slot& slot, const Batch& batch, const LayerConte
       stage_.is_last() && (context.backward_follows || slots_.window() == 1);
   slot.stash.reserve = reserve_;
   slot.stash.defers_loss = true;
+  const ZerosInDeadRows zeros(neighbours_.has_codecs());
   return stage_.forward(context, slot.inputs, parameters, batch.target, slot.stash, sums);
 }
 

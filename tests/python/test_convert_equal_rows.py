@@ -260,3 +260,18 @@ def test_stages_in_two_processes_send_equal_rows_once():
     sent = max(event.get("bytes", 0) for rank in ranks for event in rank["events"])
     assert 0.5 < sent / (6 * 16 * WIDTH * 8) < 0.9
     millrace.release(model)
+
+
+def test_reordered_outputs_may_have_any_dtype():
+    plain = Scores(lambda y, ids: (y, ids.to(torch.uint16))).double()
+    model = millrace.parallelize(plain, parallel={"replicas": 3}, train={"fallback": "error"}, verbose=False)
+    assert model(*pairs(0))[1].tolist() == pairs(0)[0].tolist()
+
+
+def test_dead_rows_take_none_of_a_codecs_budget():
+    plain, batch = Model([causal, causal]), with_extras(0)
+    batch["labels"][:, 2:], batch["labels"][:, :2] = IGNORED, 1
+    batch["patches"] = batch["patches"].float()
+    parallel = {"stages": 2, "microbatches": 1, "boundary_codec": "top-k", "boundary_ratio": 2}
+    model = millrace.parallelize(copy.deepcopy(plain), parallel=parallel, verbose=False)
+    torch.testing.assert_close(model(**batch), plain(**batch))

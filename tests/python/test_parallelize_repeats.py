@@ -108,6 +108,16 @@ def test_a_small_model_skips_the_dispatcher_and_repeats_its_draws(monkeypatch):
     millrace.release(model)
 
 
+def test_a_hook_may_enlarge_the_input_of_a_small_model(monkeypatch):
+    monkeypatch.setattr(timing, "workers_are_faster", lambda _, call: call.symbols["B"] > 4)
+    model = dropping(whole, None)
+    model(randn(4, 4))
+    model.register_forward_pre_hook(lambda _, args: args[0].repeat(50, 1))
+    model(randn(4, 4))
+    assert millrace.explain(model).native_share > 0.9
+    millrace.release(model)
+
+
 def test_a_checkpoint_around_a_model_in_blocks_changes_no_draw():
     model, x, found = dropping(around_blocks), randn(6, 4).requires_grad_(), []
     for call in (

@@ -27,6 +27,8 @@ namespace {
 
 constexpr int64_t kNoRow = -1;
 
+thread_local bool keeps_dead_rows_zero = false;
+
 std::tuple<at::Tensor, at::Tensor> find_live_rows(const at::Tensor& mask, int64_t samples,
                                                   int64_t positions, int64_t total) {
   const at::Tensor live = mask.to(at::kBool).expand({samples, positions}).contiguous();
@@ -194,7 +196,7 @@ at::Tensor unpack_live_rows(const at::Tensor& self, const at::Tensor& rows, int6
   for (const int64_t row : checked_rows(self, rows, table.numel())) {
     sources[row] = next++;
   }
-  if (fills && next > 0) {
+  if (fills && next > 0 && !keeps_dead_rows_zero) {
     fill_dead_rows(sources, positions);
   }
   return copy_rows(self, {sample_dim, position_dim}, table.sizes(), sources);
@@ -229,6 +231,11 @@ at::Tensor sum_equal_rows(const at::Tensor& self, const at::Tensor& sources, int
 }
 
 }  // namespace
+
+ZerosInDeadRows::ZerosInDeadRows(bool is_on)
+    : was_on_(std::exchange(keeps_dead_rows_zero, is_on)) {}
+
+ZerosInDeadRows::~ZerosInDeadRows() { keeps_dead_rows_zero = was_on_; }
 
 TORCH_LIBRARY_FRAGMENT(millrace, library) {
   library.def(

@@ -78,11 +78,10 @@ class CallGraphs:
                 whole = pieces[0].new_empty(value.shape_at(symbols))
                 rows = sizes.evaluate(kind[0], symbols)
                 if whole.numel() and samples is not None:
-                    places = samples.to(whole.device).split(list(filter(None, parts)))
-                    for own, piece in zip(places, pieces, strict=True):
-                        whole.view(rows, len(samples), -1).index_copy_(
-                            1, own, piece.reshape(rows, len(own), -1)
-                        )
+                    places = iter(samples.tolist())
+                    for microbatch, piece in zip(order, pieces, strict=True):
+                        for sample in piece.reshape(rows, parts[microbatch], -1).unbind(1):
+                            whole.view(rows, len(samples), -1)[:, next(places)] = sample
                 elif whole.numel():
                     torch.cat([piece.reshape(rows, -1) for piece in pieces], 1, out=whole.view(rows, -1))
             joined[value] = whole

@@ -254,6 +254,7 @@ class _Interceptor:
         if (
             elements(tensors) >= self.dispatcher.small_size
             or self._own_role is not Role.ENTRY
+            or (_torch.forward_pre_hooks(module) or any(_torch.GLOBAL_HOOKS))  # they may change the size
             or (attachment.replica or attachment.compiler or self._replaced)
             or (thread.is_inside or python_call.this_thread.call or attachment.draws.has_worker_draws)
             or (may_be_repeated() or distributed.is_in_backward())
