@@ -281,10 +281,13 @@ def test_only_live_rows_are_computed():
     )
     for layer in range(3):
         hidden, _ = packed.native.forward(layer, microbatch, hidden, {}, 0, 0)
-        computed.append(hidden[0].any(2))
+        computed.append(hidden[0])
     labelled = batch["labels"] != IGNORED
-    assert torch.equal(computed[2], labelled)
-    assert torch.equal(computed[1], batch["attention_mask"].bool() & labelled.any(1, keepdim=True))
+    attended = batch["attention_mask"].bool() & labelled.any(1, keepdim=True)
+    for rows, live in ((computed[2], labelled), (computed[1], attended)):
+        distinct = rows[live].unique(dim=0)
+        assert len(distinct) == live.sum() < live.numel()
+        assert torch.equal(rows.flatten(0, 1).unique(dim=0), distinct)  # the others are copies
 
 
 def test_layouts_agree_on_unequal_samples():

@@ -121,7 +121,7 @@ def sharing_layers(converted):
 
 CASES = [
     ([masked, windowed, written_out], "images", 3),
-    ([causal, causal], "adapters that are zero", 0),
+    ([causal, causal], "adapters that are zero", 1),
 ]
 if FULL:
     CASES += [

@@ -76,7 +76,7 @@ class Liveness:
             return None
         for axes in ((Axis(0), Axis(1)), HEADS):
             if is_same_grid((value.shape[0], value.shape[axes[1].dim]), self._grid):
-                return Rows(self.sets.of_mask(self.sets.full_mask(self._grid), []), axes)
+                return Rows(self.sets.of_all_rows(self._grid), axes)
         return None
 
     def _union(self, one: Rows | None, other: Rows | None) -> Rows | None:

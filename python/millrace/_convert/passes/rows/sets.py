@@ -34,6 +34,7 @@ class RowSet:
     queries: "RowSet | None" = None
     attentions: tuple[Attention, ...] = ()
     sources: Value | None = None
+    is_full: bool = False
 
 
 def is_same_grid(one: Grid, other: Grid) -> bool:
@@ -55,6 +56,11 @@ class RowSets:
 
     def full_mask(self, shape: Shape) -> Value:
         return self.mask(aten.ones.default, shape, shape_argument(shape), dtype=torch.bool)
+
+    def of_all_rows(self, grid: Grid) -> RowSet:
+        rows = self.of_mask(self.full_mask(grid), [])
+        rows.is_full = True
+        return rows
 
     def of_mask(self, mask: Value, origins: Iterable[Node], *subsets: RowSet) -> RowSet:
         if mask not in self._sets:
@@ -90,6 +96,8 @@ class RowSets:
             return None
         grid, first, attentions = (queries.grid[0], keys), queries, [attention]
         transitive = is_same_grid(grid, queries.grid)
+        if transitive and queries.is_full:
+            return queries
         if transitive and queries.queries and is_same_grid(queries.queries.grid, grid):
             first, attentions = queries.queries, list(dict.fromkeys([*queries.attentions, attention]))
         masks, causal = [mask for mask, _ in attentions], [int(flag) for _, flag in attentions]
