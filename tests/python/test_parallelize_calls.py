@@ -363,7 +363,8 @@ def test_the_workers_end_and_a_pending_call_still_differentiates(ending):
     model, x = mlp(), randn(6, 4).requires_grad_()
     (expected,), attributes = torch.autograd.grad(model(x).sum(), x), [set(vars(m)) for m in model.modules()]
     threads = torch.get_num_threads()
-    output = millrace.parallelize(model, parallel=STAGES, train=STRICT)(x)
+    own_threads = STAGES | {"threads": 2}  # with one each, the stages may run on the script's
+    output = millrace.parallelize(model, parallel=own_threads, train=STRICT)(x)
     assert torch.get_num_threads() == threads
     running = count_threads(1 << 30)
     if ending == "release":
