@@ -87,7 +87,7 @@ class DrawHistory:
 
     def __init__(self, gpus: Sequence[torch.device]) -> None:
         self._gpus, self._choices = gpus, OrderedDict[int, Choice]()
-        self.has_worker_draws = False
+        self.has_worker_draws = False  # whether any call, or one of its blocks, may have drawn on a worker
 
     def states(self, tensors: Sequence[Tensor]) -> list[bytes]:
         """Returns the states of the generators that a call with these arguments may use."""
