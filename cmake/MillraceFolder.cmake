@@ -5,7 +5,6 @@ target_link_libraries(millrace_core PRIVATE millrace_common ZLIB::ZLIB ${CMAKE_D
 if(MILLRACE_HAVE_TORCH)
   add_library(millrace_library SHARED)
   add_library(millrace::millrace ALIAS millrace_library)
-  add_library(millrace_program ALIAS millrace_library)  # the name in release 0.1
   set_target_properties(millrace_library PROPERTIES OUTPUT_NAME millrace EXPORT_NAME millrace)
   target_include_directories(millrace_library INTERFACE $<BUILD_INTERFACE:${PROJECT_SOURCE_DIR}>)
   target_compile_features(millrace_library PUBLIC cxx_std_20)

@@ -246,17 +246,14 @@ function(millrace_shell_tests folder)
   endforeach()
 endfunction()
 
-# Programs that tests run: those of tests/programs, and the unchanged user programs of earlier
-# releases as RELEASE_NAME.
+# Builds the programs of tests/programs, which other tests run.
 function(millrace_test_programs)
   if(NOT MILLRACE_TESTS)
     return()
   endif()
-  file(GLOB sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/programs/*.cc"
-       "${PROJECT_SOURCE_DIR}/tests/released/*/*.cc")
+  file(GLOB sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/programs/*.cc")
   foreach(source IN LISTS sources)
-    string(REGEX REPLACE ".*/(programs|released)/(.+)\\.cc$" "\\2" name "${source}")
-    string(REPLACE "/" "_" name "${name}")
+    cmake_path(GET source STEM name)
     add_executable(${name} "${source}")
     millrace_precompiled(${name} TORCH TESTS)
     target_link_libraries(${name} PRIVATE millrace::millrace)

@@ -63,9 +63,7 @@ def selection(paths: Iterable[str]) -> tuple[str, list[str]]:
     whole = sorted(name for name in folders if not name.endswith("*"))
     patterns = [rf"{name}\." for name in whole]
     patterns += [rf"{name[:-1]}\.(.*\.)?test_" for name in sorted(folders) if name.endswith("*")]
-    programs = [
-        name for name in whole if name != "released" and any((ROOT / "tests" / name).rglob("*_test.cc"))
-    ]
+    programs = [name for name in whole if any((ROOT / "tests" / name).rglob("*_test.cc"))]
     programs += ["methods_torch"] if "methods" in programs else []
     targets = ["millrace_test_helpers", *(f"millrace_{name}_test" for name in programs)]
     return f"^({'|'.join(patterns)})" if patterns else "", targets

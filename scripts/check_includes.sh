@@ -35,7 +35,7 @@ find millrace tests bench examples python \( -name '*.h' -o -name '*.cc' -o -nam
       own_level = ((folder, part[3]) in level) ? level[folder, part[3]] : (FILENAME ~ /\.h$/) ? 0 : 1000
       # Folders that may use everything of their half; with a torch/ below them, of both halves.
       free = folder == "cli" || folder == "methods" || !ours
-      with_torch = (folder in torch) || top == "examples" || top == "python" || folder == "released" || folder == "programs" || folder == "fuzz" || folder == "simulated_cuda" || FILENAME ~ /^(millrace\/cli|tests\/cli|tests\/support|bench)\/torch\// || FILENAME ~ /^tests\/support\/(test_device|simulated_gpu)/
+      with_torch = (folder in torch) || top == "examples" || top == "python" || folder == "programs" || folder == "fuzz" || folder == "simulated_cuda" || FILENAME ~ /^(millrace\/cli|tests\/cli|tests\/support|bench)\/torch\// || FILENAME ~ /^tests\/support\/(test_device|simulated_gpu)/
       method = folder == "methods" ? part[3] : ""
       if (method != "") with_torch = part[4] == "torch" || part[4] == "fuzz"
       if (ours && !free && !(folder in known)) report("the folder has no millrace_folder() line in CMakeLists.txt")

@@ -34,7 +34,7 @@ def listed(file: Path) -> list[str]:
 
 
 def selected_files(everything: bool) -> set[Path]:
-    files = git_paths("ls-files", "-co", "--exclude-standard", "*.cc", "*.h", ":!tests/released")
+    files = git_paths("ls-files", "-co", "--exclude-standard", "*.cc", "*.h")
     files -= set(map(Path, listed(EXEMPT)))
     if everything:
         return files

@@ -5,7 +5,7 @@ trap 'rm -rf "$work"' EXIT
 export MILLRACE_CACHE=$work/cache
 
 cd "$work"
-cp "$root"/tests/released/af943dd/own_layer.{cc,toml} "$root/examples/fashion_mnist.toml" .
+cp "$root"/tests/programs/own_layer.{cc,toml} "$root/examples/fashion_mnist.toml" .
 cat > CMakeLists.txt << 'END'
 cmake_minimum_required(VERSION 4.4)
 project(own CXX)

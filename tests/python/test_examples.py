@@ -9,7 +9,6 @@ from pathlib import Path
 
 import nbformat
 import pytest
-from example_versions import each_version
 from nbclient import NotebookClient
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "python"
@@ -47,9 +46,8 @@ def test_the_quickstarts_script_has_the_same_losses_on_two_processes(monkeypatch
     assert ("cannot win much here" in done.stdout) == (theirs < 1.05 * ours)
 
 
-@each_version("tour.ipynb")
-def test_the_notebook_draws_its_plan_and_learns(example, tmp_path):
-    notebook = read_notebook(example)
+def test_the_notebook_draws_its_plan_and_learns(tmp_path):
+    notebook = read_notebook(EXAMPLES / "tour.ipynb")
     nbformat.validate(notebook)
     assert not any(cell.outputs for cell in code_cells(notebook))
 

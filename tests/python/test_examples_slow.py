@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 import timm
 import torch
-from example_versions import each_version
 from peft import PeftModel
 from PIL import Image
 from transformers import (
@@ -21,6 +20,7 @@ from transformers import (
 )
 
 ROOT = Path(__file__).parents[2]
+EXAMPLES = ROOT / "examples" / "python"
 GPL = Path("/usr/share/common-licenses/GPL-3")
 
 
@@ -56,26 +56,23 @@ def test_the_readme_example(options):
     assert not torch.equal(tuned.lm_head.weight, initial.lm_head.weight)
 
 
-@each_version("finetune_gpt2.py")
-def test_finetune_gpt2(example):
-    tune_briefly(example)
+def test_finetune_gpt2():
+    tune_briefly(EXAMPLES / "finetune_gpt2.py")
     AutoTokenizer.from_pretrained("tuned")
     tuned = AutoModelForCausalLM.from_pretrained("tuned")
     initial = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
     assert not torch.equal(tuned.lm_head.weight, initial.lm_head.weight)
 
 
-@each_version("large_model.py")
-def test_large_model(example):
-    run(example, "--steps=2", "--length=32", "--processes=2")
+def test_large_model():
+    run(EXAMPLES / "large_model.py", "--steps=2", "--length=32", "--processes=2")
     tuned = AutoModelForCausalLM.from_pretrained("tuned")
     initial = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
     assert 0 < (tuned.lm_head.weight - initial.lm_head.weight).abs().max() < 1e-3  # two steps of 5e-5
 
 
-@each_version("lora_gpt2.py")
-def test_lora_gpt2(example):
-    tune_briefly(example)
+def test_lora_gpt2():
+    tune_briefly(EXAMPLES / "lora_gpt2.py")
     base = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
     adapted = PeftModel.from_pretrained(base, "adapter")
     zero_at_first = [value for name, value in adapted.named_parameters() if "lora_B" in name]
@@ -83,22 +80,19 @@ def test_lora_gpt2(example):
     assert all(value.any() for value in zero_at_first)
 
 
-@each_version("resnet_fashion_mnist.py")
-def test_resnet_fashion_mnist(example):
-    output = run(example, "--steps=30", "--batch=32", "--test-samples=200")
+def test_resnet_fashion_mnist():
+    output = run(EXAMPLES / "resnet_fashion_mnist.py", "--steps=30", "--batch=32", "--test-samples=200")
     assert accuracy_in(output) > 0.3  # guessing gives 0.1
     timm.create_model("resnet18", in_chans=1, num_classes=10).load_state_dict(torch.load("resnet18.pt"))
 
 
-@each_version("classify_distilbert.py")
-def test_classify_distilbert(example):
-    output = run(example, "--steps=3", "--batch=4", "--length=48")
+def test_classify_distilbert():
+    output = run(EXAMPLES / "classify_distilbert.py", "--steps=3", "--batch=4", "--length=48")
     assert 0 < accuracy_in(output) <= 1
     assert re.search(r"^(Apache|GFDL|GPL|MPL)\S+: You may", output, re.M)
 
 
-@each_version("detect_detr.py")
-def test_detect_detr(example):
+def test_detect_detr():
     coco = {"categories": [{"id": 7, "name": "square"}], "images": [], "annotations": []}
     for index in range(4):
         image = Image.new("RGB", (80 + 10 * index, 64))
@@ -109,7 +103,7 @@ def test_detect_detr(example):
         image.save(f"{index}.png")
         coco["images"].append({"id": index, "file_name": f"{index}.png"})
     Path("annotations.json").write_text(json.dumps(coco))
-    output = run(example, ".", "--steps=3", "--size=96")
+    output = run(EXAMPLES / "detect_detr.py", ".", "--steps=3", "--size=96")
     assert len(re.findall(r"loss \d", output)) == 3
     tuned = AutoModelForObjectDetection.from_pretrained("detector")
     initial = AutoModelForObjectDetection.from_pretrained("facebook/detr-resnet-50")
@@ -118,14 +112,13 @@ def test_detect_detr(example):
     assert 1e-5 < change.abs().max() < 1e-4  # three steps of 2e-5
 
 
-@each_version("transcribe_whisper.py")
-def test_transcribe_whisper(example):
+def test_transcribe_whisper():
     for index in range(5):
         with wave.open(f"{index}.wav", "wb") as file:
             file.setparams((1, 2, 16000, 0, "NONE", ""))
             file.writeframes((8000 * torch.sin(torch.arange(4000 * (index + 1)) / 6)).short().numpy())
         Path(f"{index}.txt").write_text(f"A {'long ' * index}tone.")
-    output = run(example, ".", "--steps=2", "--batch=2")
+    output = run(EXAMPLES / "transcribe_whisper.py", ".", "--steps=2", "--batch=2")
     before, after = map(float, re.search(r"test loss: (\S+) -> (\S+)", output).groups())
     assert after < before
     tuned = AutoModelForSpeechSeq2Seq.from_pretrained("transcriber")

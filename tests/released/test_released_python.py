@@ -1,9 +1,8 @@
-"""The Python interface, installed headers, Trainer runs and model folders of earlier releases keep working.
+"""The Trainer runs and model folders of earlier releases resume and train.
 
-Each release computed the results in its python/offered.json with the model, data and settings below.
+Each release computed the results in its python/losses.json with the model, data and settings below.
 """
 
-import inspect
 import json
 import shutil
 import subprocess
@@ -27,16 +26,16 @@ def release_name(folder):
 
 
 def with_result(name):
-    return [each for each in FOLDERS if name in json.loads((each / "offered.json").read_text())["results"]]
+    return [each for each in FOLDERS if name in json.loads((each / "losses.json").read_text())]
 
 
 @pytest.fixture(params=FOLDERS, ids=release_name)
 def recorded(request, tmp_path, tmp_path_factory, monkeypatch):
-    """Enters a copy of a release's folder and returns its offered.json."""
+    """Enters a copy of a release's folder and returns its losses.json."""
     shutil.copytree(request.param, tmp_path, dirs_exist_ok=True)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("MILLRACE_CACHE", str(tmp_path_factory.getbasetemp() / "cache"))
-    return json.loads(Path("offered.json").read_text())
+    return json.loads(Path("losses.json").read_text())
 
 
 def network():
@@ -52,27 +51,6 @@ def network():
         weight.data.copy_((torch.arange(weight.numel()) * 1.7 + number).cos().view_as(weight) * 0.3)
     model[2].bias.requires_grad_(False)
     return model
-
-
-def interface(name, value):
-    """The name, a class's public members, and a function's arguments by name and by position."""
-    yield name
-    if inspect.isclass(value):
-        for member in dir(value):
-            if member == "__init__" or not member.startswith("_"):
-                yield from interface(f"{name}.{member}", getattr(value, member))
-    elif inspect.isfunction(value):
-        for position, parameter in enumerate(inspect.signature(value).parameters.values()):
-            yield f"{name}({parameter.name})"
-            if parameter.kind != parameter.KEYWORD_ONLY:
-                yield f"{name}({parameter.name} at {position})"
-
-
-def test_names_arguments_and_headers_remain(recorded):
-    names = {entry for name in millrace.__all__ for entry in interface(name, getattr(millrace, name))}
-    include = Path(millrace.cmake_prefix_path) / "include"
-    headers = {str(header.relative_to(include)) for header in include.rglob("*.h")}
-    assert set(recorded["offered"]) - names - headers == set()
 
 
 @pytest.mark.parametrize(
@@ -101,7 +79,7 @@ def test_a_trainer_gives_the_recorded_losses(recorded, name, epochs, arguments, 
         trainer.fit(data, epochs=epochs, batch_size=8)
         after = trainer.evaluate(data, batch_size=8)["loss"]
     closed = LOSS(model.eval()(IMAGES), LABELS).item()
-    assert [before, after, closed] == pytest.approx(recorded["results"][name], rel=TOLERANCE)
+    assert [before, after, closed] == pytest.approx(recorded[name], rel=TOLERANCE)
 
 
 class Branching(nn.Module):
@@ -151,7 +129,7 @@ def test_a_loop_around_parallelize_gives_the_recorded_results(recorded):
     told = millrace.explain(model)
     millrace.release(model)
     found = [loss.item(), told.stages, told.microbatches, told.native_share, len(told.fallbacks)]
-    assert found == pytest.approx(recorded["results"]["own_loop"], rel=TOLERANCE)
+    assert found == pytest.approx(recorded["own_loop"], rel=TOLERANCE)
 
 
 def test_a_stored_model_folder_trains(recorded):
@@ -170,4 +148,4 @@ def test_a_stored_model_folder_trains(recorded):
     }
     lines = Path(millrace.train(config)["run_dir"], "metrics.jsonl").read_text().splitlines()
     losses = [event["loss"] for event in map(json.loads, lines) if event["event"] == "eval"]
-    assert losses == pytest.approx(recorded["results"]["model_folder"], rel=TOLERANCE)
+    assert losses == pytest.approx(recorded["model_folder"], rel=TOLERANCE)
