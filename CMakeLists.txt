@@ -1,6 +1,7 @@
 # Millrace's build. The millrace_folder() lines are also the include table: each names every folder
-# that its sources may include, besides base and core. LAYERS orders its subfolders: each may include
-# only those before it. scripts/check_includes.sh enforces both.
+# that its sources may include, besides base and core, by the last part of its path. LAYERS orders its
+# subfolders: each may include only those before it. So may each of MILLRACE_GROUPS, the folders at the
+# top of millrace/. scripts/check_includes.sh enforces all three.
 cmake_minimum_required(VERSION 4.4)
 project(millrace VERSION 0.4.0 LANGUAGES CXX)
 
@@ -36,46 +37,49 @@ include(MillraceFolder)
 include(MillraceTests)
 include(EmbedAssets)
 
+set(MILLRACE_GROUPS base core planning model data comm runtime hosts api tools cli methods)
+
 # libmillrace_core: everything that needs no libtorch.
 millrace_folder(base)
 millrace_folder(core)
-millrace_folder(kernels)
+millrace_folder(model/kernels)
 millrace_folder(tune DEPS kernels)
-millrace_folder(table)
-millrace_folder(gnn)
-millrace_folder(transport)
-millrace_folder(collective VECTORIZE)
-millrace_folder(schedule DEPS )
-millrace_folder(rule VECTORIZE DEPS )
-millrace_folder(sim DEPS schedule collective rule)
-millrace_folder(planner DEPS collective schedule sim rule)
+millrace_folder(tools/table)
+millrace_folder(core/gnn)
+millrace_folder(comm/transport)
+millrace_folder(planning/collective VECTORIZE)
+millrace_folder(planning/schedule)
+millrace_folder(planning/rule VECTORIZE)
+millrace_folder(planning/sim DEPS schedule collective rule)
+millrace_folder(planning/planner DEPS collective schedule sim rule)
 millrace_methods_without_torch()  # before the folders at -Og: the linker keeps the first copy of an inline function
 millrace_folder(replay SETUP DEPS sim rule)
-millrace_folder(report SETUP)
-millrace_folder(config SETUP DEPS collective schedule rule planner)
-millrace_folder(launch SETUP DEPS config)
-millrace_embed_assets(millrace_folder_report "${PROJECT_SOURCE_DIR}/millrace/report/assets" assets
+millrace_folder(core/report SETUP)
+millrace_folder(planning/config SETUP DEPS collective schedule rule planner)
+millrace_folder(comm/launch SETUP DEPS config)
+millrace_embed_assets(millrace_folder_report "${PROJECT_SOURCE_DIR}/millrace/core/report/assets" assets
   page.html=kPageTemplate report.css=kPageStyle report.js=kPageScript timeline.js=kTimelineScript
   figure.html=kFigureTemplate figure.css=kFigurePageStyle figure.js=kFigureScript
   uPlot.iife.min.js=kPlotScript uPlot.min.css=kPlotStyle uPlot.LICENSE.txt=kPlotLicence)
 
 # libmillrace: the runtime, on libtorch.
-millrace_folder(device TORCH)
+millrace_folder(model/device TORCH)
 millrace_folder(model TORCH VECTORIZE DEPS device gnn kernels LAYERS ir ops passes exec convert transforms layers)
-millrace_folder(data TORCH VECTORIZE DEPS table gnn model)
-millrace_folder(optim TORCH VECTORIZE DEPS device model)
+millrace_folder(data TORCH VECTORIZE DEPS gnn model)
+millrace_folder(tools/readers TORCH VECTORIZE DEPS table gnn model data)
+millrace_folder(model/optim TORCH VECTORIZE DEPS device model)
 millrace_folder(comm TORCH VECTORIZE DEPS device transport collective)
-millrace_folder(exchange TORCH VECTORIZE DEPS device transport comm rule)
-millrace_folder(runtime TORCH VECTORIZE DEPS device transport collective schedule rule comm exchange model data optim)
+millrace_folder(comm/exchange TORCH VECTORIZE DEPS device transport comm rule)
+millrace_folder(runtime TORCH VECTORIZE DEPS device transport collective schedule rule comm exchange model data optim LAYERS stage session)
 millrace_methods_with_torch()
-millrace_folder(profiler TORCH DEPS device collective sim model data optim comm runtime)
-millrace_folder(checkpoint TORCH DEPS device model data optim)
-millrace_folder(train TORCH DEPS device kernels tune collective schedule rule sim planner config launch model data optim comm exchange runtime profiler checkpoint)
-millrace_folder(call TORCH DEPS collective schedule model comm runtime profiler train exchange transport)
-millrace_folder(remote TORCH DEPS transport schedule planner config model comm runtime profiler train call)
-millrace_folder(supervisor TORCH DEPS launch report comm train remote)
-millrace_folder(verify TORCH DEPS device collective schedule rule model data optim comm runtime profiler checkpoint train)
-millrace_folder(bench TORCH DEPS kernels transport collective schedule rule planner replay report config launch model optim comm exchange runtime profiler train)
+millrace_folder(runtime/profiler TORCH DEPS device collective sim model data optim comm runtime)
+millrace_folder(runtime/checkpoint TORCH DEPS device model data optim)
+millrace_folder(runtime/train TORCH DEPS device kernels tune collective schedule rule sim planner config launch model data optim comm exchange runtime profiler checkpoint)
+millrace_folder(runtime/call TORCH DEPS collective schedule model comm runtime profiler train exchange transport)
+millrace_folder(hosts/remote TORCH DEPS transport schedule planner config model comm runtime profiler train call)
+millrace_folder(hosts/supervisor TORCH DEPS launch report comm train remote)
+millrace_folder(tools/verify TORCH DEPS device collective schedule rule model data optim comm runtime profiler checkpoint train)
+millrace_folder(tools/bench TORCH DEPS kernels transport collective schedule rule planner replay report config launch model optim comm exchange runtime profiler train)
 millrace_folder(api TORCH DEPS device schedule replay report config launch model data optim comm checkpoint train)
 
 include(MillracePrograms)

@@ -10,7 +10,7 @@
 #include "millrace/base/file.h"
 #include "millrace/base/random.h"
 #include "millrace/core/pipedream_graph.h"
-#include "millrace/planner/planner.h"
+#include "millrace/planning/planner/planner.h"
 
 namespace millrace {
 namespace {

@@ -2,10 +2,10 @@
 // lowering cost. P = 64 ranks, M = 512 microbatches.
 #include <benchmark/benchmark.h>
 
-#include "millrace/schedule/lower.h"
-#include "millrace/schedule/registry.h"
-#include "millrace/schedule/validate.h"
-#include "millrace/sim/simulate.h"
+#include "millrace/planning/schedule/lower.h"
+#include "millrace/planning/schedule/registry.h"
+#include "millrace/planning/schedule/validate.h"
+#include "millrace/planning/sim/simulate.h"
 
 namespace millrace {
 namespace {

@@ -38,14 +38,17 @@ execute_process(COMMAND "${CMAKE_CXX_COMPILER}" -print-file-name=libasan.so
                 OUTPUT_VARIABLE asan_runtime OUTPUT_STRIP_TRAILING_WHITESPACE)
 # The workers of `runtime` run only inside a session, so some tests of `train` are among these.
 set(tests "${PROJECT_SOURCE_DIR}/tests")
-file(GLOB sources CONFIGURE_DEPENDS "${tests}/runtime/*_test.cc" "${tests}/exchange/*_test.cc"
-     "${tests}/comm/inproc/*_test.cc" "${tests}/comm/joined/device_test.cc")
+file(GLOB sources CONFIGURE_DEPENDS "${tests}/runtime/stage/*_test.cc" "${tests}/runtime/session/*_test.cc"
+     "${tests}/comm/exchange/*_test.cc" "${tests}/comm/inproc/*_test.cc" "${tests}/comm/joined/device_test.cc")
 millrace_method_test_files(method_tests "torch/*_test.cc")
 list(APPEND sources ${method_tests})
 list(FILTER sources EXCLUDE REGEX "_(slow|multiproc|mpirun)_test\\.cc$")
-foreach(source IN LISTS sources ITEMS "${tests}/train/session_test.cc" "${tests}/train/schedules_test.cc"
-        "${tests}/train/rule_cases_test.cc" "${tests}/train/shard_test.cc")
+foreach(name IN ITEMS session schedules rule_cases shard)
+  list(APPEND sources "${tests}/runtime/train/${name}_test.cc")
+endforeach()
+foreach(source IN LISTS sources)
   file(RELATIVE_PATH test "${tests}" "${source}")
+  string(REGEX REPLACE "^[a-z]+/(exchange|train)/" "\\1/" test "${test}")  # they have their own programs
   string(REGEX MATCH "^[a-z]+" folder "${test}")
   string(REGEX REPLACE "^${folder}/(.*)\\.cc$" "asan.${folder}.\\1" test "${test}")
   millrace_suites_filter("${source}" filter)

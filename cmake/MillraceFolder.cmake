@@ -24,6 +24,16 @@ if(MILLRACE_HAVE_TORCH AND MILLRACE_PYTHON)
   target_link_libraries(_native PRIVATE millrace_torch millrace::millrace)
 endif()
 
+# Removes from the list `var` the sources or tests of the folders within `path` that have their own line.
+function(millrace_drop_nested_folders var path)
+  file(STRINGS "${PROJECT_SOURCE_DIR}/CMakeLists.txt" nested REGEX "^millrace_folder\\(${path}/")
+  list(TRANSFORM nested REPLACE "^[^(]*\\(([a-z/]+).*" "\\1")
+  foreach(folder IN LISTS nested)
+    list(FILTER ${var} EXCLUDE REGEX "/(millrace|tests)/${folder}/")
+  endforeach()
+  set(${var} ${${var}} PARENT_SCOPE)
+endfunction()
+
 # millrace_objects(NAME [TORCH] [VECTORIZE] [SETUP] SOURCES file...)
 #
 # Compiles the sources into libmillrace_core, or with TORCH into libmillrace.
@@ -43,13 +53,15 @@ function(millrace_objects name)
   endif()
 endfunction()
 
-# millrace_folder(NAME [TORCH] [VECTORIZE] [SETUP] [DEPS folder...] [LAYERS subfolder...])
+# millrace_folder(PATH [TORCH] [VECTORIZE] [SETUP] [DEPS folder...] [LAYERS subfolder...])
 #
-# Adds all sources below millrace/NAME to a library, and registers tests/NAME. DEPS and LAYERS are read by
+# Adds the sources below millrace/PATH to a library, and registers tests/PATH. Subfolders with a line of their
+# own are left out. Targets and tests are named by the last part of PATH. DEPS and LAYERS are read by
 # scripts/check_includes.sh. VECTORIZE is for code that runs in every step: it compiles at -O3.
 # SETUP is for code without hot loops: it compiles at -Og, as other TORCH folders do.
-function(millrace_folder name)
+function(millrace_folder path)
   cmake_parse_arguments(PARSE_ARGV 1 arg "" "" "DEPS;LAYERS")
+  cmake_path(GET path FILENAME name)
   set(label upper)
   if("TORCH" IN_LIST arg_UNPARSED_ARGUMENTS)
     if(NOT MILLRACE_HAVE_TORCH)
@@ -57,7 +69,8 @@ function(millrace_folder name)
     endif()
     set(label torch)
   endif()
-  file(GLOB_RECURSE sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/millrace/${name}/*.cc")
+  file(GLOB_RECURSE sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/millrace/${path}/*.cc")
+  millrace_drop_nested_folders(sources ${path})
   if(name STREQUAL "comm")
     millrace_optional_backends()
     list(FILTER sources EXCLUDE REGEX "/comm/(mpi/|c10d/nccl_)")
@@ -72,7 +85,7 @@ function(millrace_folder name)
     millrace_setup_objects(schedule sources "language/.*" millrace_core SETUP)
   endif()
   millrace_objects(${name} ${arg_UNPARSED_ARGUMENTS} SOURCES ${sources})
-  millrace_tests(${name} LABEL ${label})
+  millrace_tests(${path} LABEL ${label})
 endfunction()
 
 # Takes a folder's sources that match `pattern` out of the list `var`, and compiles them at -Og, because they
@@ -80,7 +93,7 @@ endfunction()
 # `kind` is TORCH or SETUP.
 function(millrace_setup_objects folder var pattern library kind)
   set(setup ${${var}})
-  list(FILTER setup INCLUDE REGEX "/millrace/${folder}/(${pattern})\\.cc$")
+  list(FILTER setup INCLUDE REGEX "/${folder}/(${pattern})\\.cc$")
   list(REMOVE_ITEM ${var} ${setup})
   set(${var} ${${var}} PARENT_SCOPE)
   set(target millrace_${folder}_setup)
@@ -91,10 +104,10 @@ function(millrace_setup_objects folder var pattern library kind)
   target_link_libraries(${library} PRIVATE ${target})
 endfunction()
 
-# Compiles millrace/kernels/simd once per instruction set. They are linked from the narrowest to the
+# Compiles millrace/model/kernels/simd once per instruction set. They are linked from the narrowest to the
 # widest, so that the linker keeps the most portable copy of an inline function that they share.
 function(millrace_simd_objects)
-  file(GLOB sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/millrace/kernels/simd/*.cc")
+  file(GLOB sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/millrace/model/kernels/simd/*.cc")
   set(sets portable)
   if(CMAKE_SYSTEM_PROCESSOR MATCHES "x86_64|AMD64")
     list(APPEND sets avx2 avx512)

@@ -34,15 +34,15 @@ millrace_fuzzed(core -O1
   millrace/core/schedule.cc millrace/core/kernel_choices.cc millrace/core/layer_split.cc)
 millrace_fuzzed(tune -O0 millrace/tune/record.cc)
 millrace_fuzzed(schedule -O1
-  millrace/schedule/language/*.cc millrace/schedule/validate.cc millrace/schedule/internal/places.cc
-  millrace/schedule/internal/list_schedule.cc)
+  millrace/planning/schedule/language/*.cc millrace/planning/schedule/validate.cc millrace/planning/schedule/internal/places.cc
+  millrace/planning/schedule/internal/list_schedule.cc)
 millrace_fuzzed(base -O0
   millrace/base/file_format.cc millrace/base/gz_file.cc millrace/base/line_reader.cc
   millrace/base/safetensors_header.cc millrace/base/text_file.cc)
-millrace_fuzzed(table -O1 millrace/table/*.cc millrace/table/internal/*.cc)
+millrace_fuzzed(table -O1 millrace/tools/table/*.cc millrace/tools/table/internal/*.cc)
 millrace_fuzzed(data -O0
-  millrace/data/internal/exif.cc millrace/data/internal/idx.cc millrace/data/internal/label_table.cc)
-millrace_fuzzed(launch -O0 millrace/launch/hosts.cc)
+  millrace/tools/readers/internal/exif.cc millrace/tools/readers/internal/idx.cc millrace/tools/readers/internal/label_table.cc)
+millrace_fuzzed(launch -O0 millrace/comm/launch/hosts.cc)
 millrace_fuzzed(comm -O0
   millrace/comm/frame.cc millrace/comm/sealed_frames.cc millrace/comm/tls_session.cc
   millrace/comm/control/message.cc)
@@ -51,8 +51,8 @@ millrace_fuzzed(model -O0
   millrace/model/exec/compiled_graph.cc millrace/model/convert/converted.cc
   millrace/model/convert/*_reader.cc millrace/model/convert/signature.cc
   millrace/model/quantized_matrix.cc)
-millrace_fuzzed(remote -O0 millrace/remote/commands.cc millrace/remote/tensor_store.cc)
-millrace_fuzzed(checkpoint -O0 millrace/checkpoint/safetensors*.cc)
+millrace_fuzzed(remote -O0 millrace/hosts/remote/commands.cc millrace/hosts/remote/tensor_store.cc)
+millrace_fuzzed(checkpoint -O0 millrace/runtime/checkpoint/safetensors*.cc)
 if(MILLRACE_METHOD_FUZZED)
   millrace_fuzzed(methods -O0 ${MILLRACE_METHOD_FUZZED})
 endif()

@@ -21,19 +21,21 @@ endif()
 set(MILLRACE_UNBATCHED_TESTS
   # They define a name that their neighbours take from a header.
   comm/inproc/inproc_test.cc
-  data/dataset_test.cc data/idx_files.cc data/idx_test.cc data/text_test.cc
-  methods/accept/layer_features_test.cc planner/family_test.cc planner/pipedream/partition_test.cc
-  report/html_test.cc
-  rule/averaging_test.cc
-  train/clip_test.cc train/processes_test.cc train/session_test.cc
+  tools/readers/dataset_test.cc tools/readers/idx_files.cc
+  tools/readers/idx_test.cc tools/readers/text_test.cc
+  methods/accept/layer_features_test.cc
+  planning/planner/family_test.cc planning/planner/pipedream/partition_test.cc
+  core/report/html_test.cc
+  planning/rule/averaging_test.cc
+  runtime/train/clip_test.cc runtime/train/processes_test.cc runtime/train/session_test.cc
   # They and their neighbours disagree on whether `testing` is ::testing or millrace::testing.
   comm/inproc/device_test.cc comm/joined/device_test.cc
-  config/emulate_config_test.cc
-  exchange/device_test.cc
+  planning/config/emulate_config_test.cc
+  comm/exchange/device_test.cc
   model/emulated_test.cc model/passes/fused_operators_test.cc
-  profiler/device_links_test.cc
-  sim/reductions_test.cc
-  train/membership_multiproc_test.cc)
+  runtime/profiler/device_links_test.cc
+  planning/sim/reductions_test.cc
+  runtime/train/membership_multiproc_test.cc)
 list(TRANSFORM MILLRACE_UNBATCHED_TESTS PREPEND "${PROJECT_SOURCE_DIR}/tests/")
 
 # Sets `var` to whether a test file reads MILLRACE_FULL, directly or through one of these helpers.
@@ -123,19 +125,22 @@ function(millrace_mock_cuda_driver)
   endif()
 endfunction()
 
-# millrace_tests(NAME LABEL label): tests/NAME/**/*_test.cc as one program, millrace_NAME_test. With
+# millrace_tests(PATH LABEL label): tests/PATH/**/*_test.cc as one program, such as millrace_sim_test. With
 # the label upper every test is its own ctest entry; with torch every file is one, since a process
 # takes more than a second to load libtorch. Slow, multi-process and sweep files always are one entry.
-function(millrace_tests name)
+function(millrace_tests path)
   cmake_parse_arguments(PARSE_ARGV 1 arg "" "LABEL" "MORE_SOURCES")
-  set(folder "${PROJECT_SOURCE_DIR}/tests/${name}")
+  cmake_path(GET path FILENAME name)
+  set(folder "${PROJECT_SOURCE_DIR}/tests/${path}")
   file(GLOB sources CONFIGURE_DEPENDS "${folder}/*.cc" "${folder}/*/*.cc")
-  millrace_test_program(millrace_${name}_test ${name} ${arg_LABEL} ${sources} ${arg_MORE_SOURCES})
+  millrace_drop_nested_folders(sources ${path})
+  millrace_test_program(millrace_${name}_test ${path} ${arg_LABEL} ${sources} ${arg_MORE_SOURCES})
 endfunction()
 
-# millrace_test_program(TARGET NAME LABEL SOURCE...): the same for given sources of tests/NAME.
-function(millrace_test_program target name label)
-  set(folder "${PROJECT_SOURCE_DIR}/tests/${name}")
+# millrace_test_program(TARGET PATH LABEL SOURCE...): the same for given sources of tests/PATH.
+function(millrace_test_program target path label)
+  cmake_path(GET path FILENAME name)
+  set(folder "${PROJECT_SOURCE_DIR}/tests/${path}")
   set(sources ${ARGN})
   if(NOT MILLRACE_TESTS OR NOT sources)
     return()
@@ -279,7 +284,7 @@ function(millrace_simulated_cuda)
                         LIBRARY_OUTPUT_DIRECTORY "${output}")
 endfunction()
 
-# Registers every tests/*/test_*.py. They use the package that is installed for the build's Python.
+# Registers every test_*.py. They use the package that is installed for the build's Python.
 # Importing PyTorch and Transformers takes seconds, so the files of tests/python share a few entries,
 # chosen by the start of their names and by whether they are sweeps. Slow files and those of other
 # folders are one entry each. Each test has its own timeout, its own line of output and its own XML element.
@@ -292,11 +297,13 @@ function(millrace_python_tests)
   millrace_link_test_device(millrace_mock_device)
   set_property(TARGET millrace_mock_device PROPERTY LIBRARY_OUTPUT_DIRECTORY "${PROJECT_BINARY_DIR}/tests")
   millrace_simulated_cuda()
-  file(GLOB files CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/*/test_*.py")
+  file(GLOB_RECURSE files CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/tests/test_*.py")
+  list(FILTER files EXCLUDE REGEX "/tests/methods/")
   millrace_method_test_files(method_files "test_*.py")
   set(tests)
   foreach(file IN LISTS files method_files)
-    string(REGEX REPLACE ".*/tests/(.+)\\.py$" "\\1" test "${file}")
+    string(REGEX MATCH "(methods/)?[^/]+/[^/]+$" test "${file}")
+    cmake_path(REMOVE_EXTENSION test)
     string(REPLACE "/" "." test "${test}")
     if(test MATCHES "^python\\." AND NOT test MATCHES "_slow$")
       if(test MATCHES "\\.test_(convert|gpu|hosts|parallel|trainer)")

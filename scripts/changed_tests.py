@@ -20,14 +20,24 @@ WHOLE_PRODUCT = {"cli", "docs", "fuzz", "methods", "processes", "python", "relea
 # These have Python tests. With a star, a folder's C++ tests are left out.
 WITH_PACKAGE = {"docs", "python", "methods*", "released*", "report*", "runs"}
 SHARED_TESTS = {"support", "simulated_cuda", "programs"}
+TABLE = re.findall(r"^millrace_folder\(([\w/]+)(.*)\)$", (ROOT / "CMakeLists.txt").read_text(), re.MULTILINE)
+PATHS = {path.rpartition("/")[2]: path for path, _ in TABLE}  # by the folder's name
+
+
+def folder_of(file: str) -> str:
+    """Returns the name of the include table's folder that holds a file of millrace/ or tests/."""
+    _, group, inner, *_ = PurePosixPath(file).parts
+    return inner if PATHS.get(inner) == f"{group}/{inner}" else group
 
 
 def dependents(folder: str) -> set[str]:
-    """Returns a folder of millrace/ and those that may include it, by the include table."""
-    table = re.findall(r"^millrace_folder\((\w+)(.*)\)$", (ROOT / "CMakeLists.txt").read_text(), re.MULTILINE)
-    includes = {name: {"base", "core", *rest.partition("LAYERS")[0].split()} for name, rest in table}
+    """Returns a folder of millrace/ and those that may use it, by the include table."""
+    uses = {
+        path.rpartition("/")[2]: {"base", "core", *rest.partition("LAYERS")[0].split()} for path, rest in TABLE
+    }
+    uses["data"].add("readers")  # through its registry
     found = {folder}
-    while new := {name for name, own in includes.items() if own & found} - found:
+    while new := {name for name, own in uses.items() if own & found} - found:
         found |= new
     return found
 
@@ -36,7 +46,7 @@ def users_of_test_helper(path: str) -> set[str]:
     """Returns the test folders that include this header, or the header of this source."""
     header = str(PurePosixPath(path).with_suffix(".h"))
     files = git("grep", "-l", "--untracked", "-F", header, "--", "tests", allows_failure=True)
-    return {PurePosixPath(file).parts[1] for file in files}
+    return {folder_of(file) for file in files if file.count("/") > 1}
 
 
 def folders_for(path: str) -> set[str]:
@@ -47,11 +57,11 @@ def folders_for(path: str) -> set[str]:
     if top == "python":
         return WITH_PACKAGE
     if top == "millrace" and len(rest) > 1 and rest[0] != "methods":
-        return dependents(rest[0]) | WHOLE_PRODUCT
+        return dependents(folder_of(path)) | WHOLE_PRODUCT
     if top == "bench" and path.endswith((".py", ".json", ".sh")):
         return {"docs", "python"}
     if top == "tests" and len(rest) > 1 and rest[0] not in SHARED_TESTS:
-        return {rest[0]} | (users_of_test_helper(path) if path.endswith((".h", ".cc")) else set())
+        return {folder_of(path)} | (users_of_test_helper(path) if path.endswith((".h", ".cc")) else set())
     return {EVERYTHING}
 
 
@@ -63,7 +73,7 @@ def selection(paths: Iterable[str]) -> tuple[str, list[str]]:
     whole = sorted(name for name in folders if not name.endswith("*"))
     patterns = [rf"{name}\." for name in whole]
     patterns += [rf"{name[:-1]}\.(.*\.)?test_" for name in sorted(folders) if name.endswith("*")]
-    programs = [name for name in whole if any((ROOT / "tests" / name).rglob("*_test.cc"))]
+    programs = [name for name in whole if any((ROOT / "tests" / PATHS.get(name, name)).rglob("*_test.cc"))]
     programs += ["methods_torch"] if "methods" in programs else []
     targets = ["millrace_test_helpers", *(f"millrace_{name}_test" for name in programs)]
     return f"^({'|'.join(patterns)})" if patterns else "", targets

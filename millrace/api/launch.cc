@@ -3,11 +3,11 @@
 #include <cstdlib>
 #include <string>
 
-#include "millrace/config/process_workers.h"
-#include "millrace/launch/child.h"
-#include "millrace/launch/gpu_defaults.h"
-#include "millrace/launch/plan_launch.h"
-#include "millrace/launch/restart.h"
+#include "millrace/comm/launch/child.h"
+#include "millrace/comm/launch/gpu_defaults.h"
+#include "millrace/comm/launch/plan_launch.h"
+#include "millrace/comm/launch/restart.h"
+#include "millrace/planning/config/process_workers.h"
 
 namespace millrace {
 

@@ -9,8 +9,8 @@
 
 #include <optional>
 
+#include "millrace/comm/launch/launch_options.h"
 #include "millrace/core/run_config.h"
-#include "millrace/launch/launch_options.h"
 
 namespace millrace {
 

@@ -1,7 +1,7 @@
 // Profiles and plans the calls of a script's model on this host, without a Trainer.
 #pragma once
 
-#include "millrace/train/prepare.h"
+#include "millrace/runtime/train/prepare.h"
 
 namespace millrace {
 

@@ -2,9 +2,9 @@
 
 #include <utility>
 
-#include "millrace/config/catalog.h"
 #include "millrace/data/dataset.h"
 #include "millrace/model/model.h"
+#include "millrace/planning/config/catalog.h"
 
 namespace millrace {
 namespace {

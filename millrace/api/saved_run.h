@@ -9,10 +9,10 @@
 #include <string>
 #include <vector>
 
-#include "millrace/checkpoint/export.h"
 #include "millrace/core/run_config.h"
 #include "millrace/data/dataset.h"
 #include "millrace/model/model.h"
+#include "millrace/runtime/checkpoint/export.h"
 
 namespace millrace {
 

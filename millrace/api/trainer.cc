@@ -10,13 +10,13 @@
 #include "millrace/api/internal/trainer_impl.h"
 #include "millrace/api/process_setup.h"
 #include "millrace/comm/world_collectives.h"
-#include "millrace/config/load.h"
 #include "millrace/model/convert/converted.h"
 #include "millrace/model/float32_mode.h"
-#include "millrace/optim/optimizer.h"
-#include "millrace/schedule/registry.h"
-#include "millrace/train/coordination.h"
-#include "millrace/train/prepare/hooks.h"
+#include "millrace/model/optim/optimizer.h"
+#include "millrace/planning/config/load.h"
+#include "millrace/planning/schedule/registry.h"
+#include "millrace/runtime/train/coordination.h"
+#include "millrace/runtime/train/prepare/hooks.h"
 
 namespace millrace {
 namespace {

@@ -17,17 +17,17 @@
 #include <vector>
 
 #include "millrace/base/error.h"
+#include "millrace/comm/launch/stop_signal.h"
 #include "millrace/core/events.h"
+#include "millrace/core/report/progress.h"
 #include "millrace/core/run_config.h"
 #include "millrace/core/trace.h"
 #include "millrace/core/world_place.h"
 #include "millrace/data/dataset.h"
 #include "millrace/data/stream.h"
-#include "millrace/launch/stop_signal.h"
 #include "millrace/model/model.h"
-#include "millrace/report/progress.h"
-#include "millrace/train/external_model.h"
-#include "millrace/train/trial_step.h"
+#include "millrace/runtime/train/external_model.h"
+#include "millrace/runtime/train/trial_step.h"
 
 namespace millrace {
 

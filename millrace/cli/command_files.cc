@@ -10,12 +10,12 @@
 #include "millrace/base/paths.h"
 #include "millrace/cli/commands.h"
 #include "millrace/cli/method_command.h"
-#include "millrace/config/parse.h"
-#include "millrace/config/run_candidates.h"
-#include "millrace/report/curves.h"
-#include "millrace/report/input_files.h"
-#include "millrace/report/run_folder.h"
-#include "millrace/schedule/language/language.h"
+#include "millrace/core/report/curves.h"
+#include "millrace/core/report/input_files.h"
+#include "millrace/core/report/run_folder.h"
+#include "millrace/planning/config/parse.h"
+#include "millrace/planning/config/run_candidates.h"
+#include "millrace/planning/schedule/language/language.h"
 
 namespace millrace::cli {
 namespace {

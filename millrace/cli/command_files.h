@@ -6,8 +6,8 @@
 #include <vector>
 
 #include "millrace/cli/common/options.h"
-#include "millrace/report/input_files.h"
-#include "millrace/report/output.h"
+#include "millrace/core/report/input_files.h"
+#include "millrace/core/report/output.h"
 
 namespace millrace::cli {
 

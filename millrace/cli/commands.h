@@ -2,8 +2,8 @@
 #pragma once
 
 #include "millrace/cli/common/options.h"
-#include "millrace/launch/launch.h"
-#include "millrace/report/output.h"
+#include "millrace/comm/launch/launch.h"
+#include "millrace/core/report/output.h"
 
 namespace millrace::cli {
 

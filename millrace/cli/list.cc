@@ -4,9 +4,9 @@
 #include <algorithm>
 
 #include "millrace/cli/commands.h"
-#include "millrace/config/catalog.h"
-#include "millrace/config/features.h"
-#include "millrace/config/keys.h"
+#include "millrace/planning/config/catalog.h"
+#include "millrace/planning/config/features.h"
+#include "millrace/planning/config/keys.h"
 
 namespace millrace::cli {
 namespace {

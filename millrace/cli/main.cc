@@ -10,14 +10,14 @@
 #include "millrace/cli/command_files.h"
 #include "millrace/cli/commands.h"
 #include "millrace/cli/method_command.h"
-#include "millrace/config/load.h"
-#include "millrace/launch/child.h"
-#include "millrace/launch/environment.h"
-#include "millrace/launch/host_scripts.h"
-#include "millrace/launch/launch.h"
-#include "millrace/launch/run_script.h"
-#include "millrace/launch/threads.h"
-#include "millrace/launch/worker_processes.h"
+#include "millrace/comm/launch/child.h"
+#include "millrace/comm/launch/environment.h"
+#include "millrace/comm/launch/host_scripts.h"
+#include "millrace/comm/launch/launch.h"
+#include "millrace/comm/launch/run_script.h"
+#include "millrace/comm/launch/threads.h"
+#include "millrace/comm/launch/worker_processes.h"
+#include "millrace/planning/config/load.h"
 
 namespace {
 

@@ -22,8 +22,8 @@
 
 #include "millrace/cli/command_files.h"
 #include "millrace/cli/common/parser.h"
-#include "millrace/launch/launch.h"
-#include "millrace/report/output.h"
+#include "millrace/comm/launch/launch.h"
+#include "millrace/core/report/output.h"
 
 namespace millrace::cli {
 

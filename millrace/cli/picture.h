@@ -4,7 +4,7 @@
 #include <string>
 #include <vector>
 
-#include "millrace/report/report.h"
+#include "millrace/core/report/report.h"
 
 namespace millrace::cli {
 

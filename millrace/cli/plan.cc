@@ -16,14 +16,14 @@
 #include "millrace/base/value_list.h"
 #include "millrace/cli/commands.h"
 #include "millrace/cli/profile_source.h"
-#include "millrace/config/command_hooks.h"
 #include "millrace/core/run_config.h"
-#include "millrace/planner/memory/fit.h"
-#include "millrace/planner/planner.h"
-#include "millrace/rule/rule.h"
-#include "millrace/schedule/branch_schedule.h"
-#include "millrace/schedule/registry.h"
-#include "millrace/sim/simulate.h"
+#include "millrace/planning/config/command_hooks.h"
+#include "millrace/planning/planner/memory/fit.h"
+#include "millrace/planning/planner/planner.h"
+#include "millrace/planning/rule/rule.h"
+#include "millrace/planning/schedule/branch_schedule.h"
+#include "millrace/planning/schedule/registry.h"
+#include "millrace/planning/sim/simulate.h"
 
 namespace millrace::cli {
 namespace {

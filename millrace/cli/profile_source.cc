@@ -7,7 +7,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/shell.h"
-#include "millrace/report/run_folder.h"
+#include "millrace/core/report/run_folder.h"
 
 namespace millrace::cli {
 

@@ -1,5 +1,5 @@
 // millrace report: the HTML page of a run, made anew from the files of its folder.
-#include "millrace/report/report.h"
+#include "millrace/core/report/report.h"
 
 #include <fmt/format.h>
 
@@ -10,7 +10,7 @@
 #include "millrace/base/file.h"
 #include "millrace/cli/commands.h"
 #include "millrace/cli/picture.h"
-#include "millrace/report/run_folder.h"
+#include "millrace/core/report/run_folder.h"
 
 namespace millrace::cli {
 

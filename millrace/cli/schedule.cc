@@ -13,8 +13,8 @@
 #include "millrace/cli/schedule_source.h"
 #include "millrace/core/cluster.h"
 #include "millrace/core/grid.h"
-#include "millrace/report/report.h"
-#include "millrace/sim/simulate.h"
+#include "millrace/core/report/report.h"
+#include "millrace/planning/sim/simulate.h"
 
 namespace millrace::cli {
 namespace {

@@ -9,11 +9,11 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
-#include "millrace/schedule/language/language.h"
-#include "millrace/schedule/lower.h"
-#include "millrace/schedule/policy.h"
-#include "millrace/schedule/validate.h"
-#include "millrace/sim/simulate.h"
+#include "millrace/planning/schedule/language/language.h"
+#include "millrace/planning/schedule/lower.h"
+#include "millrace/planning/schedule/policy.h"
+#include "millrace/planning/schedule/validate.h"
+#include "millrace/planning/sim/simulate.h"
 
 namespace millrace::cli {
 namespace {

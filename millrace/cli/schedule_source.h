@@ -9,7 +9,7 @@
 #include "millrace/cli/common/options.h"
 #include "millrace/core/plan.h"
 #include "millrace/core/schedule.h"
-#include "millrace/schedule/registry.h"
+#include "millrace/planning/schedule/registry.h"
 
 namespace millrace::cli {
 

@@ -11,8 +11,8 @@
 #include "millrace/base/text.h"
 #include "millrace/cli/commands.h"
 #include "millrace/cli/profile_source.h"
-#include "millrace/planner/schedule_search/schedule_search.h"
-#include "millrace/schedule/language/language.h"
+#include "millrace/planning/planner/schedule_search/schedule_search.h"
+#include "millrace/planning/schedule/language/language.h"
 
 namespace millrace::cli {
 namespace {

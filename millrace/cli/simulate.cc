@@ -1,5 +1,5 @@
 // millrace simulate: step time, bubble and memory of each rank, predicted.
-#include "millrace/sim/simulate.h"
+#include "millrace/planning/sim/simulate.h"
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
@@ -17,17 +17,17 @@
 #include "millrace/cli/picture.h"
 #include "millrace/cli/profile_source.h"
 #include "millrace/cli/schedule_source.h"
-#include "millrace/config/command_hooks.h"
 #include "millrace/core/cluster.h"
 #include "millrace/core/profile.h"
 #include "millrace/core/run_config.h"
-#include "millrace/planner/memory/fit.h"
-#include "millrace/schedule/lower.h"
-#include "millrace/schedule/split.h"
-#include "millrace/schedule/validate.h"
-#include "millrace/sim/link_codecs.h"
-#include "millrace/sim/reductions.h"
-#include "millrace/sim/split.h"
+#include "millrace/planning/config/command_hooks.h"
+#include "millrace/planning/planner/memory/fit.h"
+#include "millrace/planning/schedule/lower.h"
+#include "millrace/planning/schedule/split.h"
+#include "millrace/planning/schedule/validate.h"
+#include "millrace/planning/sim/link_codecs.h"
+#include "millrace/planning/sim/reductions.h"
+#include "millrace/planning/sim/split.h"
 
 namespace millrace::cli {
 namespace {

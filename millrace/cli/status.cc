@@ -2,7 +2,7 @@
 #include <utility>
 
 #include "millrace/cli/commands.h"
-#include "millrace/launch/job_status.h"
+#include "millrace/comm/launch/job_status.h"
 
 namespace millrace::cli {
 

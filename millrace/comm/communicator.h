@@ -16,7 +16,7 @@
 #include <vector>
 
 #include "millrace/base/error.h"
-#include "millrace/transport/mailbox.h"
+#include "millrace/comm/transport/mailbox.h"
 
 namespace millrace {
 

@@ -6,8 +6,8 @@
 
 #include <vector>
 
-#include "millrace/device/copies.h"
-#include "millrace/device/streams.h"
+#include "millrace/model/device/copies.h"
+#include "millrace/model/device/streams.h"
 
 namespace millrace {
 

@@ -13,7 +13,7 @@
 #include "millrace/comm/joined/delayed_wire.h"
 #include "millrace/comm/mpi/mpi_wire.h"
 #include "millrace/comm/nccl_vote.h"
-#include "millrace/device/streams.h"
+#include "millrace/model/device/streams.h"
 
 namespace millrace {
 namespace {

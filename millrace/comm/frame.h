@@ -9,7 +9,7 @@
 #include <string_view>
 #include <vector>
 
-#include "millrace/transport/message.h"
+#include "millrace/comm/transport/message.h"
 
 namespace millrace {
 

@@ -11,7 +11,7 @@
 
 #include "millrace/base/cuda.h"
 #include "millrace/comm/c10d/store.h"
-#include "millrace/device/peer_copies.h"
+#include "millrace/model/device/peer_copies.h"
 
 namespace millrace {
 namespace {

@@ -4,7 +4,7 @@
 #include <cmath>
 #include <limits>
 
-#include "millrace/transport/message.h"
+#include "millrace/comm/transport/message.h"
 
 namespace millrace {
 namespace {

@@ -17,7 +17,7 @@
 #include "millrace/base/error.h"
 #include "millrace/comm/backend.h"
 #include "millrace/comm/frame.h"
-#include "millrace/transport/deadline.h"
+#include "millrace/comm/transport/deadline.h"
 
 namespace millrace {
 

@@ -39,7 +39,7 @@
 #include "millrace/base/error.h"
 #include "millrace/comm/communicator.h"
 #include "millrace/comm/counters.h"
-#include "millrace/transport/activity.h"
+#include "millrace/comm/transport/activity.h"
 
 namespace millrace {
 

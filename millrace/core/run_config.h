@@ -209,7 +209,8 @@ struct RunConfig {
   ParallelConfig parallel;
   TrainConfig train;
   std::optional<EmulateConfig> emulate;
-  Value rule_options = Value::map();  // [rule]: keys of parallel.rule, see millrace/rule/rule.h
+  Value rule_options =
+      Value::map();  // [rule]: keys of parallel.rule, see millrace/planning/rule/rule.h
   GraphConfig graph{};
   // Whether the model is made from a profile, and so has no [model].
   bool emulates_model() const { return emulate && !emulate->profile.empty(); }

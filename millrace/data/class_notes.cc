@@ -6,8 +6,8 @@
 #include <map>
 #include <string_view>
 
+#include "millrace/base/folded_name.h"
 #include "millrace/base/text.h"
-#include "millrace/table/folded_name.h"
 
 namespace millrace {
 namespace {
@@ -78,7 +78,7 @@ std::vector<std::string> near_twins(const std::vector<CountedClass>& classes) {
   std::vector<std::string> folded;
   std::map<std::string, std::size_t> first_with;
   for (std::size_t i = 0; i < classes.size(); ++i) {
-    folded.push_back(table::folded_name(classes[i].name));
+    folded.push_back(folded_name(classes[i].name));
     const auto [first, is_new] = first_with.emplace(folded[i], i);
     if (!is_new && !folded[i].empty()) {
       add(first->second, i);

@@ -6,7 +6,7 @@
 #include <cstdint>
 #include <vector>
 
-#include "millrace/gnn/block.h"
+#include "millrace/core/gnn/block.h"
 
 namespace millrace {
 

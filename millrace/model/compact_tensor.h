@@ -5,7 +5,7 @@
 
 #include <optional>
 
-#include "millrace/kernels/compact.h"
+#include "millrace/model/kernels/compact.h"
 
 namespace millrace::internal {
 

@@ -12,7 +12,7 @@
 #include "millrace/base/cores.h"
 #include "millrace/base/cuda.h"
 #include "millrace/base/error.h"
-#include "millrace/device/peer_copies.h"
+#include "millrace/model/device/peer_copies.h"
 
 namespace millrace {
 namespace {

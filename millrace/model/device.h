@@ -14,8 +14,8 @@
 
 #include "millrace/core/device_window.h"
 #include "millrace/core/precision.h"
-#include "millrace/device/copies.h"
-#include "millrace/device/streams.h"
+#include "millrace/model/device/copies.h"
+#include "millrace/model/device/streams.h"
 
 namespace millrace {
 

@@ -5,7 +5,7 @@
 #include <cstdint>
 #include <functional>
 
-#include "millrace/kernels/threads.h"
+#include "millrace/model/kernels/threads.h"
 
 namespace millrace {
 

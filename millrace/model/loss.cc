@@ -9,12 +9,12 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/kernels/cross_entropy.h"
 #include "millrace/model/device.h"
 #include "millrace/model/internal/device_loss.h"
 #include "millrace/model/internal/loss_checks.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/intra_op.h"
+#include "millrace/model/kernels/cross_entropy.h"
 #include "millrace/model/loss_kernels.h"
 
 namespace millrace {

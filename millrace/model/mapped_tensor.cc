@@ -20,7 +20,7 @@
 #include "millrace/base/error.h"
 #include "millrace/base/file_mapping.h"
 #include "millrace/base/mapped_pages.h"
-#include "millrace/device/copies.h"
+#include "millrace/model/device/copies.h"
 #include "millrace/model/quantized_matrix.h"
 
 namespace millrace {

@@ -11,7 +11,7 @@
 #include <string>
 #include <utility>
 
-#include "millrace/kernels/compact.h"
+#include "millrace/model/kernels/compact.h"
 
 namespace millrace::internal {
 

@@ -10,7 +10,7 @@
 #include <functional>
 #include <vector>
 
-#include "millrace/rule/message_plan.h"
+#include "millrace/planning/rule/message_plan.h"
 
 namespace millrace {
 

@@ -12,10 +12,10 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/median.h"
 #include "millrace/base/text.h"
+#include "millrace/planning/rule/buckets.h"
 #include "millrace/replay/operator_fusion.h"
 #include "millrace/replay/partition.h"
 #include "millrace/replay/regroup.h"
-#include "millrace/rule/buckets.h"
 
 namespace millrace {
 namespace {

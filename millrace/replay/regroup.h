@@ -6,10 +6,10 @@
 
 #include <vector>
 
+#include "millrace/planning/sim/simulate.h"
 #include "millrace/replay/fusion.h"
 #include "millrace/replay/recording.h"
 #include "millrace/replay/reduction_line.h"
-#include "millrace/sim/simulate.h"
 
 namespace millrace {
 

@@ -1,9 +1,9 @@
 #include "millrace/replay/undisturbed.h"
 
+#include "millrace/planning/rule/rule.h"
 #include "millrace/replay/align.h"
 #include "millrace/replay/graph.h"
 #include "millrace/replay/matches.h"
-#include "millrace/rule/rule.h"
 
 namespace millrace {
 

@@ -7,7 +7,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
-#include "millrace/runtime/internal/offload.h"
+#include "millrace/runtime/stage/internal/offload.h"
 
 namespace millrace {
 namespace {

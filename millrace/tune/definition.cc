@@ -1,6 +1,6 @@
 #include "millrace/tune/definition.h"
 
-#include "millrace/kernels/tuned.h"
+#include "millrace/model/kernels/tuned.h"
 
 namespace millrace::tune {
 namespace {

@@ -5,7 +5,7 @@
 #include <algorithm>
 #include <cmath>
 
-#include "millrace/kernels/tuned.h"
+#include "millrace/model/kernels/tuned.h"
 
 namespace millrace::tune {
 namespace {

@@ -7,7 +7,7 @@
 #include <string_view>
 #include <utility>
 
-#include "millrace/kernels/compact.h"
+#include "millrace/model/kernels/compact.h"
 #include "millrace/tune/kernel_templates.h"
 #include "millrace/tune/space.h"
 

@@ -8,7 +8,7 @@
 #include <optional>
 #include <string>
 
-#include "millrace/kernels/compiled.h"
+#include "millrace/model/kernels/compiled.h"
 
 namespace millrace::tune {
 

@@ -5,7 +5,7 @@
 #include <utility>
 
 #include "millrace/base/text.h"
-#include "millrace/kernels/tuned.h"
+#include "millrace/model/kernels/tuned.h"
 
 namespace millrace::tune {
 

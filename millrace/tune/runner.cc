@@ -7,7 +7,7 @@
 #include <cstring>
 
 #include "millrace/base/cores.h"
-#include "millrace/kernels/tuned.h"
+#include "millrace/model/kernels/tuned.h"
 #include "millrace/tune/definition.h"
 #include "millrace/tune/space.h"
 

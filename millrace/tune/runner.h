@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "millrace/core/kernel_choices.h"
-#include "millrace/kernels/compiled.h"
+#include "millrace/model/kernels/compiled.h"
 
 namespace millrace::tune {
 

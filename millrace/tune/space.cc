@@ -4,7 +4,7 @@
 #include <cmath>
 #include <utility>
 
-#include "millrace/kernels/tuned.h"
+#include "millrace/model/kernels/tuned.h"
 
 namespace millrace::tune {
 namespace {

@@ -7,7 +7,7 @@
 
 #include "millrace/base/random.h"
 #include "millrace/core/kernel_choices.h"
-#include "millrace/kernels/kernel.h"
+#include "millrace/model/kernels/kernel.h"
 
 namespace millrace::tune {
 

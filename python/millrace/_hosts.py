@@ -1,7 +1,7 @@
 """Gets the script its workers, for ``parallelize(hosts=...)`` and under ``millrace run``.
 
 Another process, the supervisor, starts and checks the workers, and ends them when the script ends, however it
-ends. millrace/supervisor/supervisor.h describes its messages.
+ends. millrace/hosts/supervisor/supervisor.h describes its messages.
 """
 
 import atexit

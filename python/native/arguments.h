@@ -4,8 +4,8 @@
 #include <string>
 #include <tuple>
 
-#include "millrace/config/load.h"
 #include "millrace/core/world_place.h"
+#include "millrace/planning/config/load.h"
 
 namespace millrace {
 

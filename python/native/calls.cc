@@ -13,13 +13,13 @@
 #include <vector>
 
 #include "millrace/base/heap.h"
-#include "millrace/call/input_stream.h"
-#include "millrace/call/runner.h"
-#include "millrace/call/snapshot.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/model/convert/called_model.h"
 #include "millrace/model/convert/signature.h"
-#include "millrace/runtime/dealer.h"
+#include "millrace/runtime/call/input_stream.h"
+#include "millrace/runtime/call/runner.h"
+#include "millrace/runtime/call/snapshot.h"
+#include "millrace/runtime/session/dealer.h"
 #include "python/native/arguments.h"
 #include "python/native/bindings.h"
 

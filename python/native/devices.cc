@@ -8,10 +8,10 @@
 #include "millrace/api/trainer.h"
 #include "millrace/base/cores.h"
 #include "millrace/base/environment.h"
-#include "millrace/device/copies.h"
-#include "millrace/launch/gpu_defaults.h"
+#include "millrace/comm/launch/gpu_defaults.h"
+#include "millrace/hosts/remote/hardware.h"
+#include "millrace/model/device/copies.h"
 #include "millrace/model/float32_mode.h"
-#include "millrace/remote/hardware.h"
 #include "python/native/arguments.h"
 #include "python/native/bindings.h"
 

@@ -1,9 +1,9 @@
 // The script's place among its workers, which python/millrace/_hosts.py gets from the supervisor.
 #include <string>
 
+#include "millrace/comm/launch/job_status.h"
+#include "millrace/comm/launch/plan_workers.h"
 #include "millrace/core/world_place.h"
-#include "millrace/launch/job_status.h"
-#include "millrace/launch/plan_workers.h"
 #include "python/native/bindings.h"
 
 namespace millrace {

@@ -1,12 +1,12 @@
 // The choice of a layout, for Trainer and parallelize. Tables cross as JSON.
-#include "millrace/config/layout.h"
+#include "millrace/planning/config/layout.h"
 
 #include <tuple>
 
-#include "millrace/config/features.h"
-#include "millrace/planner/planner.h"
-#include "millrace/profiler/fixed_costs.h"
-#include "millrace/train/prepare/core_sharing.h"
+#include "millrace/planning/config/features.h"
+#include "millrace/planning/planner/planner.h"
+#include "millrace/runtime/profiler/fixed_costs.h"
+#include "millrace/runtime/train/prepare/core_sharing.h"
 #include "python/native/arguments.h"
 #include "python/native/bindings.h"
 

@@ -11,13 +11,13 @@
 
 #include "millrace/base/dtypes.h"
 #include "millrace/base/safetensors_header.h"
-#include "millrace/checkpoint/checkpoint.h"
-#include "millrace/checkpoint/export.h"
-#include "millrace/checkpoint/safetensors_index.h"
+#include "millrace/core/report/input_files.h"
 #include "millrace/model/convert/converted.h"
 #include "millrace/model/mapped_tensor.h"
 #include "millrace/model/quantized_matrix.h"
-#include "millrace/report/input_files.h"
+#include "millrace/runtime/checkpoint/checkpoint.h"
+#include "millrace/runtime/checkpoint/export.h"
+#include "millrace/runtime/checkpoint/safetensors_index.h"
 #include "python/native/bindings.h"
 #include "python/native/calls.h"
 

@@ -9,14 +9,14 @@
 #include <vector>
 
 #include "millrace/base/value_list.h"
-#include "millrace/config/parse.h"
-#include "millrace/planner/corrections.h"
-#include "millrace/planner/move_time.h"
-#include "millrace/planner/placement/candidate.h"
-#include "millrace/planner/placement/traffic.h"
-#include "millrace/planner/plan_run.h"
-#include "millrace/planner/replan_policy.h"
-#include "millrace/sim/script_costs.h"
+#include "millrace/planning/config/parse.h"
+#include "millrace/planning/planner/corrections.h"
+#include "millrace/planning/planner/move_time.h"
+#include "millrace/planning/planner/placement/candidate.h"
+#include "millrace/planning/planner/placement/traffic.h"
+#include "millrace/planning/planner/plan_run.h"
+#include "millrace/planning/planner/replan_policy.h"
+#include "millrace/planning/sim/script_costs.h"
 #include "python/native/arguments.h"
 #include "python/native/bindings.h"
 

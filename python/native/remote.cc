@@ -12,8 +12,8 @@
 
 #include "millrace/base/dtypes.h"
 #include "millrace/comm/transfers.h"
-#include "millrace/remote/job.h"
-#include "millrace/remote/weight_cache.h"
+#include "millrace/hosts/remote/job.h"
+#include "millrace/hosts/remote/weight_cache.h"
 #include "python/native/arguments.h"
 #include "python/native/bindings.h"
 #include "python/native/calls.h"

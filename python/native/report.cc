@@ -2,9 +2,9 @@
 #include <string>
 #include <vector>
 
-#include "millrace/call/call_trace.h"
-#include "millrace/report/call_report.h"
-#include "millrace/report/run_folder.h"
+#include "millrace/core/report/call_report.h"
+#include "millrace/core/report/run_folder.h"
+#include "millrace/runtime/call/call_trace.h"
 #include "python/native/bindings.h"
 
 namespace millrace {

@@ -6,9 +6,9 @@
 #include <tuple>
 #include <vector>
 
-#include "millrace/config/features.h"
-#include "millrace/launch/find_world.h"
-#include "millrace/train/script_rule.h"
+#include "millrace/comm/launch/find_world.h"
+#include "millrace/planning/config/features.h"
+#include "millrace/runtime/train/script_rule.h"
 #include "python/native/arguments.h"
 #include "python/native/bindings.h"
 

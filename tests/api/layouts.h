@@ -9,7 +9,7 @@
 
 #include "millrace/api/trainer.h"
 #include "millrace/base/text.h"
-#include "millrace/launch/job_board.h"
+#include "millrace/comm/launch/job_board.h"
 #include "tests/base/caught.h"
 #include "tests/support/files_and_output.h"
 #include "tests/support/full_check.h"

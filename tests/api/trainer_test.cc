@@ -13,8 +13,8 @@
 #include <numeric>
 
 #include "millrace/base/file.h"
-#include "millrace/checkpoint/checkpoint.h"
 #include "millrace/core/plan.h"
+#include "millrace/runtime/checkpoint/checkpoint.h"
 #include "tests/base/caught.h"
 #include "tests/support/torch/tiny.h"
 

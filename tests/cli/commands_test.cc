@@ -10,13 +10,13 @@
 
 #include "millrace/base/file.h"
 #include "millrace/cli/schedule_source.h"
-#include "millrace/config/catalog.h"
 #include "millrace/core/trace.h"
-#include "millrace/planner/planner.h"
-#include "millrace/schedule/registry.h"
+#include "millrace/planning/config/catalog.h"
+#include "millrace/planning/planner/planner.h"
+#include "millrace/planning/schedule/registry.h"
 #include "tests/base/caught.h"
 #include "tests/cli/cli_testing.h"
-#include "tests/report/markup.h"
+#include "tests/core/report/markup.h"
 #include "tests/support/needs_methods.h"
 
 namespace millrace::cli {

@@ -1,4 +1,4 @@
-#include "millrace/report/run_folder.h"
+#include "millrace/core/report/run_folder.h"
 
 #include <fmt/format.h>
 #include <gmock/gmock.h>

@@ -2,7 +2,7 @@
 
 #include <gmock/gmock.h>
 
-#include "millrace/transport/message.h"
+#include "millrace/comm/transport/message.h"
 
 namespace millrace {
 namespace {

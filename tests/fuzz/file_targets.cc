@@ -5,10 +5,10 @@
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/base/text_file.h"
-#include "millrace/data/internal/exif.h"
-#include "millrace/data/internal/idx.h"
-#include "millrace/data/internal/label_table.h"
-#include "millrace/launch/hosts.h"
+#include "millrace/comm/launch/hosts.h"
+#include "millrace/tools/readers/internal/exif.h"
+#include "millrace/tools/readers/internal/idx.h"
+#include "millrace/tools/readers/internal/label_table.h"
 #include "tests/fuzz/target.h"
 
 namespace millrace::testing {

@@ -5,9 +5,9 @@
 #include "millrace/base/document.h"
 #include "millrace/base/text.h"
 #include "millrace/core/schedule.h"
-#include "millrace/schedule/language/build.h"
-#include "millrace/schedule/registry.h"
-#include "millrace/schedule/validate.h"
+#include "millrace/planning/schedule/language/build.h"
+#include "millrace/planning/schedule/registry.h"
+#include "millrace/planning/schedule/validate.h"
 #include "tests/fuzz/target.h"
 
 namespace millrace::testing {

@@ -3,9 +3,9 @@
 #include <cmath>
 
 #include "millrace/base/text.h"
-#include "millrace/table/fit.h"
-#include "millrace/table/inputs.h"
-#include "millrace/table/row_encoder.h"
+#include "millrace/tools/table/fit.h"
+#include "millrace/tools/table/inputs.h"
+#include "millrace/tools/table/row_encoder.h"
 #include "tests/fuzz/target.h"
 
 namespace millrace::testing {

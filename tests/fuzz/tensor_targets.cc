@@ -6,10 +6,10 @@
 
 #include "millrace/base/document.h"
 #include "millrace/base/text.h"
-#include "millrace/checkpoint/safetensors.h"
-#include "millrace/checkpoint/safetensors_index.h"
+#include "millrace/hosts/remote/tensor_store.h"
 #include "millrace/model/convert/converted.h"
-#include "millrace/remote/tensor_store.h"
+#include "millrace/runtime/checkpoint/safetensors.h"
+#include "millrace/runtime/checkpoint/safetensors_index.h"
 #include "tests/fuzz/target.h"
 
 namespace millrace::testing {

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # A run on hosts named in a file, which a stand-in for ssh makes of this machine: on every engine it
 # ends with the very weights of the same run over threads. Under mpirun, too, a killed process ends it,
-# SIGTERM drains it, and nothing stays (for the others tests/launch/launch_multiproc_test.cc shows that).
+# SIGTERM drains it, and nothing stays (for the others tests/comm/launch/launch_multiproc_test.cc shows that).
 set -uo pipefail
 source "$(dirname "$0")/common.sh"
 

@@ -23,15 +23,15 @@ def test_a_python_change_builds_and_runs_no_cpp_test():
 
 
 def test_a_cpp_change_selects_the_folders_that_depend_on_it():
-    folders, targets = selected("millrace/planner/plan_run.cc")
+    folders, targets = selected("millrace/planning/planner/plan_run.cc")
     assert folders == {"planner", "train", "python", "docs", "methods"}
     assert "millrace_planner_test" in targets and "millrace_sim_test" not in targets
     assert {"base", "sim"} <= selected("millrace/base/text.h")[0]
 
 
 def test_a_test_selects_its_folder_and_a_helper_its_users():
-    assert selected("tests/sim/memory_test.cc")[0] == {"sim"}
-    assert {"planner", "methods"} <= selected("tests/planner/planner_testing.h")[0]
+    assert selected("tests/planning/sim/memory_test.cc")[0] == {"sim"}
+    assert {"planner", "methods"} <= selected("tests/planning/planner/planner_testing.h")[0]
     assert selected("docs/hosts.md")[0] == {"docs"}
     assert selected()[0] == set()
 

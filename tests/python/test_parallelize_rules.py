@@ -11,7 +11,7 @@ from training import only_with_full
 
 import millrace
 
-REGISTRY = Path(__file__).parents[2] / "millrace/rule/builtin.def"
+REGISTRY = Path(__file__).parents[2] / "millrace/planning/rule/builtin.def"
 RULES = re.findall(r'(?m)^RULE\("(.+?)"', REGISTRY.read_text())
 
 

@@ -8,8 +8,8 @@
 #include "millrace/replay/partition.h"
 #include "millrace/replay/regroup.h"
 #include "millrace/replay/what_if.h"
+#include "tests/planning/sim/rule_testing.h"
 #include "tests/replay/replay_testing.h"
-#include "tests/sim/rule_testing.h"
 
 namespace millrace {
 namespace {

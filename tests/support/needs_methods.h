@@ -3,7 +3,7 @@
 
 #include <gtest/gtest.h>
 
-#include "millrace/planner/planner.h"
+#include "millrace/planning/planner/planner.h"
 
 namespace millrace {
 

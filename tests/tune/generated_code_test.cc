@@ -6,7 +6,7 @@
 #include <filesystem>
 
 #include "millrace/base/file.h"
-#include "millrace/kernels/parallel.h"
+#include "millrace/model/kernels/parallel.h"
 #include "millrace/tune/code_cache.h"
 #include "millrace/tune/definition.h"
 #include "millrace/tune/tune_task.h"

@@ -4,7 +4,7 @@
 #include <algorithm>
 #include <cmath>
 
-#include "millrace/kernels/tuned.h"
+#include "millrace/model/kernels/tuned.h"
 #include "millrace/tune/search.h"
 
 namespace millrace::tune {

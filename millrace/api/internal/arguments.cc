@@ -10,7 +10,7 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/model/convert/converted.h"
-#include "millrace/train/workload.h"
+#include "millrace/runtime/train/workload.h"
 
 namespace millrace::internal {
 namespace {

@@ -11,11 +11,11 @@
 #include "millrace/api/internal/checkpoint_copy.h"
 #include "millrace/api/internal/run_setup.h"
 #include "millrace/base/host_name.h"
-#include "millrace/checkpoint/checkpoint.h"
 #include "millrace/comm/world_collectives.h"
-#include "millrace/train/coordination.h"
-#include "millrace/train/state/identity.h"
-#include "millrace/train/state/lineage.h"
+#include "millrace/runtime/checkpoint/checkpoint.h"
+#include "millrace/runtime/train/coordination.h"
+#include "millrace/runtime/train/state/identity.h"
+#include "millrace/runtime/train/state/lineage.h"
 
 namespace millrace::internal {
 namespace {

@@ -10,10 +10,10 @@
 #include "millrace/api/internal/run_directory.h"
 #include "millrace/base/file.h"
 #include "millrace/base/file_writer.h"
-#include "millrace/checkpoint/checkpoint.h"
 #include "millrace/comm/world_collectives.h"
-#include "millrace/report/run_folder.h"
-#include "millrace/train/coordination.h"
+#include "millrace/core/report/run_folder.h"
+#include "millrace/runtime/checkpoint/checkpoint.h"
+#include "millrace/runtime/train/coordination.h"
 
 namespace millrace::internal {
 namespace {

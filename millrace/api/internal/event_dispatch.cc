@@ -1,6 +1,6 @@
 #include "millrace/api/internal/event_dispatch.h"
 
-#include "millrace/train/loop/run_control.h"
+#include "millrace/runtime/train/loop/run_control.h"
 
 namespace millrace::internal {
 

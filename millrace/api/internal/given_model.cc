@@ -3,9 +3,9 @@
 #include <utility>
 
 #include "millrace/api/internal/arguments.h"
-#include "millrace/config/load.h"
-#include "millrace/train/indexed_input.h"
-#include "millrace/train/prepare/hooks.h"
+#include "millrace/planning/config/load.h"
+#include "millrace/runtime/train/indexed_input.h"
+#include "millrace/runtime/train/prepare/hooks.h"
 
 namespace millrace::internal {
 

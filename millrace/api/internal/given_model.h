@@ -4,7 +4,7 @@
 #include <memory>
 
 #include "millrace/core/run_config.h"
-#include "millrace/train/workload.h"
+#include "millrace/runtime/train/workload.h"
 
 namespace millrace::internal {
 

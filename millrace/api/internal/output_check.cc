@@ -3,10 +3,10 @@
 #include <fstream>
 
 #include "millrace/base/paths.h"
-#include "millrace/checkpoint/part_files.h"
-#include "millrace/checkpoint/slice_tables.h"
-#include "millrace/config/parse.h"
-#include "millrace/report/run_folder.h"
+#include "millrace/core/report/run_folder.h"
+#include "millrace/planning/config/parse.h"
+#include "millrace/runtime/checkpoint/part_files.h"
+#include "millrace/runtime/checkpoint/slice_tables.h"
 
 namespace millrace::internal {
 namespace {

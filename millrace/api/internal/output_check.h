@@ -5,9 +5,9 @@
 #include <string>
 #include <vector>
 
+#include "millrace/core/report/input_files.h"
 #include "millrace/core/run_config.h"
-#include "millrace/report/input_files.h"
-#include "millrace/train/state/checkpointing.h"
+#include "millrace/runtime/train/state/checkpointing.h"
 
 namespace millrace::internal {
 

@@ -14,8 +14,8 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/file.h"
-#include "millrace/checkpoint/checkpoint.h"
-#include "millrace/report/run_folder.h"
+#include "millrace/core/report/run_folder.h"
+#include "millrace/runtime/checkpoint/checkpoint.h"
 
 namespace millrace::internal {
 namespace {

@@ -11,13 +11,13 @@
 #include "millrace/base/file.h"
 #include "millrace/base/shell.h"
 #include "millrace/base/text.h"
-#include "millrace/config/parse.h"
+#include "millrace/core/report/brief.h"
+#include "millrace/core/report/comparisons.h"
+#include "millrace/core/report/run_folder.h"
+#include "millrace/core/report/short_run.h"
+#include "millrace/planning/config/parse.h"
 #include "millrace/replay/undisturbed.h"
-#include "millrace/report/brief.h"
-#include "millrace/report/comparisons.h"
-#include "millrace/report/run_folder.h"
-#include "millrace/report/short_run.h"
-#include "millrace/train/coordination.h"
+#include "millrace/runtime/train/coordination.h"
 
 namespace millrace::internal {
 namespace {

@@ -5,7 +5,7 @@
 #include <string>
 
 #include "millrace/api/trainer.h"
-#include "millrace/train/loop/training_loop.h"
+#include "millrace/runtime/train/loop/training_loop.h"
 
 namespace millrace::internal {
 

@@ -8,8 +8,8 @@
 #include <vector>
 
 #include "millrace/api/internal/run_directory.h"
-#include "millrace/train/prepare.h"
-#include "millrace/train/state/checkpointing.h"
+#include "millrace/runtime/train/prepare.h"
+#include "millrace/runtime/train/state/checkpointing.h"
 
 namespace millrace::internal {
 

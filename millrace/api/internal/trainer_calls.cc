@@ -6,10 +6,10 @@
 #include "millrace/api/internal/arguments.h"
 #include "millrace/api/internal/output_check.h"
 #include "millrace/api/internal/trainer_impl.h"
-#include "millrace/checkpoint/export.h"
 #include "millrace/model/convert/converted.h"
-#include "millrace/train/between_processes.h"
-#include "millrace/train/indexed_input.h"
+#include "millrace/runtime/checkpoint/export.h"
+#include "millrace/runtime/train/between_processes.h"
+#include "millrace/runtime/train/indexed_input.h"
 
 namespace millrace {
 

@@ -8,10 +8,10 @@
 #include "millrace/api/internal/run_records.h"
 #include "millrace/api/internal/trainer_impl.h"
 #include "millrace/base/file.h"
-#include "millrace/report/run_folder.h"
-#include "millrace/report/run_metrics.h"
-#include "millrace/report/tensorboard.h"
-#include "millrace/train/between_processes.h"
+#include "millrace/core/report/run_folder.h"
+#include "millrace/core/report/run_metrics.h"
+#include "millrace/core/report/tensorboard.h"
+#include "millrace/runtime/train/between_processes.h"
 
 namespace millrace {
 

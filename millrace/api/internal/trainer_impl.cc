@@ -9,14 +9,14 @@
 #include "millrace/api/internal/run_records.h"
 #include "millrace/api/launched_world.h"
 #include "millrace/base/heap.h"
+#include "millrace/comm/launch/find_world.h"
+#include "millrace/comm/launch/gpu_defaults.h"
+#include "millrace/comm/launch/restart.h"
+#include "millrace/comm/launch/threads.h"
 #include "millrace/comm/world_collectives.h"
-#include "millrace/config/load.h"
-#include "millrace/config/process_workers.h"
-#include "millrace/launch/find_world.h"
-#include "millrace/launch/gpu_defaults.h"
-#include "millrace/launch/restart.h"
-#include "millrace/launch/threads.h"
-#include "millrace/train/prepare/hooks.h"
+#include "millrace/planning/config/load.h"
+#include "millrace/planning/config/process_workers.h"
+#include "millrace/runtime/train/prepare/hooks.h"
 
 namespace millrace {
 namespace {

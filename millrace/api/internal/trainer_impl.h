@@ -16,9 +16,9 @@
 #include "millrace/api/internal/run_directory.h"
 #include "millrace/api/internal/run_setup.h"
 #include "millrace/api/trainer.h"
-#include "millrace/report/output.h"
-#include "millrace/train/loop/training_loop.h"
-#include "millrace/train/membership.h"
+#include "millrace/core/report/output.h"
+#include "millrace/runtime/train/loop/training_loop.h"
+#include "millrace/runtime/train/membership.h"
 
 namespace millrace {
 

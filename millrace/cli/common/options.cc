@@ -9,9 +9,9 @@
 #include "millrace/cli/common/overview.h"
 #include "millrace/cli/common/subcommands.h"
 #include "millrace/cli/method_command.h"
+#include "millrace/core/report/output.h"
 #include "millrace/core/run_config.h"
-#include "millrace/planner/planner.h"
-#include "millrace/report/output.h"
+#include "millrace/planning/planner/planner.h"
 
 namespace millrace::cli {
 namespace {

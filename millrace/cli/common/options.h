@@ -9,9 +9,9 @@
 #include <string>
 #include <vector>
 
-#include "millrace/collective/boundary_codec.h"
-#include "millrace/config/command_args.h"
-#include "millrace/launch/launch_options.h"
+#include "millrace/comm/launch/launch_options.h"
+#include "millrace/planning/collective/boundary_codec.h"
+#include "millrace/planning/config/command_args.h"
 
 namespace millrace::cli {
 

@@ -6,9 +6,9 @@
 
 #include "millrace/base/text.h"
 #include "millrace/cli/method_command.h"
-#include "millrace/config/command_hooks.h"
-#include "millrace/launch/find_world.h"
-#include "millrace/report/curves.h"
+#include "millrace/comm/launch/find_world.h"
+#include "millrace/core/report/curves.h"
+#include "millrace/planning/config/command_hooks.h"
 
 namespace millrace::cli {
 namespace {

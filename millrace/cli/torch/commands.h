@@ -2,7 +2,7 @@
 #pragma once
 
 #include "millrace/cli/common/options.h"
-#include "millrace/report/output.h"
+#include "millrace/core/report/output.h"
 
 namespace millrace::cli {
 

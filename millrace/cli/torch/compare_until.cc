@@ -11,12 +11,12 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
-#include "millrace/bench/curve_trainer.h"
 #include "millrace/cli/torch/commands.h"
-#include "millrace/config/parse.h"
-#include "millrace/config/run_candidates.h"
-#include "millrace/launch/gpu_defaults.h"
-#include "millrace/launch/stop_signal.h"
+#include "millrace/comm/launch/gpu_defaults.h"
+#include "millrace/comm/launch/stop_signal.h"
+#include "millrace/planning/config/parse.h"
+#include "millrace/planning/config/run_candidates.h"
+#include "millrace/tools/bench/curve_trainer.h"
 
 namespace millrace::cli {
 namespace {

@@ -16,15 +16,15 @@
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/base/value_list.h"
-#include "millrace/bench/links.h"
 #include "millrace/cli/torch/commands.h"
 #include "millrace/comm/engines.h"
+#include "millrace/comm/launch/find_world.h"
+#include "millrace/core/report/flops_text.h"
 #include "millrace/data/dataset.h"
-#include "millrace/launch/find_world.h"
 #include "millrace/model/device.h"
-#include "millrace/profiler/measure_cluster.h"
-#include "millrace/profiler/measure_peak.h"
-#include "millrace/report/flops_text.h"
+#include "millrace/runtime/profiler/measure_cluster.h"
+#include "millrace/runtime/profiler/measure_peak.h"
+#include "millrace/tools/bench/links.h"
 
 namespace millrace::cli {
 namespace {

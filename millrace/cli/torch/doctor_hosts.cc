@@ -12,11 +12,11 @@
 #include "millrace/base/text.h"
 #include "millrace/base/value_list.h"
 #include "millrace/cli/torch/commands.h"
-#include "millrace/launch/job_status.h"
-#include "millrace/remote/job.h"
-#include "millrace/remote/weight_cache.h"
-#include "millrace/supervisor/roster.h"
-#include "millrace/supervisor/worker.h"
+#include "millrace/comm/launch/job_status.h"
+#include "millrace/hosts/remote/job.h"
+#include "millrace/hosts/remote/weight_cache.h"
+#include "millrace/hosts/supervisor/roster.h"
+#include "millrace/hosts/supervisor/worker.h"
 
 namespace millrace::cli {
 namespace {

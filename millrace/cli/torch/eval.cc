@@ -6,8 +6,8 @@
 #include "millrace/api/trainer.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/torch/commands.h"
-#include "millrace/report/brief.h"
-#include "millrace/report/run_metrics.h"
+#include "millrace/core/report/brief.h"
+#include "millrace/core/report/run_metrics.h"
 
 namespace millrace::cli {
 

@@ -9,7 +9,7 @@
 #include <array>
 #include <optional>
 
-#include "millrace/kernels/tuned.h"
+#include "millrace/model/kernels/tuned.h"
 
 namespace millrace::cli {
 namespace {

@@ -9,12 +9,12 @@
 #include "millrace/api/saved_run.h"
 #include "millrace/base/paths.h"
 #include "millrace/base/text.h"
-#include "millrace/checkpoint/safetensors.h"
 #include "millrace/cli/torch/commands.h"
 #include "millrace/cli/torch/predict_benchmark.h"
 #include "millrace/cli/torch/predictions.h"
 #include "millrace/cli/torch/warnings.h"
 #include "millrace/data/streaming_preprocessor.h"
+#include "millrace/runtime/checkpoint/safetensors.h"
 
 namespace millrace::cli {
 namespace {

@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "millrace/cli/common/options.h"
-#include "millrace/report/output.h"
+#include "millrace/core/report/output.h"
 
 namespace millrace::cli {
 

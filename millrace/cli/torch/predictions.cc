@@ -14,7 +14,7 @@
 #include "millrace/base/paths.h"
 #include "millrace/base/text.h"
 #include "millrace/base/value_list.h"
-#include "millrace/checkpoint/safetensors.h"
+#include "millrace/runtime/checkpoint/safetensors.h"
 
 namespace millrace::cli {
 namespace {

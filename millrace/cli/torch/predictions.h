@@ -10,8 +10,8 @@
 #include <vector>
 
 #include "millrace/cli/torch/spool.h"
+#include "millrace/core/report/output.h"
 #include "millrace/data/dataset.h"
-#include "millrace/report/output.h"
 
 namespace millrace::cli {
 

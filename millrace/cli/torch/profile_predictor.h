@@ -5,8 +5,8 @@
 #include <cstdint>
 
 #include "millrace/cli/common/options.h"
-#include "millrace/report/output.h"
-#include "millrace/train/workload.h"
+#include "millrace/core/report/output.h"
+#include "millrace/runtime/train/workload.h"
 
 namespace millrace::cli {
 

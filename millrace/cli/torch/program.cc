@@ -7,18 +7,18 @@
 
 #include "millrace/api/process_setup.h"
 #include "millrace/base/heap.h"
-#include "millrace/bench/bench.h"
 #include "millrace/cli/command_files.h"
 #include "millrace/cli/commands.h"
 #include "millrace/cli/common/options.h"
 #include "millrace/cli/torch/commands.h"
-#include "millrace/launch/environment.h"
-#include "millrace/launch/host_scripts.h"
-#include "millrace/launch/run_script.h"
-#include "millrace/launch/worker_processes.h"
-#include "millrace/report/output.h"
-#include "millrace/supervisor/supervisor.h"
-#include "millrace/supervisor/worker.h"
+#include "millrace/comm/launch/environment.h"
+#include "millrace/comm/launch/host_scripts.h"
+#include "millrace/comm/launch/run_script.h"
+#include "millrace/comm/launch/worker_processes.h"
+#include "millrace/core/report/output.h"
+#include "millrace/hosts/supervisor/supervisor.h"
+#include "millrace/hosts/supervisor/worker.h"
+#include "millrace/tools/bench/bench.h"
 
 namespace millrace {
 namespace {

@@ -10,7 +10,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
-#include "millrace/launch/environment.h"
+#include "millrace/comm/launch/environment.h"
 
 namespace millrace::cli {
 namespace {

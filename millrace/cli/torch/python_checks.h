@@ -5,7 +5,7 @@
 #include <string_view>
 #include <vector>
 
-#include "millrace/verify/self_test.h"
+#include "millrace/tools/verify/self_test.h"
 
 namespace millrace::cli {
 

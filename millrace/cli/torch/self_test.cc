@@ -1,6 +1,6 @@
 // millrace doctor --self-test: runs the checks of verify/self_test.h, and starts the processes of
 // those that need several.
-#include "millrace/verify/self_test.h"
+#include "millrace/tools/verify/self_test.h"
 
 #include <fmt/format.h>
 #include <torch/version.h>
@@ -20,12 +20,12 @@
 #include "millrace/cli/torch/commands.h"
 #include "millrace/cli/torch/python_checks.h"
 #include "millrace/comm/engines.h"
+#include "millrace/comm/launch/find_world.h"
+#include "millrace/comm/launch/launch.h"
 #include "millrace/core/device_name.h"
-#include "millrace/launch/find_world.h"
-#include "millrace/launch/launch.h"
 #include "millrace/model/device.h"
-#include "millrace/profiler/measure_cluster.h"
-#include "millrace/train/membership.h"
+#include "millrace/runtime/profiler/measure_cluster.h"
+#include "millrace/runtime/train/membership.h"
 
 namespace millrace::cli {
 namespace {

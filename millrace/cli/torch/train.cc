@@ -7,10 +7,10 @@
 
 #include "millrace/api/trainer.h"
 #include "millrace/cli/torch/commands.h"
-#include "millrace/config/load.h"
-#include "millrace/launch/find_world.h"
-#include "millrace/launch/restart.h"
-#include "millrace/train/membership.h"
+#include "millrace/comm/launch/find_world.h"
+#include "millrace/comm/launch/restart.h"
+#include "millrace/planning/config/load.h"
+#include "millrace/runtime/train/membership.h"
 
 namespace millrace::cli {
 namespace {

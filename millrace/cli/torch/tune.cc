@@ -16,10 +16,10 @@
 #include "millrace/base/value_list.h"
 #include "millrace/cli/torch/commands.h"
 #include "millrace/cli/torch/library_kernel.h"
-#include "millrace/config/load.h"
+#include "millrace/core/report/progress.h"
 #include "millrace/model/ops/cpu/product_choice.h"
-#include "millrace/report/progress.h"
-#include "millrace/train/prepare/kernel_choice.h"
+#include "millrace/planning/config/load.h"
+#include "millrace/runtime/train/prepare/kernel_choice.h"
 #include "millrace/tune/report.h"
 #include "millrace/tune/tune_task.h"
 

@@ -1,5 +1,5 @@
 // millrace verify: a configuration against one process.
-#include "millrace/verify/verify.h"
+#include "millrace/tools/verify/verify.h"
 
 #include <fmt/format.h>
 
@@ -12,13 +12,13 @@
 #include "millrace/base/text.h"
 #include "millrace/base/value_list.h"
 #include "millrace/cli/torch/commands.h"
-#include "millrace/config/load.h"
-#include "millrace/config/parse.h"
-#include "millrace/config/process_workers.h"
-#include "millrace/launch/find_world.h"
+#include "millrace/comm/launch/find_world.h"
+#include "millrace/core/report/progress.h"
 #include "millrace/model/device.h"
-#include "millrace/report/progress.h"
-#include "millrace/train/membership.h"
+#include "millrace/planning/config/load.h"
+#include "millrace/planning/config/parse.h"
+#include "millrace/planning/config/process_workers.h"
+#include "millrace/runtime/train/membership.h"
 
 namespace millrace::cli {
 namespace {

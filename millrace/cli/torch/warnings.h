@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "millrace/base/paths.h"
-#include "millrace/report/output.h"
+#include "millrace/core/report/output.h"
 
 namespace millrace::cli {
 

@@ -13,7 +13,7 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/cores.h"
 #include "millrace/comm/c10d/gloo_group.h"
-#include "millrace/transport/deadline.h"
+#include "millrace/comm/transport/deadline.h"
 
 namespace millrace {
 namespace {

@@ -15,8 +15,8 @@
 
 #include "millrace/comm/backend.h"
 #include "millrace/comm/counters.h"
-#include "millrace/transport/abort_flag.h"
-#include "millrace/transport/activity.h"
+#include "millrace/comm/transport/abort_flag.h"
+#include "millrace/comm/transport/activity.h"
 
 namespace millrace {
 

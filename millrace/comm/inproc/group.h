@@ -11,8 +11,8 @@
 #include <vector>
 
 #include "millrace/comm/communicator.h"
-#include "millrace/device/streams.h"
-#include "millrace/transport/meeting.h"
+#include "millrace/comm/transport/meeting.h"
+#include "millrace/model/device/streams.h"
 
 namespace millrace {
 

@@ -13,7 +13,7 @@
 #include "millrace/base/text.h"
 #include "millrace/comm/inproc/group.h"
 #include "millrace/comm/notes.h"
-#include "millrace/device/streams.h"
+#include "millrace/model/device/streams.h"
 
 namespace millrace {
 

@@ -34,8 +34,8 @@
 #include "millrace/comm/c10d/backend_group.h"
 #include "millrace/comm/communicator.h"
 #include "millrace/comm/frame.h"
-#include "millrace/device/streams.h"
-#include "millrace/transport/ordered_queue.h"
+#include "millrace/comm/transport/ordered_queue.h"
+#include "millrace/model/device/streams.h"
 
 namespace millrace {
 

@@ -17,10 +17,10 @@
 #include <string>
 #include <vector>
 
-#include "millrace/collective/codec.h"
 #include "millrace/comm/backend.h"
 #include "millrace/comm/wire.h"
 #include "millrace/comm/world.h"
+#include "millrace/planning/collective/codec.h"
 
 namespace millrace {
 

@@ -6,8 +6,8 @@
 #include <utility>
 
 #include "millrace/base/clock.h"
+#include "millrace/comm/transport/deadline.h"
 #include "millrace/core/timeout.h"
-#include "millrace/transport/deadline.h"
 
 namespace millrace {
 

@@ -10,7 +10,7 @@
 #include <string>
 
 #include "millrace/comm/control/traffic_meter.h"
-#include "millrace/transport/activity.h"
+#include "millrace/comm/transport/activity.h"
 
 namespace millrace {
 

@@ -5,9 +5,9 @@
 
 #include <vector>
 
-#include "millrace/collective/codec.h"
-#include "millrace/collective/program.h"
 #include "millrace/comm/communicator.h"
+#include "millrace/planning/collective/codec.h"
+#include "millrace/planning/collective/program.h"
 
 namespace millrace {
 

@@ -11,7 +11,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/comm/shaped/inbox.h"
-#include "millrace/transport/pause.h"
+#include "millrace/comm/transport/pause.h"
 
 namespace millrace {
 namespace {

@@ -7,8 +7,8 @@
 
 #include "millrace/base/rate.h"
 #include "millrace/base/text.h"
+#include "millrace/core/report/internal/escape.h"
 #include "millrace/methods/accelerator/mapping_report.h"
-#include "millrace/report/internal/escape.h"
 
 namespace millrace {
 namespace {

@@ -11,7 +11,7 @@
 #include "millrace/base/median.h"
 #include "millrace/base/random.h"
 #include "millrace/methods/accept/device_fit.h"
-#include "millrace/planner/planner.h"
+#include "millrace/planning/planner/planner.h"
 
 namespace millrace {
 namespace {

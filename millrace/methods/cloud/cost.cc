@@ -10,7 +10,7 @@
 #include "millrace/base/error.h"
 #include "millrace/base/median.h"
 #include "millrace/methods/cloud/interruptions.h"
-#include "millrace/sim/simulate.h"
+#include "millrace/planning/sim/simulate.h"
 
 namespace millrace::cloud {
 namespace {

@@ -12,7 +12,7 @@
 
 #include "millrace/core/cluster.h"
 #include "millrace/core/plan.h"
-#include "millrace/planner/planner.h"
+#include "millrace/planning/planner/planner.h"
 
 namespace millrace::cloud {
 

@@ -13,7 +13,7 @@
 #include "millrace/base/secure_random.h"
 #include "millrace/base/shell.h"
 #include "millrace/base/text.h"
-#include "millrace/launch/find_world.h"
+#include "millrace/comm/launch/find_world.h"
 
 namespace millrace::cloud {
 namespace {

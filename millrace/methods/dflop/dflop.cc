@@ -16,10 +16,10 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/methods/dflop/layouts.h"
-#include "millrace/planner/internal/search_size.h"
-#include "millrace/planner/memory/fit.h"
-#include "millrace/planner/planner.h"
-#include "millrace/schedule/registry.h"
+#include "millrace/planning/planner/internal/search_size.h"
+#include "millrace/planning/planner/memory/fit.h"
+#include "millrace/planning/planner/planner.h"
+#include "millrace/planning/schedule/registry.h"
 
 namespace millrace::builtin_planners {
 namespace {

@@ -7,8 +7,8 @@
 #include <tuple>
 #include <utility>
 
-#include "millrace/planner/internal/given_stages.h"
-#include "millrace/sim/split.h"
+#include "millrace/planning/planner/internal/given_stages.h"
+#include "millrace/planning/sim/split.h"
 
 namespace millrace {
 namespace {

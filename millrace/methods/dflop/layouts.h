@@ -4,7 +4,7 @@
 
 #include <vector>
 
-#include "millrace/planner/planner.h"
+#include "millrace/planning/planner/planner.h"
 
 namespace millrace {
 

@@ -5,7 +5,7 @@
 #include <vector>
 
 #include "millrace/core/sample_size.h"
-#include "millrace/sim/microbatch_load.h"
+#include "millrace/planning/sim/microbatch_load.h"
 
 namespace millrace {
 

@@ -3,8 +3,8 @@
 #include <cstdlib>
 
 #include "millrace/cli/common/subcommands.h"
-#include "millrace/launch/find_world.h"
-#include "millrace/launch/plan_launch.h"
+#include "millrace/comm/launch/find_world.h"
+#include "millrace/comm/launch/plan_launch.h"
 
 namespace millrace::cli {
 

@@ -8,7 +8,7 @@
 #include <string>
 
 #include "millrace/cli/method_command.h"
-#include "millrace/launch/launch_options.h"
+#include "millrace/comm/launch/launch_options.h"
 
 namespace millrace::cli {
 

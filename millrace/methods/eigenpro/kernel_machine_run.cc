@@ -1,6 +1,6 @@
 // The keys of run.toml in a run of a kernel machine, which chooses its own batch and step size.
-#include "millrace/config/hooks.h"
 #include "millrace/core/constraints.h"
+#include "millrace/planning/config/hooks.h"
 
 namespace millrace {
 namespace {

@@ -8,8 +8,8 @@
 #include "millrace/base/error.h"
 #include "millrace/methods/flexflow/layer_search.h"
 #include "millrace/methods/flexflow/soap_search.h"
-#include "millrace/schedule/split.h"
-#include "millrace/sim/split.h"
+#include "millrace/planning/schedule/split.h"
+#include "millrace/planning/sim/split.h"
 
 namespace millrace::internal {
 namespace {

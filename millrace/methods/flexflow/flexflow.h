@@ -1,7 +1,7 @@
 // FlexFlow's planner, with operators on runs of devices or on any devices.
 #pragma once
 
-#include "millrace/planner/planner.h"
+#include "millrace/planning/planner/planner.h"
 
 namespace millrace::internal {
 

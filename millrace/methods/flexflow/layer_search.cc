@@ -5,9 +5,9 @@
 #include <vector>
 
 #include "millrace/methods/flexflow/soap_stages.h"
-#include "millrace/schedule/split.h"
-#include "millrace/sim/soap/task_graph.h"
-#include "millrace/sim/split.h"
+#include "millrace/planning/schedule/split.h"
+#include "millrace/planning/sim/soap/task_graph.h"
+#include "millrace/planning/sim/split.h"
 
 namespace millrace::internal {
 namespace {

@@ -2,7 +2,7 @@
 
 #include <algorithm>
 
-#include "millrace/planner/internal/given_stages.h"
+#include "millrace/planning/planner/internal/given_stages.h"
 
 namespace millrace::internal {
 namespace {

@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "millrace/core/plan.h"
-#include "millrace/sim/soap/soap.h"
+#include "millrace/planning/sim/soap/soap.h"
 
 namespace millrace::internal {
 

@@ -9,13 +9,13 @@
 // the layers done and the last device used, and a transfer goes between neighbours in use. Among
 // plans of least time the fewest devices are used. Memory is not asked for, as in the paper. On a
 // graph that is no chain, layers stay in the profile's order.
-#include "millrace/planner/planner.h"
+#include "millrace/planning/planner/planner.h"
 
 #include <numeric>
 
 #include "millrace/base/error.h"
-#include "millrace/planner/device_chain/device_chain.h"
-#include "millrace/planner/internal/given_stages.h"
+#include "millrace/planning/planner/device_chain/device_chain.h"
+#include "millrace/planning/planner/internal/given_stages.h"
 
 namespace millrace::builtin_planners {
 

@@ -3,8 +3,8 @@
 #include <utility>
 
 #include "millrace/base/value_list.h"
-#include "millrace/config/hooks.h"
 #include "millrace/core/constraints.h"
+#include "millrace/planning/config/hooks.h"
 
 namespace millrace {
 namespace {

@@ -12,7 +12,7 @@
 // stage of W parameter bytes and A stash bytes a microbatch: weights, gradient and optimizer state,
 // and n A; without a flush k (W + A) besides gradient and optimizer state, where k counts the
 // devices from this one on. On a graph that is no chain, layers stay in the profile's order.
-#include "millrace/planner/planner.h"
+#include "millrace/planning/planner/planner.h"
 
 #include <fmt/format.h>
 
@@ -26,10 +26,10 @@
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
 #include "millrace/methods/fusion_llm/fence.h"
-#include "millrace/planner/device_chain/device_chain.h"
-#include "millrace/planner/device_chain/device_clusters.h"
-#include "millrace/planner/internal/given_stages.h"
-#include "millrace/schedule/registry.h"
+#include "millrace/planning/planner/device_chain/device_chain.h"
+#include "millrace/planning/planner/device_chain/device_clusters.h"
+#include "millrace/planning/planner/internal/given_stages.h"
+#include "millrace/planning/schedule/registry.h"
 
 namespace millrace::builtin_planners {
 namespace {

@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "millrace/methods/gnn/loaded_graph.h"
-#include "millrace/table/options.h"
+#include "millrace/tools/table/options.h"
 
 namespace millrace::gnn {
 

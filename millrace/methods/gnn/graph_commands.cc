@@ -6,8 +6,8 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
-#include "millrace/config/command_hooks.h"
 #include "millrace/methods/gnn/graph_run.h"
+#include "millrace/planning/config/command_hooks.h"
 
 namespace millrace {
 namespace {

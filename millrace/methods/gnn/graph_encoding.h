@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "millrace/base/document.h"
-#include "millrace/table/encoding.h"
+#include "millrace/tools/table/encoding.h"
 
 namespace millrace::gnn {
 

@@ -7,9 +7,9 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
-#include "millrace/config/hooks.h"
-#include "millrace/config/internal/choice.h"
 #include "millrace/methods/gnn/graph_run.h"
+#include "millrace/planning/config/hooks.h"
+#include "millrace/planning/config/internal/choice.h"
 
 namespace millrace {
 namespace {

@@ -8,7 +8,7 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
-#include "millrace/sim/simulate.h"
+#include "millrace/planning/sim/simulate.h"
 
 namespace millrace {
 namespace {

@@ -7,7 +7,7 @@
 
 #include "millrace/core/plan.h"
 #include "millrace/methods/gnn/layout.h"
-#include "millrace/sim/microbatch_load.h"
+#include "millrace/planning/sim/microbatch_load.h"
 
 namespace millrace {
 

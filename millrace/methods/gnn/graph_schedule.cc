@@ -14,7 +14,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/core/graph_plan.h"
-#include "millrace/schedule/internal/builtins.h"
+#include "millrace/planning/schedule/internal/builtins.h"
 
 namespace millrace::schedule_builtin {
 namespace {

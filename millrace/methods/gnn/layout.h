@@ -6,8 +6,8 @@
 #include <memory>
 #include <vector>
 
-#include "millrace/gnn/block.h"
-#include "millrace/gnn/graph.h"
+#include "millrace/core/gnn/block.h"
+#include "millrace/core/gnn/graph.h"
 
 namespace millrace::gnn {
 

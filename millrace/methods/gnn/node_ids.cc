@@ -4,7 +4,7 @@
 #include <cmath>
 #include <utility>
 
-#include "millrace/table/cells.h"
+#include "millrace/tools/table/cells.h"
 
 namespace millrace::gnn {
 namespace {

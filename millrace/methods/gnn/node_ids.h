@@ -7,7 +7,7 @@
 #include <string_view>
 #include <vector>
 
-#include "millrace/gnn/block.h"
+#include "millrace/core/gnn/block.h"
 
 namespace millrace::gnn {
 

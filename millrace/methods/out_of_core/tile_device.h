@@ -5,7 +5,7 @@
 #include <memory>
 #include <vector>
 
-#include "millrace/kernels/matmul.h"
+#include "millrace/model/kernels/matmul.h"
 
 namespace millrace::kernels {
 

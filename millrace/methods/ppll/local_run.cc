@@ -4,9 +4,9 @@
 #include <algorithm>
 
 #include "millrace/base/error.h"
-#include "millrace/config/hooks.h"
 #include "millrace/core/constraints.h"
 #include "millrace/core/local_config.h"
+#include "millrace/planning/config/hooks.h"
 
 namespace millrace {
 namespace {

@@ -11,7 +11,7 @@
 #include <utility>
 
 #include "millrace/core/local_config.h"
-#include "millrace/schedule/internal/builtins.h"
+#include "millrace/planning/schedule/internal/builtins.h"
 
 namespace millrace::schedule_builtin {
 namespace {

@@ -3,7 +3,7 @@
 // under pipedream. In return no pass needs a tensor that was sent in the same step. Source:
 // SpikePipe (Sanjeet, Sahoo, Parhi, 2024). The delay 2S is that of LayerPipe2 (arXiv 2512.08160);
 // the order of passes and weight stashing are our reconstruction.
-#include "millrace/schedule/internal/builtins.h"
+#include "millrace/planning/schedule/internal/builtins.h"
 
 namespace millrace::schedule_builtin {
 namespace {

@@ -5,8 +5,8 @@
 #include <ranges>
 
 #include "millrace/core/run_config.h"
-#include "millrace/device/copies.h"
 #include "millrace/model/convert/converted.h"
+#include "millrace/model/device/copies.h"
 #include "millrace/model/exec/graph_layer.h"
 #include "millrace/model/exec/shared_graph.h"
 

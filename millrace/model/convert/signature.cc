@@ -10,9 +10,9 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/base/text.h"
-#include "millrace/device/copies.h"
 #include "millrace/model/convert/additive_statistics.h"
 #include "millrace/model/convert/graph_reader.h"
+#include "millrace/model/device/copies.h"
 #include "millrace/model/exec/compiled_graph.h"
 #include "millrace/model/internal/native.h"
 

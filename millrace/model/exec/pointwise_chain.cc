@@ -13,9 +13,9 @@
 #include <span>
 #include <utility>
 
-#include "millrace/kernels/parallel.h"
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/kernels/parallel.h"
 #include "millrace/model/ops/cpu/tensors.h"
 #include "millrace/model/ops/operators.h"
 

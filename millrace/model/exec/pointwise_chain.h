@@ -11,9 +11,9 @@
 #include <optional>
 #include <vector>
 
-#include "millrace/kernels/pointwise.h"
 #include "millrace/model/ir/arguments.h"
 #include "millrace/model/ir/pointwise_node.h"
+#include "millrace/model/kernels/pointwise.h"
 
 namespace millrace::internal {
 

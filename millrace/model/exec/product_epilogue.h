@@ -5,9 +5,9 @@
 #include <map>
 #include <optional>
 
-#include "millrace/kernels/matmul.h"
 #include "millrace/model/ir/arguments.h"
 #include "millrace/model/ir/graph.h"
+#include "millrace/model/kernels/matmul.h"
 
 namespace millrace::internal {
 

@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <utility>
 
-#include "millrace/device/copies.h"
+#include "millrace/model/device/copies.h"
 #include "millrace/model/ir/arguments.h"
 #include "millrace/model/mapped_tensor.h"
 

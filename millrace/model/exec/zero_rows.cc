@@ -9,10 +9,10 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/kernels/threads.h"
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ir/node_arguments.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/kernels/threads.h"
 #include "millrace/model/ops/cpu/tensors.h"
 
 namespace millrace::internal {

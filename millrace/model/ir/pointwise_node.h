@@ -4,8 +4,8 @@
 #include <optional>
 #include <vector>
 
-#include "millrace/kernels/pointwise.h"
 #include "millrace/model/ir/graph.h"
+#include "millrace/model/kernels/pointwise.h"
 
 namespace millrace::internal {
 

@@ -11,7 +11,7 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/device/copies.h"
+#include "millrace/model/device/copies.h"
 #include "millrace/model/internal/norm_kernels.h"
 #include "millrace/model/ir/operator_table.h"
 #include "millrace/model/layers.h"

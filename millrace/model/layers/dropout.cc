@@ -11,9 +11,9 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/kernels/philox.h"
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/kernels/philox.h"
 #include "millrace/model/layers.h"
 #include "millrace/model/layers/builtin_layer.h"
 #include "millrace/model/ops/random_words.h"

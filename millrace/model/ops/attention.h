@@ -9,7 +9,7 @@
 #include <optional>
 #include <vector>
 
-#include "millrace/kernels/attention.h"
+#include "millrace/model/kernels/attention.h"
 
 namespace millrace::internal {
 

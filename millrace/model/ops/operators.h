@@ -5,7 +5,7 @@
 
 #include <string>
 
-#include "millrace/kernels/philox.h"
+#include "millrace/model/kernels/philox.h"
 #include "millrace/model/ops/tape.h"
 
 namespace millrace::internal {

@@ -6,7 +6,7 @@
 #include <algorithm>
 #include <cmath>
 
-#include "millrace/device/copies.h"
+#include "millrace/model/device/copies.h"
 
 namespace millrace::internal {
 namespace {

@@ -8,7 +8,7 @@
 #include <cstdint>
 #include <vector>
 
-#include "millrace/kernels/philox.h"
+#include "millrace/model/kernels/philox.h"
 
 namespace millrace::internal {
 

@@ -1,6 +1,6 @@
 // millrace::linear_scan and millrace::selective_scan (see kernels/scan.h). They have kernels only
 // for the CPU, and conversions for a GPU do not use them. Tensors on a device are copied.
-#include "millrace/kernels/scan.h"
+#include "millrace/model/kernels/scan.h"
 
 #include <ATen/ops/empty.h>
 #include <ATen/ops/zeros.h>

@@ -12,7 +12,7 @@
 #include <tuple>
 #include <utility>
 
-#include "millrace/device/copies.h"
+#include "millrace/model/device/copies.h"
 #include "millrace/model/internal/norm_kernels.h"
 #include "millrace/model/ir/operator_table.h"
 #include "millrace/model/ops/cpu/tensors.h"

@@ -5,12 +5,12 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/kernels/threads.h"
 #include "millrace/model/internal/native.h"
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ir/node_arguments.h"
 #include "millrace/model/ir/operator_table.h"
 #include "millrace/model/ir/use_def.h"
+#include "millrace/model/kernels/threads.h"
 #include "millrace/model/ops/cpu/matmul.h"
 #include "millrace/model/ops/cpu/tensors.h"
 #include "millrace/model/ops/cpu/widening.h"

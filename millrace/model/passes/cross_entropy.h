@@ -5,7 +5,7 @@
 
 #include <optional>
 
-#include "millrace/kernels/cross_entropy.h"
+#include "millrace/model/kernels/cross_entropy.h"
 
 namespace millrace::internal {
 

@@ -7,7 +7,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
-#include "millrace/kernels/kernel.h"
+#include "millrace/model/kernels/kernel.h"
 #include "millrace/model/passes/lowered_layer.h"
 
 namespace millrace::internal {

@@ -1,7 +1,7 @@
 """Tensors that worker processes hold for the script, and the choice of where a model's weights live.
 
 - ``link`` queues the commands for one worker. ``fleet`` joins the workers, waits for their replies, goes on
-  without those that are lost, and admits new ones. millrace/remote/commands.h describes the messages.
+  without those that are lost, and admits new ones. millrace/hosts/remote/commands.h describes the messages.
 - ``storage`` is memory on a worker. It keeps a copy in the script while it can, in a file if that is large.
 - ``handle`` is a tensor in such a storage, and ``tensor`` makes it behave like any other.
 - ``operators`` runs an operator on handles: ``results`` predicts its results, ``sites`` chooses where it

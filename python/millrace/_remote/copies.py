@@ -1,7 +1,7 @@
 """The copies of a model's weights at the sites that read them but do not hold them.
 
 The script sends those of frozen weights, once. Those of trained weights are only memory here, which the
-exchange of a call fills (millrace/call/internal/weight_exchange.h).
+exchange of a call fills (millrace/runtime/call/internal/weight_exchange.h).
 """
 
 from collections import Counter, defaultdict

@@ -15,7 +15,7 @@ from .storage import RemoteStorage
 DTYPE_NAMES = {getattr(torch, name): name for name in _native.dtype_names()}  # those that messages can hold
 
 _H = TypeVar("_H", bound="Handle")
-Ref = list[object]  # see TensorRef in millrace/remote/commands.h
+Ref = list[object]  # see TensorRef in millrace/hosts/remote/commands.h
 
 
 class View(NamedTuple):

@@ -213,7 +213,7 @@ class SitePlanner:
         )
         call_s = slowness * (_CALL_S + _CALL_S_PER_TENSOR * sum(map(len, costs.weights)))
         is_on_cpus = all(site.device.type == "cpu" for site in self._fleet.sites)
-        # See millrace/call/accumulator.h.
+        # See millrace/runtime/call/accumulator.h.
         can_overlap = bool(self._fleet.links) and all(site.index == 0 for site in self._fleet.live_sites)
         return {
             "call_s": max(0.0, call_s + self.extra_call_s),

@@ -1,6 +1,6 @@
 """Chooses the frozen weights that go to the workers' caches ahead of need.
 
-millrace/remote/weight_prefetch.h sends them.
+millrace/hosts/remote/weight_prefetch.h sends them.
 """
 
 from collections import defaultdict

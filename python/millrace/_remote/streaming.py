@@ -1,7 +1,7 @@
 """Frozen weights that exceed a site's memory, and that calls load one layer at a time.
 
 On a CPU they stay in their files, whose pages are read and dropped. For a GPU of the script's process they
-stay in host memory, and are copied. millrace/planner/memory/streaming.h chooses the layers.
+stay in host memory, and are copied. millrace/planning/planner/memory/streaming.h chooses the layers.
 """
 
 import itertools

@@ -22,7 +22,7 @@ _TOKENS, _SAMPLES = 128, 64  # of the assumed batch
 
 
 class InputCosts(TypedDict):
-    """See ScriptInput in millrace/sim/script_costs.h."""
+    """See ScriptInput in millrace/planning/sim/script_costs.h."""
 
     bytes: float
     is_streamed: bool
@@ -41,7 +41,7 @@ class LayerCosts:
     names: list[str]
     weights: list[list[Tensor]]
     batch: int
-    ties: list[tuple[str, str, str, int]] = field(default_factory=list)  # see millrace/sim/ties.h
+    ties: list[tuple[str, str, str, int]] = field(default_factory=list)  # see millrace/planning/sim/ties.h
     first_layers: int = 1
     last_layers: int = 1
     dtype: torch.dtype = torch.float32

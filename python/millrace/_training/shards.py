@@ -1,6 +1,6 @@
 """The stream of a process under a launcher, which reads only its own shard of each batch.
 
-The native trainer decides for each epoch whether it does; see millrace/train/batches/shard_reader.h.
+The native trainer decides for each epoch whether it does; see millrace/runtime/train/batches/shard_reader.h.
 """
 
 import contextlib

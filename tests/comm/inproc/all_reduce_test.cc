@@ -13,7 +13,7 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/random.h"
 #include "millrace/comm/inproc/inproc.h"
-#include "tests/transport/threads.h"
+#include "tests/comm/transport/threads.h"
 
 namespace millrace {
 namespace {

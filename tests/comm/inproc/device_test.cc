@@ -9,8 +9,8 @@
 #include <vector>
 
 #include "millrace/comm/inproc/inproc.h"
+#include "tests/comm/transport/threads.h"
 #include "tests/support/test_device.h"
-#include "tests/transport/threads.h"
 
 namespace millrace {
 namespace {

@@ -10,7 +10,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/random.h"
-#include "tests/transport/threads.h"
+#include "tests/comm/transport/threads.h"
 
 namespace millrace {
 namespace {

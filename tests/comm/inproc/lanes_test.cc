@@ -8,7 +8,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/comm/inproc/inproc.h"
-#include "tests/transport/threads.h"
+#include "tests/comm/transport/threads.h"
 
 namespace millrace {
 namespace {

@@ -7,7 +7,7 @@
 #include <string>
 
 #include "millrace/comm/inproc/inproc.h"
-#include "millrace/device/streams.h"
+#include "millrace/model/device/streams.h"
 #include "tests/support/test_device.h"
 
 namespace millrace {

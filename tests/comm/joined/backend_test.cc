@@ -6,7 +6,7 @@
 #include <numeric>
 #include <vector>
 
-#include "millrace/collective/program.h"
+#include "millrace/planning/collective/program.h"
 #include "tests/base/caught.h"
 #include "tests/comm/joined/mock_backend.h"
 

@@ -13,9 +13,9 @@
 #include <string>
 #include <vector>
 
-#include "millrace/collective/program.h"
 #include "millrace/comm/joined/joined.h"
-#include "tests/transport/threads.h"
+#include "millrace/planning/collective/program.h"
+#include "tests/comm/transport/threads.h"
 
 namespace millrace {
 

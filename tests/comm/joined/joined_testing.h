@@ -13,7 +13,7 @@
 #include "millrace/comm/c10d/gloo_wire.h"
 #include "millrace/comm/joined/delayed_wire.h"
 #include "millrace/comm/joined/joined.h"
-#include "tests/transport/threads.h"
+#include "tests/comm/transport/threads.h"
 
 namespace millrace {
 

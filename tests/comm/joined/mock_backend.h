@@ -21,7 +21,7 @@
 #include <vector>
 
 #include "millrace/comm/c10d/backend_group.h"
-#include "millrace/device/streams.h"
+#include "millrace/model/device/streams.h"
 #include "tests/comm/joined/joined_testing.h"
 #include "tests/support/test_device.h"
 

@@ -17,7 +17,7 @@
 #include "millrace/comm/mpi/mpi_wire.h"
 #include "millrace/comm/mpi/session.h"
 #include "tests/comm/joined/joined_bodies.h"
-#include "tests/transport/threads.h"
+#include "tests/comm/transport/threads.h"
 
 namespace {
 std::atomic<int> most_open_requests{0};  // written by the wire's thread alone

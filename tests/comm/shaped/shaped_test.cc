@@ -11,8 +11,8 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/comm/inproc/inproc.h"
-#include "millrace/transport/pause.h"
-#include "tests/transport/threads.h"
+#include "millrace/comm/transport/pause.h"
+#include "tests/comm/transport/threads.h"
 
 namespace millrace {
 namespace {

@@ -8,8 +8,8 @@
 #include "millrace/base/error.h"
 #include "millrace/base/random.h"
 #include "millrace/methods/dflop/size_profile.h"
-#include "millrace/planner/internal/given_stages.h"
-#include "tests/planner/planner_testing.h"
+#include "millrace/planning/planner/internal/given_stages.h"
+#include "tests/planning/planner/planner_testing.h"
 
 namespace millrace::testing {
 namespace {

@@ -3,9 +3,9 @@
 #include <string>
 #include <vector>
 
-#include "millrace/config/parse.h"
+#include "millrace/planning/config/parse.h"
 #include "tests/base/caught.h"
-#include "tests/config/config_testing.h"
+#include "tests/planning/config/config_testing.h"
 
 namespace millrace {
 

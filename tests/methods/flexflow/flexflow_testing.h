@@ -6,7 +6,7 @@
 #include <string>
 
 #include "millrace/methods/flexflow/soap_search.h"
-#include "tests/planner/planner_testing.h"
+#include "tests/planning/planner/planner_testing.h"
 
 namespace millrace::testing {
 

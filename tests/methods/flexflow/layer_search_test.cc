@@ -2,8 +2,8 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-#include "millrace/schedule/split.h"
-#include "millrace/sim/split.h"
+#include "millrace/planning/schedule/split.h"
+#include "millrace/planning/sim/split.h"
 #include "tests/methods/flexflow/flexflow_testing.h"
 
 namespace millrace {

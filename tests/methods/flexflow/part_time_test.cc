@@ -1,10 +1,10 @@
 // A part's repeated work and copies, counted by hand.
-#include "millrace/sim/soap/part_time.h"
+#include "millrace/planning/sim/soap/part_time.h"
 
 #include <gtest/gtest.h>
 
-#include "millrace/schedule/split.h"
-#include "millrace/sim/split.h"
+#include "millrace/planning/schedule/split.h"
+#include "millrace/planning/sim/split.h"
 #include "tests/methods/flexflow/flexflow_testing.h"
 
 namespace millrace::internal {

@@ -7,10 +7,10 @@
 #include <random>
 #include <tuple>
 
-#include "millrace/planner/corrections.h"
-#include "millrace/sim/simulate.h"
+#include "millrace/planning/planner/corrections.h"
+#include "millrace/planning/sim/simulate.h"
 #include "tests/base/caught.h"
-#include "tests/planner/planner_testing.h"
+#include "tests/planning/planner/planner_testing.h"
 
 namespace millrace {
 namespace {

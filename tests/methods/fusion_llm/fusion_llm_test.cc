@@ -10,9 +10,9 @@
 #include <set>
 
 #include "millrace/methods/fusion_llm/fence.h"
-#include "millrace/planner/device_chain/device_clusters.h"
+#include "millrace/planning/planner/device_chain/device_clusters.h"
 #include "tests/base/caught.h"
-#include "tests/planner/planner_testing.h"
+#include "tests/planning/planner/planner_testing.h"
 
 namespace millrace {
 namespace {

@@ -5,7 +5,7 @@
 #include <algorithm>
 
 #include "tests/methods/gnn/graph_testing.h"
-#include "tests/sim/sim_testing.h"
+#include "tests/planning/sim/sim_testing.h"
 
 namespace millrace {
 namespace {

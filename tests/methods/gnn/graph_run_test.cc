@@ -6,9 +6,9 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/config/load.h"
-#include "millrace/config/parse.h"
-#include "tests/config/config_testing.h"
+#include "millrace/planning/config/load.h"
+#include "millrace/planning/config/parse.h"
+#include "tests/planning/config/config_testing.h"
 
 namespace millrace {
 

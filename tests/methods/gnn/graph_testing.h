@@ -3,8 +3,8 @@
 
 #include <vector>
 
-#include "millrace/schedule/lower.h"
-#include "millrace/schedule/registry.h"
+#include "millrace/planning/schedule/lower.h"
+#include "millrace/planning/schedule/registry.h"
 
 namespace millrace::testing {
 

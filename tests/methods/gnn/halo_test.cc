@@ -1,4 +1,4 @@
-#include "millrace/schedule/halo.h"
+#include "millrace/planning/schedule/halo.h"
 
 #include <gmock/gmock.h>
 
@@ -6,7 +6,7 @@
 #include <string>
 
 #include "millrace/base/error.h"
-#include "millrace/schedule/validate.h"
+#include "millrace/planning/schedule/validate.h"
 #include "tests/methods/gnn/graph_testing.h"
 
 namespace millrace {

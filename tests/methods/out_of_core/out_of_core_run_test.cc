@@ -1,6 +1,6 @@
 #include <gtest/gtest.h>
 
-#include "tests/config/config_testing.h"
+#include "tests/planning/config/config_testing.h"
 
 namespace millrace {
 

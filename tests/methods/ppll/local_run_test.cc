@@ -1,9 +1,9 @@
 #include <gmock/gmock.h>
 
-#include "millrace/config/load.h"
-#include "millrace/config/parse.h"
+#include "millrace/planning/config/load.h"
+#include "millrace/planning/config/parse.h"
 #include "tests/base/caught.h"
-#include "tests/config/config_testing.h"
+#include "tests/planning/config/config_testing.h"
 
 namespace millrace {
 

@@ -1,9 +1,9 @@
 #include <gmock/gmock.h>
 
-#include "millrace/schedule/lower.h"
-#include "millrace/schedule/registry.h"
-#include "millrace/schedule/validate.h"
-#include "tests/schedule/steady_state_testing.h"
+#include "millrace/planning/schedule/lower.h"
+#include "millrace/planning/schedule/registry.h"
+#include "millrace/planning/schedule/validate.h"
+#include "tests/planning/schedule/steady_state_testing.h"
 
 namespace millrace {
 namespace {

@@ -3,7 +3,7 @@
 #include <numeric>
 #include <vector>
 
-#include "tests/sim/sim_testing.h"
+#include "tests/planning/sim/sim_testing.h"
 
 namespace millrace {
 namespace {

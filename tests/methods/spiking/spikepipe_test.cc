@@ -2,9 +2,9 @@
 
 #include <algorithm>
 
-#include "millrace/schedule/lower.h"
-#include "millrace/schedule/policy.h"
-#include "millrace/schedule/registry.h"
+#include "millrace/planning/schedule/lower.h"
+#include "millrace/planning/schedule/policy.h"
+#include "millrace/planning/schedule/registry.h"
 
 namespace millrace {
 namespace {

@@ -1,8 +1,8 @@
 // The operators that Millrace's kernels replace, against libtorch's in float64.
 #include <gmock/gmock.h>
 
-#include "millrace/kernels/kernel.h"
 #include "millrace/model/exec/compiled_graph.h"
+#include "millrace/model/kernels/kernel.h"
 #include "tests/model/reference.h"
 
 namespace millrace::testing {

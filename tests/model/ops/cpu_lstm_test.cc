@@ -2,8 +2,8 @@
 #include <ATen/ops/lstm.h>
 #include <gmock/gmock.h>
 
-#include "millrace/kernels/kernel.h"
 #include "millrace/model/exec/compiled_graph.h"
+#include "millrace/model/kernels/kernel.h"
 #include "millrace/model/layers.h"
 #include "tests/model/reference.h"
 

@@ -12,10 +12,10 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/kernels/kernel.h"
 #include "millrace/model/device.h"
 #include "millrace/model/exec/graph_layer.h"
 #include "millrace/model/float32_mode.h"
+#include "millrace/model/kernels/kernel.h"
 #include "millrace/model/passes/lowered_layer.h"
 #include "tests/model/passes/pass_cases.h"
 #include "tests/model/reference.h"

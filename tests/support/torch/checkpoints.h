@@ -5,9 +5,9 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/checkpoint/checkpoint.h"
-#include "millrace/checkpoint/writer.h"
-#include "millrace/train/state/checkpointing.h"
+#include "millrace/runtime/checkpoint/checkpoint.h"
+#include "millrace/runtime/checkpoint/writer.h"
+#include "millrace/runtime/train/state/checkpointing.h"
 
 namespace millrace {
 

@@ -15,7 +15,7 @@
 #include <tuple>
 #include <utility>
 
-#include "millrace/verify/comparison.h"
+#include "millrace/tools/verify/comparison.h"
 
 namespace millrace {
 namespace {

@@ -9,12 +9,12 @@
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/base/value_list.h"
-#include "millrace/config/load.h"
 #include "millrace/methods/accelerator/map_args.h"
 #include "millrace/methods/accelerator/mapping_report.h"
 #include "millrace/methods/accelerator/torch/mapping_check.h"
 #include "millrace/methods/accelerator/torch/network_shapes.h"
-#include "millrace/train/workload.h"
+#include "millrace/planning/config/load.h"
+#include "millrace/runtime/train/workload.h"
 
 namespace millrace::cli {
 namespace {

@@ -7,11 +7,11 @@
 #include <utility>
 
 #include "millrace/base/text.h"
-#include "millrace/bench/bench.h"
-#include "millrace/config/load.h"
 #include "millrace/core/limits.h"
 #include "millrace/methods/accelerator/torch/network_shapes.h"
-#include "millrace/train/workload.h"
+#include "millrace/planning/config/load.h"
+#include "millrace/runtime/train/workload.h"
+#include "millrace/tools/bench/bench.h"
 
 namespace millrace::bench {
 namespace {

@@ -16,12 +16,12 @@
 #include "millrace/base/file.h"
 #include "millrace/base/shell.h"
 #include "millrace/base/text.h"
-#include "millrace/bench/bench.h"
 #include "millrace/methods/accept/latency_checks.h"
 #include "millrace/methods/accept/latency_model.h"
 #include "millrace/methods/accept/torch/latency_layers.h"
 #include "millrace/methods/accept/torch/latency_models.h"
-#include "millrace/profiler/measure_cluster.h"
+#include "millrace/runtime/profiler/measure_cluster.h"
+#include "millrace/tools/bench/bench.h"
 
 namespace millrace::bench {
 namespace {

@@ -6,7 +6,7 @@
 #include <string>
 #include <vector>
 
-#include "millrace/profiler/measure_layer.h"
+#include "millrace/runtime/profiler/measure_layer.h"
 
 namespace millrace::bench {
 

@@ -6,8 +6,8 @@
 
 #include "millrace/base/text.h"
 #include "millrace/methods/accept/latency_checks.h"
-#include "millrace/profiler/profile_model.h"
-#include "millrace/train/prepare.h"
+#include "millrace/runtime/profiler/profile_model.h"
+#include "millrace/runtime/train/prepare.h"
 
 namespace millrace::bench {
 namespace {

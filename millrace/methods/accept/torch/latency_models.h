@@ -2,8 +2,8 @@
 // partition of a real model. Not for two threads at once.
 #pragma once
 
-#include "millrace/bench/bench.h"
 #include "millrace/methods/accept/latency_model.h"
+#include "millrace/tools/bench/bench.h"
 
 namespace millrace::bench {
 

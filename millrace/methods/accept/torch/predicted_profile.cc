@@ -13,14 +13,14 @@
 #include "millrace/base/text.h"
 #include "millrace/cli/torch/commands.h"
 #include "millrace/cli/torch/profile_predictor.h"
-#include "millrace/config/catalog.h"
+#include "millrace/core/report/run_folder.h"
 #include "millrace/methods/accept/device_fit.h"
 #include "millrace/methods/accept/latency_model.h"
 #include "millrace/methods/accept/observe_run.h"
-#include "millrace/profiler/measure_cluster.h"
-#include "millrace/profiler/measure_layer.h"
-#include "millrace/profiler/profile_model.h"
-#include "millrace/report/run_folder.h"
+#include "millrace/planning/config/catalog.h"
+#include "millrace/runtime/profiler/measure_cluster.h"
+#include "millrace/runtime/profiler/measure_layer.h"
+#include "millrace/runtime/profiler/profile_model.h"
 
 namespace millrace::cli {
 namespace {

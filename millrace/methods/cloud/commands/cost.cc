@@ -9,12 +9,12 @@
 #include "millrace/base/text.h"
 #include "millrace/base/value_list.h"
 #include "millrace/cli/profile_source.h"
-#include "millrace/config/command_hooks.h"
 #include "millrace/core/run_config.h"
 #include "millrace/methods/cloud/commands/cloud_args.h"
-#include "millrace/planner/memory/fit.h"
-#include "millrace/schedule/registry.h"
-#include "millrace/sim/simulate.h"
+#include "millrace/planning/config/command_hooks.h"
+#include "millrace/planning/planner/memory/fit.h"
+#include "millrace/planning/schedule/registry.h"
+#include "millrace/planning/sim/simulate.h"
 
 namespace millrace::cli {
 namespace {

@@ -6,11 +6,11 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/shell.h"
-#include "millrace/config/load.h"
-#include "millrace/config/process_workers.h"
 #include "millrace/methods/cloud/commands/cloud_args.h"
 #include "millrace/methods/cloud/job_files.h"
 #include "millrace/methods/cloud/job_warnings.h"
+#include "millrace/planning/config/load.h"
+#include "millrace/planning/config/process_workers.h"
 
 namespace millrace::cli {
 namespace {

@@ -4,7 +4,7 @@
 #include <utility>
 
 #include "millrace/methods/dflop/torch/balanced_feed.h"
-#include "millrace/train/session/sample_mode.h"
+#include "millrace/runtime/train/session/sample_mode.h"
 
 namespace millrace {
 namespace {

@@ -6,8 +6,8 @@
 
 #include "millrace/base/error.h"
 #include "millrace/methods/dflop/torch/balanced_feed.h"
-#include "millrace/verify/hooks.h"
-#include "millrace/verify/internal/verified_run.h"
+#include "millrace/tools/verify/hooks.h"
+#include "millrace/tools/verify/internal/verified_run.h"
 
 namespace millrace {
 namespace {

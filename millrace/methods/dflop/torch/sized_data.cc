@@ -9,8 +9,8 @@
 #include "millrace/base/random.h"
 #include "millrace/methods/dflop/size_profile.h"
 #include "millrace/methods/dflop/torch/balanced_feed.h"
-#include "millrace/train/internal/run_checks.h"
-#include "millrace/train/prepare/hooks.h"
+#include "millrace/runtime/train/internal/run_checks.h"
+#include "millrace/runtime/train/prepare/hooks.h"
 
 namespace millrace {
 namespace {

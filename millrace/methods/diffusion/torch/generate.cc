@@ -13,14 +13,14 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
-#include "millrace/checkpoint/safetensors.h"
 #include "millrace/cli/torch/warnings.h"
 #include "millrace/comm/inproc/inproc.h"
-#include "millrace/launch/find_world.h"
+#include "millrace/comm/launch/find_world.h"
 #include "millrace/methods/diffusion/generate_args.h"
 #include "millrace/methods/diffusion/torch/image_grid.h"
 #include "millrace/methods/diffusion/torch/sampling.h"
-#include "millrace/train/membership.h"
+#include "millrace/runtime/checkpoint/safetensors.h"
+#include "millrace/runtime/train/membership.h"
 
 namespace millrace::cli {
 namespace {

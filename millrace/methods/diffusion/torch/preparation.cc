@@ -2,7 +2,7 @@
 #include <utility>
 
 #include "millrace/methods/diffusion/torch/noised_images.h"
-#include "millrace/train/prepare/hooks.h"
+#include "millrace/runtime/train/prepare/hooks.h"
 
 namespace millrace {
 namespace {

@@ -11,7 +11,7 @@
 #include "millrace/comm/world_collectives.h"
 #include "millrace/methods/diffusion/torch/internal/sampling_rank.h"
 #include "millrace/methods/diffusion/torch/patch_schedule.h"
-#include "millrace/runtime/team.h"
+#include "millrace/runtime/stage/team.h"
 
 namespace millrace {
 namespace {

@@ -1,10 +1,10 @@
 // Applies [train.fusion] to a run's model.
 #include <algorithm>
 
-#include "millrace/kernels/kernel.h"
 #include "millrace/methods/fusion/torch/fuse_layers.h"
 #include "millrace/model/convert/converted.h"
-#include "millrace/train/prepare/hooks.h"
+#include "millrace/model/kernels/kernel.h"
+#include "millrace/runtime/train/prepare/hooks.h"
 
 namespace millrace {
 namespace {

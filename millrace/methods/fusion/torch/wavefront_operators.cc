@@ -4,9 +4,9 @@
 
 #include <algorithm>
 
-#include "millrace/kernels/lstm.h"
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/kernels/lstm.h"
 #include "millrace/model/ops/cpu/tensors.h"
 
 namespace millrace::wavefront {

@@ -5,14 +5,14 @@
 #include <algorithm>
 #include <numeric>
 
-#include "millrace/table/folded_name.h"
-#include "millrace/table/messages.h"
+#include "millrace/base/folded_name.h"
+#include "millrace/tools/table/messages.h"
 
 namespace millrace::gnn::internal {
 namespace {
 
 bool is_end_name(std::string_view name, table::Names stems) {
-  const std::string folded = table::folded_name(name);
+  const std::string folded = folded_name(name);
   return std::ranges::any_of(stems, [&](std::string_view stem) {
     return folded.starts_with(stem) &&
            table::equals_any_case(folded.substr(stem.size()),

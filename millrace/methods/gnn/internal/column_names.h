@@ -7,8 +7,8 @@
 #include <string_view>
 #include <vector>
 
-#include "millrace/table/cells.h"
-#include "millrace/table/table_reader.h"
+#include "millrace/tools/table/cells.h"
+#include "millrace/tools/table/table_reader.h"
 
 namespace millrace::gnn::internal {
 

@@ -7,7 +7,7 @@
 #include "millrace/base/counted.h"
 #include "millrace/methods/gnn/internal/graph_tables.h"
 #include "millrace/methods/gnn/internal/node_table.h"
-#include "millrace/table/messages.h"
+#include "millrace/tools/table/messages.h"
 
 namespace millrace::gnn::internal {
 namespace {

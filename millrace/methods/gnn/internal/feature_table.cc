@@ -11,9 +11,9 @@
 #include "millrace/methods/gnn/internal/feature_writer.h"
 #include "millrace/methods/gnn/internal/graph_tables.h"
 #include "millrace/methods/gnn/internal/node_table.h"
-#include "millrace/table/fit.h"
-#include "millrace/table/messages.h"
-#include "millrace/table/row_encoder.h"
+#include "millrace/tools/table/fit.h"
+#include "millrace/tools/table/messages.h"
+#include "millrace/tools/table/row_encoder.h"
 
 namespace millrace::gnn::internal {
 namespace {

@@ -10,7 +10,7 @@
 
 #include "millrace/methods/gnn/files.h"
 #include "millrace/methods/gnn/internal/graph_builder.h"
-#include "millrace/table/encoding.h"
+#include "millrace/tools/table/encoding.h"
 
 namespace millrace::gnn::internal {
 

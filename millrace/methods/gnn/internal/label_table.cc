@@ -8,7 +8,7 @@
 #include "millrace/base/counted.h"
 #include "millrace/methods/gnn/internal/graph_tables.h"
 #include "millrace/methods/gnn/internal/label_columns.h"
-#include "millrace/table/messages.h"
+#include "millrace/tools/table/messages.h"
 
 namespace millrace::gnn::internal {
 namespace {

@@ -8,7 +8,7 @@
 #include <utility>
 
 #include "millrace/base/counted.h"
-#include "millrace/table/messages.h"
+#include "millrace/tools/table/messages.h"
 
 namespace millrace::gnn::internal {
 namespace {

@@ -4,11 +4,11 @@
 #include <algorithm>
 
 #include "millrace/base/counted.h"
+#include "millrace/base/folded_name.h"
 #include "millrace/base/text.h"
 #include "millrace/methods/gnn/internal/graph_tables.h"
 #include "millrace/methods/gnn/internal/node_table.h"
-#include "millrace/table/folded_name.h"
-#include "millrace/table/messages.h"
+#include "millrace/tools/table/messages.h"
 
 namespace millrace::gnn {
 namespace internal {
@@ -68,7 +68,7 @@ Columns flag_columns(const table::TableReader& reader) {
 
 // mask, train, train_mask or is_train.
 bool is_mask_name(const std::string& header, NodeSet set) {
-  const std::string folded = table::folded_name(header);
+  const std::string folded = folded_name(header);
   std::string_view name = folded;
   name.remove_prefix(name.starts_with("is") ? 2 : 0);
   name.remove_suffix(name.ends_with("mask") ? 4 : 0);

@@ -7,7 +7,7 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/gnn/graph.h"
+#include "millrace/core/gnn/graph.h"
 
 namespace millrace::gnn {
 

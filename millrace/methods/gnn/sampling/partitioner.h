@@ -10,7 +10,7 @@
 #include <cstdint>
 #include <vector>
 
-#include "millrace/gnn/graph.h"
+#include "millrace/core/gnn/graph.h"
 
 namespace millrace::gnn {
 

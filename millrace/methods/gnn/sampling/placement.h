@@ -6,7 +6,7 @@
 #include <string>
 #include <vector>
 
-#include "millrace/gnn/graph.h"
+#include "millrace/core/gnn/graph.h"
 
 namespace millrace::gnn {
 

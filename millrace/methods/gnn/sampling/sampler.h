@@ -11,7 +11,7 @@
 #include <span>
 #include <vector>
 
-#include "millrace/gnn/block.h"
+#include "millrace/core/gnn/block.h"
 
 namespace millrace::gnn {
 

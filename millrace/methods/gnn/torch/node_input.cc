@@ -7,7 +7,7 @@
 #include "millrace/methods/gnn/torch/commands/numbered_nodes.h"
 #include "millrace/methods/gnn/torch/data/graph_batch.h"
 #include "millrace/methods/gnn/torch/data/graph_dataset.h"
-#include "millrace/train/indexed_input.h"
+#include "millrace/runtime/train/indexed_input.h"
 
 namespace millrace {
 namespace {

@@ -9,9 +9,9 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/text.h"
-#include "millrace/bench/bench.h"
 #include "millrace/methods/out_of_core/emulated_devices.h"
 #include "millrace/methods/out_of_core/tiled_matmul.h"
+#include "millrace/tools/bench/bench.h"
 
 namespace millrace::bench {
 namespace {

@@ -4,7 +4,7 @@
 #include <string>
 
 #include "millrace/base/file.h"
-#include "millrace/train/prepare/hooks.h"
+#include "millrace/runtime/train/prepare/hooks.h"
 
 namespace millrace {
 namespace {

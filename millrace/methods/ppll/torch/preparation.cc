@@ -1,6 +1,6 @@
 // Gives the model of a run with [train.local] its heads.
 #include "millrace/methods/ppll/torch/local_learning.h"
-#include "millrace/train/prepare/hooks.h"
+#include "millrace/runtime/train/prepare/hooks.h"
 
 namespace millrace {
 namespace {

@@ -1,5 +1,5 @@
 // The attention operators on Millrace's kernel.
-#include "millrace/kernels/attention.h"
+#include "millrace/model/kernels/attention.h"
 
 #include <ATen/ops/empty.h>
 #include <ATen/ops/zeros.h>
@@ -7,9 +7,9 @@
 #include <algorithm>
 #include <array>
 
-#include "millrace/kernels/parallel.h"
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/kernels/parallel.h"
 #include "millrace/model/ops/attention.h"
 #include "millrace/model/ops/cpu/tensors.h"
 #include "millrace/model/ops/operators.h"

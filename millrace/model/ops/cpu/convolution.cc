@@ -1,6 +1,6 @@
 // libtorch's convolution in one and two dimensions on Millrace's kernels. As in libtorch, the
 // results are channels-last if the input is. Groups and transposed convolutions need that layout.
-#include "millrace/kernels/convolution.h"
+#include "millrace/model/kernels/convolution.h"
 
 #include <ATen/ops/empty.h>
 #include <ATen/ops/zeros.h>
@@ -10,10 +10,10 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/kernels/parallel.h"
-#include "millrace/kernels/tuned.h"
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/kernels/parallel.h"
+#include "millrace/model/kernels/tuned.h"
 #include "millrace/model/ops/cpu/images.h"
 #include "millrace/model/ops/cpu/matmul.h"
 #include "millrace/model/ops/cpu/tensors.h"

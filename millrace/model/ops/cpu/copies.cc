@@ -8,9 +8,9 @@
 #include <optional>
 #include <vector>
 
-#include "millrace/kernels/matmul.h"
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/kernels/matmul.h"
 #include "millrace/model/ops/cpu/tensors.h"
 
 namespace millrace::internal {

@@ -1,5 +1,5 @@
 // A converted GRU layer on Millrace's kernel. The products over all steps are ordinary ones.
-#include "millrace/kernels/gru.h"
+#include "millrace/model/kernels/gru.h"
 
 #include <functional>
 

@@ -12,8 +12,8 @@
 // needs.
 #pragma once
 
-#include "millrace/kernels/channel_norm.h"
 #include "millrace/model/ir/operator_table.h"
+#include "millrace/model/kernels/channel_norm.h"
 
 namespace millrace::internal {
 

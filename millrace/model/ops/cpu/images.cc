@@ -6,8 +6,8 @@
 #include <algorithm>
 #include <bit>
 
-#include "millrace/kernels/convolution.h"
 #include "millrace/model/intra_op.h"
+#include "millrace/model/kernels/convolution.h"
 #include "millrace/model/ops/cpu/tensors.h"
 
 namespace millrace::internal {

@@ -7,7 +7,7 @@
 #include <functional>
 #include <vector>
 
-#include "millrace/kernels/channel_norm.h"
+#include "millrace/model/kernels/channel_norm.h"
 
 namespace millrace::internal {
 

@@ -4,8 +4,8 @@
 #include <ATen/ops/empty.h>
 #include <ATen/ops/zeros.h>
 
-#include "millrace/kernels/lstm.h"
 #include "millrace/model/intra_op.h"
+#include "millrace/model/kernels/lstm.h"
 #include "millrace/model/ops/cpu/product_choice.h"
 #include "millrace/model/ops/cpu/recurrent.h"
 #include "millrace/model/ops/cpu/tensors.h"

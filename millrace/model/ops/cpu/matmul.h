@@ -4,7 +4,7 @@
 
 #include <ATen/core/Tensor.h>
 
-#include "millrace/kernels/compact.h"
+#include "millrace/model/kernels/compact.h"
 #include "millrace/model/layer.h"
 
 namespace millrace::internal {

@@ -6,7 +6,7 @@
 #include <algorithm>
 #include <vector>
 
-#include "millrace/kernels/kernel.h"
+#include "millrace/model/kernels/kernel.h"
 #include "millrace/model/ops/cpu/tensors.h"
 
 namespace millrace::internal {

@@ -1,5 +1,5 @@
 // millrace::rotary (docs/model-folder.md), in libtorch's operators and on Millrace's kernel.
-#include "millrace/kernels/rotary.h"
+#include "millrace/model/kernels/rotary.h"
 
 #include <ATen/ExpandUtils.h>
 #include <ATen/ops/empty.h>

@@ -1,6 +1,6 @@
 // RMS normalization (docs/model-folder.md) in libtorch's operators. It, layer normalization and the
 // gradients of biases on Millrace's kernels.
-#include "millrace/kernels/row_norm.h"
+#include "millrace/model/kernels/row_norm.h"
 
 #include <ATen/ops/empty.h>
 #include <ATen/ops/empty_permuted.h>

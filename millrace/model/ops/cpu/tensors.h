@@ -1,4 +1,4 @@
-// Between tensors and the plain arrays of millrace/kernels. Private to `model`.
+// Between tensors and the plain arrays of millrace/model/kernels. Private to `model`.
 #pragma once
 
 #include <ATen/core/Tensor.h>
@@ -6,10 +6,10 @@
 
 #include <type_traits>
 
-#include "millrace/kernels/attention.h"
-#include "millrace/kernels/float_format.h"
-#include "millrace/kernels/matmul.h"
 #include "millrace/model/compact_tensor.h"
+#include "millrace/model/kernels/attention.h"
+#include "millrace/model/kernels/float_format.h"
+#include "millrace/model/kernels/matmul.h"
 
 namespace millrace::internal {
 

@@ -1,7 +1,7 @@
 """Runs an exchange rule around the script's optimizer, in place of averaging the gradients.
 
 Before the optimizer's step, the rule gets this process's gradients, and says which to apply. After the step
-it gets the new weights, and says with which to go on. millrace/train/script_rule.h runs the rule.
+it gets the new weights, and says with which to go on. millrace/runtime/train/script_rule.h runs the rule.
 """
 
 import atexit

@@ -9,7 +9,7 @@ from pathlib import Path
 from ..._errors import warn
 from .report import Report
 
-_VARIABLE = "MILLRACE_REPORT"  # see millrace/launch/run_script.h
+_VARIABLE = "MILLRACE_REPORT"  # see millrace/comm/launch/run_script.h
 _LEAST_PAUSE_S = 5
 _PAUSE_FACTOR = 100  # times the cost of the last update
 

@@ -1,7 +1,7 @@
 """Corrects a placement's predictions by its measured steps, and takes another plan when that pays.
 
 A profile takes a moment, on one host. Steps show each host's speed, each link's, and the script's own time.
-millrace/planner/replan_policy.h decides when to correct, to search and to move. Frozen weights go to their
+millrace/planning/planner/replan_policy.h decides when to correct, to search and to move. Frozen weights go to their
 new hosts first, while training goes on.
 """
 

@@ -52,7 +52,7 @@ class Segment:
         weakref.finalize(self, os.close, self._descriptor)
 
     def map_command(self, copies: bool = False) -> Command:
-        """Returns the command that maps it, with its present size. See millrace/remote/commands.h."""
+        """Returns the command that maps it, with its present size. See millrace/hosts/remote/commands.h."""
         command = {"do": "map", "storage": self.number, "copies": copies}
         return command | {"process": os.getpid(), "descriptor": self._descriptor}
 

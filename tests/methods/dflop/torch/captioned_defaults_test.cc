@@ -2,7 +2,7 @@
 
 #include <filesystem>
 
-#include "tests/train/listed_defaults.h"
+#include "tests/runtime/train/listed_defaults.h"
 
 namespace millrace {
 namespace {

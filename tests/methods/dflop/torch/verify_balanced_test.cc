@@ -4,7 +4,7 @@
 #include <memory>
 #include <utility>
 
-#include "tests/verify/small_runs.h"
+#include "tests/tools/verify/small_runs.h"
 
 namespace millrace {
 namespace {

@@ -1,7 +1,7 @@
 #include <gtest/gtest.h>
 
-#include "millrace/config/parse.h"
-#include "millrace/train/prepare/model_memory.h"
+#include "millrace/planning/config/parse.h"
+#include "millrace/runtime/train/prepare/model_memory.h"
 
 namespace millrace {
 namespace {

@@ -1,11 +1,11 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-#include "millrace/config/load.h"
 #include "millrace/methods/gnn/graph_layout.h"
 #include "millrace/methods/gnn/torch/prepare/graph_config.h"
-#include "millrace/train/prepare/core_choice.h"
-#include "millrace/train/prepare/core_sharing.h"
+#include "millrace/planning/config/load.h"
+#include "millrace/runtime/train/prepare/core_choice.h"
+#include "millrace/runtime/train/prepare/core_sharing.h"
 
 namespace millrace {
 namespace {

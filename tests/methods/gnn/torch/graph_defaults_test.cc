@@ -5,7 +5,7 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/scratch_folder.h"
-#include "tests/train/listed_defaults.h"
+#include "tests/runtime/train/listed_defaults.h"
 
 namespace millrace {
 namespace {

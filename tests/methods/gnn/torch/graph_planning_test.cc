@@ -8,10 +8,10 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/checkpoint/resume.h"
-#include "millrace/config/load.h"
 #include "millrace/methods/gnn/graph_load.h"
-#include "millrace/train/state/identity.h"
+#include "millrace/planning/config/load.h"
+#include "millrace/runtime/checkpoint/resume.h"
+#include "millrace/runtime/train/state/identity.h"
 
 namespace millrace {
 namespace {

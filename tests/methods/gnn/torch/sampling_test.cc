@@ -12,11 +12,11 @@
 
 #include "millrace/api/saved_run.h"
 #include "millrace/api/trainer.h"
-#include "millrace/config/parse.h"
 #include "millrace/methods/gnn/torch/runtime/graph_mode.h"
-#include "millrace/train/loop/training_loop.h"
+#include "millrace/planning/config/parse.h"
+#include "millrace/runtime/train/loop/training_loop.h"
+#include "tests/runtime/train/train_testing.h"
 #include "tests/support/torch/tiny.h"
-#include "tests/train/train_testing.h"
 #if __has_include(<gloo/context.h>)
 #include "tests/comm/joined/joined_testing.h"
 #endif

@@ -8,7 +8,7 @@
 
 #include "millrace/methods/gnn/communities.h"
 #include "tests/base/caught.h"
-#include "tests/train/broadcast_world.h"
+#include "tests/runtime/train/broadcast_world.h"
 
 namespace millrace {
 namespace {

@@ -6,12 +6,12 @@
 #include <vector>
 
 #include "millrace/methods/gnn/torch/verify/graph_oracle.h"
-#include "millrace/train/session.h"
-#include "millrace/verify/comparison.h"
-#include "millrace/verify/internal/oracle_parts.h"
-#include "millrace/verify/recorded_run.h"
-#include "millrace/verify/verify.h"
-#include "tests/verify/small_runs.h"
+#include "millrace/runtime/train/session.h"
+#include "millrace/tools/verify/comparison.h"
+#include "millrace/tools/verify/internal/oracle_parts.h"
+#include "millrace/tools/verify/recorded_run.h"
+#include "millrace/tools/verify/verify.h"
+#include "tests/tools/verify/small_runs.h"
 
 namespace millrace {
 namespace {

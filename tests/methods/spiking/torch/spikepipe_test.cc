@@ -1,7 +1,7 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
-#include "tests/verify/small_runs.h"
+#include "tests/tools/verify/small_runs.h"
 
 namespace millrace {
 namespace {

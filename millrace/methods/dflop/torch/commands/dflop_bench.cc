@@ -12,12 +12,12 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/text.h"
-#include "millrace/bench/bench.h"
-#include "millrace/config/load.h"
 #include "millrace/methods/dflop/balancing.h"
 #include "millrace/methods/dflop/size_profile.h"
 #include "millrace/methods/dflop/torch/balanced_feed.h"
-#include "millrace/profiler/profile_model.h"
+#include "millrace/planning/config/load.h"
+#include "millrace/runtime/profiler/profile_model.h"
+#include "millrace/tools/bench/bench.h"
 
 namespace millrace::bench {
 namespace {

@@ -11,13 +11,13 @@
 #include "millrace/base/clock.h"
 #include "millrace/base/counted.h"
 #include "millrace/base/text.h"
-#include "millrace/bench/bench.h"
-#include "millrace/config/load.h"
+#include "millrace/comm/transport/pause.h"
 #include "millrace/methods/gnn/sampling/placement.h"
 #include "millrace/methods/gnn/sampling/subgraph_loader.h"
 #include "millrace/methods/gnn/torch/prepare/graph_config.h"
 #include "millrace/methods/gnn/torch/runtime/graph_mode.h"
-#include "millrace/transport/pause.h"
+#include "millrace/planning/config/load.h"
+#include "millrace/tools/bench/bench.h"
 
 namespace millrace::bench {
 namespace {

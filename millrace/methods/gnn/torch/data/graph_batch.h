@@ -5,7 +5,7 @@
 
 #include <span>
 
-#include "millrace/gnn/graph.h"
+#include "millrace/core/gnn/graph.h"
 #include "millrace/model/model.h"
 
 namespace millrace {

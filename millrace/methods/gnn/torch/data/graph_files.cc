@@ -6,11 +6,11 @@
 
 #include "millrace/base/paths.h"
 #include "millrace/base/text.h"
-#include "millrace/data/internal/data_path.h"
 #include "millrace/methods/gnn/arrays.h"
 #include "millrace/methods/gnn/files.h"
 #include "millrace/methods/gnn/torch/data/graph_dataset.h"
 #include "millrace/methods/gnn/torch/data/random_split.h"
+#include "millrace/tools/readers/internal/data_path.h"
 
 namespace millrace {
 namespace {

@@ -5,7 +5,7 @@
 
 #include "millrace/core/run_config.h"
 #include "millrace/model/batch.h"
-#include "millrace/train/workload.h"
+#include "millrace/runtime/train/workload.h"
 
 namespace millrace {
 

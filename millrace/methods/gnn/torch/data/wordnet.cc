@@ -1,9 +1,9 @@
 // WordNet's synsets as a graph for node classification; see methods/gnn/wordnet.h.
 #include "millrace/methods/gnn/wordnet.h"
 
-#include "millrace/data/internal/data_path.h"
 #include "millrace/methods/gnn/torch/data/graph_dataset.h"
 #include "millrace/methods/gnn/torch/data/random_split.h"
+#include "millrace/tools/readers/internal/data_path.h"
 
 namespace millrace {
 

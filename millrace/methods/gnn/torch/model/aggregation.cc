@@ -7,8 +7,8 @@
 #include <iterator>
 
 #include "millrace/base/heap.h"
-#include "millrace/kernels/aggregation.h"
 #include "millrace/model/internal/native.h"
+#include "millrace/model/kernels/aggregation.h"
 #include "millrace/model/ops/cpu/matmul.h"
 
 namespace millrace::internal {

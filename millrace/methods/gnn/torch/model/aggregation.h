@@ -5,7 +5,7 @@
 
 #include <vector>
 
-#include "millrace/gnn/block.h"
+#include "millrace/core/gnn/block.h"
 
 namespace millrace::internal {
 

@@ -8,8 +8,8 @@
 #include <type_traits>
 #include <vector>
 
-#include "millrace/kernels/philox.h"
 #include "millrace/model/internal/native.h"
+#include "millrace/model/kernels/philox.h"
 #include "millrace/model/ops/cpu/matmul.h"
 
 namespace millrace::internal {

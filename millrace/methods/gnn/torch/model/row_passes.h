@@ -8,7 +8,7 @@
 #include <span>
 
 #include "millrace/base/random.h"
-#include "millrace/gnn/block.h"
+#include "millrace/core/gnn/block.h"
 
 namespace millrace::internal {
 

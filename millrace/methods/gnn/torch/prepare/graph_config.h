@@ -2,7 +2,7 @@
 #pragma once
 
 #include "millrace/core/run_config.h"
-#include "millrace/train/workload.h"
+#include "millrace/runtime/train/workload.h"
 
 namespace millrace {
 

@@ -14,7 +14,7 @@
 #include "millrace/methods/gnn/graph_layout.h"
 #include "millrace/methods/gnn/graph_load.h"
 #include "millrace/methods/gnn/torch/prepare/shared_division.h"
-#include "millrace/planner/memory/fit.h"
+#include "millrace/planning/planner/memory/fit.h"
 
 namespace millrace::internal {
 namespace {

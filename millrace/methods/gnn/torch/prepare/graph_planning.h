@@ -7,8 +7,8 @@
 
 #include "millrace/methods/gnn/graph_load.h"
 #include "millrace/methods/gnn/layout.h"
-#include "millrace/train/prepare.h"
-#include "millrace/train/prepare/hooks.h"
+#include "millrace/runtime/train/prepare.h"
+#include "millrace/runtime/train/prepare/hooks.h"
 
 namespace millrace::internal {
 

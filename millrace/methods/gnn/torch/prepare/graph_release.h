@@ -2,7 +2,7 @@
 #pragma once
 
 #include "millrace/comm/world.h"
-#include "millrace/train/prepare.h"
+#include "millrace/runtime/train/prepare.h"
 
 namespace millrace {
 

@@ -9,7 +9,7 @@
 #include "millrace/methods/gnn/torch/prepare/graph_config.h"
 #include "millrace/methods/gnn/torch/prepare/graph_planning.h"
 #include "millrace/methods/gnn/torch/prepare/graph_release.h"
-#include "millrace/train/prepare/hooks.h"
+#include "millrace/runtime/train/prepare/hooks.h"
 
 namespace millrace {
 namespace {

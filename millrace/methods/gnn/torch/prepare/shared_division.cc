@@ -7,7 +7,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/comm/world_collectives.h"
-#include "millrace/train/coordination.h"
+#include "millrace/runtime/train/coordination.h"
 
 namespace millrace::internal {
 

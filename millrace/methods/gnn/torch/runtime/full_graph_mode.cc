@@ -13,9 +13,9 @@
 #include "millrace/methods/gnn/torch/runtime/graph_mode.h"
 #include "millrace/methods/gnn/torch/runtime/halo_exchange.h"
 #include "millrace/methods/gnn/torch/runtime/partition_feed.h"
-#include "millrace/schedule/lower.h"
-#include "millrace/train/between_processes.h"
-#include "millrace/train/session/evaluator.h"
+#include "millrace/planning/schedule/lower.h"
+#include "millrace/runtime/train/between_processes.h"
+#include "millrace/runtime/train/session/evaluator.h"
 
 namespace millrace {
 namespace {

@@ -6,7 +6,7 @@
 #include "millrace/comm/world_collectives.h"
 #include "millrace/methods/gnn/torch/data/graph_dataset.h"
 #include "millrace/methods/gnn/torch/runtime/partition_feed.h"
-#include "millrace/train/coordination.h"
+#include "millrace/runtime/train/coordination.h"
 
 namespace millrace {
 namespace {

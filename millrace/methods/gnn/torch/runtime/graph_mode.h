@@ -12,7 +12,7 @@
 #include "millrace/comm/world.h"
 #include "millrace/core/graph_config.h"
 #include "millrace/methods/gnn/layout.h"
-#include "millrace/train/session/data_mode.h"
+#include "millrace/runtime/train/session/data_mode.h"
 
 namespace millrace {
 

@@ -17,7 +17,7 @@
 #include "millrace/methods/gnn/torch/runtime/graph_mode.h"
 #include "millrace/methods/gnn/torch/runtime/sampled_feed.h"
 #include "millrace/methods/gnn/torch/runtime/shard_service.h"
-#include "millrace/train/session/evaluator.h"
+#include "millrace/runtime/train/session/evaluator.h"
 
 namespace millrace {
 namespace {

@@ -10,8 +10,8 @@
 
 #include "millrace/base/host_name.h"
 #include "millrace/comm/world_collectives.h"
-#include "millrace/train/between_processes.h"
-#include "millrace/train/coordination.h"
+#include "millrace/runtime/train/between_processes.h"
+#include "millrace/runtime/train/coordination.h"
 
 namespace millrace {
 namespace {

@@ -10,10 +10,10 @@
 #include "millrace/methods/gnn/sampling/sampler.h"
 #include "millrace/methods/gnn/torch/prepare/graph_planning.h"
 #include "millrace/methods/gnn/torch/verify/graph_oracle.h"
-#include "millrace/verify/hooks.h"
-#include "millrace/verify/internal/oracle_parts.h"
-#include "millrace/verify/internal/verified_run.h"
-#include "millrace/verify/oracle.h"
+#include "millrace/tools/verify/hooks.h"
+#include "millrace/tools/verify/internal/oracle_parts.h"
+#include "millrace/tools/verify/internal/verified_run.h"
+#include "millrace/tools/verify/oracle.h"
 
 namespace millrace {
 namespace internal {
