@@ -32,7 +32,6 @@ millrace_fuzzed(core -O1
   millrace/core/action.cc millrace/core/checkpoint.cc millrace/core/cluster.cc millrace/core/limits.cc
   millrace/core/pipedream_graph.cc millrace/core/plan*.cc millrace/core/profile.cc
   millrace/core/schedule.cc millrace/core/kernel_choices.cc millrace/core/layer_split.cc)
-millrace_fuzzed(tune -O0 millrace/tune/record.cc)
 millrace_fuzzed(schedule -O1
   millrace/planning/schedule/language/*.cc millrace/planning/schedule/validate.cc millrace/planning/schedule/internal/places.cc
   millrace/planning/schedule/internal/list_schedule.cc)

@@ -1,6 +1,7 @@
 """Gives all tests fixed costs, and long ones more time than the timeout of pyproject.toml."""
 
 import os
+import subprocess
 
 import pytest
 
@@ -13,6 +14,12 @@ os.environ.setdefault("MILLRACE_TEST_FIXED_COSTS", "1")
 def measured_costs(monkeypatch):
     """For tests of profiling, prediction and the benchmarks: plans are made from measured times."""
     monkeypatch.delenv("MILLRACE_TEST_FIXED_COSTS")
+
+
+@pytest.fixture(scope="session")
+def has_methods():
+    """False in a build with MILLRACE_METHODS=OFF."""
+    return "flexflow" in subprocess.check_output([os.environ["MILLRACE"], "list", "planners"], text=True)
 
 
 def pytest_collection_modifyitems(items):

@@ -86,9 +86,6 @@ std::vector<OutputFile> list_command_files(const Options& options, InputFiles& i
       return {OutputFile{options.simulate.trace},
               drawing_file(options.simulate.draw.empty() ? "" : options.simulate.output,
                            options.simulate.draw)};
-    case Command::kReplay:
-      inputs.run(options.replay.dir);
-      return {OutputFile{options.replay.trace}};
     case Command::kTrain:
       add_config(inputs, options.train.run.config, all_settings(options.train))
           .file(options.train.profile);
@@ -100,9 +97,6 @@ std::vector<OutputFile> list_command_files(const Options& options, InputFiles& i
           .file(options.profile.from);
       inputs.file(options.profile.predict).run(options.profile.observe_run);
       return {OutputFile{options.profile.output}};
-    case Command::kTune:
-      add_config(inputs, options.tune.run.config, options.tune.run.set);
-      return {OutputFile{options.tune.output}};
     case Command::kOfMethod:
       return options.method.args->list_files(inputs);
     case Command::kDoctor:

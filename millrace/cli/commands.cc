@@ -120,8 +120,6 @@ int run_without_torch(const Options& options, Output& output) {
       return run_import(options.profile, output);
     case Command::kReport:
       return run_report(options.report, output);
-    case Command::kReplay:
-      return run_replay(options.replay, output);
     case Command::kStatus:
       return run_status(output);
     default:

@@ -14,7 +14,6 @@ int run_search(const ScheduleArgs& args, Output& output);  // schedule --name au
 int run_simulate(const SimulateArgs& args, Output& output);
 int run_import(const ProfileArgs& args, Output& output);  // profile --from
 int run_report(const ReportArgs& args, Output& output);
-int run_replay(const ReplayArgs& args, Output& output);
 int run_status(Output& output);
 
 inline constexpr const char* kSearchName = "auto";

@@ -43,9 +43,6 @@ void check_input(const Options& options) {
     case Command::kProfile:
       millrace::read_run_config(options.profile.run.config, options.profile.run.set);
       break;
-    case Command::kTune:
-      millrace::read_run_config(options.tune.run.config, options.tune.run.set);
-      break;
     case Command::kEval:
       check_run_exists(options.eval.dir);
       break;

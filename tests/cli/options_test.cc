@@ -17,7 +17,7 @@ using ::testing::StartsWith;
 
 const std::vector<std::string> kCommands = {"list",  "plan",   "schedule", "simulate", "report",
                                             "train", "verify", "profile",  "eval",     "doctor",
-                                            "bench", "export", "predict",  "tune",     "run"};
+                                            "bench", "export", "predict",  "run"};
 
 std::vector<std::string> commands_with_methods() {
   std::vector<std::string> names = kCommands;

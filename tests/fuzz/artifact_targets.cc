@@ -8,21 +8,11 @@
 #include "millrace/core/pipedream_graph.h"
 #include "millrace/core/plan.h"
 #include "millrace/core/profile.h"
-#include "millrace/tune/features.h"
-#include "millrace/tune/record.h"
+#include "tests/fuzz/round_trip.h"
 #include "tests/fuzz/target.h"
 
 namespace millrace::testing {
 namespace {
-
-template <typename Artifact>
-void check_round_trip(const Artifact& artifact, Artifact (*read)(const Document&)) {
-  try {
-    MILLRACE_CHECK(read({"copy.json", to_value(artifact)}) == artifact);
-  } catch (const Error& error) {
-    throw Error(ErrorCode::kInternal, std::string("the copy differs: ") + error.what());
-  }
-}
 
 // The files of that name in the released run folders, without layout.
 std::vector<std::string> released_files(const std::string& name) {
@@ -93,26 +83,6 @@ std::vector<std::string> plan_seeds() {
   return seeds;
 }
 
-void parse_tuning_record(const std::string& input) {
-  const tune::TuningRecord record = tune::tuning_record_from(parse_json(input, "tuning.json"));
-  check_round_trip(record, tune::tuning_record_from);
-  const tune::RegisterFile registers = tune::register_file(kernels::InstructionSet::kAvx2);
-  for (const float feature : tune::schedule_features(record.task, record.best.knobs, registers)) {
-    MILLRACE_CHECK(std::isfinite(feature));
-  }
-}
-
-std::vector<std::string> tuning_record_seeds() {
-  std::vector<std::string> seeds;
-  for (const KernelTask& task :
-       {KernelTask{TunedOperator::kMatmul, {8, 16, 32}},
-        KernelTask{TunedOperator::kConvForward, {2, 3, 4, 8, 3, 1, 1, 1, 8, 3, 1, 1, 1, 1}}}) {
-    const tune::Trial trial{tune::default_knobs(task), 0.5};
-    seeds.push_back(to_json(to_value(tune::TuningRecord{task, {trial}, trial, 1, 1, true}), -1));
-  }
-  return seeds;
-}
-
 void parse_manifest(const std::string& input) {
   check_round_trip(manifest_from(parse_json(input, "manifest.json")), manifest_from);
 }
@@ -144,7 +114,6 @@ std::vector<FuzzTarget> artifact_targets() {
           {"profile", parse_profile, [] { return released_files("profile.json"); }},
           {"cluster", parse_cluster, cluster_seeds},
           {"plan", parse_plan, plan_seeds, {R"("idle_ranks":[1],)"}},
-          {"tuning_record", parse_tuning_record, tuning_record_seeds},
           {"manifest", parse_manifest, manifest_seeds}};
 }
 

@@ -32,7 +32,7 @@ left_out=(
   '^launch\..*_multiproc_test'  # start aarch64 programs without the emulator, as those labelled `cli` do
   '^kernels\.InstructionSets\.(EndAtAvx2|ArePortable)'  # do so too; they test a variable that is read only on x86-64
   'ACompilerThatIsMissing'  # under qemu, posix_spawn does not report that a program is missing
-  '^tune\.Search\.(EachTries|TransferGuides)'  # need XGBoost
+  '^methods\.Search\.(EachTries|TransferGuides)'  # need XGBoost
   'LargeFilesEndInReasonableTime|RunAsLoweredForAnyNumberOfSteps'  # emulation exceeds their time limits
 )
 PATH=$PWD/build/aarch64/compiler:$PATH ctest --test-dir build/aarch64 --parallel "$(nproc)" --no-tests=error \

@@ -22,7 +22,6 @@ def inputs(in_empty_folder):
         (f"{SIMULATE} --draw svg -o", "p.json"),
         ("schedule plan.json -o", "plan.json"),
         ("profile --from t.csv -o", "t.csv"),
-        ("replay run --trace", "run/profile.json"),
     ],
 )
 def test_no_name_of_an_input_is_overwritten(command, name):

@@ -95,7 +95,7 @@ def test_a_quantized_run_keeps_the_originals_and_resumes_only_in_its_format():
 
 
 @only_with_full
-def test_the_command_line_runs_a_quantized_folder():
+def test_the_command_line_runs_a_quantized_folder(has_methods):
     def make():
         return nn.Sequential(nn.Flatten(), nn.Linear(36, 40).requires_grad_(False), nn.Linear(40, 3))
 
@@ -110,7 +110,7 @@ def test_the_command_line_runs_a_quantized_folder():
         "train run.toml --run-dir run",
         "eval run",
         "verify run.toml",
-        "profile run.toml --kernels",
+        "profile run.toml --kernels" if has_methods else "profile run.toml",
         "export run --out out.safetensors",
     ):
         subprocess.run([os.environ["MILLRACE"], *command.split()], check=True, timeout=120)

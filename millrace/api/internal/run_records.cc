@@ -15,8 +15,8 @@
 #include "millrace/core/report/comparisons.h"
 #include "millrace/core/report/run_folder.h"
 #include "millrace/core/report/short_run.h"
+#include "millrace/planning/config/command_hooks.h"
 #include "millrace/planning/config/parse.h"
-#include "millrace/replay/undisturbed.h"
 #include "millrace/runtime/train/coordination.h"
 
 namespace millrace::internal {
@@ -30,7 +30,12 @@ constexpr double kReportedDifference = 0.2;
 // 0 if the trace does not allow the estimate, which is no reason to fail a finished run.
 double contention_free_step_s(const ResolvedRun& run, const Trace& measured) {
   try {
-    return undisturbed_step_s(measured, run.plan.rule, &run.cluster);
+    for (const CommandHooks& hooks : command_hooks()) {
+      if (hooks.contention_free_step_s != nullptr) {
+        return hooks.contention_free_step_s(measured, run.plan.rule, &run.cluster);
+      }
+    }
+    return 0;
   } catch (const Error&) {
     return 0;
   }

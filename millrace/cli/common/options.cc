@@ -108,7 +108,6 @@ bool needs_torch(const Options& options) {
     case Command::kPredict:
     case Command::kDoctor:
     case Command::kBench:
-    case Command::kTune:
       return true;
     case Command::kNone:
     case Command::kList:
@@ -116,7 +115,6 @@ bool needs_torch(const Options& options) {
     case Command::kSchedule:
     case Command::kSimulate:
     case Command::kReport:
-    case Command::kReplay:
     case Command::kRun:
     case Command::kStatus:
       return false;

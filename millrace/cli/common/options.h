@@ -87,13 +87,6 @@ struct ReportArgs {
   std::string draw;  // svg, html: a picture of the lanes too
 };
 
-struct ReplayArgs {
-  std::string dir;
-  std::vector<std::string> set;  // --set: what-if questions, see replay/what_if.h
-  bool optimize = false;         // --optimize: proposals with what they would gain
-  std::string trace;             // --trace out.json: of the replay, with what was set
-};
-
 struct TrainArgs {
   RunArgs run;
   std::optional<int> workers;  // -n
@@ -137,14 +130,6 @@ struct ProfileArgs {
   std::string observe_run;         // --observe-run: a run's folder, whose stages refine it
   bool kernels = false;            // --kernels: primitives in place of layers
   std::string output = "profile.json";  // with `kernels`, by default kernels.json
-};
-
-struct TuneArgs {
-  RunArgs run;
-  int64_t trials = 192;      // per task
-  bool compare = false;      // the searches with each other, in place of tuning
-  std::string output;        // -o plan.json
-  bool precompiled = false;  // generates no code
 };
 
 struct EvalArgs {
@@ -201,7 +186,6 @@ enum class Command {
   kSchedule,
   kSimulate,
   kReport,
-  kReplay,
   kTrain,
   kVerify,
   kCompare,
@@ -211,7 +195,6 @@ enum class Command {
   kBench,
   kExport,
   kPredict,
-  kTune,
   kRun,
   kStatus,
   kOfMethod
@@ -226,7 +209,6 @@ struct Options {
   ScheduleArgs schedule;
   SimulateArgs simulate;
   ReportArgs report;
-  ReplayArgs replay;
   TrainArgs train;
   VerifyArgs verify;
   CompareArgs compare;
@@ -237,7 +219,6 @@ struct Options {
   BenchArgs bench;
   ExportArgs export_weights;
   PredictArgs predict;
-  TuneArgs tune;
   ScriptArgs script;
   MethodCall method;
 };

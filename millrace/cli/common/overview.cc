@@ -39,8 +39,7 @@ std::vector<OverviewSection> builtin_sections() {
             {"simulate", "predict step time, bubble fraction and memory"}}},
           {"Measure this machine",
            {{"doctor", "show backends and devices; --measure writes a cluster file"},
-            {"profile", "measure the time and memory of each layer of a model"},
-            {"tune", "search for faster matrix product and convolution schedules"}}},
+            {"profile", "measure the time and memory of each layer of a model"}}},
           {"Train and analyze",
            {{"train", "profile, plan and train a model"},
             {"run", "run a Python script with workers on several hosts"},
@@ -51,7 +50,6 @@ std::vector<OverviewSection> builtin_sections() {
             {"predict", "run a trained model on new files"},
             {"export", "write a checkpoint's weights as a PyTorch state dict"},
             {"report", "rebuild the HTML report of a run"},
-            {"replay", "find a run's critical path and estimate the effect of changes"},
             {"bench", "run a benchmark"}}}};
 }
 

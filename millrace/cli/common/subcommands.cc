@@ -42,12 +42,6 @@ void add_memory(Subcommand& command, MemoryArgs& memory) {
   add_optimizer_buffers(command, memory.optimizer_buffers);
 }
 
-void add_run(Subcommand& command, RunArgs& run, bool required = true) {
-  command.positional("RUN", run.config, "run configuration (TOML file)", required)
-      .texts("--set", run.set, "TABLE.KEY=VALUE", "override one configuration key; may be repeated")
-      .flag("--fresh", run.fresh, "ignore cached measurements and measure again");
-}
-
 void add_predict_benchmark(Subcommand& command, PredictArgs& args) {
   command
       .flag("--benchmark", args.benchmark,
@@ -169,6 +163,12 @@ BenchHelp bench_help() {
 
 }  // namespace
 
+void add_run(Subcommand& command, RunArgs& run, bool required) {
+  command.positional("RUN", run.config, "run configuration (TOML file)", required)
+      .texts("--set", run.set, "TABLE.KEY=VALUE", "override one configuration key; may be repeated")
+      .flag("--fresh", run.fresh, "ignore cached measurements and measure again");
+}
+
 void add_launch(Subcommand& command, LaunchOptions& launch) {
   command
       .count("--processes", launch.processes,
@@ -196,10 +196,10 @@ Subcommands::Subcommands(CommandParser& parser, Options& options)
   add_list();
   add_plan();
   add_schedule_and_simulate();
-  add_report_and_replay();
+  add_report();
   add_training();
   add_script();
-  add_profile_and_tune();
+  add_profile();
   add_saved_run_commands();
   add_doctor();
   add_bench();
@@ -232,9 +232,6 @@ void Subcommands::check_and_complete(const Subcommand& command) {
   }
   if (options_.command == Command::kExport && command.given("FILE") && command.given("--out")) {
     throw command.refusal("FILE and --out both name the output file; give one");
-  }
-  if (options_.tune.compare && !options_.tune.output.empty()) {
-    throw command.refusal("--compare and --output exclude each other; give one");
   }
   if (options_.command == Command::kPredict && options_.predict.files.empty()) {
     throw command.refusal("FILE is missing");
@@ -348,27 +345,12 @@ void Subcommands::add_schedule_and_simulate() {
   add_boundary_codec(simulate_command, simulate.boundary_codec);
 }
 
-void Subcommands::add_report_and_replay() {
+void Subcommands::add_report() {
   add(Command::kReport, "report", "Rebuild the HTML report of a run",
       "millrace report runs/fashion_mnist")
       .positional("DIR", options_.report.dir, "run directory")
       .text("--draw", options_.report.draw, "FORM",
             "svg or html: also write timeline.svg or timeline.html to the run directory");
-
-  add(Command::kReplay, "replay",
-      "Replay a run's trace to find its critical path and estimate the effect of changes",
-      "millrace replay runs/fashion_mnist --set link.bandwidth=x2\n  "
-      "millrace replay runs/fashion_mnist --optimize")
-      .positional("DIR", options_.replay.dir, "run directory")
-      .texts("--set", options_.replay.set, "KEY=VALUE",
-             "what-if change; may be repeated. KEY is link, message, reduce or linkA-B with "
-             ".bandwidth or .latency, or device, rankN or stageN with .speed. VALUE is a factor "
-             "(x2), bytes per second or seconds")
-      .flag("--optimize", options_.replay.optimize,
-            "suggest gradient fusion, partitioning, operator fusion and activation checkpointing "
-            "(recompute)")
-      .text("--trace", options_.replay.trace, "FILE",
-            "write the replayed trace to this file, with every --set applied");
 }
 
 void Subcommands::add_training() {
@@ -458,7 +440,7 @@ void Subcommands::add_script() {
       "millrace status");
 }
 
-void Subcommands::add_profile_and_tune() {
+void Subcommands::add_profile() {
   Subcommand& profile =
       add(Command::kProfile, "profile", "Measure the time and memory of each layer of a model",
           "millrace profile examples/fashion_mnist.toml -o profile.json\n  "
@@ -480,18 +462,6 @@ void Subcommands::add_profile_and_tune() {
       .flag("--kernels", options_.profile.kernels,
             "profile a step's kernels instead of layers and suggest fixes; writes kernels.json")
       .text("-o,--output", options_.profile.output, "FILE", "output file");
-
-  Subcommand& tune =
-      add(Command::kTune, "tune", "Search for faster matrix product and convolution schedules",
-          "millrace tune examples/fashion_mnist.toml");
-  add_run(tune, options_.tune.run);
-  tune.count("--trials", options_.tune.trials, "schedules to measure per operator and shape")
-      .flag("--compare", options_.tune.compare,
-            "compare the search with random and genetic search; caches no schedule")
-      .flag("--precompiled", options_.tune.precompiled,
-            "tune only the precompiled kernels, which is quicker and needs no C++ compiler")
-      .text("-o,--output", options_.tune.output, "FILE",
-            "also write the run's plan with the tuned schedules");
 }
 
 void Subcommands::add_saved_run_commands() {

@@ -11,6 +11,7 @@
 namespace millrace::cli {
 
 // Groups of flags that methods' commands share.
+void add_run(Subcommand& command, RunArgs& run, bool required = true);
 void add_launch(Subcommand& command, LaunchOptions& launch);
 void add_optimizer_buffers(Subcommand& command, int& buffers);
 
@@ -30,10 +31,10 @@ class Subcommands {
   void add_list();
   void add_plan();
   void add_schedule_and_simulate();
-  void add_report_and_replay();
+  void add_report();
   void add_training();
   void add_script();
-  void add_profile_and_tune();
+  void add_profile();
   void add_saved_run_commands();
   void add_doctor();
   void add_bench();

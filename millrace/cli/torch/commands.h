@@ -10,7 +10,6 @@ int run_train(const TrainArgs& args, Output& output);
 int run_verify(const VerifyArgs& args, Output& output);
 int run_compare_until(const RunArgs& run, const UntilArgs& args, Output& output);
 int run_profile(const ProfileArgs& args, Output& output);
-int run_tune(const TuneArgs& args, Output& output);
 int run_eval(const EvalArgs& args, Output& output);
 int run_export(const ExportArgs& args, Output& output);
 int run_predict(const PredictArgs& args, Output& output);

@@ -2,17 +2,17 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <map>
 
 #include "millrace/base/counted.h"
 #include "millrace/base/cuda.h"
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/torch/commands.h"
-#include "millrace/cli/torch/profile_predictor.h"
+#include "millrace/cli/torch/profile_modes.h"
 #include "millrace/core/report/flops_text.h"
 #include "millrace/core/report/progress.h"
 #include "millrace/planning/config/load.h"
-#include "millrace/runtime/profiler/kernel_table.h"
 #include "millrace/runtime/profiler/measure_cluster.h"
 #include "millrace/runtime/profiler/profile_model.h"
 #include "millrace/runtime/train/prepare/hooks.h"
@@ -74,41 +74,16 @@ int layers_of(const ProfileArgs& args, const RunConfig& config, const Workload& 
   return 0;
 }
 
-int kernels_of(const ProfileArgs& args, const RunConfig& config, const Workload& workload,
-               int64_t samples, Output& output) {
-  const Callback progress = print_progress(output);
-  KernelRequest request;
-  request.model = &workload.model;
-  request.dataset = workload.data.train.get();
-  request.samples = samples;
-  request.make_batch = profiled_batch_maker(config, workload);
-  request.microbatches = config.parallel.microbatches;
-  request.busy_ranks = config.parallel.workers;
-  request.train = config.train;
-  request.machine = machine_name();
-  const std::string what =
-      fmt::format("recording {} at {} x {} samples, {}", workload.model.name, request.microbatches,
-                  request.samples, counted(request.busy_ranks, "busy worker"));
-  request.progress = [&](double fraction) { progress.on_progress(what, fraction); };
-  const KernelProfile profile = profile_kernels(request);
-  output.end_progress();
-  write_file_atomically(args.output, to_json(to_value(profile)) + "\n");
-  output.document(to_value(profile));
-  output.text(kernel_table(profile));
-  output.text(fmt::format("written to {}\n", args.output));
-  return 0;
-}
-
-ProfilePredictor* profile_predictor() {
-  const std::vector<ProfilePredictor*> predictors = {
-#define PROFILE_PREDICTOR(symbol) symbol,
+ProfileMode* find_profile_mode(const std::string& flag) {
+  const std::map<std::string, ProfileMode*> modes = {
+#define PROFILE_MODE(name, symbol) {name, symbol},
 #include "millrace/methods/registered.def"
-#undef PROFILE_PREDICTOR
+#undef PROFILE_MODE
   };
-  if (predictors.empty()) {
-    throw Error(ErrorCode::kUnsupported, "--predict needs a build with MILLRACE_METHODS=ON");
+  if (!modes.contains(flag)) {
+    throw Error(ErrorCode::kUnsupported, flag + " needs a build with MILLRACE_METHODS=ON");
   }
-  return predictors.front();
+  return modes.at(flag);
 }
 
 // A full batch is profiled on a bounded sample of its rows unless --samples asks for more.
@@ -152,7 +127,7 @@ int run_profile(const ProfileArgs& args, Output& output) {
                 fmt::format("--samples {}: expected at least 1", samples));
   }
   if (!args.predict.empty()) {
-    return profile_predictor()(args, config, workload, samples, output);
+    return find_profile_mode("--predict")(args, config, workload, samples, output);
   }
   const auto warn = [&output](const std::string& text) {
     output.warning("warning: " + text + "\n");
@@ -160,7 +135,7 @@ int run_profile(const ProfileArgs& args, Output& output) {
   workload.model.tuning.schedules =
       cached_schedules(config, workload.model, default_cache_dir(), warn);
   load_generated_kernels(workload.model, default_cache_dir(), warn);
-  return args.kernels ? kernels_of(args, config, workload, samples, output)
+  return args.kernels ? find_profile_mode("--kernels")(args, config, workload, samples, output)
                       : layers_of(args, config, workload, samples, output);
 }
 

@@ -37,8 +37,6 @@ int run_with_torch(const cli::Options& options, Output& output) {
                  : run_compare_until(options.compare.run, options.until, output);
     case Command::kProfile:
       return run_profile(options.profile, output);
-    case Command::kTune:
-      return run_tune(options.tune, output);
     case Command::kEval:
       return run_eval(options.eval, output);
     case Command::kExport:

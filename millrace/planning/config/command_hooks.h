@@ -7,9 +7,11 @@
 #include <string>
 #include <vector>
 
+#include "millrace/core/cluster.h"
 #include "millrace/core/plan.h"
 #include "millrace/core/profile.h"
 #include "millrace/core/run_config.h"
+#include "millrace/core/trace.h"
 
 namespace millrace {
 
@@ -32,6 +34,10 @@ struct CommandHooks {
   // What `millrace compare` runs in place of schedules. `list` is its --schedules.
   std::vector<RunVariant> (*variants)(const RunConfig& config, const std::string& list) = nullptr;
   const char* variants_help = "";
+  // Estimates a measured step's time on machines without other load. Returns 0 or throws if it
+  // cannot.
+  double (*contention_free_step_s)(const Trace& measured, const std::string& rule,
+                                   const Cluster* cluster) = nullptr;
 };
 
 // In the order of methods.def.

@@ -6,7 +6,7 @@
 #include <cmath>
 
 #include "millrace/base/text.h"
-#include "millrace/replay/undisturbed.h"
+#include "millrace/methods/replay/undisturbed.h"
 #include "millrace/runtime/train/session.h"
 #include "millrace/tools/bench/bench.h"
 

@@ -17,7 +17,7 @@ MAX_TRACE_EVENTS = 100_000
         pytest.param(2, 40, ["parallel.schedule=pipedream"], id="pipedream"),
     ],
 )
-def test_the_trace_holds_the_first_and_the_last_steps(millrace, processes, epochs, settings):
+def test_the_trace_holds_the_first_and_the_last_steps(millrace, has_methods, processes, epochs, settings):
     settings = [*settings, f"train.epochs={epochs}", "train.checkpoint_every_epochs=0"]
     millrace("train", "run.toml", "--run-dir=run", f"--processes={processes}", settings=settings)
     steps = 100 * epochs
@@ -41,8 +41,9 @@ def test_the_trace_holds_the_first_and_the_last_steps(millrace, processes, epoch
     shown = re.search(r'"measured":\{"view":\d+,"first_step":(\d+)', Path("run/report.html").read_text())
     assert steps - last < int(shown[1]) < steps
 
-    replay = json.loads(millrace("replay", "run", "--json"))
-    assert replay["updates"] == last
-    assert f"the last {last:,} of {steps:,} steps" in replay["notes"][-1]
-    assert not any("only one end" in note for note in replay["notes"])
-    assert 0 < replay["replayed_step_s"] < trace["window_s"]
+    if has_methods:
+        replay = json.loads(millrace("replay", "run", "--json"))
+        assert replay["updates"] == last
+        assert f"the last {last:,} of {steps:,} steps" in replay["notes"][-1]
+        assert not any("only one end" in note for note in replay["notes"])
+        assert 0 < replay["replayed_step_s"] < trace["window_s"]

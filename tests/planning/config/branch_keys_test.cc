@@ -5,6 +5,7 @@
 
 #include "millrace/planning/config/load.h"
 #include "tests/base/caught.h"
+#include "tests/support/needs_methods.h"
 
 namespace millrace {
 namespace {
@@ -14,6 +15,7 @@ RunConfig parareal_example_with(const std::vector<std::string>& settings) {
 }
 
 TEST(BranchKeys, ThePlannerImpliesItsSchedule) {
+  MILLRACE_NEEDS_METHODS();
   const RunConfig config = parareal_example_with({});
   EXPECT_EQ(config.parallel.schedule, "branches");
   EXPECT_EQ(checked_config(config, WorkloadSource::kConfig).parallel, config.parallel);
@@ -21,12 +23,14 @@ TEST(BranchKeys, ThePlannerImpliesItsSchedule) {
 }
 
 TEST(BranchKeys, AConfigurationBuiltInCodeNeedsNoSchedule) {
+  MILLRACE_NEEDS_METHODS();
   RunConfig config = parareal_example_with({"parallel.plan=data-parallel"});
   config.parallel.plan = "branches";
   EXPECT_EQ(checked_config(config, WorkloadSource::kConfig).parallel.schedule, "branches");
 }
 
 TEST(BranchKeys, AContradictionNamesItsKey) {
+  MILLRACE_NEEDS_METHODS();
   const auto rejected_key = [](const std::vector<std::string>& settings) {
     return caught([&] { parareal_example_with(settings); }).key().value_or("");
   };

@@ -12,7 +12,7 @@
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
 #include "millrace/cli/torch/commands.h"
-#include "millrace/cli/torch/profile_predictor.h"
+#include "millrace/cli/torch/profile_modes.h"
 #include "millrace/core/report/run_folder.h"
 #include "millrace/methods/accept/device_fit.h"
 #include "millrace/methods/accept/latency_model.h"

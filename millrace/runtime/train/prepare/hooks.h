@@ -70,6 +70,14 @@ struct PreparationHooks {
   // For data whose microbatches differ in cost. Not called if a profile was given.
   MeasuredLoad (*measure_load)(const ResolvedRun& run, const ProbeSamples& probe) = nullptr;
   const PlanningMode* (*planning_mode)(const RunConfig& config) = nullptr;
+
+  // The hooks of cached_schedules() and load_generated_kernels(), whose results may differ between
+  // processes. See prepare/kernel_choice.h.
+  KernelSchedules (*cached_schedules)(const Model& model, const std::string& cache_dir,
+                                      const std::function<void(const std::string&)>& warn) =
+      nullptr;
+  int64_t (*load_kernels)(const Model& model, const std::string& cache_dir,
+                          const std::function<void(const std::string&)>& warn) = nullptr;
 };
 
 const std::vector<PreparationHooks>& preparation_hooks();

@@ -2,18 +2,14 @@
 
 #include <fmt/format.h>
 
-#include <utility>
-
-#include "millrace/base/environment.h"
 #include "millrace/comm/world_collectives.h"
 #include "millrace/model/kernels/kernel.h"
 #include "millrace/model/ops/cpu/product_choice.h"
 #include "millrace/runtime/train/coordination.h"
+#include "millrace/runtime/train/prepare/hooks.h"
 
 namespace millrace {
 namespace {
-
-std::string own_instruction_set() { return kernels::name_of(kernels::instruction_sets().back()); }
 
 KernelChoices kernels_of_process_0(ResolvedRun& job, const Model& model,
                                    const PrepareOptions& options) {
@@ -67,20 +63,17 @@ bool records_kernels(const RunConfig& config, const Model& model) {
   return config.train.device == "cpu" && !config.emulates_model() && model.dtype() == at::kFloat;
 }
 
-tune::TuningCache tuning_cache(const std::string& cache_dir,
-                               std::function<void(const std::string&)> warn) {
-  return {cache_dir, processor_name(), own_instruction_set(), std::move(warn)};
-}
-
-tune::CodeCache code_cache(const std::string& cache_dir) { return {cache_dir, processor_name()}; }
+std::string own_instruction_set() { return kernels::name_of(kernels::instruction_sets().back()); }
 
 KernelSchedules cached_schedules(const RunConfig& config, const Model& model,
                                  const std::string& cache_dir,
-                                 std::function<void(const std::string&)> warn) {
-  if (cache_dir.empty() || !records_kernels(config, model)) {
-    return {};
+                                 const std::function<void(const std::string&)>& warn) {
+  for (const PreparationHooks& hooks : preparation_hooks()) {
+    if (hooks.cached_schedules != nullptr && !cache_dir.empty() && records_kernels(config, model)) {
+      return hooks.cached_schedules(model, cache_dir, warn);
+    }
   }
-  return tuning_cache(cache_dir, std::move(warn)).used_schedules(model.name);
+  return {};
 }
 
 int64_t load_generated_kernels(const Model& model, const std::string& cache_dir,
@@ -88,18 +81,11 @@ int64_t load_generated_kernels(const Model& model, const std::string& cache_dir,
   if (cache_dir.empty() || model.tuning.schedules.empty()) {
     return 0;
   }
-  // cached_schedules() warns of damaged records.
-  const tune::TuningCache cache = tuning_cache(cache_dir, [](const std::string& /*warning*/) {});
-  const tune::LoadedWinners loaded =
-      tune::load_winners(code_cache(cache_dir), cache.records(model.name), model.tuning.schedules);
-  if (!loaded.failures.empty()) {
-    warn(fmt::format(
-        "{} of {} generated kernels were not loaded ({}); precompiled ones give the same results, "
-        "and `millrace tune` compiles them again",
-        loaded.failures.size(), std::ssize(loaded.failures) + loaded.count,
-        loaded.failures.front()));
+  int64_t count = 0;
+  for (const PreparationHooks& hooks : preparation_hooks()) {
+    count += hooks.load_kernels != nullptr ? hooks.load_kernels(model, cache_dir, warn) : 0;
   }
-  return loaded.count;
+  return count;
 }
 
 std::optional<KernelChoices> choose_kernels(ResolvedRun& job, Model& model,

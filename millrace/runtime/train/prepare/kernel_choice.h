@@ -7,23 +7,19 @@
 #include <string>
 
 #include "millrace/runtime/train/prepare.h"
-#include "millrace/tune/cache.h"
-#include "millrace/tune/code_cache.h"
 
 namespace millrace {
 
 // Whether the model computes in float32 on the CPU, so that its plan records kernels.
 bool records_kernels(const RunConfig& config, const Model& model);
 
-// Of this processor and instruction set. `cache_dir` is not empty.
-tune::TuningCache tuning_cache(const std::string& cache_dir,
-                               std::function<void(const std::string&)> warn);
-tune::CodeCache code_cache(const std::string& cache_dir);
+// The name of the widest instruction set that the kernels use on this processor.
+std::string own_instruction_set();
 
 // What a new run takes from the cache; nothing if `cache_dir` is empty.
 KernelSchedules cached_schedules(const RunConfig& config, const Model& model,
                                  const std::string& cache_dir,
-                                 std::function<void(const std::string&)> warn);
+                                 const std::function<void(const std::string&)>& warn);
 
 // Loads the generated code that this user's cache holds for the model's schedules, and returns how
 // many kernels that is. It compiles nothing.

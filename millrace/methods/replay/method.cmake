@@ -1,0 +1,1 @@
+set(SETUP *.cc internal/*.cc)

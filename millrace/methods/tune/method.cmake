@@ -1,0 +1,2 @@
+set(SETUP tune_args.cc)
+set(FUZZED record.cc)
