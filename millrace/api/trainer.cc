@@ -50,6 +50,9 @@ EvalEvent unless_interrupted(const std::optional<EvalEvent>& event) {
 
 // The model has only a name. Also makes `config` that of this model.
 std::shared_ptr<Workload> external_workload(RunConfig& config, const ExternalModel& external) {
+  if (!external.step || !external.state) {
+    throw Error(ErrorCode::kInvalidArgument, "an ExternalModel needs both `step` and `state`");
+  }
   auto workload = std::make_shared<Workload>();
   workload->model.name = external.name;
   workload->streamed = true;
@@ -122,7 +125,7 @@ Trainer::Trainer(const RunConfig& config, ExternalModel model, TrainerOptions op
   RunConfig own = config;
   std::shared_ptr<Workload> workload = external_workload(own, model);
   impl_ = std::make_unique<Impl>(std::move(own), std::move(workload), std::move(options));
-  set_external_model(std::move(model));
+  impl_->control().external = std::move(model);
 }
 
 Trainer::~Trainer() = default;
@@ -372,9 +375,15 @@ void Trainer::replace_model(const RunConfig& config, Model model, const Batch& e
 }
 
 void Trainer::replace_model(const RunConfig& config, ExternalModel model) {
+  const auto lock = impl_->lock_outside_callbacks("replace_model");
+  if (!impl_->streamed()) {
+    throw Error(ErrorCode::kInvalidArgument,
+                "replace_model() needs a trainer that was given an example batch");
+  }
   RunConfig own = config;
   const std::shared_ptr<Workload> workload = external_workload(own, model);
-  set_external_model(std::move(model));
+  impl_->control().external = std::move(model);
+  impl_->control().update = nullptr;
   impl_->guarded([&] { impl_->replace_model(own, workload, {}); });
 }
 
@@ -398,16 +407,6 @@ void Trainer::set_training_graphs(const std::string& manifest, const StateDict& 
   });
   impl_->collective(call,
                     [&] { impl_->loop().active().set_training_graphs(manifest, call.tensors); });
-}
-
-void Trainer::set_external_model(ExternalModel model) {
-  const auto lock = impl_->lock_outside_callbacks("set_external_model");
-  if (!model.step || !model.state || !impl_->streamed()) {
-    throw Error(
-        ErrorCode::kInvalidArgument,
-        "set_external_model() needs both functions, and a trainer that was given an example batch");
-  }
-  impl_->control().external = std::move(model);
 }
 
 void Trainer::set_user_state(std::function<std::string()> text,

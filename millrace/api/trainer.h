@@ -97,7 +97,8 @@ class Trainer {
   // Trains on the batches and streams that later calls pass. `example` is what is profiled.
   Trainer(const RunConfig& config, Model model, const Batch& example, TrainerOptions options = {});
   // The caller makes the steps, in a single process. Nothing is profiled or planned, and batches
-  // may be empty. load_state() only marks the caller's state as changed.
+  // may be empty. load_state() only marks the caller's state as changed. The caller evaluates,
+  // predicts and exports by itself.
   Trainer(const RunConfig& config, ExternalModel model, TrainerOptions options);
   ~Trainer();  // calls close() and ignores its errors
   Trainer(Trainer&&) noexcept;
@@ -202,18 +203,14 @@ class Trainer {
   // trainer that was given an example. The number of workers stays.
   void replace_model(const RunConfig& config, Model model, const Batch& example,
                      const StateDict& optimizer_state = {});
-  // Continues at the same position, with steps that the caller makes. Process 0 calls this, and
-  // the others call close().
+  // Continues at the same position, with steps that the caller makes, also in place of
+  // set_update()'s. Process 0 calls this, and the others call close().
   void replace_model(const RunConfig& config, ExternalModel model);
   // Gives a converted model its graphs for evaluation or prediction (docs/model-folder.md).
   void set_graphs(const std::string& manifest, const StateDict& tensors);
   // Later steps run these graphs, on the same weights and plan. Their layers must have the names,
   // parameters and buffers of the model's. Not from a callback of fit(), which has read ahead.
   void set_training_graphs(const std::string& manifest, const StateDict& tensors);
-  // Has the effect of the constructor that takes an ExternalModel, if it is called before planning.
-  // Otherwise the next replace_model() acts as its overload. The trainer's own model does not run:
-  // the caller evaluates, predicts and exports by itself, and evaluation events have the loss NaN.
-  void set_external_model(ExternalModel model);
 
   // Process 0 calls `text` and then `tensors` for every checkpoint, and `text` again after the
   // callbacks of that step.

@@ -35,7 +35,7 @@ TEST_F(TrainerState, ACustomUpdateEqualsTheBuiltinOne) {
   }
 }
 
-TEST_F(TrainerState, ACustomUpdateLastsUntilAnExternalModelTakesOverWithAWarning) {
+TEST_F(TrainerState, ACustomUpdateLastsUntilAnExternalModelTakesOver) {
   const RunConfig config = config_of({"workers=1"});
   Trainer trainer(config, classifier(), labelled(0));
   int updates = 0;
@@ -43,12 +43,10 @@ TEST_F(TrainerState, ACustomUpdateLastsUntilAnExternalModelTakesOverWithAWarning
     ++updates;
     return StateDict();
   });
-  trainer.set_external_model({[](double) { return StepEvent(); }, [] { return StateDict(); }});
   trainer.step(labelled(0));
   EXPECT_EQ(updates, 1);
-  ::testing::internal::CaptureStderr();
-  trainer.replace_model(config, classifier(), labelled(0));
-  EXPECT_THAT(::testing::internal::GetCapturedStderr(), HasSubstr("set_update() is no longer"));
+  trainer.replace_model(
+      config, ExternalModel{[](double) { return StepEvent(); }, [] { return StateDict(); }});
   trainer.step(labelled(1));
   EXPECT_EQ(updates, 1);
 }
@@ -67,8 +65,7 @@ TEST_F(TrainerState, AnExternalModelTrainsAndResumesWithoutAProfile) {
                                },
                                "classifier"};
 
-  Trainer adapted(config, classifier(), labelled(0), {.run_dir = folder.path("run")});
-  adapted.set_external_model(external);
+  Trainer adapted(config, external, {.run_dir = folder.path("run")});
   EXPECT_EQ(fit_steps(adapted, 3).steps, 3);
   adapted.close();
   EXPECT_FALSE(std::filesystem::exists(folder.path("run/profile.json")));

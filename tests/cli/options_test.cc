@@ -162,8 +162,8 @@ TEST(OptionsTest, TheOtherSubcommandsTakeTheirs) {
   const Parsed doctor = parsed({"doctor", "--measure", "--workers", "3"});
   EXPECT_TRUE(doctor.options.doctor.measure);
   EXPECT_EQ(doctor.options.doctor.workers, 3);
-  const Parsed bench = parsed({"bench", "throughput", "--model", "mlp", "--repeats", "3"});
-  EXPECT_EQ(bench.options.bench.what, "throughput");
+  const Parsed bench = parsed({"bench", "rule-overhead", "--model", "mlp", "--repeats", "3"});
+  EXPECT_EQ(bench.options.bench.what, "rule-overhead");
   EXPECT_THAT(bench.options.bench.models, ElementsAre("mlp"));
   EXPECT_EQ(bench.options.bench.repeats, 3);
   const Parsed latency =

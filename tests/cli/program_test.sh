@@ -74,8 +74,8 @@ started() {
 unset OMP_NUM_THREADS OPENBLAS_NUM_THREADS MKL_NUM_THREADS OMP_WAIT_POLICY
 seen=$(started "$work/millrace" train tests/cli/data/run.toml --set train.epochs=2)
 [[ $seen == "1 1 1 passive: train tests/cli/data/run.toml --set train.epochs=2" ]] || fail "$seen"
-seen=$(OMP_NUM_THREADS=3 OMP_WAIT_POLICY=active started "$work/millrace" bench overhead)
-[[ $seen == "3 1 1 active: bench overhead" ]] || fail "what the user set was lost: $seen"
+seen=$(OMP_NUM_THREADS=3 OMP_WAIT_POLICY=active started "$work/millrace" bench lstm)
+[[ $seen == "3 1 1 active: bench lstm" ]] || fail "what the user set was lost: $seen"
 
 # Several processes: each knows its place, what the others print has their name, and the first that
 # ends badly ends all with one line.

@@ -402,12 +402,6 @@ void Trainer::Impl::agree_on_batch() {
 
 // `continues`: the run is under way, so neither its folder nor a checkpoint is read.
 internal::PreparedRun Trainer::Impl::set_up(const StateDict& optimizer_state, bool continues) {
-  if (control_.external && std::exchange(control_.update, nullptr)) {
-    // It goes to stderr, because a trainer need not have a callback for notes.
-    fmt::print(stderr,
-               "millrace: the function of set_update() is no longer called, because an external "
-               "model updates its own weights; call it from ExternalModel::step\n");
-  }
   return (control_.external ? internal::set_up_unplanned_run : internal::set_up_run)(
       {.config = config_,
        .workload = workload_,

@@ -125,8 +125,7 @@ void check_profile(const Subcommand& command, const ProfileArgs& args) {
 
 // The help of the arguments of `bench` that name benchmarks.
 struct BenchHelp {
-  std::string what =
-      "throughput, overhead, prediction, emulation, rules, rule-overhead, loading, lstm";
+  std::string what = "emulation, rules, rule-overhead, lstm";
   std::string run = "run configuration for rules, rule-overhead";
   std::string set;
 };
@@ -527,7 +526,7 @@ void Subcommands::add_doctor() {
 void Subcommands::add_bench() {
   const BenchHelp help = bench_help();
   add(Command::kBench, "bench", "Run a benchmark and report medians of alternating runs",
-      "millrace bench overhead")
+      "millrace bench rule-overhead --model mlp")
       .positional("WHAT", options_.bench.what, help.what)
       .positional("RUN", options_.bench.config, help.run, false)
       .texts("--set", options_.bench.set, "TABLE.KEY=VALUE", help.set)
@@ -535,7 +534,8 @@ void Subcommands::add_bench() {
              "for rules and rule-overhead: a rule and its options (for rules, also lr); may be "
              "repeated; default: all")
       .texts("--model", options_.bench.models, "NAME",
-             "model to run; may be repeated; default: lenet and mlp. For latency: model to "
+             "for rule-overhead: model to run; may be repeated; default: lenet and mlp. For "
+             "latency: model to "
              "partition by predicted times; default: none")
       .text("--backend,--engine", options_.bench.engine, "NAME",
             "for collectives: communication backend, gloo or mpi")

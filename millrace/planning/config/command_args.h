@@ -26,8 +26,7 @@ struct BenchArgs {
   std::string config;               // run.toml, for those that take one
   std::vector<std::string> set;     // settings over it, or the benchmark's own keys
   std::vector<std::string> rules;   // rules: "NAME" or "NAME:KEY=VALUE,..."; default all
-  std::vector<std::string> models;  // throughput and prediction, default lenet and mlp; latency,
-                                    // default none
+  std::vector<std::string> models;  // rule-overhead, default lenet and mlp; latency, default none
   std::string engine = "gloo";      // collectives: what joins the two processes
   int layers = 1000;                // latency: how many to measure
   int64_t seed = 1;                 // latency: which ones are drawn

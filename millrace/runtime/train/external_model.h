@@ -17,7 +17,7 @@ struct ExternalModel {
   std::function<StepEvent(double lr_scale)> step;
   // The tensors for a checkpoint. When it resumes, the caller loads them itself.
   std::function<StateDict()> state;
-  std::string name{};  // in checkpoints; set_external_model() keeps that of the trainer's model
+  std::string name{};  // in checkpoints
 };
 
 }  // namespace millrace

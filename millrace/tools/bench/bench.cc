@@ -24,13 +24,9 @@ struct BenchPart {
 };
 
 std::vector<BenchPart> bench_parts() {
-  std::vector<BenchPart> parts = {{"throughput", bench_throughput},
-                                  {"overhead", bench_overhead},
-                                  {"prediction", bench_prediction},
-                                  {"emulation", bench_emulation},
+  std::vector<BenchPart> parts = {{"emulation", bench_emulation},
                                   {"rules", bench_rules},
                                   {"rule-overhead", bench_rule_overhead},
-                                  {"loading", bench_loading},
                                   {"lstm", bench_lstm},
                                   // Its second process keeps silent.
                                   {"collectives", bench_collectives, false}};
@@ -49,8 +45,7 @@ std::vector<BenchPart> bench_parts() {
 
 }  // namespace
 
-RunConfig bench_config(const std::string& model, int workers, const std::string& planner,
-                       const std::string& schedule, int stages) {
+RunConfig bench_config(const std::string& model) {
   RunConfig config;
   config.name = "bench";
   config.model.name = model;
@@ -60,14 +55,10 @@ RunConfig bench_config(const std::string& model, int workers, const std::string&
   config.data.name = "synthetic";
   config.data.options.set("samples", Value::of(4096));
   config.data.options.set("test_samples", Value::of(128));
-  config.parallel.workers = workers;
+  config.parallel.workers = 1;
   config.parallel.threads = 1;  // a worker stands for one core
-  config.parallel.plan = planner;
-  config.parallel.schedule = schedule;
-  if (stages > 1) {
-    config.parallel.stages = stages;
-    config.parallel.replicas = {1};
-  }
+  config.parallel.plan = "data-parallel";
+  config.parallel.schedule = "1f1b";
   config.train.batch = 128;
   config.train.lr = 0.01;
   config.train.momentum = 0.9;

@@ -19,18 +19,13 @@ int run_compare(const CompareArgs& args, Output& output);
 
 // run.toml of a benchmark: synthetic data of Fashion-MNIST's shape, batch 128, SGD with momentum.
 // `model` is "lenet", "mlp" (width 2048) or "resnet18".
-RunConfig bench_config(const std::string& model, int workers, const std::string& planner,
-                       const std::string& schedule, int stages);
+RunConfig bench_config(const std::string& model);
 
-void bench_throughput(const BenchArgs& args, Output& output, Value& answer);
-void bench_overhead(const BenchArgs& args, Output& output, Value& answer);
-void bench_prediction(const BenchArgs& args, Output& output, Value& answer);
 // As one of two processes, see main.cc of `millrace`.
 void bench_collectives(const BenchArgs& args, Output& output, Value& answer);
 void bench_rules(const BenchArgs& args, Output& output, Value& answer);
 void bench_rule_overhead(const BenchArgs& args, Output& output, Value& answer);
 void bench_emulation(const BenchArgs& args, Output& output, Value& answer);
-void bench_loading(const BenchArgs& args, Output& output, Value& answer);
 void bench_lstm(const BenchArgs& args, Output& output, Value& answer);
 
 }  // namespace millrace::bench

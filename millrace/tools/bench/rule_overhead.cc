@@ -230,7 +230,7 @@ void bench_rule_overhead(const BenchArgs& args, Output& output, Value& answer) {
       args.models.empty() ? std::vector<std::string>{"lenet", "mlp"} : args.models;
   for (const std::string& model : models) {
     if (args.config.empty()) {
-      bench_config_of(bench_config(model, 1, "pipedream", "1f1b", 1), args, output, rows);
+      bench_config_of(bench_config(model), args, output, rows);
     }
   }
   output.text(

@@ -17,7 +17,7 @@ constexpr int64_t kSamples = 32;
 
 // Their data and, where the full size would take minutes, a small width.
 RunConfig config_of(const std::string& model) {
-  RunConfig config = bench_config(model, 1, "data-parallel", "1f1b", 1);
+  RunConfig config = bench_config(model);
   if (model == "resnet18") {
     config.model.options.set("width", Value::of(16));
   }
