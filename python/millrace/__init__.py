@@ -3,20 +3,21 @@
 import importlib
 from typing import TYPE_CHECKING
 
-from . import _build, _installation
+from . import _build
+from ._api.train import train
 from ._errors import Error
-from ._events import Event
-from ._plan import Plan
-from ._train import train
+from ._reports.events import Event
+from ._reports.plan import Plan
+from ._system import installation
 
 if TYPE_CHECKING:
+    from ._api.explain import explain
+    from ._api.pretrained import load_pretrained
+    from ._api.trainer import Trainer
     from ._convert import convert
     from ._convert.weights.quantization import dequantize
-    from ._explain import explain
     from ._parallel import Explanation, parallelize, release
-    from ._pretrained import load_pretrained
-    from ._trainer import Trainer
-    from ._verify import Verification
+    from ._reports.verification import Verification
 
 __all__ = [
     "Error",
@@ -38,13 +39,13 @@ __all__ = [
 
 __version__: str = _build.VERSION
 
-cmake_prefix_path: str = str(_installation.PREFIX)
+cmake_prefix_path: str = str(installation.PREFIX)
 """Add this to ``CMAKE_PREFIX_PATH``, and ``find_package(millrace)`` defines ``millrace::millrace``."""
 
 # These import torch, which the `millrace` command must not wait for.
-_MODULE_OF = {"Trainer": "._trainer", "Verification": "._verify", "convert": "._convert"}
+_MODULE_OF = {"Trainer": "._api.trainer", "Verification": "._reports.verification", "convert": "._convert"}
 _MODULE_OF |= dict.fromkeys(["Explanation", "parallelize", "release"], "._parallel")
-_MODULE_OF |= {"explain": "._explain", "load_pretrained": "._pretrained"}
+_MODULE_OF |= {"explain": "._api.explain", "load_pretrained": "._api.pretrained"}
 _MODULE_OF["dequantize"] = "._convert.weights.quantization"
 
 if not TYPE_CHECKING:

@@ -3,11 +3,11 @@
 import os
 import sys
 
-from . import _installation
+from ._system import installation
 
 
 def main() -> None:
-    os.execve(_installation.PROGRAM, ["millrace", *sys.argv[1:]], _installation.program_environment())
+    os.execve(installation.PROGRAM, ["millrace", *sys.argv[1:]], installation.program_environment())
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ from typing import Protocol, TypeVar
 
 from torch import Tensor
 
-from ._formats import Place
+from ._formats.documents import Place
 
 _T = TypeVar("_T")
 

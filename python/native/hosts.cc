@@ -1,4 +1,5 @@
-// The script's place among its workers, which python/millrace/_hosts.py gets from the supervisor.
+// The script's place among its workers, which python/millrace/_launch/hosts.py gets from the
+// supervisor.
 #include <string>
 
 #include "millrace/comm/launch/job_status.h"

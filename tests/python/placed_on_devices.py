@@ -23,8 +23,8 @@ from torch.testing import assert_close
 from torch.utils.checkpoint import checkpoint
 
 import millrace
-from millrace import _self_test
 from millrace._parallel.workers import replanner
+from millrace._self_test import checks
 
 gpus = mock_device if mock_device.is_loaded() else simulated_gpus
 GPUS = [f"{gpus.NAME}:{index}" for index in range(2)]
@@ -403,7 +403,7 @@ def dropout_under_checkpoints():
 
 @scenario(SLOW)
 def self_test():
-    assert "3 stages" in _self_test._CHECKS["parallelize-devices"](torch.device(gpus.NAME))
+    assert "3 stages" in checks._CHECKS["parallelize-devices"](torch.device(gpus.NAME))
 
 
 def llama():

@@ -13,7 +13,7 @@ from torchrun import TORCHRUN
 from training import DATA_PARALLEL, TWO_STAGES, assert_same_weights, mlp, points, sgd, train_eagerly
 
 import millrace
-from millrace._devices import moved
+from millrace._script.devices import moved
 from millrace._training.data.data import Batches
 
 DEVICE = f"{mock_device.NAME}:0"

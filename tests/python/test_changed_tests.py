@@ -17,7 +17,7 @@ def selected(*paths):
 
 
 def test_a_python_change_builds_and_runs_no_cpp_test():
-    pattern, targets = SCRIPT["selection"](["python/millrace/_config.py"])
+    pattern, targets = SCRIPT["selection"](["python/millrace/_script/config.py"])
     assert [name for name in NAMES if re.search(pattern, name)] == NAMES[4:7]
     assert targets == ["millrace_test_helpers"]
 
@@ -26,6 +26,7 @@ def test_a_cpp_change_selects_the_folders_that_depend_on_it():
     folders, targets = selected("millrace/planning/planner/plan_run.cc")
     assert folders == {"planner", "train", "python", "docs", "methods"}
     assert "millrace_planner_test" in targets and "millrace_sim_test" not in targets
+    assert "train" in selected("millrace/tools/readers/synthetic.cc")[0]
     assert {"base", "sim"} <= selected("millrace/base/text.h")[0]
 
 

@@ -15,8 +15,9 @@ from torch.utils import _pytree as pytree
 from training import eager_loss, flat, sgd
 
 import millrace
-from millrace import _native, _self_test
+from millrace import _native
 from millrace._convert import convert_training, eager_step
+from millrace._self_test import checks
 
 SAMPLES, LENGTH, BLOCKS, STEPS = 4, 64, 2, 2
 ATTENTION = "aten::_scaled_dot_product_efficient_attention"
@@ -176,7 +177,7 @@ def train_with_dropout(steps, recompute="none", precision="full", **options):
 
 
 def repeat_dropout():
-    _self_test._check_dropout(torch.device(backend().NAME, 0))
+    checks._check_dropout(torch.device(backend().NAME, 0))
     train_with_dropout(2, precision="bf16")
     train_with_dropout(2, run_dir="stopped")
     resumed = train_with_dropout(2, run_dir="stopped", resume="auto")

@@ -35,12 +35,13 @@ def main():
     import torch
 
     import millrace
-    from millrace import _native, _processes
+    from millrace import _native
+    from millrace._launch import processes
 
     def threads():
         return {int(path.name) for path in Path("/proc/self/task").iterdir()}
 
-    children = _processes.LocalProcesses(2, _processes.Follower)
+    children = processes.LocalProcesses(2, processes.Follower)
     found = {"child": sorted(os.sched_getaffinity(children._children[1][0].pid))}
     children.stop()
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))

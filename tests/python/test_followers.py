@@ -6,8 +6,9 @@ import time
 
 import pytest
 
-from millrace import Error, _processes
-from millrace._processes import Follower, LocalProcesses
+from millrace import Error
+from millrace._launch import processes
+from millrace._launch.processes import Follower, LocalProcesses
 
 TIMEOUT_S = 120
 
@@ -52,7 +53,7 @@ def test_followers_keep_their_state_and_outlive_an_error(followers):
 
 def test_without_a_timeout_only_a_stopped_or_endless_follower_is_late(followers, monkeypatch):
     first, _ = ask(followers, Adder.pid)
-    monkeypatch.setattr(_processes, "DEFAULT_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(processes, "DEFAULT_TIMEOUT_S", 0.05)
     followers.ask(Adder.compute, 0.3)
     assert followers.replies(None) == [None, None]
     os.kill(first, signal.SIGSTOP)
@@ -62,7 +63,7 @@ def test_without_a_timeout_only_a_stopped_or_endless_follower_is_late(followers,
         followers.replies(None)
     os.kill(first, signal.SIGCONT)
     assert followers.replies(TIMEOUT_S)[0] == first
-    monkeypatch.setattr(_processes, "_LONGEST_WAIT_S", 0.1)
+    monkeypatch.setattr(processes, "_LONGEST_WAIT_S", 0.1)
     with pytest.raises(Error, match="process 1 has not answered"):
         followers.replies(None)
 

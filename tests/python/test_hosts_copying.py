@@ -11,7 +11,8 @@ from launching import fake_ssh, hide_millrace_from, write_program  # noqa: F401
 from training import only_with_full
 
 import millrace
-from millrace import _hosts, _installation
+from millrace._launch import hosts
+from millrace._system import installation
 
 pytestmark = pytest.mark.usefixtures("fake_ssh")
 
@@ -33,13 +34,13 @@ def test_the_worker_is_copied_once_and_a_damaged_file_again(capfd):
         r"ssh://bare has no matching Millrace, so \d+.* MB .* are copied", capfd.readouterr().err
     )
 
-    _hosts.start(HOSTS).stop()
+    hosts.start(HOSTS).stop()
     assert "cop" not in capfd.readouterr().err
 
     (library,) = (each for each in cache.rglob("libc10.so") if not each.is_symlink())
     whole = library.read_bytes()
     library.write_bytes(bytes(len(whole)))
-    _hosts.start(HOSTS).stop()
+    hosts.start(HOSTS).stop()
     assert library.read_bytes() == whole
     assert f"so {len(whole) / 1e6:.1f} MB" in capfd.readouterr().err
 
@@ -48,7 +49,7 @@ def test_an_interrupted_copy_leaves_nothing_to_run():
     cache = hide_millrace_from("bare")
     write_program("bare.bin/head", "#!/bin/sh\nexec /usr/bin/head -c 999\n")
     with pytest.raises(millrace.Error, match=r"on ssh://bare \(the checksum of millrace-torch is wrong\)"):
-        _hosts.start(HOSTS)
+        hosts.start(HOSTS)
     assert not [each for each in cache.rglob("*") if not each.is_dir()]
 
 
@@ -66,7 +67,7 @@ def test_a_host_that_cannot_run_it_gets_one_line(program, answer, reason):
     with pytest.raises(
         millrace.Error, match=f"^[^\n]*cannot be copied there: {reason}.*; install Millrace.*$"
     ):
-        _hosts.start(HOSTS)
+        hosts.start(HOSTS)
     assert not cache.exists()
 
 
@@ -77,7 +78,7 @@ def test_nothing_is_copied_to_a_host_that_cannot_connect_back():
         millrace.Error,
         match=r"ssh://bare: it cannot reach port \d+ .* 127.0.0.1 \(No route to host\).*MASTER_ADDR",
     ):
-        _hosts.start(HOSTS)
+        hosts.start(HOSTS)
     assert not [each for each in cache.rglob("*") if not each.is_dir()]
 
 
@@ -89,7 +90,7 @@ def needed_glibc(file):
 
 @only_with_full
 def test_a_host_with_an_older_glibc_uses_its_own_cpp_runtime(monkeypatch):
-    package = Path(_installation.PROGRAM).parents[1]
+    package = Path(installation.PROGRAM).parents[1]
     own = [
         package / "bin/millrace-torch",
         package / "lib/libmillrace.so",
@@ -105,7 +106,7 @@ def test_a_host_with_an_older_glibc_uses_its_own_cpp_runtime(monkeypatch):
     monkeypatch.setenv("LD_LIBRARY_PATH", str(Path("runtime").resolve()), prepend=":")
     cache = hide_millrace_from("bare")
     write_program("bare.bin/getconf", f"#!/bin/sh\necho glibc {oldest[0]}.{oldest[1]}\n")
-    _hosts.start(HOSTS).stop()
+    hosts.start(HOSTS).stop()
     copied = {each.name for each in cache.rglob("*.so*")}
     assert "libc10.so" in copied and not copied & {"libstdc++.so.6", "libgcc_s.so.1"}
 
@@ -113,5 +114,5 @@ def test_a_host_with_an_older_glibc_uses_its_own_cpp_runtime(monkeypatch):
 def test_a_key_forbids_copying():
     cache = hide_millrace_from("bare")
     with pytest.raises(millrace.Error, match="Millrace was not found on ssh://bare"):
-        _hosts.start(["localhost", "ssh://bare copy=no"])
+        hosts.start(["localhost", "ssh://bare copy=no"])
     assert not cache.exists()

@@ -12,8 +12,10 @@ from parallelizing import assert_same_script
 from training import only_with_full
 
 import millrace
-from millrace import _cache_folder, _mapped, _native
+from millrace import _native
 from millrace._convert import cache
+from millrace._system import cache_folder
+from millrace._tensors import mapped
 
 pytestmark = pytest.mark.usefixtures("isolated", "fleet")
 
@@ -35,7 +37,7 @@ def test_a_bad_cache_folder_is_reported_before_training_and_loses_nothing(fault,
         monkeypatch.setenv("MILLRACE_CACHE", folder.name)
     else:
         monkeypatch.setenv("MILLRACE_CACHE", str(Path("file/cache").absolute()))
-    for module in (_mapped, _cache_folder) if fault == "no disk at all" else ():
+    for module in (mapped, cache_folder) if fault == "no disk at all" else ():
         monkeypatch.setattr(module, "spare_folders", list)
 
     def script(wrap):
@@ -64,7 +66,7 @@ def test_loaded_state_leaves_the_scripts_memory_and_its_file(mmap):
             for weight, state in optimizer.state.items():
                 assert remote_sites([state["exp_avg"]]) == remote_sites([weight])
                 if remote_sites([weight]) and weight.dim() > 1:
-                    assert (kept := state["exp_avg"].held.copy) is None or _mapped.is_in_file(kept)
+                    assert (kept := state["exp_avg"].held.copy) is None or mapped.is_in_file(kept)
             assert str(Path("last.pt").resolve()) not in Path("/proc/self/maps").read_text()
             train_step(model, optimizer)
             torch.save(optimizer.state_dict(), "last.pt")
@@ -106,7 +108,7 @@ def test_conversions_count_towards_the_limit(monkeypatch):
         os.utime(file := cache._folder() / f"{name}.json", (file.stat().st_mtime - 100 + index,) * 2)
     assert cache.load(names[0])
     monkeypatch.setenv("MILLRACE_CACHE_BYTES", "2.5e3")
-    _cache_folder.trim_once.cache_clear()  # as in a new process
+    cache_folder.trim_once.cache_clear()  # as in a new process
     cache.store(names[3], {"text": ""})
     assert [bool(cache.load(name)) for name in names] == [True, False, True, True]
     monkeypatch.setenv("MILLRACE_CACHE_BYTES", "lots")

@@ -15,8 +15,9 @@ from test_run import children, has_ended, open_process
 from torch.optim import AdamW
 
 import millrace
-from millrace import _hosts, _installation
+from millrace._launch import hosts
 from millrace._parallel.routing.attachment import attachment_of
+from millrace._system import installation
 
 pytestmark = pytest.mark.usefixtures("fake_ssh")
 
@@ -25,7 +26,7 @@ pytestmark = pytest.mark.usefixtures("fake_ssh")
 def test_any_login_shell_starts_a_worker_with_the_cache_of_its_line(shell):
     folder = Path("it's!a\\\\b$HOME").absolute()
     Path("good.sh").write_text(f'exec setsid -w {shell} -c "$command"')
-    write_program(folder / "millrace", f'#!/bin/sh\nexec "{_installation.PROGRAM}" "$@"\n')
+    write_program(folder / "millrace", f'#!/bin/sh\nexec "{installation.PROGRAM}" "$@"\n')
     Path("hosts.txt").write_text(f"localhost\nssh://good program={folder}/millrace cache={folder}\n")
     words = ["--hosts", "hosts.txt", "--env", "MILLRACE_CACHE=/absent", "--json"]
     status, out, err = finish(start("doctor", *words))
@@ -39,10 +40,10 @@ def test_the_worker_is_copied_into_the_cache_of_its_line():
     with pytest.raises(
         millrace.Error, match=rf"{chosen} on .*quota exceeded\); write `ssh://bare cache=PATH`"
     ):
-        _hosts.start(["localhost", f"ssh://bare cache={chosen}"])
+        hosts.start(["localhost", f"ssh://bare cache={chosen}"])
     assert (chosen / "workers").is_dir() and not default.exists()
     with pytest.raises(millrace.Error, match="`localhost` is this machine; set MILLRACE_CACHE"):
-        _hosts.start([f"localhost cache={chosen}", "ssh://bare"])
+        hosts.start([f"localhost cache={chosen}", "ssh://bare"])
 
 
 @pytest.mark.skipif(not shutil.which("ssh"), reason="needs ssh")
@@ -54,7 +55,7 @@ def test_ssh_sends_probes_and_uses_no_terminal_whatever_its_configuration(monkey
     monkeypatch.setenv("PATH", str(Path("bin").absolute()), prepend=":")
     monkeypatch.delenv("MILLRACE_SSH")
     with pytest.raises(millrace.Error, match="cannot log in"):
-        _hosts.start(["ssh://good"])
+        hosts.start(["ssh://good"])
     settings = dict(line.split(" ", 1) for line in Path("settings").read_text().splitlines())
     assert settings["requesttty"] == "false" and "remotecommand" not in settings
     assert 0 < int(settings["serveraliveinterval"]) <= 60
@@ -93,5 +94,5 @@ def test_a_long_host_file_starts_a_few_dozen_logins_and_ends_at_the_first_failur
         '#!/bin/sh\necho "$3" >> logins\n[ "$3" = ssh://h31 ] || read -r line < never\nexit 255\n',
     )
     with pytest.raises(millrace.Error, match=r"^cannot log in to ssh://h31;"):
-        _hosts.start([f"ssh://h{number}" for number in range(1000)])
+        hosts.start([f"ssh://h{number}" for number in range(1000)])
     assert set(Path("logins").read_text().split()) <= {f"ssh://h{number}" for number in range(32)}

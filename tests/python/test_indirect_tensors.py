@@ -1,4 +1,4 @@
-"""Every tensor without memory of its own keeps the contract of millrace/_indirect.py."""
+"""Every tensor without memory of its own keeps the contract of millrace/_tensors/indirect.py."""
 
 import copy
 import ctypes
@@ -18,10 +18,10 @@ from torch.testing import assert_close
 import millrace
 from millrace._convert.weights.stored import open_safetensors
 from millrace._convert.weights.unread import UnreadTensor
-from millrace._indirect import IndirectTensor
 from millrace._parallel.calls.deferred import DeferredTensor
 from millrace._quantized import codes_of
 from millrace._remote import moves
+from millrace._tensors.indirect import IndirectTensor
 
 pytestmark = pytest.mark.usefixtures("isolated")
 

@@ -18,12 +18,12 @@ from parallelizing import STAGES, STRICT, Net, assert_same_script, mlp, randn
 from torch import nn
 
 import millrace
-from millrace import _exports
 from millrace._convert.calls.arguments import flatten
 from millrace._convert.capture.bytecode import names_in
 from millrace._convert.module.elsewhere import HeldElsewhere
 from millrace._parallel.ddp.call_site import comes_from_model
 from millrace._parallel.routing.changing_arguments import _by_name
+from millrace._tensors import exports
 
 pytestmark = pytest.mark.usefixtures("isolated")
 GAIN = 1.0
@@ -193,7 +193,7 @@ def test_the_search_for_arrays_finds_local_ones_and_keeps_nothing_alive():
     model = weakref.ref(holder[0])
     gc.disable()
     try:
-        assert any(each is array for each in list(_exports._arrays()))
+        assert any(each is array for each in list(exports._arrays()))
         holder.clear()
         assert model() is None
     finally:

@@ -19,12 +19,12 @@ from training import on_meta, sgd, train_eagerly
 from transformers.core_model_loading import PermuteForRope, WeightConverter
 
 import millrace
-from millrace import _mapped
 from millrace._convert.weights import formats, quantization, weight_names
 from millrace._convert.weights.stored import StoredTensor
 from millrace._convert.weights.unread import UnreadTensor, read_once
 from millrace._convert.weights.weights import Weights
 from millrace._quantized import codes_of
+from millrace._tensors import mapped
 
 pytestmark = pytest.mark.usefixtures("isolated")
 
@@ -280,9 +280,9 @@ def test_quantize_reads_no_unread_weight_into_memory(dtypes, monkeypatch):
 
 def test_other_processes_get_the_address_of_one_copy_of_the_codes():
     values = {"a": torch.randint(256, (3, 7001)).byte(), "b": torch.randint(256, (2, 5, 9000)).byte()}
-    codes = {name: _mapped.read_only_bytes([each], each.shape) for name, each in values.items()}
+    codes = {name: mapped.read_only_bytes([each], each.shape) for name, each in values.items()}
     weights = Weights()
     message = pickle.dumps(weights.portable(codes))
     assert len(message) < 1000
     assert weights.portable(codes) == pickle.loads(message)  # as after a restart
-    torch.testing.assert_close(_mapped.resolve(pickle.loads(message)), values)
+    torch.testing.assert_close(mapped.resolve(pickle.loads(message)), values)

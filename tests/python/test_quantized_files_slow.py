@@ -30,8 +30,8 @@ from test_quantized_files import assert_refused, random_model
 from training import sgd, train_eagerly
 
 import millrace
-from millrace._mapped import LEAST_BYTES
 from millrace._quantized import QuantizedTensor
+from millrace._tensors.mapped import LEAST_BYTES
 
 with pytest.MonkeyPatch.context() as patch:
     patch.setitem(sys.modules, "kernels", None)  # or this import would look for a kernel on the Hub

@@ -18,7 +18,8 @@ import torch
 from launching import fake_ssh, finish, start, write_program  # noqa: F401
 
 import millrace
-from millrace import _hosts, _installation
+from millrace._launch import hosts as _hosts
+from millrace._system import installation
 
 pytestmark = pytest.mark.usefixtures("fake_ssh")
 
@@ -337,8 +338,8 @@ def test_a_worker_is_started_again_after_the_program_was_reinstalled():
     Path("hosts.txt").write_text("localhost\nssh://good\n")
     Path("tune.py").write_text(WAITING)
     command = ["bin/millrace", "run", "--hosts", "hosts.txt", "tune.py"]
-    libraries = f"{_installation.TORCH / 'lib'}:{package.parent / 'millrace.libs'}"  # the second is a wheel's
-    environment = _installation.program_environment() | {"LD_LIBRARY_PATH": libraries}
+    libraries = f"{installation.TORCH / 'lib'}:{package.parent / 'millrace.libs'}"  # the second is a wheel's
+    environment = installation.program_environment() | {"LD_LIBRARY_PATH": libraries}
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
     with subprocess.Popen(command, env=environment, text=True, **pipes) as script:
         assert script.stdout.readline() == "running\n"

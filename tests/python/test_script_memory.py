@@ -9,7 +9,7 @@ from torch import nn
 from torch.optim.optimizer import _global_optimizer_post_hooks
 
 import millrace
-from millrace._script_memory import OptimizerNeeds, OptimizerWatch, process_memory
+from millrace._script.memory import OptimizerNeeds, OptimizerWatch, process_memory
 
 WEIGHT_BYTES = 256 * 256 * 4
 

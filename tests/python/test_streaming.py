@@ -17,7 +17,7 @@ from millrace import _native
 from millrace._convert.weights.unread import UnreadTensor
 from millrace._parallel.calls import deferred
 from millrace._parallel.workers import placed_plans
-from millrace._script_memory import ProcessMemory
+from millrace._script.memory import ProcessMemory
 
 WIDTH, BLOCKS = 256, 8
 BLOCK_BYTES = 4 * WIDTH * WIDTH * 8

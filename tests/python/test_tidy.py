@@ -87,6 +87,16 @@ def test_unchanged_files_are_left_out_only_if_the_recorded_commit_is_known():
     assert "b.cc: failed" in tidy()
 
 
+def test_a_moved_file_is_left_out_until_more_than_its_includes_change():
+    append("c.cc", '#include "a.h"\n' + 5 * BAD_NAME)
+    record()
+    git("mv", "c.cc", "d.cc")
+    Path("d.cc").write_text('#include "./a.h"\n' + 5 * BAD_NAME)
+    assert " 0 selected" in tidy()
+    append("d.cc", BAD_NAME)
+    assert "d.cc: failed" in tidy()
+
+
 @pytest.mark.parametrize(
     ("name", "text", "kept"),
     [

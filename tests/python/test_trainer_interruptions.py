@@ -13,7 +13,7 @@ from trainer_scripts import BATCHES, callback, trainer_of
 from training import assert_same_weights, mlp, on_meta, points, sgd, train_eagerly
 
 import millrace
-from millrace._events import Listener
+from millrace._reports.events import Listener
 
 
 @pytest.mark.parametrize("has_test_data", [False, True])

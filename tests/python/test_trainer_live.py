@@ -411,7 +411,7 @@ def test_one_ctrl_c_ends_a_callback_that_hangs(monkeypatch):
         signal.raise_signal(signal.SIGINT)
         waits.append(threading.Event().wait(60))
 
-    monkeypatch.setattr("millrace._events._HANG_S", 0.01)
+    monkeypatch.setattr("millrace._reports.events._HANG_S", 0.01)
     model, waits = mlp(), []
     with pytest.raises(KeyboardInterrupt), trainer_of(model, callbacks=[hang]) as trainer:
         trainer.fit(BATCHES)

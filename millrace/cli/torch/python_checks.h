@@ -1,5 +1,5 @@
 // The checks of the self-test that need the converter, and so run in the Python package
-// (python/millrace/_self_test.py). Its `millrace` command names the interpreter.
+// (python/millrace/_self_test). Its `millrace` command names the interpreter.
 #pragma once
 
 #include <string_view>

@@ -3,8 +3,8 @@
 // The script replaces this process, so that its signals, input and exit status are those of plain
 // Python. The supervisor (supervisor/supervisor.h) provides the workers, and ends them when the
 // script ends. It is no child of the script, which may wait for all of its children.
-// python/millrace/_hosts.py is the script's side. With restarts, this process stays, and does all
-// that in a child for each attempt.
+// python/millrace/_launch/hosts.py is the script's side. With restarts, this process stays, and
+// does all that in a child for each attempt.
 #pragma once
 
 #include <string>

@@ -1,5 +1,5 @@
 // The supervisor: a process that provides a script's workers, and ends them when the script ends.
-// `millrace run` and python/millrace/_hosts.py start it with a request in JSON.
+// `millrace run` and python/millrace/_launch/hosts.py start it with a request in JSON.
 //
 // - supervisor/recruiter starts workers, as a supervisor/worker_pool at a time. They wait for the
 //   script in supervisor/standby.

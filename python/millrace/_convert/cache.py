@@ -16,8 +16,8 @@ from typing import Any
 import torch
 
 from .. import _native
-from .._cache_folder import cache_folder, trim_once
 from .._quantized import encoding_of
+from .._system.cache_folder import cache_folder, trim_once
 from .capture.tracer import Traceable
 from .ir.graph import to_json
 from .ir.trace import Trace

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from .. import _native, _torch
 from .._errors import invalid, warn
-from .._mapped import copies_in_file
+from .._tensors.mapped import copies_in_file
 from . import cache, driver
 from .capture import dimensions, effects
 from .capture.task import Task

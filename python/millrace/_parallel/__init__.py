@@ -24,15 +24,15 @@ from typing import Literal, TypeVar
 
 import torch
 
-from .._config import Config, Table, split_fallback, split_key
 from .._convert.module.state import check_module, uncompiled
 from .._convert.weights import bnb_layers, quantization, unread
-from .._devices import gpus_of
 from .._errors import invalid
-from .._hosts import is_launched
+from .._launch.hosts import is_launched
 from .._native import ExecutionPath, cache_limit_bytes
 from .._remote import moves, streaming
 from .._remote.start import device_names, fleet_for
+from .._script.config import Config, Table, split_fallback, split_key
+from .._script.devices import gpus_of
 from . import world
 from .layout import Layout
 from .reporting.report import Explanation

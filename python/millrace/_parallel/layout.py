@@ -10,16 +10,16 @@ import torch
 from torch import Tensor
 
 from .. import _native
-from .._config import DELAYED_SCHEDULE, Table, normalizes_parts
 from .._convert.calls.conversion import ONE_SAMPLE
 from .._convert.calls.graphs import CallGraphs
 from .._convert.ir.model_format import whole_sequences
 from .._errors import Error, invalid
-from .._formats import PlanFile
-from .._openmp import end_own_team
-from .._plan import stage_replicas
+from .._formats.documents import PlanFile
 from .._remote.fleet import Site
-from .._script_memory import OptimizerNeeds, process_memory
+from .._reports.plan import stage_replicas
+from .._script.config import DELAYED_SCHEDULE, Table, normalizes_parts
+from .._script.memory import OptimizerNeeds, process_memory
+from .._system.openmp import end_own_team
 from .._wording import byte_count, counted
 from . import world
 from .growth import CallGrowth

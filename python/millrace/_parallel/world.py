@@ -15,8 +15,8 @@ from torch import Tensor
 from torch.distributed import ProcessGroup
 
 from .. import _native, _torch
-from .._devices import device_among
 from .._errors import Error, invalid, warn
+from .._script.devices import device_among
 
 dist: Any = torch.distributed
 

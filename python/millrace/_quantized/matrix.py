@@ -9,7 +9,7 @@ from torch import Tensor
 
 from .. import _native
 from .._errors import Error
-from .._indirect import IndirectTensor
+from .._tensors.indirect import IndirectTensor
 
 DTYPES = (torch.bfloat16, torch.float16, torch.float32, torch.float64)
 

@@ -7,8 +7,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from .. import _mapped, _native
+from .. import _native
 from .._errors import invalid
+from .._tensors import mapped
 from .matrix import Encoding
 
 _CHUNK_ELEMENTS = 1 << 22
@@ -38,9 +39,9 @@ def codes_in_file(rows: CodeRows, shape: Sequence[int]) -> Tensor:
         if total != size:
             raise invalid(f"{rows.format} {list(shape)} takes {size:,} bytes of codes, not {total:,}")
 
-    if size < _mapped.LEAST_BYTES:
+    if size < mapped.LEAST_BYTES:
         return torch.cat(list(checked())).view(stored)
-    return _mapped.read_only_bytes(checked(), stored)
+    return mapped.read_only_bytes(checked(), stored)
 
 
 def _row_ranges(rows: int, columns: int, *sources: Tensor) -> Iterator[tuple[int, int]]:
@@ -73,7 +74,7 @@ def quantized_rows(values: Tensor, format: str, dtype: torch.dtype | None = None
             for first, end in _row_ranges(len(matrix), matrix.shape[1], matrix):
                 rows = matrix[first:end]
                 if dtype is not None and dtype != rows.dtype:
-                    rows = _mapped.read(rows, dtype)
+                    rows = mapped.read(rows, dtype)
                 yield _native.quantize_matrix(rows, format)
 
     return CodeRows(format, chunks())

@@ -13,9 +13,10 @@ import torch
 from torch import Tensor
 from torch.nn import Parameter
 
-from .. import _mapped, _native, _torch
+from .. import _native, _torch
 from .._errors import invalid, warn
-from .._indirect import IndirectTensor, adapt_pytorch, ordinary, swap_contents, with_role_of
+from .._tensors import mapped
+from .._tensors.indirect import IndirectTensor, adapt_pytorch, ordinary, swap_contents, with_role_of
 from .matrix import DTYPES, Encoding, Loan, Matrix, read_only
 from .operators import RULES, aten
 
@@ -94,7 +95,7 @@ class QuantizedTensor(IndirectTensor):
                 rows[first : first + step] = matrix.with_codes(codes[first : first + step]).decode()
             self.of(matrix).release_pages()
 
-        return self._in_own_layout(_mapped.filled_in_file(matrix.on_meta().shape, self.dtype, fill)).data
+        return self._in_own_layout(mapped.filled_in_file(matrix.on_meta().shape, self.dtype, fill)).data
 
     @classmethod
     def __torch_dispatch__(  # type: ignore[override]

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from .. import _native, _torch
-from .._mapped import in_foreign_memory
+from .._tensors.mapped import in_foreign_memory
 from .fleet import Fleet, Site
 from .handle import Handle, View
 from .link import WorkerLink

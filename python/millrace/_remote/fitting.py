@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 
 from torch.nn import Module
 
-from .._formats import PlanFile
+from .._formats.documents import PlanFile
 from .._native import StageChanges
 from .assignment import Assignment
 from .fleet import Site

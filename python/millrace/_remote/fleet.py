@@ -22,9 +22,9 @@ from torch import Tensor
 
 from .. import _native
 from .._errors import Error, is_process_loss, warn
-from .._hosts import Meeting, StartedHosts, in_phase, start
-from .._script_memory import ProcessMemory
-from .._signals import on_stop_signal
+from .._launch.hosts import Meeting, StartedHosts, in_phase, start
+from .._script.memory import ProcessMemory
+from .._system.signals import on_stop_signal
 from .link import Command, WorkerLink
 
 _SIGNAL_S = 0.2  # between the moments at which a wait lets Python handle Ctrl-C

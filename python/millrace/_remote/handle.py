@@ -7,8 +7,9 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
-from .. import _mapped, _native
+from .. import _native
 from .._convert.module.elsewhere import HeldElsewhere
+from .._tensors import mapped
 from .fleet import Fleet, Site
 from .storage import RemoteStorage
 
@@ -110,7 +111,7 @@ class Handle(HeldElsewhere):
 
     def example(self) -> Tensor:
         held = self.held
-        if held.copy is None and held.example is not None and held.size >= _mapped.LEAST_BYTES:
+        if held.copy is None and held.example is not None and held.size >= mapped.LEAST_BYTES:
             return View.of(self).on(held.example)
         return self.current()
 

@@ -4,7 +4,7 @@ import contextlib
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
 
-from .._hosts import in_phase
+from .._launch.hosts import in_phase
 from .fleet import Fleet, Regrouped, Site
 from .link import WorkerLink
 from .storage import RemoteStorage

@@ -14,7 +14,7 @@ from torch.nn import Module
 
 from .. import _torch
 from .._convert.module.state import patched
-from .._indirect import adapt_pytorch
+from .._tensors.indirect import adapt_pytorch
 from . import optimizers
 from .fleet import Fleet
 from .handle import Handle

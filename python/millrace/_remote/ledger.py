@@ -10,8 +10,8 @@ from torch.nn import Module
 
 from .. import _torch
 from .._errors import warn
-from .._exports import plain_tensors
-from .._mapped import is_in_file
+from .._tensors.exports import plain_tensors
+from .._tensors.mapped import is_in_file
 from .._wording import byte_count
 from .fleet import Fleet, Site
 from .handle import site_of

@@ -9,9 +9,9 @@ from torch.nn import Module
 
 from .. import _torch
 from .._convert.module.targets import PlacedTarget, Target, placed_targets
-from .._devices import device_of
 from .._errors import warn
 from .._quantized import QuantizedTensor, codes_of
+from .._script.devices import device_of
 from . import moves
 from .fleet import Site
 from .handle import Handle, site_of

@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 
 from .. import _torch
-from .._exports import all_tensors, has_aliases, plain_tensors
-from .._indirect import assign_data, swap_contents, with_role_of
-from .._mapped import in_file, shared_storages
 from .._quantized import codes_of
+from .._tensors.exports import all_tensors, has_aliases, plain_tensors
+from .._tensors.indirect import assign_data, swap_contents, with_role_of
+from .._tensors.mapped import in_file, shared_storages
 from .fleet import Fleet, Site
 from .handle import DTYPE_NAMES, Handle, View, bytes_of, site_of
 from .handover import hand_over

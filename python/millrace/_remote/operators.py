@@ -9,9 +9,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from .. import _mapped, _torch
+from .. import _torch
 from .._convert.ir.graph import aten, encode_argument, invoke, map_leaves
-from .._indirect import ordinary
+from .._tensors import mapped
+from .._tensors.indirect import ordinary
 from . import fused_updates, slices
 from .fleet import Fleet, Regrouped, Site
 from .handle import DTYPE_NAMES, Handle, View, bytes_of, site_of
@@ -315,7 +316,7 @@ class _Operation:
             for target, source in zip(targets, sources, strict=True):
                 if not isinstance(source, Handle) or isinstance(target, Handle) or not source.held.is_weight:
                     continue
-                is_own = _torch.has_storage(target) and not _mapped.in_foreign_memory({"": target})
+                is_own = _torch.has_storage(target) and not mapped.in_foreign_memory({"": target})
                 if is_own and size_of(target) == source.held.size:
                     count, _ = accumulators.get(target.untyped_storage(), (0, None))
                     accumulators[target.untyped_storage()] = count + 1, weakref.ref(source.held)
@@ -330,7 +331,7 @@ class _Operation:
         target, held = self._first, self._first.held
         with torch.inference_mode(False):
             values = (
-                _mapped.empty_in_file(held.size)
+                mapped.empty_in_file(held.size)
                 if held.is_weight
                 else source.new_empty(held.size, dtype=torch.uint8)
             )
@@ -352,7 +353,7 @@ class _Operation:
             return source.create(source.held.clone(), View.of(source))
         result: Tensor = invoke(self._info.op, [source.current(), *self._values[1:]])
         held = RemoteStorage(self._fleet, source.held.site, size_of(result))
-        held.copy = held.example = _mapped.in_file(bytes_of(result), may_share=True)
+        held.copy = held.example = mapped.in_file(bytes_of(result), may_share=True)
         held.follow(source.held)
         return source.create(held, View.of(result))
 

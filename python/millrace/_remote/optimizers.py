@@ -19,7 +19,7 @@ from torch.optim.optimizer import (
 from .. import _native
 from .._convert.module.state import patched
 from .._errors import warn
-from .._mapped import in_files
+from .._tensors.mapped import in_files
 from .._wording import byte_count
 from .fleet import Fleet
 from .fused_adam import fusing_adam

@@ -14,10 +14,10 @@ from torch import Tensor
 from torch.nn import Module
 
 from .. import _torch
-from .._cache_folder import check_room_to_save
-from .._formats import PlanFile
+from .._formats.documents import PlanFile
 from .._native import StageChanges
 from .._quantized import codes_of
+from .._system.cache_folder import check_room_to_save
 from . import hooks, moves
 from .assignment import Assignment, Review
 from .fitting import ChooseSites, plan_by_profile, plan_by_structure

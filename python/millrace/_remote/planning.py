@@ -8,9 +8,9 @@ from typing import Any
 
 from .. import _native
 from .._errors import Error
-from .._formats import PlanFile
+from .._formats.documents import PlanFile
 from .._native import StageChanges
-from .._script_memory import OptimizerNeeds
+from .._script.memory import OptimizerNeeds
 from .._wording import byte_count
 from .cluster import FleetCluster
 from .fleet import Fleet, Group, Site

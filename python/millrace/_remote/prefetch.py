@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 import torch
 from torch import Tensor
 
-from .._exports import has_own_memory
+from .._tensors.exports import has_own_memory
 from .fleet import Fleet, Site
 from .handle import Handle
 from .placed_weights import PlacedWeights

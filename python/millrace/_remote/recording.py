@@ -8,9 +8,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from .. import _mapped
 from .._convert.ir.graph import invoke, map_leaves
 from .._convert.module.modes import plain_operators
+from .._tensors import mapped
 from .handle import Handle, View
 from .history import Contents
 from .operands import StoredView
@@ -61,7 +61,7 @@ class RecordedOperator:
                 _fill(after(), memory[before])
             for index, view, reference in self._results:
                 if (contents := reference()) is not None:
-                    values = _mapped.empty_in_file(view.end)
+                    values = mapped.empty_in_file(view.end)
                     if (result := found[index]) is not None:
                         view.on(values).copy_(result)
                     _fill(contents, values)
@@ -87,7 +87,7 @@ class RecordedOperator:
 
 def _fill(contents: Contents | None, values: Tensor) -> None:
     if contents is not None:
-        contents.values, contents.step = _mapped.in_file(values, may_share=True), None
+        contents.values, contents.step = mapped.in_file(values, may_share=True), None
 
 
 def record(

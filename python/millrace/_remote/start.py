@@ -8,8 +8,9 @@ from pathlib import Path
 
 import torch
 
-from .. import _hosts, _native
+from .. import _native
 from .._errors import Error, invalid, warn
+from .._launch import hosts as _hosts
 from .._wording import counted
 from .fleet import Fleet
 

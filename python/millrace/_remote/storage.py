@@ -11,9 +11,10 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from .. import _mapped, _native
+from .. import _native
 from .._errors import is_process_loss
-from .._hosts import in_phase
+from .._launch.hosts import in_phase
+from .._tensors import mapped
 from .fleet import Fleet, Regrouped, Site
 from .history import Contents, restore
 from .interrupted_save import set_aside_interrupted_save
@@ -110,7 +111,7 @@ class RemoteStorage:
 
     def _before_copy_is_written(self) -> None:
         if (known := self._contents_in_copy()) is not None:
-            known.values = _mapped.in_file(self.values(), may_share=False)
+            known.values = mapped.in_file(self.values(), may_share=False)
 
     def check(self) -> None:
         for each in self.slices if self.copy is None else ():
@@ -177,12 +178,12 @@ class RemoteStorage:
         """Gives a worker's storage slices of so many bytes at these sites, through the script."""
         values, slices = self.values(), []
         if self.is_weight:
-            values = self.copy = self.example = _mapped.in_file(values, may_share=True)
+            values = self.copy = self.example = mapped.in_file(values, may_share=True)
         for (site, size), part in zip(
             parts, values.split_with_sizes([size for _, size in parts]), strict=True
         ):
             slices.append(each := RemoteStorage(self.fleet, self.fleet.home if site.is_lost else site, size))
-            each.copy = _mapped.in_file(part, may_share=False) if each.site.link else part.clone()
+            each.copy = mapped.in_file(part, may_share=False) if each.site.link else part.clone()
             each.is_weight = self.is_weight  # following it would be a cycle, and delay freeing both
             if self.leader is not None:
                 each.follow(self.leader)
@@ -213,7 +214,7 @@ class RemoteStorage:
         """Returns ``values`` in memory that no clone shares, for code that tells tensors apart by address."""
         values = self.values()
         if self.is_copy_shared:
-            self.copy, self.is_copy_shared = _mapped.in_file(values, may_share=False).to(values.device), False
+            self.copy, self.is_copy_shared = mapped.in_file(values, may_share=False).to(values.device), False
         return self.values()
 
     def lend(self) -> Tensor:
@@ -282,7 +283,7 @@ class RemoteStorage:
         self.site, self.slices = site, ()
         if site.link is None:
             if self.is_copy_shared or values.device != site.device:
-                self.copy = _mapped.in_file(values, may_share=False).to(site.device)
+                self.copy = mapped.in_file(values, may_share=False).to(site.device)
             self._before_copy_is_written()
             self.example, self.is_copy_shared = None, False
 
@@ -412,7 +413,7 @@ def _release_copy(storage: RemoteStorage) -> None:
     if not has_example and (storage.is_mirror or storage.is_training_state):
         storage.copy = None
     else:
-        storage.copy = _mapped.in_file(storage.values(), may_share=True)
+        storage.copy = mapped.in_file(storage.values(), may_share=True)
         storage.example = storage.copy if has_example else None
         _native.release_pages(storage.copy)
 
@@ -460,7 +461,7 @@ def _restore_lost(wanted: RemoteStorage) -> None:
 
 def _fetch(storages: list[RemoteStorage]) -> None:
     for storage in (each for each in storages if not each.size):
-        storage.copy, storage.origin = _mapped.empty_in_file(0), None
+        storage.copy, storage.origin = mapped.empty_in_file(0), None
     rounds = {link: _read_rounds(group) for link, group in _by_worker(s for s in storages if s.size).items()}
     targets: dict[RemoteStorage, Tensor] = {}
     while asked := {link: parts for link, each in rounds.items() if (parts := next(each, None))}:
@@ -481,7 +482,7 @@ def _fetch(storages: list[RemoteStorage]) -> None:
 def _empty_copy(storage: RemoteStorage) -> Tensor:
     with torch.inference_mode(False):
         if storage.is_weight or storage.leader is not None or storage.size > _FETCHED_BYTES:
-            return _mapped.empty_in_file(storage.size)
+            return mapped.empty_in_file(storage.size)
         return torch.empty(storage.size, dtype=torch.uint8, device="cpu")
 
 

@@ -14,7 +14,7 @@ from torch.nn import Module
 from .. import _native
 from .._convert.weights.unread import UnreadTensor
 from .._errors import Error
-from .._mapped import in_files
+from .._tensors.mapped import in_files
 from .._wording import byte_count
 from .fleet import Fleet, Site
 from .handle import Handle

@@ -19,6 +19,6 @@
   Otherwise each reads whole batches through `copies`.
 - With `processes=N`, the other processes run no user code. They get the graphs and repeat process 0's native
   calls.
-- The calling thread's OpenMP team ends before a long step (``_openmp``), because an idle team makes the
+- The calling thread's OpenMP team ends before a long step (``openmp``), because an idle team makes the
   ranks' threads sleep between operators.
 """

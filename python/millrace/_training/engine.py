@@ -10,9 +10,9 @@ from torch import Tensor
 from .. import _native
 from .._convert import Conversion
 from .._errors import Error, is_process_loss
-from .._events import Event, Listener
-from .._formats import RunConfig
-from .._processes import LocalProcesses
+from .._formats.documents import RunConfig
+from .._launch.processes import LocalProcesses
+from .._reports.events import Event, Listener
 from .data.data import Stream
 from .follower import NoStream, TrainerFollower
 

@@ -5,9 +5,9 @@ from typing import Any
 
 from .. import _native
 from .._convert.module.batch import split_batch, without_targets
-from .._devices import device_of, moved
 from .._errors import Error
-from .._events import Event, parse_event
+from .._reports.events import Event, parse_event
+from .._script.devices import device_of, moved
 from .data.data import Batches
 from .metrics import Metrics
 from .run import Run

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from .. import _native
 from .._errors import Error, invalid, warn
-from .._events import Event, parse_event
-from .._optimizer import Settings
+from .._reports.events import Event, parse_event
+from .._script.optimizer import Settings
 from .._wording import counted
 from .data.data import Batches
 from .evaluation import Evaluation

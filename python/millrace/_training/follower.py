@@ -3,9 +3,9 @@
 from typing import Any
 
 from .. import _native
-from .._events import Listener
-from .._mapped import Portable, resolve
-from .._processes import Follower
+from .._launch.processes import Follower
+from .._reports.events import Listener
+from .._tensors.mapped import Portable, resolve
 
 
 class NoStream:

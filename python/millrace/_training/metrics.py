@@ -10,7 +10,7 @@ from torch import Tensor
 
 from .. import _torch
 from .._errors import invalid
-from .._events import Event
+from .._reports.events import Event
 
 _IGNORED_TARGET = -100
 _RESERVED = {"event", "loss", "step", "epoch", "samples", "predictions", "correct"}

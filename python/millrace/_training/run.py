@@ -17,8 +17,8 @@ from .._convert.module.batch import copy_batch
 from .._convert.module.state import named_tensors
 from .._convert.weights.weights import InitialWeights
 from .._errors import Error, invalid, warn
-from .._events import Event
 from .._parallel.reporting.report import Explanation
+from .._reports.events import Event
 from .backends.attached import AttachedBackend
 from .backends.backend import Backend, RunContext
 from .backends.converted import ConvertedBackend, convert_whole

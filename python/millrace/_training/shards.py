@@ -18,7 +18,7 @@ from torch import Tensor
 from .. import _native
 from .._convert.module.batch import copy_batch
 from .._errors import invalid
-from .._optimizer import Settings
+from .._script.optimizer import Settings
 from .data.copies import can_copy, read_copies
 from .data.data import Batches, Stream
 from .data.indexed import IndexedReader, Order

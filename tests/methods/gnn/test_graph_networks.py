@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file
 
 import millrace
-from millrace._node_data import store_graph
+from millrace._formats.node_data import store_graph
 
 NODES = 96
 pytestmark = pytest.mark.usefixtures("isolated")

@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.nn.utils.rnn import PackedSequence
 
 from ..._errors import invalid
-from ..._node_data import reject_graphs
+from ..._formats.node_data import reject_graphs
 from ..rejection import unsupported
 from .signatures import parameters_of
 

@@ -6,8 +6,8 @@ import torch
 from torch import Tensor
 
 from ... import _torch
-from ..._indirect import IndirectTensor
 from ..._quantized import QuantizedTensor
+from ..._tensors.indirect import IndirectTensor
 
 _T = TypeVar("_T")
 

@@ -15,9 +15,10 @@ import torch
 from torch import Tensor
 from torch.nn import Module, functional
 
-from ... import _mapped, _native, _torch
+from ... import _native, _torch
 from ..._errors import Error, warn
 from ..._quantized import packing, quantized_weight
+from ..._tensors import mapped
 from ..module import state
 from ..rejection import unsupported
 from .scaled import rows_of_4bit
@@ -129,9 +130,9 @@ def _set_class(layer: Module, kind: type[Module]) -> None:
 
 
 def _in_file(values: Tensor) -> Tensor:
-    if values.is_cpu and _mapped.is_in_file(values):
+    if values.is_cpu and mapped.is_in_file(values):
         return values
-    return _mapped.filled_in_file(values.shape, values.dtype, lambda copy: _native.copy_initial(copy, values))
+    return mapped.filled_in_file(values.shape, values.dtype, lambda copy: _native.copy_initial(copy, values))
 
 
 def _adopt(layer: Any, takes_8bit: bool = True) -> None:

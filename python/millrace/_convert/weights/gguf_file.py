@@ -10,9 +10,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ... import _mapped, _native
+from ... import _native
 from ..._errors import Error
 from ..._quantized import packing
+from ..._tensors import mapped
 from .converters import Joined
 from .stored import Codes, PrivateMapping, QuantizedInFile, StoredTensor, reader_package
 
@@ -68,9 +69,9 @@ class _Floats(StoredTensor):
     def copy_to(self, destination: Tensor) -> None:
         values = self._entry.data.view(self.dtype)
         if self._is_shifted:
-            values = _mapped.read(values, torch.float32) - 1
+            values = mapped.read(values, torch.float32) - 1
         if self._order is not None:
-            values = _mapped.read(values, values.dtype)[self._order]
+            values = mapped.read(values, values.dtype)[self._order]
         _native.copy_initial(destination, values)
 
     def as_weight(self, dtype: torch.dtype) -> Tensor | None:

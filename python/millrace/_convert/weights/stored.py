@@ -16,10 +16,11 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from ... import _mapped, _native
+from ... import _native
 from ..._errors import Error, warn
 from ..._quantized import Encoding, packing, quantized_weight
 from ..._quantized.matrix import Matrix
+from ..._tensors import mapped as _mapped
 from . import weight_file
 
 _MAP_NORESERVE = 0x4000  # without it, Linux refuses a writable mapping that is larger than its memory

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from ... import _mapped, _torch
-from ..._indirect import IndirectTensor, adapt_pytorch, swap_contents, with_role_of
+from ... import _torch
+from ..._tensors import mapped
+from ..._tensors.indirect import IndirectTensor, adapt_pytorch, swap_contents, with_role_of
 from .stored import RawTensor, StoredTensor
 
 # The methods that need no values. Properties need none either, except those that return a view.
@@ -45,7 +46,7 @@ class _Values:
     def get(self) -> Tensor:
         with self.lock, _unobserved():
             if self.converted is None:
-                self.converted = _mapped.filled_in_file(self.source.shape, self.dtype, self.source.copy_to)
+                self.converted = mapped.filled_in_file(self.source.shape, self.dtype, self.source.copy_to)
             return self.converted
 
 
@@ -154,4 +155,4 @@ def read_once(tensor: Tensor) -> Tensor:
     source = tensor.unread.source
     if isinstance(source, RawTensor):
         return source.values
-    return _mapped.filled_in_file(source.shape, tensor.dtype, source.copy_to)
+    return mapped.filled_in_file(source.shape, tensor.dtype, source.copy_to)

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from ... import _native
 from ..._errors import Error
-from ..._mapped import read
+from ..._tensors.mapped import read
 from ..ir.graph import torch_name
 
 _CHUNK_ELEMENTS = 1 << 21

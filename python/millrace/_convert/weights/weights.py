@@ -13,8 +13,8 @@ from torch.nn.parameter import is_lazy
 
 from ... import _native, _torch
 from ..._errors import Error, invalid, warn
-from ..._mapped import Portable, SharedBytes, read
 from ..._quantized import codes_of
+from ..._tensors.mapped import Portable, SharedBytes, read
 from ..ir.model_format import Manifest
 from ..module import host, stand_ins, state
 from . import converters, formats, meta_buffers, quantization, unread, weight_names

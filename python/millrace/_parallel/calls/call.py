@@ -18,12 +18,12 @@ from ..._convert.masks import with_full_masks_on_host
 from ..._convert.module import autocast, state
 from ..._convert.module.copies import contiguous_clones
 from ..._convert.module.modes import plain_operators
-from ..._devices import device_among, leaves_autocast, moved
 from ..._errors import Error, invalid
 from ..._native import Phase
-from ..._openmp import end_own_team
 from ..._remote.handle import Handle
 from ..._remote.tensor import fetched
+from ..._script.devices import device_among, leaves_autocast, moved
+from ..._system.openmp import end_own_team
 from ..ddp.distributed import is_in_backward
 from ..growth import UNKNOWN_GROWTH, CallGrowth
 from ..layout import CallPlan

@@ -25,11 +25,11 @@ from ..._convert.ir.graph import Value
 from ..._convert.module import state
 from ..._convert.module.modes import plain_operators
 from ..._errors import Error, warn
-from ..._indirect import IndirectTensor
-from ..._mapped import in_foreign_memory
 from ..._remote.handle import Handle
 from ..._remote.storage import RemoteStorage
 from ..._remote.tensor import Preserved, fetched
+from ..._tensors.indirect import IndirectTensor
+from ..._tensors.mapped import in_foreign_memory
 from ..workers.base import Workers
 
 LEAST_FLOPS = 1 << 28  # of a forward pass; a smaller one would not repay a second program

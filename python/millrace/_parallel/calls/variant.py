@@ -21,10 +21,10 @@ from ..._convert.ir import half
 from ..._convert.ir.graph import Value, carries_gradient, dependents, needed
 from ..._convert.module.elsewhere import with_examples
 from ..._convert.rejection import rejecting_failures
-from ..._devices import device_among
 from ..._errors import Error
-from ..._hosts import in_phase
+from ..._launch.hosts import in_phase
 from ..._remote.handle import Handle
+from ..._script.devices import device_among
 from ..growth import CallGrowth
 from ..layout import CallPlan, Layout
 from ..reporting.report import Report

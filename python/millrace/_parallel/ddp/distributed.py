@@ -22,8 +22,8 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from ... import _torch
 from ..._convert.module import state
-from ..._devices import device_of
 from ..._errors import Error, invalid, warn
+from ..._script.devices import device_of
 from .. import world
 from ..layout import Layout
 from .broadcasts import Broadcasts

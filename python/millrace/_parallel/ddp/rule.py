@@ -28,10 +28,10 @@ from torch.optim.optimizer import (
 )
 
 from ... import _native
-from ..._config import Table
 from ..._errors import Error, invalid, warn
 from ..._native import RuleState
-from ..._scalers import has_scaler
+from ..._script.config import Table
+from ..._script.scalers import has_scaler
 from ..world import TIMEOUT, Group
 from .flat_weights import FlatWeights
 from .saved_rule import OptimizerEntries, SavedRule, checksum, trained_checksums

@@ -15,7 +15,7 @@ from torch import Tensor
 from ..._convert.calls.graphs import CallGraphs
 from ..._convert.rejection import module_name, without_advice
 from ..._errors import Error, invalid, warn
-from ..._hosts import StartedHosts
+from ..._launch.hosts import StartedHosts
 from ..._wording import counted
 from ..layout import CallPlan, elements
 from .page import PageSource

@@ -16,9 +16,9 @@ from ..._convert.calls.chains import Output, Source, Wiring, tensor_name
 from ..._convert.check import reference
 from ..._convert.ir.graph import Value
 from ..._convert.module import autocast
-from ..._devices import device_among, moved
 from ..._errors import Error
 from ..._remote.handle import Handle
+from ..._script.devices import device_among, moved
 from ..calls.call import ConvertedCall, Values
 from ..calls.invocation import Invocation, laid_out
 from ..calls.placeholders import Detour, DetourNode, Placeholder, disguise, forbid_own_gradient, reveal

@@ -18,8 +18,8 @@ from ..._convert.conversion_cache import MAX_CONVERSIONS, OTHER_ARGUMENTS, OTHER
 from ..._convert.module import autocast, lazy
 from ..._convert.module.guards import Guards
 from ..._convert.rejection import is_installed_module, without_advice
-from ..._devices import device_of
 from ..._errors import Error
+from ..._script.devices import device_of
 from ..calls.invocation import Args, Invocation, Kwargs, match
 from ..calls.variant import Runtime, Variant
 from ..ddp.distributed import is_in_backward

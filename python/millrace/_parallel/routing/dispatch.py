@@ -16,9 +16,9 @@ from ..._convert.capture import effects
 from ..._convert.capture.checkpoints import CheckpointedUpdates
 from ..._convert.module import state, threads
 from ..._convert.rejection import rejecting_failures
-from ..._devices import device_among, device_of
 from ..._errors import Error
 from ..._remote import alignment
+from ..._script.devices import device_among, device_of
 from ..calls import nodes, statistics
 from ..calls.call import ConvertedCall
 from ..calls.invocation import Args, Invocation, Kwargs

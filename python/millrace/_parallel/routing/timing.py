@@ -14,7 +14,7 @@ from ..._convert.check.repeats import activation_bytes
 from ..._convert.driver import converting
 from ..._convert.ir import half, sizes
 from ..._convert.module import state
-from ..._devices import device_of, idle_time
+from ..._script.devices import device_of, idle_time
 from .. import world
 from ..calls.call import ConvertedCall, Values
 from ..calls.invocation import Invocation

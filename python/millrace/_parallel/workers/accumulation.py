@@ -17,10 +17,10 @@ from torch import Tensor
 from ... import _torch
 from ..._convert.module.state import patched
 from ..._errors import Error
-from ..._indirect import IndirectTensor
 from ..._remote.copies import Stamp
 from ..._remote.fleet import Fleet, Regrouped
-from ..._scalers import has_scaler
+from ..._script.scalers import has_scaler
+from ..._tensors.indirect import IndirectTensor
 from ..ddp.distributed import is_in_backward
 from .base import Gradients
 from .kept_weights import KeptWeights

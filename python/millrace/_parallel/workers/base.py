@@ -14,8 +14,8 @@ from ..._convert.calls.computation import Computation
 from ..._convert.calls.conversion import AsPlaced
 from ..._convert.calls.graphs import CallGraphs, CallResult
 from ..._errors import Error, invalid, is_process_loss, warn
-from ..._mapped import watch_sharing
-from ..._script_memory import OptimizerNeeds, OptimizerWatch
+from ..._script.memory import OptimizerNeeds, OptimizerWatch
+from ..._tensors.mapped import watch_sharing
 from ..layout import CallPlan, Layout
 from ..reporting.timeline import Lane
 

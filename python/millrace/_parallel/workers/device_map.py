@@ -10,8 +10,8 @@ from torch import Tensor
 from torch.nn import Module
 
 from ... import _torch
-from ..._devices import device_among, returned
 from ..._remote import alignment
+from ..._script.devices import device_among, returned
 from ..ddp.distributed import is_in_backward
 
 _ATTRIBUTE = "hf_device_map"

@@ -12,16 +12,14 @@ from torch.nn import Module
 from torch.optim import Optimizer
 
 from ... import _torch
-from ..._console import Console
 from ..._convert.calls.computation import Computation
 from ..._convert.calls.conversion import AsPlaced
 from ..._convert.calls.graphs import CallGraphs
 from ..._convert.capture import row_kernels
 from ..._convert.ir.model_format import graphs_of
 from ..._convert.module.layouts import is_expanded
-from ..._devices import device_among, returned
 from ..._errors import Error, is_process_loss
-from ..._hosts import in_phase
+from ..._launch.hosts import in_phase
 from ..._remote import alignment, hooks, optimizers, start
 from ..._remote.cluster import FleetCluster
 from ..._remote.fitting import ChooseSites
@@ -32,7 +30,9 @@ from ..._remote.planning import SitePlanner
 from ..._remote.prefetch import prefetch_likely
 from ..._remote.structure import weights_of
 from ..._remote.tensor import fetched
-from ..._script_memory import OptimizerNeeds
+from ..._reports.console import Console
+from ..._script.devices import device_among, returned
+from ..._script.memory import OptimizerNeeds
 from ..._wording import byte_count
 from .. import world
 from ..layout import CallPlan, Layout

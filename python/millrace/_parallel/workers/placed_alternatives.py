@@ -3,10 +3,10 @@
 import copy
 from collections.abc import Mapping
 
-from ..._config import DELAYED_SCHEDULE
 from ..._remote.fleet import Site
 from ..._remote.planning import SitePlan, SitePlanner, names_layout, stages_of, without_layout
 from ..._remote.structure import LayerCosts
+from ..._script.config import DELAYED_SCHEDULE
 
 _WORTH_SAYING = 1.2  # the least speedup that is reported
 

@@ -26,7 +26,7 @@ class InputReaders:
         }
 
     def streamed(self, inputs: Sequence[Tensor]) -> set[int]:
-        """Returns the inputs of which a worker gets only its samples. See millrace/runtime/call/input_stream.h."""
+        """Returns the inputs of which a worker gets only its samples. See runtime/call/input_stream.h."""
         divisible = self._by_sample - self.of_statistics
         return {index for index in divisible if inputs[index].nbytes >= _LEAST_STREAMED_BYTES}
 

@@ -5,7 +5,7 @@ from typing import Any
 
 from ... import _native
 from ..._errors import warn
-from ..._formats import PlanFile
+from ..._formats.documents import PlanFile
 from ..._remote.fleet import Fleet
 from ..._remote.planning import names_layout, without_layout
 from ..layout import Layout

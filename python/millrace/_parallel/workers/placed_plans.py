@@ -18,7 +18,7 @@ from ..._remote.placement import Placement
 from ..._remote.planning import SitePlan, names_layout, stages_of, without_layout
 from ..._remote.sites import size_of
 from ..._remote.structure import LayerCosts
-from ..._script_memory import OptimizerNeeds, process_memory
+from ..._script.memory import OptimizerNeeds, process_memory
 from ..layout import CallPlan, Layout, elements
 from ..reporting.report import Report
 from .placed_keys import LayoutKeys

@@ -14,12 +14,12 @@ from ..._convert.calls.graphs import CallGraphs
 from ..._convert.ir import half
 from ..._convert.ir.model_format import Manifest, graphs_of, tensors_read
 from ..._convert.module.elsewhere import with_examples
-from ..._devices import moved
 from ..._errors import Error, is_process_loss
 from ..._remote.fleet import Fleet, Site
 from ..._remote.operands import operands_at
 from ..._remote.sites import size_of
 from ..._remote.structure import LayerCosts
+from ..._script.devices import moved
 from .placed_inputs import InputReaders
 
 _LARGE_BYTES = 16 << 10

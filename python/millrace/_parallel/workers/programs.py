@@ -9,7 +9,7 @@ from torch import Tensor
 from ... import _native
 from ..._convert.calls.graphs import CallGraphs
 from ..._errors import Error, is_process_loss
-from ..._formats import PlanFile
+from ..._formats.documents import PlanFile
 from ..._remote.fleet import Fleet, Regrouped, Reply
 from ..._remote.handle import Ref
 from ..._remote.link import Command, WorkerLink, encode_batch

@@ -1,7 +1,7 @@
 """Corrects a placement's predictions by its measured steps, and takes another plan when that pays.
 
 A profile takes a moment, on one host. Steps show each host's speed, each link's, and the script's own time.
-millrace/planning/planner/replan_policy.h decides when to correct, to search and to move. Frozen weights go to their
+planner/replan_policy.h decides when to correct, to search and to move. Frozen weights go to their
 new hosts first, while training goes on.
 """
 
@@ -15,7 +15,7 @@ from dataclasses import replace
 
 from ... import _native
 from ..._errors import Error
-from ..._formats import PlanFile
+from ..._formats.documents import PlanFile
 from ..._remote.fitting import plan_by_profile
 from ..._remote.placement import Placement
 from ..._remote.planning import SitePlan, stages_of

@@ -12,13 +12,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ... import _mapped, _torch
-from ..._exports import has_own_memory
-from ..._indirect import swap_contents
+from ... import _torch
 from ..._quantized import codes_of
 from ..._remote.handle import Ref, View, bytes_of
 from ..._remote.link import Command
 from ..._remote.moves import aliases_by_storage
+from ..._tensors import mapped
+from ..._tensors.exports import has_own_memory
+from ..._tensors.indirect import swap_contents
 
 _ALIGNMENT = 64
 _MFD_CLOEXEC = 1
@@ -48,7 +49,7 @@ class Segment:
         self.number = 0
         self._descriptor = _create_memory_file()
         self._memory: Any = b""
-        _mapped.note_own_file(_mapped.path_of_descriptor(self._descriptor))
+        mapped.note_own_file(mapped.path_of_descriptor(self._descriptor))
         weakref.finalize(self, os.close, self._descriptor)
 
     def map_command(self, copies: bool = False) -> Command:
@@ -77,7 +78,7 @@ def _plain_parameters(model: torch.nn.Module | None) -> list[Tensor]:
 
 def _movable_aliases(weights: Sequence[Tensor]) -> list[list[Tensor]]:
     """Returns all tensors of each storage of these weights, unless one of its users could not follow it."""
-    shared = _mapped.shared_storages(weights)
+    shared = mapped.shared_storages(weights)
     return [
         group
         for storage, group in aliases_by_storage(weights).items()

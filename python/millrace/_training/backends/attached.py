@@ -20,14 +20,14 @@ from torch import Tensor
 from ... import _native
 from ..._convert.module import state
 from ..._convert.rejection import reporting_bad_batch
-from ..._devices import device_of
 from ..._errors import Error, invalid
-from ..._formats import ParallelTable, TrainTable
-from ..._optimizer import Settings
+from ..._formats.documents import ParallelTable, TrainTable
 from ..._parallel.reporting.report import Explanation
 from ..._parallel.routing.attachment import Attachment
-from ..._plan import Plan
-from ..._verify import Verification
+from ..._reports.plan import Plan
+from ..._reports.verification import Verification
+from ..._script.devices import device_of
+from ..._script.optimizer import Settings
 from ..data.data import LossSums
 from ..serialization import equal
 from ..state.updates import SavedOptimizer

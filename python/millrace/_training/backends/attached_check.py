@@ -11,7 +11,7 @@ from ... import _native, _torch
 from ..._convert.ir import half
 from ..._convert.module import state
 from ..._parallel.reporting.report import Report
-from ..._verify import TOLERANCES, Verification
+from ..._reports.verification import TOLERANCES, Verification
 from .eager_model import EagerModel
 
 TryStep = Callable[[], tuple[float, dict[str, torch.Tensor]]]  # returns the loss and the gradients

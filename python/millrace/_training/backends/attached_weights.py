@@ -17,8 +17,8 @@ from ..._convert.module.state import named_tensors, substituted, uncompiled
 from ..._convert.passes.manifest import state_names, tensor_entry
 from ..._convert.weights.weights import FileWeights, Weights
 from ..._errors import invalid
-from ..._optimizer import OptimizerReader
 from ..._quantized import QuantizedTensor, codes_of, encoding_of
+from ..._script.optimizer import OptimizerReader
 from ..state.masters import Masters, convert_state
 from ..state.writes import Writes
 

@@ -10,18 +10,18 @@ import torch
 from torch import Tensor
 
 from ... import _native
-from ..._config import Config
 from ..._convert.module.batch import Loss
 from ..._convert.module.state import patched
 from ..._convert.weights.weights import Weights
 from ..._errors import warn
-from ..._events import Event, Listener
-from ..._formats import RunConfig
-from ..._openmp import end_own_team
-from ..._optimizer import Settings
+from ..._formats.documents import RunConfig
 from ..._parallel.reporting.report import Explanation
-from ..._plan import Plan
-from ..._verify import Verification
+from ..._reports.events import Event, Listener
+from ..._reports.plan import Plan
+from ..._reports.verification import Verification
+from ..._script.config import Config
+from ..._script.optimizer import Settings
+from ..._system.openmp import end_own_team
 from ..data.columns import Columns
 from ..data.data import LossSums
 from ..engine import Engine

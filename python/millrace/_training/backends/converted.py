@@ -7,18 +7,18 @@ from pathlib import Path
 from torch import Tensor
 
 from ... import _native
-from ..._config import check_replacement, describe_batch_norm
 from ..._convert import Conversion
 from ..._convert.ir.model_format import changing_tensors
 from ..._convert.module.state import substituted, uncompiled, uncompiled_name
-from ..._devices import device_of, moved
 from ..._errors import Error, invalid
-from ..._formats import RunConfig
-from ..._optimizer import Settings
+from ..._formats.documents import RunConfig
 from ..._parallel.reporting.report import Explanation
-from ..._plan import Plan
 from ..._quantized import QuantizedTensor
-from ..._verify import Verification
+from ..._reports.plan import Plan
+from ..._reports.verification import Verification
+from ..._script.config import check_replacement, describe_batch_norm
+from ..._script.devices import device_of, moved
+from ..._script.optimizer import Settings
 from ..data.data import LossSums
 from ..state.updates import SavedOptimizer
 from .backend import Backend, RunContext

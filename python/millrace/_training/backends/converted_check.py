@@ -13,7 +13,6 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from ... import _native
-from ..._config import normalizes_parts
 from ..._convert import Conversion, eager_step
 from ..._convert.check.eager import ExactProducts, ExactSoftmax
 from ..._convert.ir import half
@@ -21,9 +20,10 @@ from ..._convert.ir.model_format import has_batch_norm
 from ..._convert.module.state import substituted
 from ..._convert.weights import quantization
 from ..._convert.weights.weights import FileWeights
-from ..._devices import device_of
-from ..._formats import PlanFile
-from ..._verify import TOLERANCES, Verification
+from ..._formats.documents import PlanFile
+from ..._reports.verification import TOLERANCES, Verification
+from ..._script.config import normalizes_parts
+from ..._script.devices import device_of
 from .backend import RunContext
 
 # In units of the dtype's epsilon. Each of Muon's five iterations multiplies the rounding errors in the null

@@ -15,8 +15,8 @@ from ..._convert.capture import effects
 from ..._convert.module import lazy, state
 from ..._convert.module.batch import Loss, call_model, copy_batch, count_samples, loss_of, split_batch
 from ..._convert.rejection import reporting_bad_batch, unsupported
-from ..._devices import device_of, moved
 from ..._errors import Error, invalid, warn
+from ..._script.devices import device_of, moved
 from ..data.columns import Columns
 from ..data.data import LossSums
 from ..serialization import pack

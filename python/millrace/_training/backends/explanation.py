@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from ..._parallel.reporting.report import Explanation, stage_row, table
-from ..._plan import Plan, stage_replicas
+from ..._reports.plan import Plan, stage_replicas
 from .fallback import Fallback
 
 _NAMES = {"train": "training", "evaluate": "evaluation", "predict": "prediction"}

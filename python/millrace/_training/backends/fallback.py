@@ -3,12 +3,12 @@
 import contextlib
 from collections.abc import Iterator
 
-from ..._config import Config
-from ..._devices import device_of
 from ..._errors import Error, warn
 from ..._native import ExecutionPath
 from ..._parallel.layout import Layout
 from ..._parallel.routing.dispatch import Dispatcher
+from ..._script.config import Config
+from ..._script.devices import device_of
 from .eager_model import EagerModel
 
 _CONSEQUENCES = {

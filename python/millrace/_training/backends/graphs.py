@@ -8,7 +8,6 @@ import torch
 from torch import Tensor
 
 from ... import _native
-from ..._config import check_replacement
 from ..._convert import Conversion, convert_evaluation, convert_prediction, convert_training, write_folder
 from ..._convert.capture.extensions import reject_in_other_processes
 from ..._convert.check.repeats import find_mismatch
@@ -20,7 +19,8 @@ from ..._convert.module.batch import copy_batch, without_targets
 from ..._convert.rejection import unsupported
 from ..._convert.weights.weights import Weights
 from ..._errors import Error, warn
-from ..._plan import Plan
+from ..._reports.plan import Plan
+from ..._script.config import check_replacement
 from ..data.columns import Columns
 from ..engine import Engine
 from .eager_model import EagerModel

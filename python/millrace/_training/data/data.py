@@ -13,9 +13,9 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDa
 
 from ..._convert.module.batch import copy_batch
 from ..._errors import Error, invalid, warn
-from ..._events import Listener
-from ..._node_data import holds_graph
-from ..._optimizer import Settings
+from ..._formats.node_data import holds_graph
+from ..._reports.events import Listener
+from ..._script.optimizer import Settings
 from .columns import collate
 from .position import Position, Read, batch_digest, only_count
 

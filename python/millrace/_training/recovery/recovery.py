@@ -11,10 +11,10 @@ from array import array
 from collections.abc import Callable, Iterator
 
 from ... import _native
-from ..._config import Table
 from ..._errors import Error, invalid, warn
-from ..._events import Event
-from ..._processes import DEFAULT_TIMEOUT_S
+from ..._launch.processes import DEFAULT_TIMEOUT_S
+from ..._reports.events import Event
+from ..._script.config import Table
 from ..data.data import Batches, Stream
 from ..run import Run
 from ..state.checkpoint import find_checkpoint

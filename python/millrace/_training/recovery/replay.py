@@ -18,7 +18,7 @@ from ... import _native
 from ..._convert import Conversion
 from ..._convert.module.state import patched
 from ..._errors import Error, is_process_loss, warn
-from ..._events import Event
+from ..._reports.events import Event
 from ..data.data import Stream
 from ..engine import Engine, NativeMethod, P, R
 from .step_log import LoggedStep, StepLog

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from torch import Tensor
 
 from ..._convert import Conversion
-from ..._optimizer import Settings
+from ..._script.optimizer import Settings
 
 MAX_BYTES = 512 << 20
 MAX_STEPS = 1000

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from ... import _native, _torch
-from ..._mapped import LEAST_BYTES, copies_in_file
 from ..._quantized import QuantizedTensor
+from ..._tensors.mapped import LEAST_BYTES, copies_in_file
 
 
 def has_memory(tensor: Tensor) -> bool:

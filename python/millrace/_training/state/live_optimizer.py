@@ -6,7 +6,7 @@ import torch
 from torch import Tensor
 
 from ..._convert.ir.half import master_dtype
-from ..._optimizer import OptimizerReader
+from ..._script.optimizer import OptimizerReader
 from .slot import OnUse, WatchedTensor, blank
 from .writes import checksum
 

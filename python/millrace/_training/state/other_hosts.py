@@ -13,9 +13,9 @@ from typing import NamedTuple
 from torch import Tensor
 
 from ... import _native
-from ..._cache_folder import cache_folder
-from ..._checkpoint_lookup import LATE_PROCESS_S, POSITION, WEIGHTS, Participant, lookup
 from ..._errors import Error, warn
+from ..._launch.checkpoint_lookup import LATE_PROCESS_S, POSITION, WEIGHTS, Participant, lookup
+from ..._system.cache_folder import cache_folder
 from .checkpoint import Checkpoint
 from .constants import copy_weight
 

@@ -11,11 +11,11 @@ from collections.abc import Sequence
 import torch
 
 from ... import _native
-from ..._checkpoint_lookup import lookup
-from ..._config import Config
 from ..._convert.module.state import named_tensors
 from ..._errors import Error, invalid
-from ..._events import Listener
+from ..._launch.checkpoint_lookup import lookup
+from ..._reports.events import Listener
+from ..._script.config import Config
 from ..engine import Engine
 from .checkpoint import Checkpoint, Progress, find_checkpoint
 from .other_hosts import OtherHosts, agree_on_checkpoint, send_weights

@@ -11,7 +11,7 @@ from torch.optim.lr_scheduler import LambdaLR
 from ... import _torch
 from ..._convert.module.signatures import parameters_of
 from ..._errors import invalid
-from ..._optimizer import as_list
+from ..._script.optimizer import as_list
 from ..serialization import has_state, pack, unpack
 
 _INTERVALS = ("step", "epoch", "manual")

@@ -10,7 +10,7 @@ from torch import Tensor
 from ... import _torch
 from ..._convert.module.signatures import parameters_of
 from ..._errors import invalid, warn
-from ..._optimizer import OptimizerReader, Settings
+from ..._script.optimizer import OptimizerReader, Settings
 from ..._wording import counted
 from ..serialization import Packer, equal, pack, unpack
 from .schedulers import SavedSchedulers, Schedulers

@@ -4,7 +4,7 @@ import html
 import json
 from typing import Any
 
-from ._formats import PlanFile
+from .._formats.documents import PlanFile
 
 
 def stage_replicas(plan: PlanFile) -> list[int]:

@@ -12,33 +12,33 @@ from typing import Any
 
 import torch
 
-from . import _native
-from ._config import Config, Table, split_fallback
-from ._convert.module.batch import Loss
-from ._convert.module.state import check_module
-from ._convert.weights.weights import InitialWeights, open_weights
-from ._errors import Error, invalid
-from ._events import Event, Listener
-from ._optimizer import OptimizerReader, Optimizers
-from ._plan import Plan
-from ._remote.moves import bring_home
-from ._trainer_backend import place_trainer
-from ._training import closing
-from ._training.agreement import agree_on, fail_between_calls
-from ._training.backends.attached_weights import copy_of_module
-from ._training.data.data import Batches, Collate, Reading, test_batching, undistributed
-from ._training.evaluation import Evaluation
-from ._training.export import current_state, explain_missing_weights, export
-from ._training.fit import Fit, FitOptions
-from ._training.metrics import Metrics
-from ._training.recovery.recovery import Recovery, resume_choices
-from ._training.recovery.replay import ReplayingEngine
-from ._training.run import Run
-from ._training.single_steps import SingleSteps
-from ._training.state.resume import ResumePoint
-from ._training.state.schedulers import Schedulers
-from ._training.state.updates import Updates
-from ._verify import Verification
+from .. import _native
+from .._convert.module.batch import Loss
+from .._convert.module.state import check_module
+from .._convert.weights.weights import InitialWeights, open_weights
+from .._errors import Error, invalid
+from .._remote.moves import bring_home
+from .._reports.events import Event, Listener
+from .._reports.plan import Plan
+from .._reports.verification import Verification
+from .._script.config import Config, Table, split_fallback
+from .._script.optimizer import OptimizerReader, Optimizers
+from .._training import closing
+from .._training.agreement import agree_on, fail_between_calls
+from .._training.backend_choice import place_trainer
+from .._training.backends.attached_weights import copy_of_module
+from .._training.data.data import Batches, Collate, Reading, test_batching, undistributed
+from .._training.evaluation import Evaluation
+from .._training.export import current_state, explain_missing_weights, export
+from .._training.fit import Fit, FitOptions
+from .._training.metrics import Metrics
+from .._training.recovery.recovery import Recovery, resume_choices
+from .._training.recovery.replay import ReplayingEngine
+from .._training.run import Run
+from .._training.single_steps import SingleSteps
+from .._training.state.resume import ResumePoint
+from .._training.state.schedulers import Schedulers
+from .._training.state.updates import Updates
 
 _STARTING_CALLS = ("plan", "step", "fit", "evaluate", "verify")  # each may bring the first batch
 

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 from torch.nn import Parameter
 
-from . import _torch
+from .. import _torch
 
 _NO_MEMORY = (
     "Millrace keeps this tensor's values on a worker, as codes or in a file, so C++ code cannot read its "

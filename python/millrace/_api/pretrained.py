@@ -18,12 +18,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from ._convert.module import threads
-from ._convert.weights import converters, formats, gguf_config, scaled, weight_names
-from ._convert.weights.gguf_file import GgufFiles, parts_of
-from ._convert.weights.stored import QuantizedInFile, StoredTensor
-from ._convert.weights.unread import UnreadTensor
-from ._errors import Error, invalid, warn
+from .._convert.module import threads
+from .._convert.weights import converters, formats, gguf_config, scaled, weight_names
+from .._convert.weights.gguf_file import GgufFiles, parts_of
+from .._convert.weights.stored import QuantizedInFile, StoredTensor
+from .._convert.weights.unread import UnreadTensor
+from .._errors import Error, invalid, warn
 
 _LOAD_WEIGHTS = "_load_pretrained_model"
 _PLACE = "millrace.parallelize places the weights"

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
-from . import _build
+from .. import _build
 
 PREFIX = Path(_build.__file__).resolve().parent
 PROGRAM = PREFIX / "bin" / "millrace"

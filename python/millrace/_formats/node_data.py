@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
-from ._errors import Error, invalid
+from .._errors import Error, invalid
 
 _REQUIRED = ("edge_index", "x", "y")
 _MASKS = ("train_mask", "val_mask", "test_mask")

@@ -6,9 +6,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from . import _torch
-from ._convert.ir.half import master_dtype
-from ._errors import invalid
+from .. import _torch
+from .._convert.ir.half import master_dtype
+from .._errors import invalid
 
 Settings = dict[str, float]
 Optimizers = torch.optim.Optimizer | Sequence[torch.optim.Optimizer]

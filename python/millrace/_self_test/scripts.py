@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from ._devices import idle_time
-from ._explain import explain
-from ._parallel import parallelize, release
-from ._wording import byte_count
+from .._api.explain import explain
+from .._parallel import parallelize, release
+from .._script.devices import idle_time
+from .._wording import byte_count
 
 _WARM_STEPS, _TIMED_STEPS = 2, 5
 _FAST_FLOPS_PER_S = 5e11  # a slower device gets a tiny model

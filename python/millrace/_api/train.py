@@ -14,10 +14,10 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from . import _installation
-from ._errors import Error, invalid, native_error
-from ._processes import cpus_for_children, set_cpus
-from ._signals import on_stop_signal
+from .._errors import Error, invalid, native_error
+from .._launch.processes import cpus_for_children, set_cpus
+from .._system import installation
+from .._system.signals import on_stop_signal
 
 _PR_SET_PDEATHSIG = 1
 
@@ -72,7 +72,7 @@ def train(
     _check_config(config, graph, hosts)
     values = dict(overrides or {})
     if graph is not None:
-        from ._node_data import store_graph
+        from .._formats.node_data import store_graph
 
         runs = Path(run_dir).absolute().parent if run_dir else Path("runs")
         values |= {"data.name": "graph", "data.path": store_graph(graph, runs / "graphs")}
@@ -80,8 +80,8 @@ def train(
     sys.stdout.flush()
     with _config_file(config) as file:
         if processes is None and hosts is None and _runs_in_this_process(file, settings):
-            from . import _native
-            from ._checkpoint_lookup import lookup
+            from .. import _native
+            from .._launch.checkpoint_lookup import lookup
 
             with lookup().starting():
                 folders = os.fspath(run_dir), os.fspath(resume)
@@ -108,7 +108,7 @@ def train(
 def _runs_in_this_process(file: str, settings: list[str]) -> bool:
     """Whether the run has no use for a process per GPU."""
     importlib.import_module("torch")  # loads libtorch for the extension module
-    from . import _native
+    from .. import _native
 
     try:
         return _native.default_processes(file, settings) == 1
@@ -166,8 +166,8 @@ def _launch(arguments: list[str]) -> dict[str, Any]:
         set_cpus(0, cpus)
 
     with subprocess.Popen(
-        [_installation.PROGRAM, "train", "--json", *arguments],
-        env=_installation.program_environment(),
+        [installation.PROGRAM, "train", "--json", *arguments],
+        env=installation.program_environment(),
         stdout=subprocess.PIPE,
         text=True,
         # The launcher must get Ctrl-C once, from here: a second signal would end it without saving.

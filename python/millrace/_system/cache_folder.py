@@ -4,9 +4,9 @@ import functools
 import os
 from pathlib import Path
 
-from . import _native
-from ._errors import warn
-from ._wording import byte_count
+from .. import _native
+from .._errors import warn
+from .._wording import byte_count
 
 
 def cache_folder() -> Path:

@@ -4,7 +4,7 @@ import shutil
 import sys
 import time
 
-from . import _native
+from .. import _native
 
 _REDRAW_S = 0.1
 

@@ -22,7 +22,7 @@ import numpy
 import torch
 from torch import Tensor
 
-from . import _torch
+from .. import _torch
 
 _CAPSULE = type(torch.to_dlpack(torch.empty(0)))  # type: ignore[attr-defined]
 _holders: dict[int, set[int]] = {}  # by a storage's id, the ids of the living objects that share it

@@ -18,8 +18,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from . import _native
-from ._errors import Error
+from .. import _native
+from .._errors import Error
 
 POSITION, WEIGHTS = "position", "weights"  # the requests
 LATE_PROCESS_S = 20  # for how long a closed trainer still answers

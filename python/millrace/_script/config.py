@@ -9,13 +9,13 @@ from typing import Any, cast
 
 import torch
 
-from . import _native
-from ._convert import Conversion
-from ._convert.ir.model_format import Manifest, has_batch_norm
-from ._errors import Error, invalid
-from ._formats import PlanFile, RunConfig, TrainTable
-from ._optimizer import KEYS
-from ._plan import Plan, stage_replicas
+from .. import _native
+from .._convert import Conversion
+from .._convert.ir.model_format import Manifest, has_batch_norm
+from .._errors import Error, invalid
+from .._formats.documents import PlanFile, RunConfig, TrainTable
+from .._reports.plan import Plan, stage_replicas
+from .optimizer import KEYS
 
 Table = Mapping[str, Any]
 DELAYED_SCHEDULE = "pipedream-2bw"  # see millrace/core/constraints.h

@@ -12,8 +12,8 @@ from torch.nn import Module
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 from torch.utils.hooks import RemovableHandle
 
-from . import _native
-from ._mapped import in_files
+from .. import _native
+from .._tensors.mapped import in_files
 
 # The code and the buffers of the kernels, and the loaded program. Worker processes have grown by 33 to 67 MB.
 _KERNEL_BYTES = 60_000_000

@@ -2,12 +2,12 @@
 
 import torch
 
-from ._convert.module.state import check_module
-from ._errors import invalid
-from ._parallel import Explanation
-from ._parallel.routing.attachment import attachment_of
-from ._trainer import Trainer
-from ._training.run import run_of
+from .._convert.module.state import check_module
+from .._errors import invalid
+from .._parallel import Explanation
+from .._parallel.routing.attachment import attachment_of
+from .._training.run import run_of
+from .trainer import Trainer
 
 
 def explain(model: torch.nn.Module | Trainer) -> Explanation:

@@ -11,9 +11,9 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ._errors import Error, invalid, is_process_loss, warn
-from ._signals import on_stop_signal
-from ._wording import for_trainer
+from .._errors import Error, invalid, is_process_loss, warn
+from .._system.signals import on_stop_signal
+from .._wording import for_trainer
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -53,7 +53,7 @@ class Listener:
     """
 
     def __init__(self, callbacks: Sequence[object] = (), verbosity: int = 0) -> None:
-        from ._console import Console  # needs libtorch, which `import millrace` does not load
+        from .console import Console  # needs libtorch, which `import millrace` does not load
 
         for callback in callbacks:
             if not callable(callback) and not any(hasattr(callback, name) for name in _METHODS):

@@ -4,9 +4,9 @@ import json
 
 import torch
 
-from . import _native, _torch
-from ._config import Config, Table
-from ._devices import device_of
+from .. import _native, _torch
+from .._script.config import Config, Table
+from .._script.devices import device_of
 
 _GLOO_KEYS = ("chain_replication_steps", "global_replication_steps", "link_delay_s", "min_workers")
 

@@ -1,4 +1,4 @@
-"""The checks of ``millrace doctor --self-test`` that convert a model. Arguments: a check and a device."""
+"""The checks of ``millrace doctor --self-test`` that convert a model."""
 
 import contextlib
 import copy
@@ -16,12 +16,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from . import _native
-from ._devices import idle_time
-from ._explain import explain
-from ._parallel import parallelize, release
-from ._self_test_scripts import check_lora, check_readme_script, describe_libraries
-from ._trainer import Trainer
+from .. import _native
+from .._api.explain import explain
+from .._api.trainer import Trainer
+from .._parallel import parallelize, release
+from .._script.devices import idle_time
+from .scripts import check_lora, check_readme_script, describe_libraries
 
 Batch = tuple[Tensor, Tensor]
 
@@ -271,7 +271,3 @@ def main(check: str, device: str) -> None:
         except Exception as error:
             print(f"{type(error).__name__}: {error}".splitlines()[0])
             raise
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])

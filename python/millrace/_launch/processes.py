@@ -21,15 +21,15 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, TypeVar
 
-from ._errors import Error
-from ._formats import Place
+from .._errors import Error
+from .._formats.documents import Place
 
 DEFAULT_TIMEOUT_S = 60  # of parallel.timeout_s
 _LONGEST_WAIT_S = 24 * 3600  # for a process that computes for ever
 _EXIT_S = 10
 _START = (
     "import os, sys; sys.path[:] = os.environ['PYTHONPATH'].split(os.pathsep); "
-    "from millrace._processes import follow; follow(sys.argv[1], int(sys.argv[2]))"
+    "from millrace._launch.processes import follow; follow(sys.argv[1], int(sys.argv[2]))"
 )
 
 Pack = Callable[[object], bytes]  # pickles a message; it may leave the tensors in shared memory
@@ -41,7 +41,7 @@ def cpus_for_children() -> list[int]:
     """Returns the CPUs to give a child, since OpenMP may have bound this thread; none if it cannot have."""
     if "torch" not in sys.modules:  # which loads OpenMP
         return []
-    from . import _native
+    from .. import _native
 
     return _native.usable_cpus()
 

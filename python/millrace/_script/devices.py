@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 from torch.nn.utils.rnn import PackedSequence
 
-from ._convert.ir import half
-from ._convert.module.batch import mapping_like
+from .._convert.ir import half
+from .._convert.module.batch import mapping_like
 
 Tree = TypeVar("Tree")
 _CPU = torch.device("cpu")

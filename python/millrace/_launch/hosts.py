@@ -18,8 +18,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from . import _installation, _native
-from ._errors import Error, invalid
+from .. import _native
+from .._errors import Error, invalid
+from .._system import installation
 
 _SUPERVISOR_VARIABLE = "MILLRACE_SUPERVISOR"
 _ANSWER_S = 60
@@ -208,8 +209,8 @@ def start(hosts: Sequence[str] | str | os.PathLike[str], timeout_s: float | None
     socket_name = f"millrace-{secrets.token_hex(8)}"
     request = {"script": os.getpid(), "socket": socket_name, "json": True} | _host_request(hosts)
     supervisor = subprocess.Popen(
-        [_installation.PROGRAM, "internal-supervisor", json.dumps(request)],
-        env=_installation.program_environment(),
+        [installation.PROGRAM, "internal-supervisor", json.dumps(request)],
+        env=installation.program_environment(),
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         start_new_session=True,  # Ctrl-C is for the script

@@ -4,7 +4,7 @@ import gc
 
 import torch
 
-from . import _torch
+from .. import _torch
 
 
 def has_scaler() -> bool:

@@ -22,9 +22,10 @@ from typing import IO, NamedTuple
 import torch
 from torch import Tensor
 
-from . import _exports, _native, _torch
-from ._cache_folder import cache_folder, spare_folders, warn_if_in_memory, warn_of_spare_folder
-from ._errors import Error
+from .. import _native, _torch
+from .._errors import Error
+from .._system.cache_folder import cache_folder, spare_folders, warn_if_in_memory, warn_of_spare_folder
+from . import exports
 
 LEAST_BYTES = 64 << 10  # a smaller tensor is not worth a mapping
 _LEAST_FILE_BYTES = 8 << 20
@@ -267,25 +268,25 @@ def in_foreign_memory(tensors: Mapping[str, Tensor]) -> list[str]:
     """Returns the names of tensors whose memory another library or process may be able to write unnoticed."""
     places = _places_of_borrowed(tensors)
     borrowed = {name for name, place in places.items() if place is None or _is_open_to_others(place)}
-    return [name for name, each in tensors.items() if name in borrowed or _exports.is_exported(each)]
+    return [name for name, each in tensors.items() if name in borrowed or exports.is_exported(each)]
 
 
 def shared_storages(tensors: Sequence[Tensor]) -> set[int]:
     """Returns the ids of the storages that an array, the script or another process holds. These must stay."""
     named = {str(index): each for index, each in enumerate(tensors)}
     mapped = [named[name] for name, place in _places_of_borrowed(named).items() if _is_open_to_others(place)]
-    others = (each for each in tensors if _exports.is_exported(each) or _exports.is_storage_kept(each))
+    others = (each for each in tensors if exports.is_exported(each) or exports.is_storage_kept(each))
     return set(map(_torch.storage_id, (*mapped, *others)))
 
 
 def watch_sharing(model: torch.nn.Module) -> None:
     """Finds the arrays that share the model's memory now, and lets later ones be found."""
-    _exports.note_later_exports()
+    exports.note_later_exports()
     named = (*model.named_parameters(), *model.named_buffers())
-    own = {name: each for name, each in named if _exports.has_own_memory(each)}
-    has_other_users = any(_exports.has_aliases(each) or _torch.use_count(each) > 1 for each in own.values())
+    own = {name: each for name, each in named if exports.has_own_memory(each)}
+    has_other_users = any(exports.has_aliases(each) or _torch.use_count(each) > 1 for each in own.values())
     if has_other_users or None in _places_of_borrowed(own).values():
-        _exports.note_earlier_exports(list(own.values()))
+        exports.note_earlier_exports(list(own.values()))
 
 
 def _places_of_borrowed(tensors: Mapping[str, Tensor]) -> dict[str, PlaceInFile | None]:

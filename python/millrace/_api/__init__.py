@@ -1,0 +1,1 @@
+"""The public names that combine several subpackages. Each file imports PyTorch only if it needs to."""

@@ -1,0 +1,1 @@
+"""The documents and files that the package shares with the native library."""

@@ -1,0 +1,1 @@
+"""Starts and finds the other processes of a job."""

@@ -1,0 +1,1 @@
+"""What a run tells its caller: events, progress, its plan and a verification's result."""

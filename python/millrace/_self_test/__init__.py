@@ -1,0 +1,1 @@
+"""The checks of ``millrace doctor --self-test`` that need Python."""

@@ -1,0 +1,1 @@
+"""What the package needs of its process and machine: files, signals and threads."""
