@@ -33,7 +33,8 @@ def folder_of(file: str) -> str:
 def dependents(folder: str) -> set[str]:
     """Returns a folder of millrace/ and those that may use it, by the include table."""
     uses = {
-        path.rpartition("/")[2]: {"base", "core", *rest.partition("LAYERS")[0].split()} for path, rest in TABLE
+        path.rpartition("/")[2]: {"base", "core", *rest.partition("LAYERS")[0].split()}
+        for path, rest in TABLE
     }
     uses["data"].add("readers")  # through its registry
     found = {folder}

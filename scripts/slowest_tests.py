@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Prints the 30 slowest tests of a run, from the XML reports of pytest and GoogleTest.
+"""Prints the 30 slowest tests of a run and the time of each folder, from the XML reports of pytest and GoogleTest.
 
 usage: scripts/slowest_tests.py build/release/test-results
 
@@ -7,6 +7,7 @@ A fixture that several tests share counts for the first of them.
 """
 
 import sys
+from collections import Counter
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -25,6 +26,15 @@ def main() -> None:
     print(f"The slowest {len(slowest)} of {len(tests)} tests take {slowest_s:.0f} s of {total_s:.0f} s.")
     for seconds, name in slowest:
         print(f"{seconds:5.1f} {name}")
+    folders = Counter[str]()
+    for entry in ElementTree.parse(Path(sys.argv[1], "ctest.xml")).iter("testcase"):
+        folder, rest = entry.attrib["name"].split(".", 1)
+        folders[f"{folder}.{rest}" if folder == "python" else folder] += round(
+            1000 * float(entry.get("time", 0))
+        )
+    print("\nSeconds by folder, with each program's start:")
+    for folder, milliseconds in folders.most_common():
+        print(f"{milliseconds / 1000:5.0f} {folder}")
 
 
 if __name__ == "__main__":

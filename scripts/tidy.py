@@ -33,6 +33,14 @@ def listed(file: Path) -> list[str]:
     return [line for line in file.read_text().splitlines() if line and not line.startswith("#")]
 
 
+def changed_since(commit: str) -> set[Path]:
+    """Leaves out the files that have only moved, or that include other headers of the project."""
+    command = ["git", "diff", "-z", "--numstat", "-M", "-l0", '-I^#include "', commit, "--"]
+    report = subprocess.run(command, check=True, capture_output=True, text=True).stdout
+    entries = re.findall(r"([\d-]+\t[\d-]+)\t(?:\0[^\0]+\0)?([^\0]+)\0", report)  # a move has two names
+    return {Path(name) for counts, name in entries if counts != "0\t0"}
+
+
 def selected_files(everything: bool) -> set[Path]:
     files = git_paths("ls-files", "-co", "--exclude-standard", "*.cc", "*.h")
     files -= set(map(Path, listed(EXEMPT)))
@@ -40,7 +48,7 @@ def selected_files(everything: bool) -> set[Path]:
         return files
     commit = listed(LINTED_COMMIT)[0]
     try:
-        changed = git_paths("diff", "--name-only", commit, "--")
+        changed = changed_since(commit)
     except subprocess.CalledProcessError:
         print(f"   {commit} of {LINTED_COMMIT} is not in this clone; checking all files")
         return files
