@@ -38,7 +38,7 @@ execute_process(COMMAND "${CMAKE_CXX_COMPILER}" -print-file-name=libasan.so
                 OUTPUT_VARIABLE asan_runtime OUTPUT_STRIP_TRAILING_WHITESPACE)
 # The workers of `runtime` run only inside a session, so some tests of `train` are among these.
 set(tests "${PROJECT_SOURCE_DIR}/tests")
-file(GLOB sources CONFIGURE_DEPENDS "${tests}/runtime/stage/*_test.cc" "${tests}/runtime/session/*_test.cc"
+file(GLOB sources CONFIGURE_DEPENDS "${tests}/runtime/stage/*_test.cc" "${tests}/runtime/worker/*_test.cc"
      "${tests}/comm/exchange/*_test.cc" "${tests}/comm/inproc/*_test.cc" "${tests}/comm/joined/device_test.cc")
 millrace_method_test_files(method_tests "torch/*_test.cc")
 list(APPEND sources ${method_tests})

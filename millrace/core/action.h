@@ -23,7 +23,7 @@ enum class ActionKind : uint8_t {
   kStep,             // STEP: the optimizer's update; makes a weight version
   kGather,           // GATHER: the stage's replicas join their shards of its weights
   kFree,             // FREE: each keeps its own shard of them only
-  // Between the replicas of a stage of a graph network; see millrace/planning/schedule/halo.h.
+  // Between the replicas of a stage of a graph network; see schedule/halo.h.
   kSendHaloForward,      // SEND_HF: a chunk's boundary input rows, to every replica that uses them
   kReceiveHaloForward,   // RECV_HF
   kSendHaloBackward,     // SEND_HB: the gradients of halo rows, to their owners

@@ -1,6 +1,6 @@
 // Schedule: the order of actions on every rank, executed by the runtime and timed by the simulator.
 // A plain value with a JSON form. Here "rank" is a position of the pipeline; lowering
-// (millrace/planning/schedule/lower.h) puts the plan's ranks on the positions.
+// (schedule/lower.h) puts the plan's ranks on the positions.
 #pragma once
 
 #include <cstdint>

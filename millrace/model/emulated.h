@@ -1,6 +1,6 @@
 // Emulated models: layers that stand for those of a profile. Their shapes follow the profile's
 // bytes, many times smaller; the time they take is the emulated device's business
-// (runtime/session/emulated_device.h), not theirs.
+// (worker/emulated_device.h), not theirs.
 //
 // They compute little but honestly: forward, both gradients and updates are those of a real
 // function of input and parameters in which every sample and every parameter counts, so that losses

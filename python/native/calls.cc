@@ -19,7 +19,7 @@
 #include "millrace/runtime/call/input_stream.h"
 #include "millrace/runtime/call/runner.h"
 #include "millrace/runtime/call/snapshot.h"
-#include "millrace/runtime/session/dealer.h"
+#include "millrace/runtime/worker/dealer.h"
 #include "python/native/arguments.h"
 #include "python/native/bindings.h"
 

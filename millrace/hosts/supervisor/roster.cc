@@ -77,7 +77,7 @@ void Roster::watch() {
       report_standby_loss(worker);
       mark_gone(worker);
     }
-    if (!worker.is_gone() && worker.is_released) {
+    if (!worker.is_gone() && worker.is_admitted) {
       report_silence(worker);
     }
   }
@@ -92,7 +92,7 @@ void Roster::report_faults(WorkerPool& pool) {
     RosterWorker& worker = *std::ranges::find_if(workers_, [&](const RosterWorker& each) {
       return each.pool.get() == &pool && each.process == fault.process;
     });
-    if (!worker.is_released) {
+    if (!worker.is_admitted) {
       say_continues(fault.error.message());
     } else if (!(worker.is_joining && on_join_fault_(fault.error)) && !fault.is_consequence) {
       print_launcher_line(fault.error.message());
@@ -103,7 +103,7 @@ void Roster::report_faults(WorkerPool& pool) {
 
 // A worker that this process has started, and that has ended, has a fault instead.
 void Roster::report_standby_loss(const RosterWorker& worker) {
-  if (worker.is_released) {
+  if (worker.is_admitted) {
     return;
   }
   if (worker.pool->standby()->has_fallen_silent(worker.process)) {
@@ -159,14 +159,14 @@ ReleasedWorkers Roster::release(bool are_newcomers, const SilenceLimits& limits)
   std::set<std::string> interfaces;
   ReleasedWorkers released;
   for (RosterWorker& worker : workers_) {
-    if (!worker.is_released &&
+    if (!worker.is_admitted &&
         worker.silence_s() > kNoticeS) {  // the script would wait for it in vain
       say_continues(worker_title(worker) + " has stopped answering");
       mark_gone(worker);
     }
-    worker.is_joining = !worker.is_released && !worker.is_gone();
+    worker.is_joining = !worker.is_admitted && !worker.is_gone();
     if (worker.is_joining) {
-      worker.is_released = true;
+      worker.is_admitted = true;
       interfaces.insert(worker.pool->interface());
       released.ids.push_back(worker.id);
       released.names.push_back(worker.host);

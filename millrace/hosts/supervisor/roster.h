@@ -19,8 +19,8 @@ struct RosterWorker {
   std::shared_ptr<WorkerPool> pool;
   int process = 0;  // in its pool
   double started_s = 0;
-  bool is_released = false;
-  bool is_joining = false;     // it is part of the last release
+  bool is_admitted = false;    // it has been told to join the script
+  bool is_joining = false;     // it is one of those that were admitted last
   bool has_only_copy = false;  // of a trained tensor
   double noticed_silence_s = 0;
   double gone_s = 0;  // when it was lost; 0: it was not

@@ -28,7 +28,7 @@ std::string command_of(pid_t process) {
 std::vector<std::string> awaited_hosts(const Roster& roster) {
   std::vector<std::string> hosts;
   for (const RosterWorker& worker : roster.workers()) {
-    if (worker.is_released && worker.is_silent() && std::ranges::count(hosts, worker.host) == 0) {
+    if (worker.is_admitted && worker.is_silent() && std::ranges::count(hosts, worker.host) == 0) {
       hosts.push_back(worker.host);
     }
   }
@@ -105,7 +105,7 @@ Value ScriptProgress::status(const Roster& roster, const std::vector<AbsentHost>
     add_host_rows(0, host_state(roster.script_host(), "script"), rows);
   }
   for (const RosterWorker& worker : roster.workers()) {
-    Value common = host_state(worker.host, worker.is_released ? "worker" : "standby");
+    Value common = host_state(worker.host, worker.is_admitted ? "worker" : "standby");
     if (worker.is_silent()) {
       common.set("state", Value::of("silent"));
       common.set("silent_s", Value::of(worker.silence_s()));

@@ -8,8 +8,8 @@
 // - Tasks are coroutines. Unlike a state machine, a coroutine keeps its state across waits and
 //   reads like the paper's algorithm.
 // - Under a plan with `bucket_bytes`, `bsp` runs as rule/buckets, whose all-reduces take turns on
-//   two background threads. train/prepare/bucket_choice picks the size.
-//   runtime/session/update/early_update applies each bucket during REDUCE, as it arrives.
+//   two background threads. train/prepare/bucket_choice picks the size. worker/update/early_update
+//   applies each bucket during REDUCE, as it arrives.
 #pragma once
 
 #include <cstdint>

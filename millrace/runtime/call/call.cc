@@ -11,7 +11,7 @@
 #include "millrace/model/convert/converted.h"
 #include "millrace/model/convert/row_balance.h"
 #include "millrace/runtime/call/internal/rank_pass.h"
-#include "millrace/runtime/session/feed.h"
+#include "millrace/runtime/worker/feed.h"
 
 namespace millrace {
 namespace {

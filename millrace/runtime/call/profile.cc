@@ -19,7 +19,7 @@
 #include "millrace/runtime/profiler/measure_peak.h"
 #include "millrace/runtime/profiler/profile_model.h"
 #include "millrace/runtime/profiler/rank_memory.h"
-#include "millrace/runtime/session/feed.h"
+#include "millrace/runtime/worker/feed.h"
 
 namespace millrace {
 namespace {

@@ -1,8 +1,8 @@
 // StagePasses: runs the passes of one stage on one rank. It holds the microbatches in flight,
 // recomputes their activations, and moves tensors and gradients to and from other stages.
 //
-// It owns no weights and no data. Training (runtime/session/internal/stage_executor), evaluation
-// and calls (call/internal/rank_pass) supply those for each pass. Used from the rank's thread only.
+// It owns no weights and no data. Training (worker/internal/stage_executor), evaluation and calls
+// (call/internal/rank_pass) supply those for each pass. Used from the rank's thread only.
 //
 // A microbatch that is empty or has failed computes nothing, but takes part in every message and
 // collective, so that no other rank waits for it.

@@ -19,10 +19,10 @@
 
 #include "millrace/comm/world.h"
 #include "millrace/planning/collective/codec_monitor.h"
-#include "millrace/runtime/session/board.h"
-#include "millrace/runtime/session/gate.h"
-#include "millrace/runtime/session/step_pause.h"
 #include "millrace/runtime/train/remote_dealer.h"
+#include "millrace/runtime/worker/board.h"
+#include "millrace/runtime/worker/gate.h"
+#include "millrace/runtime/worker/step_pause.h"
 
 namespace millrace {
 

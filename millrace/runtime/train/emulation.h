@@ -4,8 +4,8 @@
 // Immutable but for abort(), which any thread may call; shared by all ranks of a process.
 //
 // - Emulation has three hooks. model/emulated builds a model from a profile's shapes,
-//   runtime/session/emulated_device delays actions, and comm/shaped delays messages and reductions.
-//   They use the simulator's stage costs, cluster and link reservations (core/links).
+//   worker/emulated_device delays actions, and comm/shaped delays messages and reductions. They
+//   use the simulator's stage costs, cluster and link reservations (core/links).
 // - A rule reports its compute cost to the port, which delays the result by that time. The worker
 //   sleeps once per action, not per layer, because every sleep overshoots by tens of microseconds.
 //   A message's arrival time travels as a second message, so emulation works with any backend.
@@ -26,7 +26,7 @@
 #include "millrace/core/profile.h"
 #include "millrace/core/trace.h"
 #include "millrace/model/model.h"
-#include "millrace/runtime/session/emulated_device.h"
+#include "millrace/runtime/worker/emulated_device.h"
 
 namespace millrace {
 

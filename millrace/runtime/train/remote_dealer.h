@@ -10,7 +10,7 @@
 #include <optional>
 
 #include "millrace/comm/world.h"
-#include "millrace/runtime/session/dealer.h"
+#include "millrace/runtime/worker/dealer.h"
 
 namespace millrace {
 

@@ -16,11 +16,11 @@
 #include "millrace/planning/rule/local_clipping.h"
 #include "millrace/planning/schedule/steady_state.h"
 #include "millrace/planning/sim/on_demand.h"
-#include "millrace/runtime/session/dealer.h"
-#include "millrace/runtime/session/feed/padded_feed.h"
 #include "millrace/runtime/train/between_processes.h"
 #include "millrace/runtime/train/internal/session_checks.h"
 #include "millrace/runtime/train/session/sample_mode.h"
+#include "millrace/runtime/worker/dealer.h"
+#include "millrace/runtime/worker/feed/padded_feed.h"
 
 namespace millrace {
 namespace {

@@ -14,8 +14,6 @@
 #include "millrace/core/events.h"
 #include "millrace/data/dataset.h"
 #include "millrace/data/order.h"
-#include "millrace/runtime/session/feed/batch_source.h"
-#include "millrace/runtime/session/feed/stream_feed.h"
 #include "millrace/runtime/train/session/data_mode.h"
 #include "millrace/runtime/train/session/evaluator.h"
 #include "millrace/runtime/train/session/local_ranks.h"
@@ -23,6 +21,8 @@
 #include "millrace/runtime/train/session/setup.h"
 #include "millrace/runtime/train/session/tracer.h"
 #include "millrace/runtime/train/session_state.h"
+#include "millrace/runtime/worker/feed/batch_source.h"
+#include "millrace/runtime/worker/feed/stream_feed.h"
 
 namespace millrace {
 

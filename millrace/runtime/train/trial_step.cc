@@ -6,9 +6,9 @@
 #include <utility>
 
 #include "millrace/model/whole_parameter.h"
-#include "millrace/runtime/session/feed.h"
 #include "millrace/runtime/train/between_processes.h"
 #include "millrace/runtime/train/loop/step_runner.h"
+#include "millrace/runtime/worker/feed.h"
 
 namespace millrace {
 namespace {

@@ -18,8 +18,8 @@
 #include "millrace/model/optim/optimizer.h"
 #include "millrace/planning/config/load.h"
 #include "millrace/planning/rule/rule.h"
-#include "millrace/runtime/session/held_stage.h"
 #include "millrace/runtime/train/session.h"
+#include "millrace/runtime/worker/held_stage.h"
 #include "millrace/tools/bench/bench.h"
 #include "millrace/tools/bench/rule_cost.h"
 

@@ -7,8 +7,8 @@
 #include <utility>
 
 #include "millrace/planning/schedule/registry.h"
-#include "millrace/runtime/session/feed.h"
 #include "millrace/runtime/train/session.h"
+#include "millrace/runtime/worker/feed.h"
 #include "millrace/tools/verify/internal/oracle_parts.h"
 
 namespace millrace {

@@ -11,7 +11,7 @@
 #include <vector>
 
 #include "millrace/comm/world.h"
-#include "millrace/runtime/session/worker.h"
+#include "millrace/runtime/worker/worker.h"
 
 namespace millrace::internal {
 

@@ -8,7 +8,7 @@
 #include <utility>
 
 #include "millrace/base/counted.h"
-#include "millrace/runtime/session/feed.h"
+#include "millrace/runtime/worker/feed.h"
 #include "millrace/tools/verify/internal/oracle_parts.h"
 
 namespace millrace {

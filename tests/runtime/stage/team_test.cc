@@ -14,8 +14,8 @@
 #include "millrace/base/cores.h"
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/model/intra_op.h"
-#include "millrace/runtime/session/board.h"
-#include "millrace/runtime/session/gate.h"
+#include "millrace/runtime/worker/board.h"
+#include "millrace/runtime/worker/gate.h"
 #include "tests/base/caught.h"
 
 namespace millrace {

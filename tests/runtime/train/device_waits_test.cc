@@ -12,8 +12,8 @@
 #include <string>
 #include <vector>
 
-#include "millrace/runtime/session/feed/queued_batch.h"
 #include "millrace/runtime/train/session.h"
+#include "millrace/runtime/worker/feed/queued_batch.h"
 #include "tests/base/caught.h"
 #include "tests/runtime/train/train_testing.h"
 #include "tests/support/test_device.h"

@@ -1,5 +1,5 @@
 // The page's own files and the plotting library's, built into this library by
-// cmake/EmbedAssets.cmake from millrace/core/report/assets.
+// cmake/EmbedAssets.cmake from report/assets.
 #pragma once
 
 #include <string_view>

@@ -27,7 +27,7 @@ LossCurve loss_curve(const std::vector<StepEvent>& steps, std::size_t max_points
                      const std::vector<double>& mean_losses = {});
 
 // {"loss": {...}, "evals": {...}, "paints": [...], "timeline": {...}};
-// millrace/core/report/assets/report.js and timeline.js read it. Of each trace at most about
+// report/assets/report.js and timeline.js read it. Of each trace at most about
 // `max_events` events are kept, those nearest to its steady part. Times are whole nanoseconds from
 // where that part begins, so that both traces start a step at 0.
 std::string page_data(const RunReport& report, std::size_t max_events);

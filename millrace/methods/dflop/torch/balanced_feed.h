@@ -11,7 +11,7 @@
 #include <vector>
 
 #include "millrace/methods/dflop/step_assignment.h"
-#include "millrace/runtime/session/feed.h"
+#include "millrace/runtime/worker/feed.h"
 
 namespace millrace {
 

@@ -1,4 +1,4 @@
-// Between tensors and the plain arrays of millrace/model/kernels. Private to `model`.
+// Between tensors and the plain arrays of model/kernels. Private to `model`.
 #pragma once
 
 #include <ATen/core/Tensor.h>

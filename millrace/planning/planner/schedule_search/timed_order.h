@@ -1,7 +1,7 @@
-// Orders by rule in seconds: like the list scheduling of millrace/planning/schedule, but every
-// stage has its own times, messages take some, and a rank's stash is bounded in bytes. Fast enough
-// to be asked a hundred thousand times; what it says of an order is close to the simulator, which
-// has the last word. A pure function.
+// Orders by rule in seconds: like the list scheduling of planning/schedule, but every stage has its
+// own times, messages take some, and a rank's stash is bounded in bytes. Fast enough to be asked a
+// hundred thousand times; what it says of an order is close to the simulator, which has the last
+// word. A pure function.
 #pragma once
 
 #include <array>

@@ -1,7 +1,7 @@
 // Parts: the replicas' parts of all steps of a simulated run, dealt one by one, in the order of
 // steps, to whoever asks first ([parallel] deal = "on-demand"; the runtime's is
-// millrace/runtime/session/dealer.h). The ranks that make up one copy of the model, replica k of
-// every stage, work on the same part in the same step of their own.
+// worker/dealer.h). The ranks that make up one copy of the model, replica k of every
+// stage, work on the same part in the same step of their own.
 //
 // Used by the engine alone; single-threaded.
 #pragma once

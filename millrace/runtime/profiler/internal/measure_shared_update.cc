@@ -12,8 +12,8 @@
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/core/optimizer_keys.h"
 #include "millrace/model/optim/optimizer.h"
-#include "millrace/runtime/session/update/shared_update.h"
 #include "millrace/runtime/stage/team.h"
+#include "millrace/runtime/worker/update/shared_update.h"
 
 namespace millrace::internal {
 namespace {

@@ -13,7 +13,7 @@
 
 #include "millrace/model/convert/converted.h"
 #include "millrace/model/device/copies.h"
-#include "millrace/runtime/session/feed/queued_batch.h"
+#include "millrace/runtime/worker/feed/queued_batch.h"
 
 namespace millrace {
 namespace {

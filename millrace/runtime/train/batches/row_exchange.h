@@ -12,9 +12,9 @@
 #include <string>
 #include <tuple>
 
-#include "millrace/runtime/session/feed/step_source.h"
 #include "millrace/runtime/train/batches/batch_channel.h"
 #include "millrace/runtime/train/batches/step_header.h"
+#include "millrace/runtime/worker/feed/step_source.h"
 
 namespace millrace {
 

@@ -9,8 +9,8 @@
 #include "millrace/base/file.h"
 #include "millrace/comm/value_bytes.h"
 #include "millrace/model/convert/converted.h"
-#include "millrace/runtime/session/feed.h"
 #include "millrace/runtime/train/batches/batch_channel.h"
+#include "millrace/runtime/worker/feed.h"
 
 namespace millrace {
 namespace {

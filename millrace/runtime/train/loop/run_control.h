@@ -11,8 +11,8 @@
 
 #include "millrace/core/events.h"
 #include "millrace/model/model.h"
-#include "millrace/runtime/session/update/step_overrides.h"
 #include "millrace/runtime/train/external_model.h"
+#include "millrace/runtime/worker/update/step_overrides.h"
 
 namespace millrace {
 

@@ -19,7 +19,7 @@
 #include "millrace/data/order.h"
 #include "millrace/data/stream.h"
 #include "millrace/model/loss.h"
-#include "millrace/runtime/session/feed/batch_source.h"
+#include "millrace/runtime/worker/feed/batch_source.h"
 
 namespace millrace {
 

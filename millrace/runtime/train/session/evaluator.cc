@@ -10,9 +10,9 @@
 #include "millrace/comm/world_collectives.h"
 #include "millrace/model/convert/converted.h"
 #include "millrace/planning/schedule/lower.h"
-#include "millrace/runtime/session/feed/stream_feed.h"
 #include "millrace/runtime/train/between_processes.h"
 #include "millrace/runtime/train/forward_batches.h"
+#include "millrace/runtime/worker/feed/stream_feed.h"
 
 namespace millrace {
 namespace {

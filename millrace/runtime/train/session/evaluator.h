@@ -9,9 +9,9 @@
 
 #include "millrace/data/dataset.h"
 #include "millrace/data/stream.h"
-#include "millrace/runtime/session/feed/step_source.h"
 #include "millrace/runtime/train/session/local_ranks.h"
 #include "millrace/runtime/train/session_state.h"
+#include "millrace/runtime/worker/feed/step_source.h"
 
 namespace millrace {
 

@@ -12,11 +12,11 @@
 #include "millrace/comm/world.h"
 #include "millrace/core/schedule.h"
 #include "millrace/model/device.h"
-#include "millrace/runtime/session/worker.h"
 #include "millrace/runtime/stage/team.h"
 #include "millrace/runtime/train/coordination.h"
 #include "millrace/runtime/train/emulation.h"
 #include "millrace/runtime/train/session/setup.h"
+#include "millrace/runtime/worker/worker.h"
 
 namespace millrace {
 

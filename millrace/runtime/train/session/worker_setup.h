@@ -3,8 +3,8 @@
 
 #include <vector>
 
-#include "millrace/runtime/session/worker.h"
 #include "millrace/runtime/train/session/setup.h"
+#include "millrace/runtime/worker/worker.h"
 
 namespace millrace {
 

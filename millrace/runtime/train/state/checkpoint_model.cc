@@ -6,9 +6,9 @@
 
 #include "millrace/base/heap.h"
 #include "millrace/model/mapped_tensor.h"
-#include "millrace/runtime/session/feed.h"
 #include "millrace/runtime/stage/team.h"
 #include "millrace/runtime/train/forward_batches.h"
+#include "millrace/runtime/worker/feed.h"
 
 namespace millrace {
 namespace {

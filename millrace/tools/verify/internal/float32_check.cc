@@ -11,9 +11,9 @@
 
 #include "millrace/comm/inproc/inproc.h"
 #include "millrace/model/optim/clip.h"
-#include "millrace/runtime/session/feed.h"
 #include "millrace/runtime/stage/batch_norm_group.h"
 #include "millrace/runtime/stage/team.h"
+#include "millrace/runtime/worker/feed.h"
 #include "millrace/tools/verify/internal/oracle_parts.h"
 
 namespace millrace::internal {

@@ -9,7 +9,7 @@
 
 #include "millrace/model/optim/clip.h"
 #include "millrace/planning/schedule/lower.h"
-#include "millrace/runtime/session/dealer.h"
+#include "millrace/runtime/worker/dealer.h"
 
 namespace millrace::internal {
 

@@ -13,7 +13,7 @@
 #include "millrace/core/action.h"
 #include "millrace/methods/gnn/torch/runtime/embedding_store.h"
 #include "millrace/model/stage.h"
-#include "millrace/runtime/session/halo.h"
+#include "millrace/runtime/worker/halo.h"
 
 namespace millrace {
 

@@ -13,7 +13,7 @@
 #include <vector>
 
 #include "millrace/methods/gnn/layout.h"
-#include "millrace/runtime/session/feed/batch_source.h"
+#include "millrace/runtime/worker/feed/batch_source.h"
 
 namespace millrace {
 

@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "millrace/methods/gnn/sampling/subgraph_loader.h"
-#include "millrace/runtime/session/feed/batch_source.h"
+#include "millrace/runtime/worker/feed/batch_source.h"
 
 namespace millrace {
 
