@@ -50,8 +50,8 @@ class Hosts:
             for _ in range(2)
         )
         self.keys, self.output_bytes = {"plan": "auto"} | (keys or {"stages": 2}), output_bytes
-        self.placement = SimpleNamespace(planner=self.planner, fleet=fleet, reviewed=self.costs)
-        self.placement.ledger = SimpleNamespace(taken_beside=lambda _: {}, reserved=Counter())
+        self.placement = SimpleNamespace(planner=self.planner, fleet=fleet, profiled=self.costs)
+        self.placement.budget = SimpleNamespace(taken_beside=lambda _: {}, reserved=Counter())
         self.placement.hosts, self.placement.may_move_for_speed = (
             SimpleNamespace(staying_current=nullcontext),
             True,
@@ -60,7 +60,7 @@ class Hosts:
         self.placement.weights = SimpleNamespace(fleet=fleet, is_trained=lambda _: True)
         self.placement.weights.streamed = SimpleNamespace(able_sites=lambda _: [])
         self.placement.move_to = lambda _, __, plan: self.moves.append(self.steps) or self.adopt(plan)
-        self.reviews, self.may_change, self.steps, self.moves, self.said, self.fits = 0, True, 0, [], [], []
+        self.replans, self.may_change, self.steps, self.moves, self.said, self.fits = 0, True, 0, [], [], []
         self.adopt(self.planner.plan(self.costs, {}, self.keys))
         report = SimpleNamespace(say=self.said.append)
         report.timeline = SimpleNamespace(extra_work=0, note_extra_work=lambda: self.fits.append(self.steps))
@@ -71,7 +71,7 @@ class Hosts:
         placed = SimpleNamespace(meter=StepMeter(), streamed=False, fields=plan.fields, replicas=1)
         self.main = MainPlan(placed, plan, self.costs, self.keys)
 
-    def is_reviewed(self, _):
+    def is_planned_for(self, _):
         return True
 
     def describe_main(self):
@@ -130,7 +130,7 @@ def test_training_goes_on_while_frozen_weights_travel_to_their_new_host(monkeypa
     hosts = Hosts()
     monkeypatch.setattr("millrace._parallel.workers.replanner.prefetch_for", lambda *_: True)
     hosts.placement.fleet.job = SimpleNamespace(is_prefetching=lambda: hosts.steps < 12)
-    hosts.placement.wants_review = lambda _: False
+    hosts.placement.wants_replan = lambda _: False
     hosts.train(20, slowness=(1, 3))
     assert hosts.moves == [12] and hosts.fits[:2] == [2, 14]
     assert hosts.layers_of_worker == 3
@@ -142,7 +142,7 @@ def test_the_time_of_a_reload_is_not_credited_to_weights_that_had_already_arrive
     clock = SimpleNamespace(monotonic=lambda: 30.0 * len(hosts.moves))
     monkeypatch.setattr("millrace._parallel.workers.replanner.time", clock)
     hosts.placement.fleet.job = SimpleNamespace(is_prefetching=lambda: False)
-    hosts.placement.wants_review = lambda _: False
+    hosts.placement.wants_replan = lambda _: False
     reloads_s = []
     monkeypatch.setattr(_native.ReplanPolicy, "note_reload", lambda _, seconds: reloads_s.append(seconds))
     hosts.train(4, slowness=(1, 3))
@@ -154,7 +154,7 @@ def test_a_plan_whose_weights_are_on_their_way_is_dropped_if_the_model_needs_ano
     hosts = Hosts()
     monkeypatch.setattr("millrace._parallel.workers.replanner.prefetch_for", lambda *_: True)
     hosts.placement.fleet.job = SimpleNamespace(is_prefetching=lambda: hosts.steps < 4)
-    hosts.placement.wants_review = lambda _: hosts.steps == 4
+    hosts.placement.wants_replan = lambda _: hosts.steps == 4
     hosts.train(7, slowness=(1, 3))
     assert not hosts.moves
 

@@ -1,5 +1,6 @@
 """``millrace.parallelize``: a module whose calls run on Millrace's workers, in the user's own loop.
 
+- ``setup`` has the steps of ``parallelize`` itself.
 - ``routing`` intercepts a call, and chooses an earlier conversion, a new one, or Python. The converter's
   guards notice when what a trace has read changes.
 - ``calls`` runs a converted call, and connects it to autograd.
@@ -24,21 +25,13 @@ from typing import Literal, TypeVar
 
 import torch
 
-from .._convert.module.state import check_module, uncompiled
-from .._convert.weights import bnb_layers, quantization, unread
-from .._errors import invalid
-from .._launch.hosts import is_launched
-from .._native import ExecutionPath, cache_limit_bytes
-from .._remote import moves, streaming
-from .._remote.start import device_names, fleet_for
-from .._script.config import Config, Table, split_fallback, split_key
-from .._script.devices import gpus_of
-from . import world
-from .layout import Layout
+from .._convert.module.state import check_module
+from .._convert.weights import bnb_layers
+from .._script.config import Table
+from . import setup
 from .reporting.report import Explanation
-from .routing.attachment import Attachment, attachment_of
+from .routing.attachment import attachment_of
 from .routing.compilation import Bypass
-from .workers.device_map import remove_device_map
 
 __all__ = ["Explanation", "parallelize", "release"]
 
@@ -87,77 +80,13 @@ def parallelize(
             stacked experts with read-only ones in 8 or 4 bits. They stay so after ``release``.
         verbose: Whether to print the plan.
     """
-    check_module(model)
-    quantization.check_format(quantize)
-    cache_limit_bytes()  # raises here, and not in a worker, if its variable is malformed
-    if type(processes) is not int or processes < 1:
-        raise invalid(f"processes must be a whole number from 1, not {processes!r}")
-    train, forbids_fallback = split_fallback(train)
-    train, trained_weights = split_key(train, "trained_weights", ("auto", "script", "workers"))
-    if hosts is not None and (processes > 1 or world.size() > 1):
-        other = (
-            "processes"
-            if processes > 1
-            else "a launcher's processes; start the script with `millrace run`, and leave out hosts"
-        )
-        raise invalid(f"hosts cannot be combined with {other}")
-    keeps_map = devices == "map"
-    names = [] if keeps_map else device_names(devices)
-    if keeps_map and (hosts is not None or is_launched() or not gpus_of(model)):
-        raise invalid('devices="map" needs a model whose weights are on GPUs, and takes no other hosts')
-    if (keeps_map or names not in ([], ["cpu"])) and processes > 1:
-        raise invalid("devices cannot be combined with processes; for several pipelines, use torchrun")
-    processes = 1 if is_launched() else processes
-    config = Config(parallel, rule, train, processes, may_delay=True, replaces_ddp=world.size() > 1)
-    will_be_placed = hosts is not None or is_launched() or keeps_map or names not in ([], ["cpu"])
-    splits_sequence = config.parallel.get("split") == "sequence"
-    if splits_sequence and will_be_placed:
-        raise invalid(
-            "with hosts or devices, sequences are divided only by millrace.Trainer", "parallel.split"
-        )
-    tables = config.parallel, config.train
-    layout = Layout(
-        ExecutionPath.PARALLELIZE, *tables, processes, forbids_fallback, will_be_placed, config.rule
-    )
-    if isinstance(uncompiled(model), torch.nn.parallel.DistributedDataParallel):
-        raise invalid("pass the module itself, without DistributedDataParallel around it")
-    if any(parameter.is_meta for parameter in model.parameters()):
-        raise invalid("a model on the meta device needs millrace.Trainer, with weights=")
+    setup.check_arguments(model, quantize)
+    hardware = setup.requested_hardware(model, processes, hosts, devices)
+    layout, trained_weights = setup.requested_layout(hardware, parallel, rule, train)
     release(model)
-    # Processes that share or broadcast the weights write them, which takes them out of their files.
-    is_on_cpu = names in ([], ["cpu"]) and processes == 1 and world.size() <= 1 and not gpus_of(model)
-    # On one GPU there is nothing to divide, and bitsandbytes has its own kernels.
-    if not gpus_of(model) or hosts is not None or is_launched() or keeps_map or names:
-        bnb_layers.adopt_all(model, is_for_cpu=names in ([], ["cpu"]))
-    may_stream = (
-        is_on_cpu
-        and not splits_sequence
-        and streaming.needs_placement(
-            model,
-            layout.parallel.get("memory_bytes"),
-            layout.workers,
-            bool(layout.stage_keys()),
-            quantize,
-            is_alone=hosts is None and not is_launched(),
-        )
-    )
-    if quantize is not None:
-        quantization.quantize_in_place(model, quantize)
-    unread.convert_all(model)
-    held = list(map(str, gpus_of(model))) if processes == 1 else []
-    # Unless it asks for a pipeline, a script that has divided its model decides where the results are.
-    held = held if keeps_map or hosts is not None or is_launched() else held[:1]
-    needs_fleet = may_stream or layout.delays
-    fleet = fleet_for(hosts, names, held, layout.runner_config, layout.timeout_s, needs_fleet, verbose)
-    if fleet is not None:
-        remove_device_map(uncompiled(model))
-        layout.place(trained_weights, fleet.gpus, keeps_devices=keeps_map)
-    else:
-        moves.bring_home(model)
-    attachment = Attachment(uncompiled(model), layout, verbose, fleet)
-    if model is not uncompiled(model):
-        attachment.compiler = vars(model)["dynamo_ctx"]
-        vars(model)["forward"] = Bypass(uncompiled(model), model.forward)
+    may_stream = setup.prepare_weights(model, hardware, layout, quantize)
+    fleet = setup.start_workers(model, hardware, layout, trained_weights, may_stream, verbose)
+    setup.attach(model, layout, fleet, verbose)
     return model
 
 

@@ -11,7 +11,7 @@
 - ``moves`` turns the script's tensors into handles and back, without changing their Python objects.
   ``optimizers`` moves an optimizer's state to its weights.
 - ``placement`` gives each weight of a model a site, from a profile or from the estimates of ``structure``.
-  ``planning`` asks the native planner, with the sites of ``cluster`` and the memory that ``ledger`` leaves.
+  ``planning`` asks the native planner, with the sites of ``cluster`` and the model's ``memory_budget``.
   ``placed_weights`` records the answer, and ``mover`` carries it out. ``copies`` has the weights of replicas.
 - A weight on a GPU of the script's own process is an ordinary tensor. ``alignment`` brings the operands of
   Python code to it, and ``hooks`` keeps libraries from moving it away.

@@ -10,7 +10,7 @@ from torch.nn import Module
 from .copies import WeightCopies
 from .fleet import Fleet
 from .handle import Handle
-from .ledger import Ledger
+from .memory_budget import MemoryBudget
 from .mover import Mover
 from .operands import forget_copies
 from .placed_weights import PlacedWeights
@@ -22,7 +22,7 @@ _assignments = weakref.WeakSet["Assignment"]()
 
 
 @dataclass
-class Review:
+class ProfiledPlan:
     """A plan from a profile, with the ``keys`` of ``parallel`` and the weights that were ``trained`` then."""
 
     costs: LayerCosts
@@ -32,34 +32,34 @@ class Review:
 
 
 class Assignment:
-    """``reviewed`` is the last plan from a profile, while it holds. ``moves`` counts each ``apply``."""
+    """``profiled`` is the last plan from a profile, while it holds. ``moves`` counts each ``apply``."""
 
     def __init__(self, model: Module, fleet: Fleet, planner: SitePlanner) -> None:
         self.fleet, self.planner, self.weights = fleet, planner, PlacedWeights(fleet)
-        self.ledger, self.copies = Ledger(model, self.weights, planner), WeightCopies(fleet)
+        self.budget, self.copies = MemoryBudget(model, self.weights, planner), WeightCopies(fleet)
         self.model, self._mover = weakref.ref(model), Mover(model, self.weights)
-        self.reviewed: Review | None = None
-        self.is_profiled = self.needs_review = False
+        self.profiled: ProfiledPlan | None = None
+        self.is_profiled = self.needs_replan = False
         self.moves = 0
 
     def open(self) -> None:
         """Lets the fleet's other models see this one."""
-        self.ledger.open()
+        self.budget.open()
         _assignments.add(self)
 
     def others(self) -> list["Assignment"]:
         return [each for each in _assignments if each is not self and each.fleet is self.fleet]
 
-    def forget_review(self) -> None:
+    def request_replan(self) -> None:
         """Makes the next training call plan the placement again."""
-        self.ledger.reserved, self.needs_review = Counter(), True
+        self.budget.reserved, self.needs_replan = Counter(), True
         self.fleet.epoch += 1
 
     def adopt_estimate(self, costs: LayerCosts, plan: SitePlan, awaits_adapters: bool) -> None:
         """Takes a plan from the model's structure, and moves the weights."""
         self.weights.by_id, self.weights.replicas = {}, {}
         self.weights.streamed.keep(())
-        self.ledger.reserved, self.reviewed = Counter(), None
+        self.budget.reserved, self.profiled = Counter(), None
         self.weights.assign(costs, plan, awaits_adapters)
         self._forget_copies()
         self.apply()
@@ -70,7 +70,7 @@ class Assignment:
         """Takes the plan of a profiled call. Nothing moves before ``apply``."""
         had_replicas = bool(self.weights.replicas)
         self.weights.assign(costs, plan)
-        self.reviewed, self.needs_review = Review(costs, keys, plan, self.weights.trained()), False
+        self.profiled, self.needs_replan = ProfiledPlan(costs, keys, plan, self.weights.trained()), False
         if had_replicas or self.weights.replicas or has_new_hosts:
             self._forget_copies()
 
@@ -98,8 +98,8 @@ class Assignment:
     def _should_keep_trained(self) -> bool:
         if self.planner.trained_weights != "auto":
             return self.planner.trained_weights == "script"
-        if self.reviewed is not None and self.reviewed.trained >= self.weights.trained():
-            return self.reviewed.plan.keeps_trained
+        if self.profiled is not None and self.profiled.trained >= self.weights.trained():
+            return self.profiled.plan.keeps_trained
         return self.weights.are_few_trained()
 
     def free_memory(self) -> None:
@@ -109,8 +109,8 @@ class Assignment:
             return
         layers, flags = [[tensor] for tensor, _ in weights], [site in able for _, site in weights]
         weights.streamed.choose(layers, flags, weights.streamable(weights.by_id, not self.is_profiled))
-        self.reviewed = None
-        self.forget_review()
+        self.profiled = None
+        self.request_replan()
         self.apply()
 
     def upload(self, progress: Progress) -> None:
@@ -127,8 +127,8 @@ class Assignment:
     def close(self) -> bool:
         """Returns whether this was the fleet's last model."""
         _assignments.discard(self)
-        self.ledger.close()
-        self.weights.by_id, self.reviewed = {}, None
+        self.budget.close()
+        self.weights.by_id, self.profiled = {}, None
         self.copies.keep(lambda key, site: False)
         self._mover.announce_targets(None)
         self.weights.streamed.keep(())

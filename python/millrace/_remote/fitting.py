@@ -34,7 +34,7 @@ def plan_by_structure(
     Until a call ``trains``, only the weights must fit, since the script may yet freeze them.
     """
     fleet, planner, weights = assignment.fleet, assignment.planner, assignment.weights
-    sizes, taken = (len(fleet.live_sites), fleet.home.flops_per_s), assignment.ledger.taken_by_others
+    sizes, taken = (len(fleet.live_sites), fleet.home.flops_per_s), assignment.budget.taken_by_others
     if (estimate := estimated_costs(model, *sizes)) is None:
         return None
     keys = {"microbatches": estimate.batch, "recompute": "none"}
@@ -67,7 +67,7 @@ def plan_by_profile(
     able = assignment.weights.streamed.able_sites([each for each in weights if not each.requires_grad])
 
     def make_plan() -> SitePlan:
-        taken = assignment.ledger.taken_beside(weights)
+        taken = assignment.budget.taken_beside(weights)
         return assignment.planner.plan(
             costs, taken, keys, stages=stages, changes=changes, can_stream=able, present=present
         )

@@ -19,7 +19,7 @@ from .._native import StageChanges
 from .._quantized import codes_of
 from .._system.cache_folder import check_room_to_save
 from . import hooks, moves
-from .assignment import Assignment, Review
+from .assignment import Assignment, ProfiledPlan
 from .fitting import ChooseSites, plan_by_profile, plan_by_structure
 from .fleet import Fleet
 from .handle import Handle
@@ -43,7 +43,7 @@ class Placement:
     ) -> None:
         self.fleet, self.planner, self._overrule = fleet, planner, overrule
         self.assignment, self.hosts = Assignment(model, fleet, planner), HostChanges(fleet)
-        self.weights, self.ledger = self.assignment.weights, self.assignment.ledger
+        self.weights, self.budget = self.assignment.weights, self.assignment.budget
         self.copies = self.assignment.copies
         self._has_layout = self._has_checked_room = False
         self._settled: object = None  # the model's state when its weights were last placed
@@ -55,8 +55,8 @@ class Placement:
         self.assignment.open()
 
     @property
-    def reviewed(self) -> Review | None:
-        return self.assignment.reviewed
+    def profiled(self) -> ProfiledPlan | None:
+        return self.assignment.profiled
 
     def _relative_speeds(self) -> list[float]:
         return [site.flops_per_s / self.fleet.home.flops_per_s for site in self.fleet.live_sites]
@@ -81,13 +81,13 @@ class Placement:
         named = {key: keys[key] for key in ("plan", "workers", "stages", "replicas") if key in keys}
         model, sites = self.assignment.model(), len(self.fleet.live_sites)
         is_due = names_layout(named) and not (self.assignment.is_profiled or self._has_layout)
-        if model is None or not is_due or not self.may_review(weights):
+        if model is None or not is_due or not self.may_replan(weights):
             return
         self._has_layout = True
         if (costs := estimated_costs(model, sites, self.fleet.home.flops_per_s, trains=False)) is not None:
             named |= {"recompute": "none"}
             plan = self.planner.plan(
-                replace(costs, most_replicas=sites), self.ledger.taken_by_others(), named
+                replace(costs, most_replicas=sites), self.budget.taken_by_others(), named
             )
             if error := self.planner.shortage(plan, "the weights"):
                 raise error
@@ -152,47 +152,47 @@ class Placement:
         """Places the weights again after a loss. For a new host, the next training call decides."""
         self.planner.cluster.add_new_sites()
         live = self.fleet.live_sites
-        if self.reviewed is None or any(site.is_lost for site in self.hosts.sites):
+        if self.profiled is None or any(site.is_lost for site in self.hosts.sites):
             self._place_again(model)
         if not set(self.hosts.sites) >= set(live):
-            self.assignment.forget_review()
+            self.assignment.request_replan()
         self.hosts.sites = live
 
     def _place_again(self, model: Module) -> None:
         for tensor, _ in self.weights:
             if isinstance(tensor, Handle):
                 tensor.held.check()
-        reviewed, before = self.reviewed, self.weights.by_id
-        self.ledger.reserved = Counter()
-        if reviewed is None or not before.keys() >= set(map(id, reviewed.costs.all_weights())):
+        profiled, before = self.profiled, self.weights.by_id
+        self.budget.reserved = Counter()
+        if profiled is None or not before.keys() >= set(map(id, profiled.costs.all_weights())):
             self._place_by_structure(model)
         else:
             self.weights.by_id = {key: each for key, each in before.items() if not each.site.is_lost}
             self.weights.replicas = {}
             # The user's layout may need more sites than are left.
-            keys = without_layout(reviewed.keys)
-            plan = plan_by_profile(self.assignment, reviewed.costs, keys)
-            self.assignment.adopt(reviewed.costs, keys, plan, has_new_hosts=True)
+            keys = without_layout(profiled.keys)
+            plan = plan_by_profile(self.assignment, profiled.costs, keys)
+            self.assignment.adopt(profiled.costs, keys, plan, has_new_hosts=True)
 
     def end_step(self) -> None:
         """Gives each weight one owner again if the script's steps keep needing whole tensors."""
         self._joins.append(self.fleet.joins_of_slices)
         if self.weights.slicings and len(set(self._joins)) == self._joins.maxlen:
             self.planner.may_slice = False
-            self.assignment.forget_review()
+            self.assignment.request_replan()
 
     @property
     def may_move_for_speed(self) -> bool:
         return len(self.fleet.gpus) <= 1
 
-    def may_review(self, weights: Iterable[Tensor]) -> bool:
+    def may_replan(self, weights: Iterable[Tensor]) -> bool:
         """Whether a training call that reads these weights may decide the placement: they are most."""
         read = sum(size_of(each) for each in weights if id(each) in self.weights.by_id)
         return 2 * read > sum(map(size_of, self.weights.tensors())) and self._overrule is None
 
-    def wants_review(self, weights: Iterable[Tensor]) -> bool:
-        is_current = self.reviewed is not None and self.reviewed.trained >= self.weights.trained()
-        return (self.assignment.needs_review or not is_current) and self.may_review(weights)
+    def wants_replan(self, weights: Iterable[Tensor]) -> bool:
+        is_current = self.profiled is not None and self.profiled.trained >= self.weights.trained()
+        return (self.assignment.needs_replan or not is_current) and self.may_replan(weights)
 
     def own_costs(self, costs: LayerCosts) -> LayerCosts:
         """Returns a call's costs with only the model's weights, and with what is known of their training."""
@@ -202,14 +202,14 @@ class Placement:
         )
         return replace(costs, weights=own, hides_training=is_partial and not self.weights.are_few_trained())
 
-    def review(self, costs: LayerCosts, keys: Mapping[str, object], stages: PlanFile, is_fixed: bool) -> None:
+    def replan(self, costs: LayerCosts, keys: Mapping[str, object], stages: PlanFile, is_fixed: bool) -> None:
         """Plans for a profiled training call, and moves the weights.
 
         ``stages`` are where its layers are now, or where they must be if that ``is_fixed``.
         """
         costs = self.own_costs(costs)
         self.assignment.is_profiled = True
-        has_sent = self.reviewed is not None or any(
+        has_sent = self.profiled is not None or any(
             isinstance(each, Handle) and each.held.number for each, _ in self.weights
         )
         if is_fixed:

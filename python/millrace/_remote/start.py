@@ -10,7 +10,7 @@ import torch
 
 from .. import _native
 from .._errors import Error, invalid, warn
-from .._launch import hosts as _hosts
+from .._launch import hosts as host_launch
 from .._wording import counted
 from .fleet import Fleet
 
@@ -78,7 +78,7 @@ def fleet_for(
         may_grow = fleet.hosts is not None and fleet.hosts.expects_more
         return fleet if len(fleet.sites) > 1 or may_grow or wants_gpus or may_stream else None
 
-    if (launched := _hosts.launched(timeout_s)) is not None:
+    if (launched := host_launch.launched(timeout_s)) is not None:
         launched.is_verbose |= is_verbose
         if not _launched:
             _launched.append(Fleet(launched, devices or launched.devices or held, config, timeout_s))
@@ -100,7 +100,7 @@ def fleet_for(
     key = (names, *devices)
     fleet = _fleets.get(key)
     if fleet is None or not fleet.close.alive or len(fleet.live_sites) < len(fleet.sites):
-        started = _hosts.start(hosts, timeout_s)
+        started = host_launch.start(hosts, timeout_s)
         started.is_verbose = is_verbose
         fleet = _fleets[key] = Fleet(started, devices or started.devices or held, config, timeout_s)
     return if_useful(fleet)

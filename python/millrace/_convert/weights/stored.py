@@ -20,7 +20,7 @@ from ... import _native
 from ..._errors import Error, warn
 from ..._quantized import Encoding, packing, quantized_weight
 from ..._quantized.matrix import Matrix
-from ..._tensors import mapped as _mapped
+from ..._tensors import mapped
 from . import weight_file
 
 _MAP_NORESERVE = 0x4000  # without it, Linux refuses a writable mapping that is larger than its memory
@@ -141,7 +141,7 @@ class InSafetensors(StoredTensor):
     """
 
     def __init__(
-        self, key: str, values: Tensor, mapping: PrivateMapping, offset: int, address: _mapped.InFile | None
+        self, key: str, values: Tensor, mapping: PrivateMapping, offset: int, address: mapped.InFile | None
     ) -> None:
         super().__init__(mapping.file, [key], values.shape, values.dtype)
         self.values, self.address, self._mapping, self._offset = values, address, mapping, offset
@@ -183,12 +183,12 @@ def open_safetensors(path: str, with_fp8: bool = False) -> dict[str, InSafetenso
     tensors = _native.map_fp8_file(path) if with_fp8 else _native.map_weights(path)
     mapping_of = functools.cache(PrivateMapping)
     is_one_file = Path(path).is_file() and not path.endswith(".json")  # whose name may be that of a link
-    places = _mapped.places_in_files([each.const_data_ptr() for each in tensors.values()])
+    places = mapped.places_in_files([each.const_data_ptr() for each in tensors.values()])
     stored = {}
     for (key, values), place in zip(tensors.items(), places, strict=True):
         file, offset = place[:2] if place else (path, 0)  # an empty tensor is in no file
         mapping = mapping_of(path if is_one_file else file)
-        stored[key] = InSafetensors(key, values, mapping, offset, _mapped.InFile(path, key))
+        stored[key] = InSafetensors(key, values, mapping, offset, mapped.InFile(path, key))
     return stored
 
 
@@ -212,8 +212,8 @@ class ConvertedFile:
 
     def __init__(self, tensors: Mapping[str, StoredTensor]) -> None:
         entries = {name: (each.placeholder(), each.dtype) for name, each in tensors.items()}
-        with _mapped.temporary_file(1 + sum(each.nbytes for each, _ in entries.values())) as path:
+        with mapped.temporary_file(1 + sum(each.nbytes for each, _ in entries.values())) as path:
             weight_file.write(path, entries, lambda name: tensors[name].read(tensors[name].dtype))
             descriptor = os.open(path, os.O_RDONLY)
         weakref.finalize(self, os.close, descriptor)
-        self.tensors = open_safetensors(str(_mapped.path_of_descriptor(descriptor)))
+        self.tensors = open_safetensors(str(mapped.path_of_descriptor(descriptor)))

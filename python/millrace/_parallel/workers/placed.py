@@ -143,7 +143,7 @@ class PlacedWorkers(Workers):
 
     @property
     def script_share(self) -> float:
-        used = self.placement.reviewed.plan.used_sites if self.placement.reviewed else self._fleet.live_sites
+        used = self.placement.profiled.plan.used_sites if self.placement.profiled else self._fleet.live_sites
         return min(1.0, self._fleet.home.flops_per_s / sum(site.flops_per_s for site in used))
 
     @property
@@ -258,7 +258,7 @@ class PlacedWorkers(Workers):
         An item of a list that holds most of the weights is no such block.
         """
         sites = set(map(self.placement.weights.site_of_weight, module.parameters()))
-        return len(sites) > 1 or not path[-1:].isdigit() or self.placement.may_review(module.parameters())
+        return len(sites) > 1 or not path[-1:].isdigit() or self.placement.may_replan(module.parameters())
 
     def ordinary(self, output: _R, given: Sequence[Tensor]) -> _R:
         handles = {id(each): each for each in _torch.tree_leaves(output) if isinstance(each, Handle)}

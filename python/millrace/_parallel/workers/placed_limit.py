@@ -20,7 +20,7 @@ def step_limit(placement: Placement, main: MainPlan, step_s: float) -> str:
     """Returns one clause. Its times are scaled so that the plan takes ``step_s``, as measured."""
     plan, planner = main.prediction, placement.planner
     scale = step_s / plan.step_s
-    taken = placement.ledger.taken_beside(main.costs.all_weights())
+    taken = placement.budget.taken_beside(main.costs.all_weights())
     if notes := gain_of_fast_links(planner, main.costs, plan, taken, main.keys):
         return notes[0]
     unlinked_s = with_fast_links(planner).predict(main.costs, taken, plan.fields).step_s

@@ -63,11 +63,11 @@ class MainPlan:
 class PlacedPlans:
     """``spare_bytes`` is as for ``Workers``.
 
-    ``reviews`` counts the events after which earlier steps say nothing about the main plan's.
+    ``replans`` counts the events after which earlier steps say nothing about the main plan's.
     """
 
     def __init__(self, layout: Layout, placement: Placement, report: Report, keys: LayoutKeys) -> None:
-        self.spare_bytes = self.reviews = 0
+        self.spare_bytes = self.replans = 0
         self._layout, self._placement, self._report = layout, placement, report
         self._fleet, self._keys = placement.fleet, keys
         self._threads: int = layout.parallel.get("threads", self._fleet.home.threads)
@@ -121,7 +121,7 @@ class PlacedPlans:
             self._sites, self._described = self._fleet.live_sites, []
             self._keys.restore()
             self.replace_plans()
-            self.reviews += 1
+            self.replans += 1
         placement, manifest, samples = self._placement, graphs.manifest, len(inputs[0])
         (names, layers), own = _layers_of(graphs, weights), list(weights.values())
         of_call, note = self._layout.placed_keys(graphs, order, checkpoints, samples, self._fleet.sites)
@@ -138,25 +138,25 @@ class PlacedPlans:
                 config,
                 self._threads,
                 is_whole,
-                lambda: self._before_first_review(own),
+                lambda: self._before_first_replan(own),
             )
             if self._fleet.home.device.type == "cpu" and not self._profiles:  # before the optimizer's state
-                self._fleet.home.process = process_memory(placement.ledger.all_placed())
+                self._fleet.home.process = process_memory(placement.budget.all_placed())
         costs = costs_of(graphs, profile, layers, inputs, of_call)
 
         def cache_key() -> object:
             return kind, json.dumps(of_call), frozenset(self._streamed(weights)), *self._groups_of(layers)
 
-        if placement.wants_review(own):
-            self._review(costs, of_call)
+        if placement.wants_replan(own):
+            self._replan(costs, of_call)
         if not is_new and (known := self._plans.get(cache_key())) and known.suits(inputs):
             return known
         plan, keys = self._scheduled(costs, of_call)
-        if placement.planner.shortage(plan) and placement.may_review(own):
+        if placement.planner.shortage(plan) and placement.may_replan(own):
             with contextlib.suppress(Error):  # the summary warns instead
-                self._review(costs, of_call)  # these inputs are larger, and more may have to be streamed
+                self._replan(costs, of_call)  # these inputs are larger, and more may have to be streamed
             plan, keys = self._scheduled(costs, of_call)
-        placement.ledger.reserve(plan)
+        placement.budget.reserve(plan)
         placed = self._plans[cache_key()] = PlacedPlan(
             plan.fields | {"threads": self._threads},
             samples,
@@ -171,40 +171,40 @@ class PlacedPlans:
             placed.most_elements = _GROWTH_IN_SHORT_MEMORY * elements(inputs)
         if is_new:
             self._profiles[kind] = placed, profile
-            self.reviews += 1
-        is_main = self.is_reviewed(costs)
+            self.replans += 1
+        is_main = self.is_planned_for(costs)
         placed.details = self._describe(costs, plan, keys, predicts=is_main)
-        if is_main or placement.reviewed is None:
+        if is_main or placement.profiled is None:
             self._main = MainPlan(placed, plan, placement.own_costs(costs), keys)
         return placed
 
-    def _before_first_review(self, weights: Sequence[Tensor]) -> None:
-        if not self._placement.assignment.is_profiled and self._placement.may_review(weights):
-            self._placement.ledger.warn_of_unplaced_models()
+    def _before_first_replan(self, weights: Sequence[Tensor]) -> None:
+        if not self._placement.assignment.is_profiled and self._placement.may_replan(weights):
+            self._placement.budget.warn_of_unplaced_models()
 
-    def _review(self, costs: LayerCosts, of_call: dict[str, Any]) -> None:
+    def _replan(self, costs: LayerCosts, of_call: dict[str, Any]) -> None:
         """Lets a call decide the placement. Keys that no plan can follow are dropped, with a warning."""
         placement, given = self._placement, self._keys.stages_for(costs.names)
         present = placement.planner.stages(costs.names, self._groups_of(costs.weights))
         self._plans.clear()
-        self.reviews += 1
+        self.replans += 1
         try:
-            placement.review(costs, self._keys.beside(of_call), given or present, is_fixed=given is not None)
+            placement.replan(costs, self._keys.beside(of_call), given or present, is_fixed=given is not None)
         except Error as error:
             if error.code not in _PLANNING_ERRORS or not (given or names_layout(self._keys.keys)):
                 raise
             self._keys.drop(error.message)
-            self._review(costs, of_call)
+            self._replan(costs, of_call)
 
-    def is_reviewed(self, costs: LayerCosts) -> bool:
+    def is_planned_for(self, costs: LayerCosts) -> bool:
         """Whether the call has the layers and weights of the one that has decided the placement."""
-        reviewed, by_id = self._placement.reviewed, self._placement.weights.by_id
+        profiled, by_id = self._placement.profiled, self._placement.weights.by_id
         return (
-            reviewed is not None
-            and reviewed.costs.names == costs.names
+            profiled is not None
+            and profiled.costs.names == costs.names
             and all(
                 [id(each) for each in own if id(each) in by_id] == list(map(id, others))
-                for own, others in zip(costs.weights, reviewed.costs.weights, strict=True)
+                for own, others in zip(costs.weights, profiled.costs.weights, strict=True)
             )
         )
 
@@ -217,19 +217,19 @@ class PlacedPlans:
         if only_owners := is_whole and len(set(map(len, groups))) > 1:
             owners = map(self._owner_rank, costs.weights, groups)
             groups = [(self._fleet.live_sites[rank],) for rank in owners]
-        if placement.reviewed is not None and self.is_reviewed(costs) and not only_owners:
+        if placement.profiled is not None and self.is_planned_for(costs) and not only_owners:
             keys = (
                 self._keys.beside(of_call)
-                if names_layout(placement.reviewed.keys) or self._keys.file
+                if names_layout(placement.profiled.keys) or self._keys.file
                 else keys
             )
-            stages = placement.reviewed.plan.fields
+            stages = placement.profiled.plan.fields
             stages = stages if self._keys.file else stages_of(stages)
         else:
             flags = placement.weights.streamed.of_layers(costs.weights)
             stages = placement.planner.stages(costs.names, groups, flags)
             stages["weight_owners"] = list(map(self._owner_rank, costs.weights, groups))
-        taken = placement.ledger.taken_beside(costs.all_weights())
+        taken = placement.budget.taken_beside(costs.all_weights())
         return placement.planner.plan(costs, taken, keys, stages=stages), keys
 
     def _owner_rank(self, layer: Sequence[Tensor], group: Group) -> int:
@@ -243,13 +243,13 @@ class PlacedPlans:
         planner.optimizer = needs
         if main is None:
             return
-        taken = placement.ledger.taken_beside(main.costs.all_weights())
+        taken = placement.budget.taken_beside(main.costs.all_weights())
         plan = planner.predict(main.costs, taken, main.prediction.fields)
         has_shrunk = planner.largest_share(plan) < _WORTH_PLANNING * planner.largest_share(main.prediction)
         is_misjudged = planner.shortage(plan) or (has_shrunk and main.placed.most_elements < math.inf)
         if is_misjudged or (needs.calls > 1 and planner.sums_calls(main.costs)):
             self._plans.clear()
-            placement.assignment.forget_review()
+            placement.assignment.request_replan()
         else:
             main.prediction = plan
             self.describe_main()
@@ -257,12 +257,12 @@ class PlacedPlans:
     def describe_main(self) -> None:
         """Renews the main plan's summary, after its prediction has changed."""
         if (main := self._main) is not None:
-            predicts = self.is_reviewed(main.costs)
+            predicts = self.is_planned_for(main.costs)
             main.placed.details = self._describe(main.costs, main.prediction, main.keys, predicts)
 
     def end_step(self) -> None:
         """Follows each optimizer step."""
-        if self._placement.reviewed is None and (self._keys.file or names_layout(self._keys.keys)):
+        if self._placement.profiled is None and (self._keys.file or names_layout(self._keys.keys)):
             self._keys.drop("no converted call reads most of the weights")
 
     def replace_plans(self) -> None:

@@ -71,7 +71,7 @@ class PlacedStatus:
 
     def conclusion(self) -> str:
         """Returns what limits the step, or an empty text without a plan for the present hosts."""
-        if (main := self._plans.main) is None or main.placed.streamed or self._placement.reviewed is None:
+        if (main := self._plans.main) is None or main.placed.streamed or self._placement.profiled is None:
             return ""
         if earlier_s := self._replanner.policy.step_before_slowdown:
             return f"a host, a link or the script has slowed the step from {earlier_s:.2g} s; measuring which"

@@ -45,7 +45,7 @@ def summary_rows(
     notes = [*_memory_notes(placement, plan, keys), *_small_hosts(placement, plan, costs)]
     notes += [*_speed_notes(placement, plan, costs), *_sharing_notes(placement), *_survival_notes(placement)]
     if predicts and len(plan.needed_bytes) > 1 and not any(plan.streamed):
-        taken = placement.ledger.taken_beside(costs.all_weights())
+        taken = placement.budget.taken_beside(costs.all_weights())
         rows.append(("step", _prediction(placement, costs, plan, taken, keys, kind)))
         notes += gain_of_fast_links(placement.planner, costs, plan, taken, keys)
         notes += gain_of_delay(placement.planner, costs, plan, taken, keys)

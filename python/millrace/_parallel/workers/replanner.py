@@ -37,7 +37,7 @@ class Replanner:
         self.transfers: tuple[str, Sequence[MeasuredStep]] | None = None
         self.policy = _native.ReplanPolicy(_STEPS_BETWEEN_CORRECTIONS, _CONFIRMING_STEPS)
         self._placement, self._plans, self._report = placement, plans, report
-        self._extra_work, self._reviews = report.timeline.extra_work, plans.reviews
+        self._extra_work, self._replans = report.timeline.extra_work, plans.replans
         self._steps = 0  # since the policy last began to measure
         self._change: tuple[float, float] | None = None  # its start and its predicted time, with one step
         self._next: SitePlan | None = None  # while its frozen weights are on their way
@@ -57,10 +57,10 @@ class Replanner:
         main = self._plans.main
         if main is None or not self._placement.fleet.links or _native.uses_fixed_costs():
             return
-        if self._reviews != self._plans.reviews:  # the earlier steps were of another call, or other hosts
-            self._reviews, self._steps, self._next = self._plans.reviews, 0, None
+        if self._replans != self._plans.replans:  # the earlier steps were of another call, or other hosts
+            self._replans, self._steps, self._next = self._plans.replans, 0, None
             self.policy.forget()
-        if self._next is not None and self._placement.wants_review(main.costs.all_weights()):
+        if self._next is not None and self._placement.wants_replan(main.costs.all_weights()):
             self._next = None
         if self._next is not None:  # these steps share the links, and say nothing about the plan
             if not self._placement.fleet.job.is_prefetching():
@@ -77,7 +77,7 @@ class Replanner:
         if meter.count >= self.policy.interval:
             self.policy.next_interval()
             meter.count = 0
-            if self._plans.is_reviewed(main.costs) and not main.placed.streamed:
+            if self._plans.is_planned_for(main.costs) and not main.placed.streamed:
                 self._report.timeline.note_extra_work()
                 with contextlib.suppress(Error):  # a worker was lost, or no other plan fits
                     self._correct(main)
@@ -97,7 +97,7 @@ class Replanner:
     def _fit(self, main: MainPlan, steps: Sequence[MeasuredStep]) -> bool:
         """Corrects the planner and the prediction. Returns whether a host or link has slowed."""
         planner, cluster = self._placement.planner, self._placement.planner.cluster
-        taken = self._placement.ledger.taken_beside(main.costs.all_weights())
+        taken = self._placement.budget.taken_beside(main.costs.all_weights())
         calls = statistics.median_low(step.calls for step in steps)
         planner.optimizer = replace(planner.optimizer, calls=calls)
         latest = steps[-_FEW_STEPS:]
@@ -156,7 +156,7 @@ class Replanner:
         move_s = 0.0 if plan is self._next else plan.move_s  # its frozen weights have already arrived
         self._change, self._next = (time.monotonic(), move_s + plan.step_s), None
         if _layout_of(plan) != _layout_of(main.prediction):
-            self._placement.ledger.reserved = Counter()
+            self._placement.budget.reserved = Counter()
             self._placement.move_to(main.costs, main.keys, plan)
             self.policy.begin_layout()
             self._steps = 0

@@ -22,12 +22,12 @@ from .structure import weights_of
 
 _LARGE_SHARE = 0.25  # of the script's memory
 
-_ledgers = weakref.WeakSet["Ledger"]()
+_budgets = weakref.WeakSet["MemoryBudget"]()
 _measured_beside = weakref.WeakKeyDictionary[Fleet, set[int]]()  # the ids of the parameters of that time
 
 
-class Ledger:
-    """One model's account. ``reserved`` is the most that its plans need at each site."""
+class MemoryBudget:
+    """One model's share of the memory. ``reserved`` is the most that its plans need at each site."""
 
     def __init__(self, model: Module, weights: PlacedWeights, planner: SitePlanner) -> None:
         self.weights, self.reserved = weights, Counter[Site]()
@@ -36,13 +36,13 @@ class Ledger:
 
     def open(self) -> None:
         """Lets the fleet's other models see this one."""
-        _ledgers.add(self)
+        _budgets.add(self)
 
     def close(self) -> None:
-        _ledgers.discard(self)
+        _budgets.discard(self)
 
-    def others(self) -> list["Ledger"]:
-        return [each for each in _ledgers if each is not self and each._fleet is self._fleet]
+    def others(self) -> list["MemoryBudget"]:
+        return [each for each in _budgets if each is not self and each._fleet is self._fleet]
 
     def _free_own_memory(self, model: Module) -> None:
         """Counts as free what the weights occupied when the fleet was measured, since plans include them."""
