@@ -33,7 +33,7 @@ millrace_fuzzed(core -O1
   millrace/core/pipedream_graph.cc millrace/core/plan*.cc millrace/core/profile.cc
   millrace/core/schedule.cc millrace/core/kernel_choices.cc millrace/core/layer_split.cc)
 millrace_fuzzed(schedule -O1
-  millrace/planning/schedule/language/*.cc millrace/planning/schedule/validate.cc millrace/planning/schedule/internal/places.cc
+  millrace/planning/schedule/validate.cc millrace/planning/schedule/internal/places.cc
   millrace/planning/schedule/internal/list_schedule.cc)
 millrace_fuzzed(base -O0
   millrace/base/file_format.cc millrace/base/gz_file.cc millrace/base/line_reader.cc

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Prints the 30 slowest tests of a run and the time of each folder, from the XML reports of pytest and GoogleTest.
+"""Prints the 30 slowest tests of a run and each folder's time, from the tests' XML reports.
 
 usage: scripts/slowest_tests.py build/release/test-results
 

@@ -15,7 +15,7 @@
 #include "millrace/core/report/run_folder.h"
 #include "millrace/planning/config/parse.h"
 #include "millrace/planning/config/run_candidates.h"
-#include "millrace/planning/schedule/language/language.h"
+#include "millrace/planning/schedule/registry.h"
 
 namespace millrace::cli {
 namespace {
@@ -107,6 +107,10 @@ std::vector<OutputFile> list_command_files(const Options& options, InputFiles& i
 }
 
 }  // namespace
+
+std::string plan_file_of(const std::string& schedule_file) {
+  return schedule_file.substr(0, schedule_file.rfind('.')) + ".plan.json";
+}
 
 OutputFile drawing_file(const std::string& path, const std::string& form) {
   if (form == "svg") {

@@ -137,9 +137,16 @@ Value to_value(const LoweredSchedule& lowered) {
 
 }  // namespace
 
+#define SCHEDULE_FILES(read, search) int search(const ScheduleArgs& args, Output& output);
+#include "millrace/methods/registered.def"
+#undef SCHEDULE_FILES
+
 int run_schedule(const ScheduleArgs& args, Output& output) {
   if (args.source.name == kSearchName) {
-    return run_search(args, output);
+#define SCHEDULE_FILES(read, search) return search(args, output);
+#include "millrace/methods/registered.def"
+#undef SCHEDULE_FILES
+    throw Error(ErrorCode::kUnsupported, "--name auto needs a build with MILLRACE_METHODS=ON");
   }
   refuse_search_options(args);
   check_form(args.draw, {"text", "svg", "html"});

@@ -9,9 +9,9 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
-#include "millrace/planning/schedule/language/language.h"
 #include "millrace/planning/schedule/lower.h"
 #include "millrace/planning/schedule/policy.h"
+#include "millrace/planning/schedule/registry.h"
 #include "millrace/planning/schedule/validate.h"
 #include "millrace/planning/sim/simulate.h"
 

@@ -461,6 +461,7 @@ TEST(ScheduleTest, JsonIsTheArtifactThatFileTakes) {
 }
 
 TEST(ScheduleTest, TakesAFileInTheScheduleLanguage) {
+  MILLRACE_NEEDS_METHODS();
   ScheduleArgs args;
   args.source.file = "examples/schedules/1f1b-interleaved.sched";
   args.source.ranks = 4;
@@ -500,6 +501,7 @@ TEST(ScheduleTest, TakesAFileInTheScheduleLanguage) {
 }
 
 TEST(ScheduleTest, AutoWritesWhatSimulateReproduces) {
+  MILLRACE_NEEDS_METHODS();
   TemporaryFolder folder;
   ScheduleArgs args;
   args.source.name = "auto";
@@ -508,7 +510,7 @@ TEST(ScheduleTest, AutoWritesWhatSimulateReproduces) {
   args.profile = kProfile;
   args.cluster = kCluster;
   args.output = folder.path("my.sched");
-  const Document found = answer_of(run_search, args);
+  const Document found = answer_of(run_schedule, args);
   Reader answer(found);
   EXPECT_LE(answer.number("step_s"), answer.number("best_builtin_s"));
   EXPECT_EQ(answer.text("plan"), folder.path("my.plan.json"));

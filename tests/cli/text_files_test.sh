@@ -31,6 +31,8 @@ simulate=(simulate plan.json --profile "$data/profile.json" --cluster cluster.to
 cp "$data/plan.json" .
 same "$data/cluster.toml" cluster.toml "${simulate[@]}"
 same "$data/plan.json" plan.json "${simulate[@]}"
-same "$examples/schedules/1f1b.sched" a.sched schedule --name a.sched --ranks 2 --microbatches 4 --json
+if has_methods; then
+  same "$examples/schedules/1f1b.sched" a.sched schedule --name a.sched --ranks 2 --microbatches 4 --json
+fi
 same original.txt graph.txt profile --from graph.txt -o profile.json --json
 finish "text files are read however they were saved"

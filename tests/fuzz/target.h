@@ -2,10 +2,14 @@
 // (scripts/fuzz.sh), and replay_test.cc replays their seeds in the ordinary test suite.
 #pragma once
 
+#include <cstdint>
 #include <string>
 #include <vector>
 
 namespace millrace::testing {
+
+// Stages x microbatches. Larger schedules are valid and run the same code, only more slowly.
+constexpr int64_t kLargestFuzzedSchedule = 2000;
 
 struct FuzzTarget {
   std::string name;

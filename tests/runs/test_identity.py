@@ -5,6 +5,7 @@ import random
 import shutil
 from pathlib import Path
 
+import pytest
 from PIL import Image
 from runs import TWO_STAGES, events, finish, latest, start, start_hosts, train, weights
 
@@ -115,7 +116,9 @@ def test_hosts_with_other_plan_files_are_rejected():
         assert "`plan.json` with digest" in finish(process, 2)
 
 
-def test_hosts_with_other_schedule_files_are_rejected():
+def test_hosts_with_other_schedule_files_are_rejected(has_methods):
+    if not has_methods:
+        pytest.skip("built without the methods")
     for folder, warm_up in (("a", "M"), ("b", "1")):
         Path(folder).mkdir()
         Path(folder, "own.sched").write_text(

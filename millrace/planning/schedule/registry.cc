@@ -8,10 +8,10 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
+#include "millrace/base/paths.h"
 #include "millrace/base/text.h"
 #include "millrace/core/limits.h"
 #include "millrace/planning/schedule/internal/builtins.h"
-#include "millrace/planning/schedule/language/language.h"
 #include "millrace/planning/schedule/policy.h"
 #include "millrace/planning/schedule/replicate.h"
 #include "millrace/planning/schedule/split.h"
@@ -47,9 +47,19 @@ bool schedule_has_planner(const std::string& name) {
   return builtin != nullptr && builtin->planner != nullptr;
 }
 
+bool is_schedule_file(const std::string& name) { return has_suffix(name, ".sched"); }
+
+#define SCHEDULE_FILES(read, search) const ScheduleEntry& read(const std::string& path);
+#include "millrace/methods/registered.def"
+#undef SCHEDULE_FILES
+
 const ScheduleEntry& find_schedule(const std::string& name) {
   if (is_schedule_file(name)) {
-    return schedule_of_file(name);
+#define SCHEDULE_FILES(read, search) return read(name);
+#include "millrace/methods/registered.def"
+#undef SCHEDULE_FILES
+    throw Error(ErrorCode::kUnsupported, "schedule files need a build with MILLRACE_METHODS=ON")
+        .in_file(name);
   }
   std::vector<std::string> names;
   for (const ScheduleEntry& entry : all_schedules()) {

@@ -121,7 +121,10 @@ const std::vector<ScheduleEntry>& schedules();
 // Null for an unknown name, and for a file.
 const ScheduleBuiltin* registered_schedule(const std::string& name);
 bool schedule_has_planner(const std::string& name);
-// A name that ends in .sched is a file in the schedule language (schedule/language/language.h).
+// Whether a schedule's name means a file: it ends in .sched. A method reads and writes such files
+// by SCHEDULE_FILES(read, search) in its method.def. `read` has the type of find_schedule(), and
+// cli::`search` that of cli::run_schedule(), whose `--name auto` it implements.
+bool is_schedule_file(const std::string& name);
 // Throws Error(kInvalidArgument) with the nearest known name, or what is wrong with the file.
 const ScheduleEntry& find_schedule(const std::string& name);
 bool has_flush(const ScheduleBuiltin& builtin);  // whether its policies are those of a flush

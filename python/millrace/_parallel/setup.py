@@ -108,9 +108,8 @@ def requested_layout(
 def prepare_weights(model: Module, hardware: RequestedHardware, layout: Layout, quantize: str | None) -> bool:
     """Quantizes or converts the frozen weights. Returns whether this host's CPU may have to stream them."""
     # Processes that share or broadcast the weights write them, which takes them out of their files.
-    is_on_cpu = (
-        not hardware.names_gpus and hardware.processes == 1 and world.size() <= 1 and not gpus_of(model)
-    )
+    is_one_process = hardware.processes == 1 and world.size() <= 1
+    is_on_cpu = is_one_process and not hardware.names_gpus and not gpus_of(model)
     # On one GPU there is nothing to divide, and bitsandbytes has its own kernels.
     if not gpus_of(model) or hardware.places_weights or hardware.devices:
         bnb_layers.adopt_all(model, is_for_cpu=not hardware.names_gpus)

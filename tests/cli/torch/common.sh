@@ -35,3 +35,7 @@ schedule = "pipedream"
 epochs = 2
 batch = 20
 TOML
+
+has_methods() {  # false in a build with MILLRACE_METHODS=OFF
+  [[ $("$MILLRACE" list planners) == *flexflow* ]]
+}

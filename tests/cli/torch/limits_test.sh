@@ -17,13 +17,17 @@ rejected() {
 schedule() {
   { echo "schedule \"long\" placement linear $1" && yes "$3" | head -n "$2"; echo "${4:-}"; } > long.sched
 }
-passes='forwards { repeat M { F(r) } } backwards { repeat M { B(r) } }'
-schedule "$passes warm_up 0" 200000 +0
-rejected 'limit of 10000 operators' schedule --file long.sched --ranks 2
-schedule "order {" 5000000 '1' '}'
-rejected 'limit of 5000000 words' schedule --file long.sched --ranks 2
-schedule "order { repeat 1000000 { if 0" 9000 +0 '{ } } }'
-rejected 'limit of 500000000 terms' schedule --file long.sched --ranks 2
+if has_methods; then
+  passes='forwards { repeat M { F(r) } } backwards { repeat M { B(r) } }'
+  schedule "$passes warm_up 0" 200000 +0
+  rejected 'limit of 10000 operators' schedule --file long.sched --ranks 2
+  schedule "order {" 5000000 '1' '}'
+  rejected 'limit of 5000000 words' schedule --file long.sched --ranks 2
+  schedule "order { repeat 1000000 { if 0" 9000 +0 '{ } } }'
+  rejected 'limit of 500000000 terms' schedule --file long.sched --ranks 2
+  schedule 'microbatches 1000000 actions { rank 0' 1 "\"$(printf '0F0-999999 %.0s' {1..5000})\"" '}'
+  rejected 'expected it once' schedule --file long.sched --ranks 1
+fi
 
 huge=$((1 << 62))
 rejected 'limit of 9223372036854775807 steps' train run.toml --set train.epochs=$huge
@@ -36,8 +40,6 @@ rejected 'test samples; at most 1000000000' train run.toml --set data.test_sampl
 rejected 'limit of 4194304' train run.toml --set parallel.schedule=1f1b --set train.batch=$((1 << 30)) \
   --set parallel.microbatches=$((1 << 30))
 rejected 'at most 4,096 chunks' schedule --name 1f1b-interleaved --ranks 2 --microbatches 2 --chunks 100000
-schedule 'microbatches 1000000 actions { rank 0' 1 "\"$(printf '0F0-999999 %.0s' {1..5000})\"" '}'
-rejected 'expected it once' schedule --file long.sched --ranks 1
 
 "$MILLRACE" train run.toml --set train.epochs=$huge --set train.max_steps=3 --run-dir short > out 2> err ||
   complain "many epochs with max_steps: $(cat err)"

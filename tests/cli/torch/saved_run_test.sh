@@ -61,11 +61,15 @@ ends 2 'takes one FILE' predict run x.safetensors x.safetensors --benchmark
 
 # The files that only training reads may be lost or damaged.
 mkdir side
+schedule=gpipe
+if has_methods; then
+  schedule=side/gpipe.sched
+fi
 cp "$examples/schedules/gpipe.sched" a.safetensors run/{plan,cluster,profile}.json side
 ends 0 'trained' train run.toml --run-dir files --plan side/plan.json --profile side/profile.json \
-  --set parallel.schedule=side/gpipe.sched --set parallel.cluster=side/cluster.json \
+  --set parallel.schedule=$schedule --set parallel.cluster=side/cluster.json \
   --set train.init_weights=side/a.safetensors
-ends 2 'would overwrite' export files side/gpipe.sched
+! has_methods || ends 2 'would overwrite' export files side/gpipe.sched
 ends 0 'class' predict files x.safetensors --out before.safetensors
 rm -r side/* "$MILLRACE_CACHE"
 echo '{' > side/plan.json

@@ -7,6 +7,7 @@
 #include "millrace/base/file.h"
 #include "tests/base/caught.h"
 #include "tests/support/files_and_output.h"
+#include "tests/support/needs_methods.h"
 
 namespace millrace {
 namespace {
@@ -34,6 +35,7 @@ TEST(ReadRunConfigTest, TakesTheExamples) {
 }
 
 TEST(ReadRunConfigTest, TakesAFileAsSchedule) {
+  MILLRACE_NEEDS_METHODS();
   TemporaryFolder folder;
   const RunConfig config =
       read_run_config(kRun, {"parallel.schedule=examples/schedules/gpipe.sched"});

@@ -10,6 +10,7 @@
 #include "millrace/planning/schedule/validate.h"
 #include "tests/planning/schedule/steady_state_testing.h"
 #include "tests/support/files_and_output.h"
+#include "tests/support/needs_methods.h"
 
 namespace millrace {
 namespace {
@@ -69,6 +70,7 @@ TEST(SteadyState, EqualsFullLoweringWithTensorParallelism) {
 }
 
 TEST(SteadyState, EqualsFullLoweringForScheduleFiles) {
+  MILLRACE_NEEDS_METHODS();
   const TemporaryFolder folder;
   int number = 0;
   const auto file_of = [&](const std::string& body) {

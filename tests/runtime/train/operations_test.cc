@@ -14,6 +14,7 @@
 #include "millrace/model/ops/tape.h"
 #include "millrace/runtime/train/prepare.h"
 #include "tests/runtime/train/train_testing.h"
+#include "tests/support/needs_methods.h"
 #include "tests/support/test_device.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/tools/verify/small_runs.h"
@@ -64,6 +65,7 @@ class CustomOperations : public ::testing::Test {
 };
 
 TEST_F(CustomOperations, OffloadKeepsTheBitsAndHoldsOneMicrobatchAtATime) {
+  MILLRACE_NEEDS_METHODS();
   const Trained plain = train_with("");
   const Trained offloaded = train_with("operation offload after F");
   EXPECT_GT(offloaded.peak_stash_bytes, 0);
@@ -79,6 +81,7 @@ TEST_F(CustomOperations, OffloadKeepsTheBitsAndHoldsOneMicrobatchAtATime) {
 }
 
 TEST_F(CustomOperations, OffloadFromADeviceKeepsTheBitsAndAddsNoWait) {
+  MILLRACE_NEEDS_METHODS();
   device_ = testing::test_device().str();
   const Trained plain = train_with("");
   const Trained offloaded = train_with("operation offload after F");
@@ -90,6 +93,7 @@ TEST_F(CustomOperations, OffloadFromADeviceKeepsTheBitsAndAddsNoWait) {
 }
 
 TEST_F(CustomOperations, AnAddedOperationSeesEveryPassInOrder) {
+  MILLRACE_NEEDS_METHODS();
   static std::mutex mutex;
   static std::vector<std::string> seen;  // by stage 0 in step 1
   add_operation({"log", [](const OperationCall& call) -> OperationCleanup {
@@ -113,6 +117,7 @@ TEST_F(CustomOperations, AnAddedOperationSeesEveryPassInOrder) {
 }
 
 TEST_F(CustomOperations, AnUnknownOneIsRejectedBeforeTraining) {
+  MILLRACE_NEEDS_METHODS();
   try {
     prepare(small_run("lenet", gpipe_with("operation ofload after F"), {1, 1}), options_);
     FAIL() << "no error";
@@ -123,6 +128,7 @@ TEST_F(CustomOperations, AnUnknownOneIsRejectedBeforeTraining) {
 }
 
 TEST(Offload, FreesTheOperandsOfATape) {
+  MILLRACE_NEEDS_METHODS();
   const at::Tensor values = at::arange(300, at::kDouble);
   at::Tensor operand = values.to(testing::test_device());
   at::Tensor tape = internal::tape_as_tensor(
@@ -135,6 +141,7 @@ TEST(Offload, FreesTheOperandsOfATape) {
 }
 
 TEST(Offload, RestoresViewsWithTheirLayout) {
+  MILLRACE_NEEDS_METHODS();
   const at::Tensor view = at::arange(2000, at::kDouble).view({40, 50}).narrow(0, 3, 20).t();
   at::Tensor first = view;
   at::Tensor second = view;

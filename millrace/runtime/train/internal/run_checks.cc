@@ -16,7 +16,6 @@
 #include "millrace/planning/config/features.h"
 #include "millrace/planning/planner/plan_run.h"
 #include "millrace/planning/rule/rule.h"
-#include "millrace/planning/schedule/language/language.h"
 #include "millrace/planning/schedule/policy.h"
 #include "millrace/planning/schedule/registry.h"
 #include "millrace/runtime/operations.h"

@@ -1,4 +1,4 @@
-#include "millrace/planning/planner/schedule_search/schedule_search.h"
+#include "millrace/methods/schedule_language/search/schedule_search.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
@@ -8,7 +8,7 @@
 #include <limits>
 
 #include "millrace/base/error.h"
-#include "millrace/planning/schedule/language/language.h"
+#include "millrace/methods/schedule_language/language.h"
 #include "millrace/planning/schedule/registry.h"
 #include "millrace/planning/schedule/validate.h"
 #include "millrace/planning/sim/simulate.h"

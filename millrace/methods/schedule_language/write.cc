@@ -2,7 +2,7 @@
 #include <fmt/ranges.h>
 
 #include "millrace/base/error.h"
-#include "millrace/planning/schedule/language/language.h"
+#include "millrace/methods/schedule_language/language.h"
 
 namespace millrace {
 

@@ -5,7 +5,7 @@
 #include <string>
 
 #include "millrace/core/schedule.h"
-#include "millrace/planning/schedule/language/instance.h"
+#include "millrace/methods/schedule_language/instance.h"
 #include "millrace/planning/schedule/registry.h"
 
 namespace millrace::language {

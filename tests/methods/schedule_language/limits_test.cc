@@ -4,7 +4,7 @@
 
 #include <string>
 
-#include "millrace/planning/schedule/language/language.h"
+#include "millrace/methods/schedule_language/language.h"
 #include "tests/base/caught.h"
 
 namespace millrace {

@@ -4,7 +4,7 @@
 #include <string>
 #include <vector>
 
-#include "millrace/planning/schedule/language/syntax.h"
+#include "millrace/methods/schedule_language/syntax.h"
 
 namespace millrace::language {
 

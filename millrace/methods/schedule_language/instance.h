@@ -6,7 +6,7 @@
 #include <string>
 #include <vector>
 
-#include "millrace/planning/schedule/language/syntax.h"
+#include "millrace/methods/schedule_language/syntax.h"
 #include "millrace/planning/schedule/registry.h"
 
 namespace millrace::language {

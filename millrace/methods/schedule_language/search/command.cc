@@ -11,8 +11,8 @@
 #include "millrace/base/text.h"
 #include "millrace/cli/commands.h"
 #include "millrace/cli/profile_source.h"
-#include "millrace/planning/planner/schedule_search/schedule_search.h"
-#include "millrace/planning/schedule/language/language.h"
+#include "millrace/methods/schedule_language/language.h"
+#include "millrace/methods/schedule_language/search/schedule_search.h"
 
 namespace millrace::cli {
 namespace {
@@ -87,10 +87,6 @@ std::string describe(const FoundSchedule& found, const ScheduleArgs& args,
 }
 
 }  // namespace
-
-std::string plan_file_of(const std::string& schedule_file) {
-  return schedule_file.substr(0, schedule_file.rfind('.')) + ".plan.json";
-}
 
 int run_search(const ScheduleArgs& args, Output& output) {
   check_args(args);

@@ -1,4 +1,4 @@
-#include "millrace/planning/schedule/language/build.h"
+#include "millrace/methods/schedule_language/build.h"
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>

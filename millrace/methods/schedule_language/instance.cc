@@ -1,4 +1,4 @@
-#include "millrace/planning/schedule/language/instance.h"
+#include "millrace/methods/schedule_language/instance.h"
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>

@@ -24,9 +24,6 @@ struct WrittenSchedule {
 // something out, deadlocks or goes out of range at that size.
 std::unique_ptr<WrittenSchedule> written_schedule(const std::string& text, const std::string& file);
 
-// Whether a schedule's name means a file: it ends in .sched.
-bool is_schedule_file(const std::string& name);
-
 // The entry of a file, which is read each time; it lives as long as the program. Thread-safe.
 const ScheduleEntry& schedule_of_file(const std::string& path);
 

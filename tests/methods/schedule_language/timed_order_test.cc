@@ -1,4 +1,4 @@
-#include "millrace/planning/planner/schedule_search/timed_order.h"
+#include "millrace/methods/schedule_language/search/timed_order.h"
 
 #include <gtest/gtest.h>
 

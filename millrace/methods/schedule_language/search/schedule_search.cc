@@ -1,4 +1,4 @@
-#include "millrace/planning/planner/schedule_search/schedule_search.h"
+#include "millrace/methods/schedule_language/search/schedule_search.h"
 
 #include <fmt/format.h>
 
@@ -12,8 +12,8 @@
 #include "millrace/base/error.h"
 #include "millrace/base/random.h"
 #include "millrace/base/text.h"
+#include "millrace/methods/schedule_language/search/timed_order.h"
 #include "millrace/planning/planner/placed.h"
-#include "millrace/planning/planner/schedule_search/timed_order.h"
 #include "millrace/planning/schedule/lower.h"
 #include "millrace/planning/schedule/validate.h"
 #include "millrace/planning/sim/frozen_memory.h"

@@ -6,7 +6,7 @@
 #include <utility>
 
 #include "millrace/base/text.h"
-#include "millrace/planning/schedule/language/tokens.h"
+#include "millrace/methods/schedule_language/tokens.h"
 #include "millrace/planning/schedule/policy.h"
 
 namespace millrace::language {

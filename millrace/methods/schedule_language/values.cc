@@ -2,7 +2,7 @@
 
 #include <algorithm>
 
-#include "millrace/planning/schedule/language/syntax.h"
+#include "millrace/methods/schedule_language/syntax.h"
 
 namespace millrace::language {
 

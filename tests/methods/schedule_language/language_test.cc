@@ -1,4 +1,4 @@
-#include "millrace/planning/schedule/language/language.h"
+#include "millrace/methods/schedule_language/language.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>

@@ -1,4 +1,4 @@
-#include "millrace/planning/schedule/language/language.h"
+#include "millrace/methods/schedule_language/language.h"
 
 #include <algorithm>
 #include <map>
@@ -7,7 +7,7 @@
 
 #include "millrace/base/paths.h"
 #include "millrace/base/text_file.h"
-#include "millrace/planning/schedule/language/build.h"
+#include "millrace/methods/schedule_language/build.h"
 
 namespace millrace {
 namespace {
@@ -75,8 +75,6 @@ std::unique_ptr<WrittenSchedule> written_schedule(const std::string& text,
   written->entry = {file, program->text.empty() ? program->name : program->text, &builtin};
   return written;
 }
-
-bool is_schedule_file(const std::string& name) { return has_suffix(name, ".sched"); }
 
 const ScheduleEntry& schedule_of_file(const std::string& path) {
   // Entries are named for as long as the program runs, and a file may change meanwhile, so that

@@ -1,4 +1,4 @@
-#include "millrace/planning/schedule/language/tokens.h"
+#include "millrace/methods/schedule_language/tokens.h"
 
 #include <fmt/format.h>
 

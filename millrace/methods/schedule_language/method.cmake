@@ -1,0 +1,2 @@
+set(SETUP *.cc search/command.cc)
+set(FUZZED *.cc)
