@@ -2,7 +2,10 @@
 //
 // Process 0 writes the run folder, but a launcher may give that role to another host at every
 // start. So all processes look at their own disks, and the newest checkpoint is copied to process
-// 0 if it lacks it. The rest of the trainer then only has to look there.
+// 0 if it lacks it. The rest of the trainer then only has to look there. A checkpoint's lineage
+// tells an older state of the same run from another run. In Python this happens at the first batch
+// (api/launched_world.h); until then, _launch/checkpoint_lookup.py answers a script that reads the
+// position.
 #pragma once
 
 #include <string>

@@ -1,5 +1,10 @@
 // The state behind a Trainer. It joins the world, plans and allocates, each when that is first
 // needed, so that callbacks added after construction see all of it.
+//
+// A run's identity is compared between processes and with the checkpoint before anything is
+// measured. The run folder is made only after the checkpoint has loaded, so a rejected run changes
+// nothing. Process 0 may, however, already have received another host's checkpoint, with its
+// configuration, metrics and best checkpoint.
 #pragma once
 
 #include <ATen/Parallel.h>

@@ -5,6 +5,22 @@
 // One object a rank, used from one thread at a time; segments (an epoch, an evaluation) run one
 // after another.
 //
+// An example: minibatch 7 on two stages under schedule `pipedream`. schedule/lower has added sends,
+// receives and updates, and policy `stash` has given each pass its weight version (`@6`).
+//
+// 1. Rank 0 runs `0F7@6` on version 6 of its flat weight buffer, saves the activations in a slot,
+//    and sends the output.
+// 2. Rank 1 runs `1F7@7` and `1B7@7`, and returns the input gradient. `1STEP7@8` writes version 8
+//    in place, because nothing reads version 7 later.
+// 3. Rank 0 runs `0B7@6` with the stashed version. `0STEP7@8` writes to another buffer if version 7
+//    is still needed.
+//
+// - Draining truncates the same list. Through StepGate the ranks agree on the first step that none
+//   has started, and finish all earlier ones. With replicas and no flush, that step must also end a
+//   round in every stage.
+// - A weight version keeps its buffer while a later action reads it. Layers take weight views as
+//   arguments and have an explicit backward, because autograd saves some weights by reference and
+//   others by storage.
 // - A rank may hold several stages (worker/held_stage), each with its own state. They pass tensors
 //   without messages, and still sum gradients in consumer order.
 // - A rank whose pass fails sends failure markers in place of tensors and finishes its actions

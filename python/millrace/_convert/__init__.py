@@ -9,7 +9,10 @@ layers.
 - While a model on the meta device is converted, its weight matrices are placeholders without memory. A
   dispatch mode supplies each operator's values (``weights``). With ``processes=N``, each process maps the
   files itself.
-- A module on a GPU is converted on host copies of its tensors (``module.host``).
+- A module on a GPU is converted on host copies of its tensors (``module.host``), which report each layer's
+  device (``module.device_view``). ``check.for_devices`` falls back to the model's branches for the CPU, and
+  ``capture.row_kernels`` keeps TRL's Triton kernels as an operator.
+- ``parallelize``, ``Trainer`` and ``convert`` share one ``driver``.
 - One conversion runs at a time, and its hooks and patches apply only to its own thread (``module.threads``).
 - ``passes.shares`` decides whether a batch divides, with the help of ``analysis``. A size that depends on
   data is read from a tensor's shape, and never crosses a layer's boundary.

@@ -15,4 +15,9 @@
   ``placed_weights`` records the answer, and ``mover`` carries it out. ``copies`` has the weights of replicas.
 - A weight on a GPU of the script's own process is an ordinary tensor. ``alignment`` brings the operands of
   Python code to it, and ``hooks`` keeps libraries from moving it away.
+
+Views of a handle exist only in the script, and the meta device predicts an operator's results. Conversions
+run on the storages' copies, so none fetches a weight. Meanwhile CPU workers measure their speeds, and
+``prefetch`` fills their caches. ``handover`` moves weights from worker to worker. After a loss, the survivors
+get again the commands that no reply has confirmed. New workers join by such a regrouping too.
 """

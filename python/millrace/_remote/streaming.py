@@ -1,7 +1,13 @@
 """Frozen weights that exceed a site's memory, and that calls load one layer at a time.
 
 On a CPU they stay in their files, whose pages are read and dropped. For a GPU of the script's process they
-stay in host memory, and are copied. millrace/planning/planner/memory/streaming.h chooses the layers.
+stay in host memory, and are copied. Streaming adds no executor, so one CPU gets a placement too:
+
+1. planner/memory/streaming.h chooses the layers, for all of the model's calls.
+2. Each such layer starts a stage. The placed schedules then run breadth-first: all microbatches through one
+   stage, and then the next.
+3. call/internal/weight_stream.h loads the next stage's weights on another thread, and drops those of the
+   last. For a CPU it only moves the pages of their mapping, so no value depends on it.
 """
 
 import itertools

@@ -1,4 +1,9 @@
-"""Observes the memory that a script needs beside a plan's tensors: for its optimizer, and for itself."""
+"""Observes the memory that a script needs beside a plan's tensors: for its optimizer, and for itself.
+
+The simulator counts weights, gradients, activations, the optimizer's state and temporaries, and each
+process's own memory. An optimizer counts as AdamW until its first step. Plans make room for all of this, but
+temporaries and the process cause no error, and on one host neither does an assumed optimizer.
+"""
 
 import math
 import weakref

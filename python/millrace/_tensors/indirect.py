@@ -1,6 +1,7 @@
 """Tensors that have no memory of their own: handles, quantized and unread weights, and deferred outputs.
 
-Operators reach their values through the dispatcher. For code that bypasses it, all keep one contract:
+Operators reach their values through the dispatcher. For code that bypasses it, all keep one contract,
+which tests/python/test_indirect_tensors.py tries on each kind:
 
 - Pointers, storages, arrays and DLPack describe one ordinary tensor with the same values and strides.
   A write into that memory reaches the tensor, or raises.

@@ -19,6 +19,10 @@
   Otherwise each reads whole batches through `copies`.
 - With `processes=N`, the other processes run no user code. They get the graphs and repeat process 0's native
   calls.
+- A Session keeps its own copy of the weights in flat buffers, which ZeRO and stale versions need.
+- Processes that read shards first sum their loss denominators (train/batches).
+- User code runs on the calling thread, which reads batches while the ranks compute. A Python exception never
+  passes through C++. The run stops and saves, and then it is raised.
 - The calling thread's OpenMP team ends before a long step (``openmp``), because an idle team makes the
   ranks' threads sleep between operators.
 """

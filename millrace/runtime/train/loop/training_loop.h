@@ -3,6 +3,12 @@
 // parts that are declared before it.
 //
 // With several processes, all make the same calls in the same order, and only process 0 writes.
+//
+// - Saves and snapshots happen between segments, so they hold one consistent step. Slow work runs
+//   at process barriers, which wait while heartbeats arrive. It never runs while a rank waits to
+//   receive, because that has a timeout.
+// - Replanning, export, saving without a shared folder and recovery all move a session's state,
+//   whole or sharded, through train/state/state_transfer.
 #pragma once
 
 #include <cstdint>

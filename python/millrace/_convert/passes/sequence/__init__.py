@@ -1,7 +1,9 @@
 """Writes the graphs with which a layer runs on a part of each sequence (docs/splitting.md).
 
 They are the manifest's member ``sequence``. ``division`` rewrites a layer's forward graph, and autograd
-derives the backward graphs from that.
+derives the backward graphs from that. Only two operators read the other parts: model/ops/ring_attention, and
+the sum over parts. To plans and workers a sequence is one more dimension of a layer's split, beside samples,
+rows, columns and channels (model/transforms/tiled_layer).
 """
 
 from collections.abc import Sequence
