@@ -53,7 +53,7 @@ millrace_fuzzed(model -O0
 millrace_fuzzed(remote -O0 millrace/hosts/remote/commands.cc millrace/hosts/remote/tensor_store.cc)
 millrace_fuzzed(checkpoint -O0 millrace/runtime/checkpoint/safetensors*.cc)
 if(MILLRACE_METHOD_FUZZED)
-  millrace_fuzzed(methods -O0 ${MILLRACE_METHOD_FUZZED})
+  millrace_fuzzed(methods -O1 ${MILLRACE_METHOD_FUZZED})
 endif()
 millrace_method_test_files(fuzz_targets "fuzz/*.cc")
 millrace_fuzzed(targets -O0 tests/fuzz/*target*.cc tests/fuzz/libfuzzer_main.cc ${fuzz_targets})

@@ -5,6 +5,7 @@
 #include <set>
 
 #include "tests/fuzz/target.h"
+#include "tests/support/needs_methods.h"
 
 namespace millrace::testing {
 namespace {
@@ -38,7 +39,8 @@ TEST(FuzzReplay, InputsThatRevealedBugsAreAcceptedOrRejected) {
     }
   }
   for (const auto& folder : std::filesystem::directory_iterator("tests/fuzz/inputs")) {
-    EXPECT_TRUE(names.contains(folder.path().filename().string())) << folder << " has no target";
+    EXPECT_TRUE(names.contains(folder.path().filename().string()) || !has_methods())
+        << folder << " has no target";
   }
 }
 

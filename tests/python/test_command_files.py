@@ -48,7 +48,8 @@ def test_only_a_misleading_name_gets_a_warning():
 
 
 @pytest.mark.parametrize("name", AWKWARD_NAMES)
-def test_printed_commands_work_when_pasted(name):
-    for command, output in ((PLAN, name), (SEARCH, name + ".SCHED")):
+def test_printed_commands_work_when_pasted(name, has_methods):
+    outputs = {PLAN: name} | ({SEARCH: name + ".SCHED"} if has_methods else {})
+    for command, output in outputs.items():
         hint = re.search("next: millrace (.*)", millrace(command, f"--output={output}").stdout)[1]
         assert "samples/s" in millrace(hint).stdout

@@ -60,7 +60,7 @@ def test_the_nccl_module_links_and_two_gpus_get_two_processes():
     driver = Path(os.environ["MILLRACE"]).parents[1] / "tests" / "mock_driver" / "libcuda.so.1"
     script = f"""
 import ctypes, torch, millrace
-from millrace._trainer_backend import place_trainer
+from millrace._training.backend_choice import place_trainer
 ctypes.CDLL(millrace.cmake_prefix_path + "/lib/libmillrace_nccl.so")
 ctypes.CDLL({str(driver)!r})
 def place(device, parallel=None, processes=None):
