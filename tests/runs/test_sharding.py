@@ -40,7 +40,7 @@ LAYOUTS = {
     list(product(LAYOUTS, [1, 2])) if FULL else [("three-axes-zero-1", 1), ("zero-3", 2)],
 )
 def test_tied_gpt_equals_the_reference(layout, processes):
-    text = Path(__file__).parents[1] / "verify" / "text.txt"
+    text = Path(__file__).parents[1] / "tools" / "verify" / "text.txt"
     Path("run.toml").write_text(TIED_GPT.format(path=text) + LAYOUTS[layout])
     output = finish(start("verify", "run.toml", "--steps", 2, "--processes", processes))
     assert "equal: 2 steps" in output
