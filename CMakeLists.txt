@@ -77,7 +77,7 @@ millrace_folder(runtime/call TORCH DEPS collective schedule model comm runtime p
 millrace_folder(hosts/remote TORCH DEPS transport schedule planner config model comm runtime profiler train call)
 millrace_folder(hosts/supervisor TORCH DEPS launch report comm train remote)
 millrace_folder(tools/verify TORCH DEPS device collective schedule rule model data optim comm runtime profiler checkpoint train)
-millrace_folder(tools/bench TORCH DEPS kernels transport collective schedule rule planner report config launch model optim comm exchange runtime profiler train)
+millrace_folder(tools/bench TORCH DEPS kernels collective schedule rule planner report config launch model optim comm exchange runtime profiler train)
 millrace_folder(api TORCH DEPS device schedule report config launch model data optim comm checkpoint train)
 
 include(MillracePrograms)
