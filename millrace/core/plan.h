@@ -8,10 +8,10 @@
 #include <vector>
 
 #include "millrace/base/document.h"
-#include "millrace/core/graph_plan.h"
+#include "millrace/methods/gnn/graph_plan.h"
 #include "millrace/core/kernel_choices.h"
 #include "millrace/core/layer_split.h"
-#include "millrace/core/local_config.h"
+#include "millrace/methods/ppll/local_config.h"
 #include "millrace/core/profile.h"
 
 namespace millrace {

@@ -14,7 +14,7 @@
 #include <vector>
 
 #include "millrace/base/document.h"
-#include "millrace/core/gnn/graph.h"
+#include "millrace/methods/gnn/graph.h"
 #include "millrace/core/sample_size.h"
 #include "millrace/model/batch.h"
 #include "millrace/model/layer.h"

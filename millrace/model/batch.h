@@ -6,7 +6,7 @@
 #include <cstdint>
 #include <vector>
 
-#include "millrace/core/gnn/block.h"
+#include "millrace/methods/gnn/block.h"
 
 namespace millrace {
 

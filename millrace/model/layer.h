@@ -17,9 +17,9 @@
 #include "millrace/base/error.h"
 #include "millrace/base/random.h"
 #include "millrace/core/cpu_kernels.h"
-#include "millrace/core/gnn/block.h"
+#include "millrace/methods/gnn/block.h"
 #include "millrace/core/kernel_choices.h"
-#include "millrace/core/out_of_core_config.h"
+#include "millrace/methods/out_of_core/out_of_core_config.h"
 #include "millrace/core/shard_range.h"
 #include "millrace/model/parameter_store.h"
 

@@ -26,7 +26,7 @@ def test_a_cpp_change_selects_the_folders_that_depend_on_it():
     folders, targets = selected("millrace/planning/planner/plan_run.cc")
     assert folders == {"planner", "train", "python", "docs", "methods"}
     assert "millrace_planner_test" in targets and "millrace_sim_test" not in targets
-    assert "train" in selected("millrace/tools/readers/synthetic.cc")[0]
+    assert "train" in selected("millrace/data/synthetic.cc")[0]
     assert {"base", "sim"} <= selected("millrace/base/text.h")[0]
 
 

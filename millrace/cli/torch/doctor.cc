@@ -24,7 +24,7 @@
 #include "millrace/model/device.h"
 #include "millrace/runtime/profiler/measure_cluster.h"
 #include "millrace/runtime/profiler/measure_peak.h"
-#include "millrace/tools/bench/links.h"
+#include "millrace/cli/torch/links.h"
 
 namespace millrace::cli {
 namespace {

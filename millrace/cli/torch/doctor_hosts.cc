@@ -15,7 +15,7 @@
 #include "millrace/comm/launch/job_status.h"
 #include "millrace/hosts/remote/job.h"
 #include "millrace/hosts/remote/weight_cache.h"
-#include "millrace/hosts/supervisor/roster.h"
+#include "millrace/hosts/supervisor/worker_table.h"
 #include "millrace/hosts/supervisor/worker.h"
 
 namespace millrace::cli {

@@ -5,7 +5,7 @@
 #include <string_view>
 #include <vector>
 
-#include "millrace/tools/verify/self_test.h"
+#include "millrace/cli/torch/self_test_checks.h"
 
 namespace millrace::cli {
 

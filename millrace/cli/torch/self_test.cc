@@ -1,6 +1,6 @@
-// millrace doctor --self-test: runs the checks of verify/self_test.h, and starts the processes of
+// millrace doctor --self-test: runs the checks of cli/torch/self_test_checks.h, and starts the processes of
 // those that need several.
-#include "millrace/tools/verify/self_test.h"
+#include "millrace/cli/torch/self_test_checks.h"
 
 #include <fmt/format.h>
 #include <torch/version.h>

@@ -9,8 +9,8 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/base/document.h"
-#include "millrace/hosts/supervisor/recruiter.h"
-#include "millrace/hosts/supervisor/roster.h"
+#include "millrace/hosts/supervisor/worker_starter.h"
+#include "millrace/hosts/supervisor/worker_table.h"
 
 namespace millrace {
 

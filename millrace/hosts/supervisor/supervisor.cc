@@ -21,7 +21,7 @@
 #include "millrace/comm/launch/signals.h"
 #include "millrace/core/report/output.h"
 #include "millrace/core/timeout.h"
-#include "millrace/hosts/supervisor/recruiter.h"
+#include "millrace/hosts/supervisor/worker_starter.h"
 #include "millrace/hosts/supervisor/script_progress.h"
 
 namespace millrace {

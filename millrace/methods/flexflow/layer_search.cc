@@ -6,7 +6,7 @@
 
 #include "millrace/methods/flexflow/soap_stages.h"
 #include "millrace/planning/schedule/split.h"
-#include "millrace/planning/sim/soap/task_graph.h"
+#include "millrace/methods/flexflow/task_graph.h"
 #include "millrace/planning/sim/split.h"
 
 namespace millrace::internal {

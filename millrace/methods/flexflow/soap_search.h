@@ -13,7 +13,7 @@
 #include <cstdint>
 
 #include "millrace/methods/flexflow/soap_stages.h"
-#include "millrace/planning/sim/soap/task_graph.h"
+#include "millrace/methods/flexflow/task_graph.h"
 
 namespace millrace::internal {
 

@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "millrace/core/plan.h"
-#include "millrace/planning/sim/soap/soap.h"
+#include "millrace/methods/flexflow/soap.h"
 
 namespace millrace::internal {
 

@@ -13,7 +13,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
-#include "millrace/core/graph_plan.h"
+#include "millrace/methods/gnn/graph_plan.h"
 #include "millrace/planning/schedule/internal/builtins.h"
 
 namespace millrace::schedule_builtin {

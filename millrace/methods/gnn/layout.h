@@ -6,8 +6,8 @@
 #include <memory>
 #include <vector>
 
-#include "millrace/core/gnn/block.h"
-#include "millrace/core/gnn/graph.h"
+#include "millrace/methods/gnn/block.h"
+#include "millrace/methods/gnn/graph.h"
 
 namespace millrace::gnn {
 

@@ -7,7 +7,7 @@
 #include <string_view>
 #include <vector>
 
-#include "millrace/core/gnn/block.h"
+#include "millrace/methods/gnn/block.h"
 
 namespace millrace::gnn {
 

@@ -2,7 +2,7 @@
 // that calls it, and sleeps to match its speed and the bandwidth of its links.
 #pragma once
 
-#include "millrace/core/out_of_core_config.h"
+#include "millrace/methods/out_of_core/out_of_core_config.h"
 #include "millrace/methods/out_of_core/tile_device.h"
 
 namespace millrace::kernels {

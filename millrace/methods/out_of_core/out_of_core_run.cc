@@ -1,6 +1,6 @@
 // The table [train.out_of_core] of run.toml, and what it cannot be combined with.
 #include "millrace/core/constraints.h"
-#include "millrace/core/out_of_core_config.h"
+#include "millrace/methods/out_of_core/out_of_core_config.h"
 #include "millrace/planning/config/hooks.h"
 
 namespace millrace {

@@ -12,7 +12,7 @@
 #include <cstdint>
 #include <vector>
 
-#include "millrace/core/out_of_core_config.h"
+#include "millrace/methods/out_of_core/out_of_core_config.h"
 #include "millrace/methods/out_of_core/tile_device.h"
 
 namespace millrace::kernels {

@@ -5,7 +5,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/core/constraints.h"
-#include "millrace/core/local_config.h"
+#include "millrace/methods/ppll/local_config.h"
 #include "millrace/planning/config/hooks.h"
 
 namespace millrace {

@@ -10,7 +10,7 @@
 #include <deque>
 #include <utility>
 
-#include "millrace/core/local_config.h"
+#include "millrace/methods/ppll/local_config.h"
 #include "millrace/planning/schedule/internal/builtins.h"
 
 namespace millrace::schedule_builtin {

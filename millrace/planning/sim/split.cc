@@ -12,7 +12,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/planning/schedule/split.h"
-#include "millrace/planning/sim/soap/part_time.h"
+#include "millrace/planning/sim/internal/part_time.h"
 
 namespace millrace {
 namespace {

@@ -10,7 +10,7 @@
 namespace millrace {
 
 // The profile of one of `parts` parts. Of a layer that has as many (most_parts), update and
-// parameters are 1/parts of the whole's, and compute is that of soap/part_time.h. F and I last
+// parameters are 1/parts of the whole's, and compute is that of internal/part_time.h. F and I last
 // besides what its parts spend meeting, on devices 0..parts-1:
 //
 // F: n (latency + (output bytes / n) (parts-1)/parts / bandwidth), of their slowest link: each part

@@ -16,7 +16,7 @@
 #include "millrace/data/dataset.h"
 #include "millrace/data/streaming_preprocessor.h"
 #include "millrace/tools/readers/internal/data_path.h"
-#include "millrace/tools/readers/internal/fingerprint.h"
+#include "millrace/data/fingerprint.h"
 #include "millrace/tools/readers/internal/row_split.h"
 #include "millrace/tools/readers/internal/row_store.h"
 #include "millrace/tools/table/fit.h"

@@ -10,7 +10,7 @@
 #include "millrace/base/safetensors_header.h"
 #include "millrace/data/dataset.h"
 #include "millrace/tools/readers/internal/data_path.h"
-#include "millrace/tools/readers/internal/fingerprint.h"
+#include "millrace/data/fingerprint.h"
 #include "millrace/tools/readers/internal/mapped_file.h"
 
 namespace millrace {

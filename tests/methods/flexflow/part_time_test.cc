@@ -1,5 +1,5 @@
 // A part's repeated work and copies, counted by hand.
-#include "millrace/planning/sim/soap/part_time.h"
+#include "millrace/planning/sim/internal/part_time.h"
 
 #include <gtest/gtest.h>
 

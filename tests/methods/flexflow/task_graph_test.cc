@@ -1,5 +1,5 @@
 // FlexFlow's task graph: tasks and seconds counted by hand; delta simulation against building anew.
-#include "millrace/planning/sim/soap/task_graph.h"
+#include "millrace/methods/flexflow/task_graph.h"
 
 #include <gtest/gtest.h>
 

@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "millrace/base/text.h"
-#include "millrace/core/gnn/block.h"
+#include "millrace/methods/gnn/block.h"
 #include "millrace/planning/config/load.h"
 #include "millrace/runtime/train/workload.h"
 

@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "millrace/data/dataset.h"
-#include "millrace/tools/readers/internal/fingerprint.h"
+#include "millrace/data/fingerprint.h"
 #include "millrace/tools/readers/internal/row_store.h"
 #include "tests/base/caught.h"
 #include "tests/support/files_and_output.h"

@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "millrace/planning/schedule/split.h"
-#include "millrace/tools/verify/internal/self_test_models.h"
+#include "millrace/cli/torch/self_test_models.h"
 #include "tests/runtime/train/train_testing.h"
 #include "tests/support/torch/tiny.h"
 

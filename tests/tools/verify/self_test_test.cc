@@ -1,4 +1,4 @@
-#include "millrace/tools/verify/self_test.h"
+#include "millrace/cli/torch/self_test_checks.h"
 
 #include <gmock/gmock.h>
 

@@ -9,7 +9,7 @@
 #include <span>
 #include <string>
 
-#include "millrace/core/gnn/graph.h"
+#include "millrace/methods/gnn/graph.h"
 #include "millrace/methods/gnn/sampling/fifo_rows.h"
 
 namespace millrace::gnn {

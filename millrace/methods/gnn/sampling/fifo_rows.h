@@ -7,7 +7,7 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/core/gnn/graph.h"
+#include "millrace/methods/gnn/graph.h"
 
 namespace millrace::gnn {
 

@@ -7,7 +7,7 @@
 #include <span>
 #include <vector>
 
-#include "millrace/core/gnn/graph.h"
+#include "millrace/methods/gnn/graph.h"
 #include "millrace/methods/gnn/sampling/fifo_rows.h"
 #include "millrace/methods/gnn/sampling/sampler.h"
 

@@ -12,7 +12,7 @@
 #include <vector>
 
 #include "millrace/base/random.h"
-#include "millrace/core/gnn/graph.h"
+#include "millrace/methods/gnn/graph.h"
 
 namespace millrace::gnn {
 

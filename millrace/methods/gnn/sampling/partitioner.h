@@ -10,7 +10,7 @@
 #include <cstdint>
 #include <vector>
 
-#include "millrace/core/gnn/graph.h"
+#include "millrace/methods/gnn/graph.h"
 
 namespace millrace::gnn {
 

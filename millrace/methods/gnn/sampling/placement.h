@@ -6,7 +6,7 @@
 #include <string>
 #include <vector>
 
-#include "millrace/core/gnn/graph.h"
+#include "millrace/methods/gnn/graph.h"
 
 namespace millrace::gnn {
 

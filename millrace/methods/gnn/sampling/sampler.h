@@ -11,7 +11,7 @@
 #include <span>
 #include <vector>
 
-#include "millrace/core/gnn/block.h"
+#include "millrace/methods/gnn/block.h"
 
 namespace millrace::gnn {
 

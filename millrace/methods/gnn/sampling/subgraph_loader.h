@@ -11,7 +11,7 @@
 #include <memory>
 #include <vector>
 
-#include "millrace/core/graph_config.h"
+#include "millrace/methods/gnn/graph_options.h"
 #include "millrace/methods/gnn/sampling/feature_cache.h"
 #include "millrace/methods/gnn/sampling/graph_store.h"
 #include "millrace/methods/gnn/sampling/order.h"

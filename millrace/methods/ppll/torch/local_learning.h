@@ -4,7 +4,7 @@
 
 #include <optional>
 
-#include "millrace/core/local_config.h"
+#include "millrace/methods/ppll/local_config.h"
 #include "millrace/model/model.h"
 
 namespace millrace {

@@ -5,7 +5,7 @@
 
 #include <span>
 
-#include "millrace/core/gnn/graph.h"
+#include "millrace/methods/gnn/graph.h"
 #include "millrace/model/model.h"
 
 namespace millrace {

@@ -5,7 +5,7 @@
 
 #include <vector>
 
-#include "millrace/core/gnn/block.h"
+#include "millrace/methods/gnn/block.h"
 
 namespace millrace::internal {
 

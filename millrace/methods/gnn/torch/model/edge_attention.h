@@ -7,7 +7,7 @@
 #include <ATen/core/Tensor.h>
 
 #include "millrace/base/random.h"
-#include "millrace/core/gnn/block.h"
+#include "millrace/methods/gnn/block.h"
 #include "millrace/methods/gnn/torch/model/row_passes.h"
 
 namespace millrace::internal {

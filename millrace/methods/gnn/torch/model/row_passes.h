@@ -8,7 +8,7 @@
 #include <span>
 
 #include "millrace/base/random.h"
-#include "millrace/core/gnn/block.h"
+#include "millrace/methods/gnn/block.h"
 
 namespace millrace::internal {
 

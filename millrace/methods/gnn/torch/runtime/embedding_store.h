@@ -17,7 +17,7 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/core/graph_plan.h"
+#include "millrace/methods/gnn/graph_plan.h"
 #include "millrace/methods/gnn/layout.h"
 
 namespace millrace {

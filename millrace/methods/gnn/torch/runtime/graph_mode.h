@@ -10,7 +10,7 @@
 #include <vector>
 
 #include "millrace/comm/world.h"
-#include "millrace/core/graph_config.h"
+#include "millrace/methods/gnn/graph_options.h"
 #include "millrace/methods/gnn/layout.h"
 #include "millrace/runtime/train/session/data_mode.h"
 

@@ -9,7 +9,7 @@
 #include <vector>
 
 #include "millrace/base/random.h"
-#include "millrace/core/gnn/block.h"
+#include "millrace/methods/gnn/block.h"
 #include "millrace/methods/gnn/torch/model/gnn_layers.h"
 
 namespace millrace::internal {

@@ -16,8 +16,8 @@
 #include <map>
 #include <vector>
 
-#include "millrace/core/gnn/graph.h"
-#include "millrace/core/graph_plan.h"
+#include "millrace/methods/gnn/graph.h"
+#include "millrace/methods/gnn/graph_plan.h"
 #include "millrace/methods/gnn/layout.h"
 #include "millrace/model/model.h"
 

@@ -1,4 +1,4 @@
-#include "millrace/core/local_config.h"
+#include "millrace/methods/ppll/local_config.h"
 
 #include <fmt/format.h>
 

@@ -1,4 +1,4 @@
-#include "millrace/planning/sim/soap/task_graph.h"
+#include "millrace/methods/flexflow/task_graph.h"
 
 #include <algorithm>
 #include <cmath>

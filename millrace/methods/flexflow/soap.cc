@@ -1,11 +1,11 @@
-#include "millrace/planning/sim/soap/soap.h"
+#include "millrace/methods/flexflow/soap.h"
 
 #include <algorithm>
 #include <cmath>
 #include <map>
 #include <set>
 
-#include "millrace/planning/sim/soap/part_time.h"
+#include "millrace/planning/sim/internal/part_time.h"
 #include "millrace/planning/sim/split.h"
 
 namespace millrace::internal {

@@ -12,7 +12,7 @@
 
 #include "millrace/base/random.h"
 #include "millrace/data/dataset.h"
-#include "millrace/tools/readers/internal/fingerprint.h"
+#include "millrace/data/fingerprint.h"
 
 namespace millrace {
 namespace {

@@ -1,4 +1,4 @@
-#include "millrace/tools/bench/links.h"
+#include "millrace/cli/torch/links.h"
 
 #include <fmt/format.h>
 

@@ -1,4 +1,4 @@
-#include "millrace/core/gnn/block.h"
+#include "millrace/methods/gnn/block.h"
 
 #include <numeric>
 

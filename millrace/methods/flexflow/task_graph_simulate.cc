@@ -4,7 +4,7 @@
 #include <functional>
 #include <limits>
 
-#include "millrace/planning/sim/soap/task_graph.h"
+#include "millrace/methods/flexflow/task_graph.h"
 
 namespace millrace::internal {
 namespace {

@@ -9,7 +9,7 @@
 #include <vector>
 
 #include "millrace/comm/launch/host_setup.h"
-#include "millrace/hosts/supervisor/roster.h"
+#include "millrace/hosts/supervisor/worker_table.h"
 
 namespace millrace {
 

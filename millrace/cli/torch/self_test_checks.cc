@@ -1,4 +1,4 @@
-#include "millrace/tools/verify/self_test.h"
+#include "millrace/cli/torch/self_test_checks.h"
 
 #include <ATen/ops/full.h>
 #include <c10/core/impl/VirtualGuardImpl.h>
@@ -23,7 +23,7 @@
 #include "millrace/model/float32_mode.h"
 #include "millrace/runtime/profiler/measure_cluster.h"
 #include "millrace/runtime/train/state/checkpointing.h"
-#include "millrace/tools/verify/internal/self_test_models.h"
+#include "millrace/cli/torch/self_test_models.h"
 
 namespace millrace {
 namespace {

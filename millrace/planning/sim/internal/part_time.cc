@@ -1,4 +1,4 @@
-#include "millrace/planning/sim/soap/part_time.h"
+#include "millrace/planning/sim/internal/part_time.h"
 
 #include <algorithm>
 #include <cmath>

@@ -1,4 +1,4 @@
-#include "millrace/core/out_of_core_config.h"
+#include "millrace/methods/out_of_core/out_of_core_config.h"
 
 #include <fmt/format.h>
 

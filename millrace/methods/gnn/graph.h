@@ -9,7 +9,7 @@
 #include <string>
 #include <vector>
 
-#include "millrace/core/gnn/block.h"
+#include "millrace/methods/gnn/block.h"
 
 namespace millrace::gnn {
 

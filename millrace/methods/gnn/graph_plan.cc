@@ -1,4 +1,4 @@
-#include "millrace/core/graph_plan.h"
+#include "millrace/methods/gnn/graph_plan.h"
 
 #include <fmt/format.h>
 

@@ -1,4 +1,4 @@
-#include "millrace/core/graph_config.h"
+#include "millrace/methods/gnn/graph_options.h"
 
 #include <fmt/format.h>
 

@@ -1,4 +1,4 @@
-#include "millrace/hosts/supervisor/roster.h"
+#include "millrace/hosts/supervisor/worker_table.h"
 
 #include <fmt/format.h>
 

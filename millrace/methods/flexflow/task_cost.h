@@ -4,7 +4,7 @@
 
 #include <vector>
 
-#include "millrace/planning/sim/soap/soap.h"
+#include "millrace/methods/flexflow/soap.h"
 
 namespace millrace::internal {
 

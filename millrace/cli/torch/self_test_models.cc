@@ -1,4 +1,4 @@
-#include "millrace/tools/verify/internal/self_test_models.h"
+#include "millrace/cli/torch/self_test_models.h"
 
 #include <ATen/ops/empty.h>
 

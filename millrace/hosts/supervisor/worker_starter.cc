@@ -1,4 +1,4 @@
-#include "millrace/hosts/supervisor/recruiter.h"
+#include "millrace/hosts/supervisor/worker_starter.h"
 
 #include <fmt/format.h>
 

@@ -24,8 +24,8 @@
 #include <utility>
 #include <vector>
 
-#include "millrace/planning/sim/soap/soap.h"
-#include "millrace/planning/sim/soap/task_cost.h"
+#include "millrace/methods/flexflow/soap.h"
+#include "millrace/methods/flexflow/task_cost.h"
 
 namespace millrace::internal {
 

@@ -1,10 +1,10 @@
-#include "millrace/planning/sim/soap/task_cost.h"
+#include "millrace/methods/flexflow/task_cost.h"
 
 #include <algorithm>
 #include <numeric>
 #include <utility>
 
-#include "millrace/planning/sim/soap/part_time.h"
+#include "millrace/planning/sim/internal/part_time.h"
 #include "millrace/planning/sim/split.h"
 
 namespace millrace::internal {

@@ -5,7 +5,7 @@
 #include <vector>
 
 #include "millrace/base/error.h"
-#include "millrace/planning/sim/soap/task_graph.h"
+#include "millrace/methods/flexflow/task_graph.h"
 #include "millrace/planning/sim/split.h"
 
 namespace millrace {

@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "millrace/base/document.h"
-#include "millrace/core/graph_plan.h"
+#include "millrace/methods/gnn/graph_plan.h"
 
 namespace millrace {
 
