@@ -14,7 +14,7 @@ endif()
 
 add_library(millrace_asan SHARED EXCLUDE_FROM_ALL)
 get_target_property(objects millrace_library SOURCES)
-foreach(folder IN ITEMS comm exchange runtime methods_vectorized)
+foreach(folder IN ITEMS comm comm_vectorized exchange runtime methods_vectorized)
   if(NOT TARGET millrace_folder_${folder})
     continue()
   endif()

@@ -10,7 +10,10 @@ if(MILLRACE_HAVE_TORCH)
   target_compile_features(millrace_library PUBLIC cxx_std_20)
   target_link_libraries(millrace_library
     PUBLIC millrace_core millrace::torch
-    PRIVATE millrace_common OpenSSL::SSL OpenSSL::Crypto PNG::PNG JPEG::JPEG ZLIB::ZLIB ${CMAKE_DL_LIBS})
+    PRIVATE millrace_common OpenSSL::SSL OpenSSL::Crypto ZLIB::ZLIB ${CMAKE_DL_LIBS})
+  if(MILLRACE_TOOLS)
+    target_link_libraries(millrace_library PRIVATE PNG::PNG JPEG::JPEG)
+  endif()
 endif()
 
 # The Python module is the longest batch. Ninja starts targets in the order of their definition, so a later
@@ -20,8 +23,10 @@ if(MILLRACE_HAVE_TORCH AND MILLRACE_PYTHON)
   file(GLOB native_sources CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/python/native/*.cc")
   Python_add_library(_native MODULE WITH_SOABI ${native_sources})
   millrace_unity(_native ${native_sources})
-  target_compile_options(_native PRIVATE -fvisibility=hidden -Og)
-  target_link_libraries(_native PRIVATE millrace_torch millrace::millrace)
+  millrace_precompiled(_native TORCH)
+  set_property(TARGET _native PROPERTY DEFINE_SYMBOL "")  # the precompiled header has none
+  target_compile_options(_native PRIVATE -fvisibility=hidden)
+  target_link_libraries(_native PRIVATE millrace::millrace)
 endif()
 
 # Removes from the list `var` the sources or tests of the folders within `path` that have their own line.
@@ -34,7 +39,7 @@ function(millrace_drop_nested_folders var path)
   set(${var} ${${var}} PARENT_SCOPE)
 endfunction()
 
-# millrace_objects(NAME [TORCH] [VECTORIZE] [SETUP] SOURCES file...)
+# millrace_objects(NAME [TORCH] [HOT] [VECTORIZE] [SETUP] SOURCES file...)
 #
 # Compiles the sources into libmillrace_core, or with TORCH into libmillrace.
 function(millrace_objects name)
@@ -53,16 +58,20 @@ function(millrace_objects name)
   endif()
 endfunction()
 
-# millrace_folder(PATH [TORCH] [VECTORIZE] [SETUP] [DEPS folder...] [LAYERS subfolder...])
+# millrace_folder(PATH [TORCH] [HOT] [VECTORIZE] [SETUP] [DEPS folder...] [LAYERS subfolder...])
 #
 # Adds the sources below millrace/PATH to a library, and registers tests/PATH. Subfolders with a line of their
 # own are left out. Targets and tests are named by the last part of PATH. DEPS and LAYERS are read by
-# scripts/check_includes.sh. VECTORIZE is for code that runs in every step: it compiles at -O3.
-# SETUP is for code without hot loops: it compiles at -Og, as other TORCH folders do.
+# scripts/check_includes.sh. The other words choose the level of optimization: VECTORIZE (-O3) for loops over
+# elements, HOT (-O2, the default without TORCH) for other code that runs in every step, and SETUP (-Og, the
+# default with TORCH) for the rest.
 function(millrace_folder path)
   cmake_parse_arguments(PARSE_ARGV 1 arg "" "" "DEPS;LAYERS")
   cmake_path(GET path FILENAME name)
   set(label upper)
+  if(path MATCHES "^tools/" AND NOT MILLRACE_TOOLS)
+    return()
+  endif()
   if("TORCH" IN_LIST arg_UNPARSED_ARGUMENTS)
     if(NOT MILLRACE_HAVE_TORCH)
       return()
@@ -74,32 +83,44 @@ function(millrace_folder path)
   if(name STREQUAL "comm")
     millrace_optional_backends()
     list(FILTER sources EXCLUDE REGEX "/comm/(mpi/|c10d/nccl_)")
+    millrace_own_level(comm sources "inproc/sum" VECTORIZE)
+    millrace_own_level(comm sources "control/.*|c10d/store|engines|nccl_vote" SETUP)
   elseif(name STREQUAL "kernels")
     millrace_simd_objects()
     list(FILTER sources EXCLUDE REGEX "/kernels/simd/")
   elseif(name STREQUAL "model")
     set(rewrites autocast converted graph_reader layer_reader sharded_blocks sharded_graphs sharding_rules value_shapes)
     list(JOIN rewrites "|" rewrites)
-    millrace_setup_objects(model sources "builtin/.*|passes/.*|[a-z]+/(${rewrites})|registry" millrace_library TORCH)
+    millrace_own_level(model sources "builtin/.*|passes/.*|[a-z]+/(${rewrites})|registry" SETUP)
+    set(loops "ops/.*" "exec/(pointwise_chain|product_epilogue|zero_rows)" "internal/.*_kernels" "(focal_)?loss"
+              "layers/(batch_norm2d|dropout|embedding|lstm|max_pool2d)" quantized_matrix)
+    list(JOIN loops "|" loops)
+    millrace_own_level(model sources "${loops}" VECTORIZE)
   endif()
   millrace_objects(${name} ${arg_UNPARSED_ARGUMENTS} SOURCES ${sources})
+  if(name STREQUAL "base")
+    target_link_libraries(millrace_folder_base PRIVATE Eigen3::Eigen)
+  endif()
   millrace_tests(${path} LABEL ${label})
 endfunction()
 
-# Takes a folder's sources that match `pattern` out of the list `var`, and compiles them at -Og, because they
-# run only once. They are linked last, so that the linker keeps the optimized copy of an inline function.
-# `kind` is TORCH or SETUP.
-function(millrace_setup_objects folder var pattern library kind)
-  set(setup ${${var}})
-  list(FILTER setup INCLUDE REGEX "/${folder}/(${pattern})\\.cc$")
-  list(REMOVE_ITEM ${var} ${setup})
+# Takes a TORCH folder's sources that match `pattern` out of the list `var`, and compiles them at the level
+# VECTORIZE or SETUP. The latter are linked last, so that the linker keeps an inline function's optimized copy.
+function(millrace_own_level folder var pattern level)
+  set(own ${${var}})
+  list(FILTER own INCLUDE REGEX "/${folder}/(${pattern})\\.cc$")
+  list(REMOVE_ITEM ${var} ${own})
   set(${var} ${${var}} PARENT_SCOPE)
+  if(level STREQUAL "VECTORIZE")
+    millrace_objects(${folder}_vectorized TORCH VECTORIZE SOURCES ${own})
+    return()
+  endif()
   set(target millrace_${folder}_setup)
-  add_library(${target} OBJECT ${setup})
-  set(MILLRACE_UNITY_BYTES 250000)
-  millrace_unity(${target} ${setup})
-  millrace_precompiled(${target} ${kind})
-  target_link_libraries(${library} PRIVATE ${target})
+  add_library(${target} OBJECT ${own})
+  set(MILLRACE_UNITY_BYTES 300000)
+  millrace_unity(${target} ${own})
+  millrace_precompiled(${target} TORCH)
+  target_link_libraries(millrace_library PRIVATE ${target})
 endfunction()
 
 # Compiles millrace/model/kernels/simd once per instruction set. They are linked from the narrowest to the

@@ -13,11 +13,14 @@
 
 set(MILLRACE_METHOD_NAMES)
 set(enabled "")
+if(MILLRACE_TOOLS)
+  set(enabled "#include \"millrace/tools/tools.def\"\n")
+endif()
 if(MILLRACE_METHODS)
   set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS millrace/methods/methods.def)
   file(STRINGS millrace/methods/methods.def MILLRACE_METHOD_NAMES REGEX "^#include")
   list(TRANSFORM MILLRACE_METHOD_NAMES REPLACE ".*/([^/]+)/method\\.def.*" "\\1")
-  set(enabled "#include \"millrace/methods/methods.def\"\n")
+  string(APPEND enabled "#include \"millrace/methods/methods.def\"\n")
 endif()
 # A file instead of a compiler flag, so that switching the option recompiles only the registries.
 file(CONFIGURE OUTPUT "${PROJECT_BINARY_DIR}/generated/include/millrace_enabled_methods.def" CONTENT "${enabled}")

@@ -24,6 +24,10 @@ endif()
 # `millrace` replaces itself with `millrace-torch` for the commands that need libtorch.
 file(GLOB cli_sources CONFIGURE_DEPENDS "${cli}/torch/*.cc")
 list(REMOVE_ITEM cli_sources "${cli}/torch/main.cc")
+if(MILLRACE_TOOLS)
+  file(GLOB tool_commands CONFIGURE_DEPENDS "${PROJECT_SOURCE_DIR}/millrace/tools/commands/*.cc")
+  list(APPEND cli_sources ${tool_commands})
+endif()
 millrace_objects(cli_torch TORCH SOURCES ${cli_sources})
 add_executable(millrace-torch "${cli}/torch/main.cc")
 millrace_precompiled(millrace-torch TORCH)
@@ -48,6 +52,9 @@ foreach(source IN LISTS examples)
   cmake_path(GET source STEM name)
   add_executable(${name} ${on_request} "${source}")
   target_link_libraries(${name} PRIVATE millrace::millrace)
+  if(MILLRACE_TESTS)
+    target_compile_options(${name} PRIVATE -Og)  # optimizing torch::nn's templates takes a minute
+  endif()
 endforeach()
 
 millrace_shell_tests(cli/torch LABELS cli torch)
@@ -59,7 +66,9 @@ if(TEST packages.install_test)
   set_tests_properties(packages.install_test PROPERTIES RUN_SERIAL ON TIMEOUT 3600)
 endif()
 millrace_method_test_files(fuzz_targets "fuzz/*.cc")
-millrace_tests(fuzz LABEL torch MORE_SOURCES ${fuzz_targets})
+if(MILLRACE_TOOLS)
+  millrace_tests(fuzz LABEL torch MORE_SOURCES ${fuzz_targets})
+endif()
 millrace_test_programs()
 millrace_python_tests()
 
@@ -74,6 +83,7 @@ endif()
 set(standard_library ${CMAKE_CXX_IMPLICIT_INCLUDE_DIRECTORIES})  # Clang may find another GCC's
 list(FILTER standard_library INCLUDE REGEX "/c\\+\\+")
 set(includes $<TARGET_PROPERTY:millrace_torch,INTERFACE_INCLUDE_DIRECTORIES> ${MPI_CXX_INCLUDE_DIRS}
+             $<TARGET_PROPERTY:Eigen3::Eigen,INTERFACE_INCLUDE_DIRECTORIES>
              ${Python_INCLUDE_DIRS} ${cuda_includes} ${standard_library})
 set(definitions $<TARGET_PROPERTY:millrace_torch,INTERFACE_COMPILE_DEFINITIONS> USE_C10D_NCCL)
 file(GENERATE OUTPUT tidy_flags.txt CONTENT "-std=c++${CMAKE_CXX_STANDARD}\n-nostdinc++\n-Wshadow\n-I.

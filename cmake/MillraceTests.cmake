@@ -146,6 +146,15 @@ function(millrace_test_program target path label)
     return()
   endif()
 
+  if(NOT MILLRACE_TOOLS)  # leaves out the tests whose reference is one of them
+    foreach(source IN LISTS ARGN)
+      file(STRINGS "${source}" tools REGEX "^#include \"millrace/tools/")
+      if(tools)
+        list(REMOVE_ITEM sources "${source}")
+      endif()
+    endforeach()
+  endif()
+
   set(under_mpirun ${sources})
   list(FILTER under_mpirun INCLUDE REGEX "_mpirun_test\\.cc$")
   list(FILTER sources EXCLUDE REGEX "_mpirun_test\\.cc$")

@@ -20,7 +20,7 @@ torch=$(python3 -c 'from importlib.metadata import version; print(*version("torc
 site_packages=$(python3 -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
 use_toolchain g++
 link_oldest_libstdcxx
-copy_licenses build/bundled cli11 fmt libjpeg-turbo libpng metis nlohmann_json openssl tomlplusplus
+copy_licenses build/bundled cli11 eigen fmt libjpeg-turbo libpng metis nlohmann_json openssl tomlplusplus
 export CMAKE_BUILD_PARALLEL_LEVEL=${CMAKE_BUILD_PARALLEL_LEVEL:-$(num_build_jobs)}
 
 for version in ${PYTHONS:-active}; do

@@ -47,8 +47,9 @@ find millrace tests bench examples python \( -name '*.h' -o -name '*.cc' -o -nam
       ours = top == "millrace"
       own_level = ((folder, part[below]) in level) ? level[folder, part[below]] : (FILENAME ~ /\.h$/) ? 0 : 1000
       # Folders that may use everything of their half; with a torch/ below them, of both halves.
-      free = folder == "cli" || folder == "methods" || !ours
-      with_torch = (folder in torch) || top == "examples" || top == "python" || folder == "programs" || folder == "fuzz" || folder == "simulated_cuda" || FILENAME ~ /^(millrace\/cli|tests\/cli|tests\/support|bench)\/torch\// || FILENAME ~ /^tests\/support\/(test_device|simulated_gpu)/
+      is_command = FILENAME ~ /^millrace\/tools\/(commands\/|tools\.def)/
+      free = is_command || folder == "cli" || folder == "methods" || !ours
+      with_torch = is_command || (folder in torch) || top == "examples" || top == "python" || folder == "programs" || folder == "fuzz" || folder == "simulated_cuda" || FILENAME ~ /^(millrace\/cli|tests\/cli|tests\/support|bench)\/torch\// || FILENAME ~ /^tests\/support\/(test_device|simulated_gpu)/
       method = folder == "methods" ? part[3] : ""
       if (method != "") with_torch = part[4] == "torch" || part[4] == "fuzz"
       if (ours && !free && !(folder in known)) report("the folder has no millrace_folder() line in CMakeLists.txt")
@@ -63,6 +64,7 @@ find millrace tests bench examples python \( -name '*.h' -o -name '*.cc' -o -nam
         else if (part[4] == "torch" && !with_torch) report("needs libtorch: " $0)
         next
       }
+      if (ours && part[2] == "tools" && FILENAME !~ /^millrace\/(tools|methods)\//) report("only tools and methods may include a tool: " $0)
       if (part[1] == "tests" && !ours) next
       if (part[1] == "python" && top == "python") next
       if (part[1] != "millrace" || n < 3) { report("name it from the repository root: " $0); next }

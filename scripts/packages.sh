@@ -4,7 +4,7 @@
 build_packages=(
   g++ cmake ninja-build ccache git python3-dev python3-venv
   libcli11-dev libtomlplusplus-dev nlohmann-json3-dev libfmt-dev zlib1g-dev libpng-dev libjpeg-dev
-  libssl-dev libmetis-dev dataset-fashion-mnist wordnet-base
+  libssl-dev libeigen3-dev libmetis-dev dataset-fashion-mnist wordnet-base
 )
 check_packages=(
   libopenmpi-dev libxgboost-dev libgtest-dev libgmock-dev libbenchmark-dev clang-format chromium

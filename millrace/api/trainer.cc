@@ -9,36 +9,25 @@
 #include "millrace/api/internal/given_model.h"
 #include "millrace/api/internal/trainer_impl.h"
 #include "millrace/api/process_setup.h"
-#include "millrace/comm/world_collectives.h"
 #include "millrace/model/convert/converted.h"
-#include "millrace/model/float32_mode.h"
 #include "millrace/model/optim/optimizer.h"
 #include "millrace/planning/config/load.h"
-#include "millrace/planning/schedule/registry.h"
-#include "millrace/runtime/train/coordination.h"
 #include "millrace/runtime/train/prepare/hooks.h"
 
 namespace millrace {
 namespace {
 
+using internal::check_epochs;
 using internal::check_model_takes;
+using internal::check_single_steps;
+using internal::cloned;
 using internal::config_of_given;
 using internal::streamed_workload;
+using internal::training_batch;
 
 RunConfig config_of_registered(const RunConfig& config) {
   update_catalog();
   return checked_config(config, WorkloadSource::kConfig);
-}
-
-Batch training_batch(const Batch& batch, const Model& model) {
-  if (model.layers.empty()) {  // nothing reads the batch
-    return batch;
-  }
-  check_model_takes(model, "single batches");
-  if (!batch.target.defined() && model.converted == nullptr) {
-    throw Error(ErrorCode::kInvalidArgument, "step() needs a batch with targets");
-  }
-  return internal::checked_batch(batch, model);
 }
 
 EvalEvent unless_interrupted(const std::optional<EvalEvent>& event) {
@@ -58,36 +47,6 @@ std::shared_ptr<Workload> external_workload(RunConfig& config, const ExternalMod
   workload->streamed = true;
   config = config_of_given(config, workload->model);
   return workload;
-}
-
-StateDict cloned(StateDict state) {
-  for (auto& [name, tensor] : state) {
-    tensor = tensor.clone();
-  }
-  return state;
-}
-
-void check_single_steps(const std::string& schedule) {
-  if (!has_flush(*find_schedule(schedule).builtin)) {
-    throw Error(ErrorCode::kUnsupported,
-                fmt::format("step() needs a schedule with a flush, and {} has none; call fit(), or "
-                            "use 1f1b",
-                            schedule))
-        .at_key("parallel.schedule");
-  }
-}
-
-void check_epochs(bool streamed, int64_t epochs) {
-  if (!streamed || epochs < 1) {
-    throw Error(
-        ErrorCode::kInvalidArgument,
-        "fit() on streams needs at least one epoch, and a trainer that was given an example batch");
-  }
-  constexpr int64_t kMostEpochs = 1'000'000'000;  // so that no count of steps overflows
-  if (epochs > kMostEpochs) {
-    throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("expected at most {} epochs, found {}", kMostEpochs, epochs));
-  }
 }
 
 }  // namespace
@@ -134,9 +93,10 @@ Trainer& Trainer::operator=(Trainer&&) noexcept = default;
 
 void Trainer::add_callback(const Callback& callback) {
   add_observer(callback);
-  set_pausing(true);
+  const auto lock = impl_->lock();
+  impl_->control().pauses = true;
   if (!callback.on_checkpoint.empty()) {
-    set_background_saves(false);
+    impl_->control().saves_in_background = false;
   }
 }
 
@@ -146,28 +106,6 @@ void Trainer::add_observer(const Callback& callback) {
                                      : Callback{.on_stall = callback.on_stall,
                                                 .on_heartbeat = callback.on_heartbeat,
                                                 .stop_requested = callback.stop_requested});
-}
-
-void Trainer::add_epoch_callback(const std::function<void(int64_t, int64_t)>& callback) {
-  const auto lock = impl_->lock_outside_callbacks("add_epoch_callback");
-  impl_->control().on_epoch.append(
-      [callback, &events = impl_->events()](int64_t epochs, int64_t steps) {
-        events.call([&] { callback(epochs, steps); });
-      });
-}
-
-void Trainer::set_pausing(bool pausing) {
-  const auto lock = impl_->lock();
-  impl_->control().pauses = pausing;
-}
-
-void Trainer::set_background_saves(bool allowed) {
-  const auto lock = impl_->lock();
-  impl_->control().saves_in_background = allowed;
-}
-
-bool Trainer::pauses() {
-  return impl_->guarded([this] { return impl_->loop().runner().pauses(); });
 }
 
 void Trainer::request_stop() { impl_->control().stops_early = true; }
@@ -181,14 +119,6 @@ void Trainer::set_learning_rate(double lr) {
   steps_done();  // a resume comes first
   impl_->check_allowed("set_learning_rate");
   impl_->control().overrides.lr = lr;
-}
-
-void Trainer::set_group_settings(const std::vector<OptimizerSettings>& groups) {
-  const auto lock = impl_->lock();
-  steps_done();
-  impl_->check_allowed("set_group_settings");
-  impl_->loop().runner().check_settings(groups);
-  impl_->control().overrides.groups = groups;
 }
 
 void Trainer::set_update(const std::function<StateDict(const StepGradients&)>& update) {
@@ -228,57 +158,11 @@ DoneEvent Trainer::fit(BatchStream& train, BatchStream* test, int64_t epochs) {
   return impl_->guarded([&] { return impl_->fit(&streams); });
 }
 
-DoneEvent Trainer::fit_until(BatchStream& train, BatchStream* test, int64_t last_epoch) {
-  const auto lock = impl_->lock_outside_callbacks("fit");
-  check_epochs(impl_->streamed(), last_epoch);
-  const EpochStreams streams{train, test, last_epoch, true};
-  return impl_->guarded([&] { return impl_->fit(&streams); });
-}
-
 double Trainer::step(const Batch& batch, const std::vector<OptimizerSettings>& groups) {
   const auto lock = impl_->lock_outside_callbacks("step");
   check_single_steps(plan().schedule);
   const StepInput input{training_batch(batch, impl_->trained_model()), groups};
   return impl_->guarded([&] { return impl_->single_steps().step(input); });
-}
-
-double Trainer::step_on(BatchStream& stream) {
-  const auto lock = impl_->lock_outside_callbacks("step");
-  check_single_steps(plan().schedule);
-  check_model_takes(impl_->trained_model(), "a stream");
-  return impl_->guarded([&] { return impl_->single_steps().step_on(stream); });
-}
-
-TrialStep Trainer::try_step(const Batch& batch, const std::vector<OptimizerSettings>& groups) {
-  const auto lock = impl_->lock_outside_callbacks("try_step");
-  plan();
-  const ExactFloat32 exact;
-  const StepInput input{training_batch(batch, impl_->trained_model()), groups};
-  return impl_->guarded([&] { return impl_->loop().runner().try_step(input); });
-}
-
-StepGradients Trainer::compute_gradients(const Batch& batch) {
-  const auto lock = impl_->lock();
-  plan();
-  const Batch checked = training_batch(batch, impl_->trained_model());
-  auto [loss, gradients] =
-      impl_->collective({"compute_gradients", {}, internal::numbered(tensors_of(checked))},
-                        [&] { return impl_->loop().runner().compute_gradients(checked); });
-  return {loss, std::move(gradients)};
-}
-
-int64_t Trainer::keep_recovery_point(bool renews) {
-  const auto lock = impl_->lock_outside_callbacks("keep_recovery_point");
-  return impl_->guarded([&] { return impl_->keep_recovery_point(renews); });
-}
-
-void Trainer::recover() { impl_->recover(); }
-
-double Trainer::all_reduce_max(double value) {
-  const auto lock = impl_->lock_outside_callbacks("all_reduce_max");
-  return impl_->guarded([&] {
-    return millrace::all_reduce_max(impl_->loop().active().processes(), value, kPatienceS);
-  });
 }
 
 EvalEvent Trainer::evaluate() {
@@ -349,10 +233,6 @@ StateDict Trainer::optimizer_state() {
   });
 }
 
-StateDict Trainer::read_state(const std::vector<std::string>& names) {
-  return impl_->collective({"read_state"}, [&] { return cloned(impl_->read_state(names)); });
-}
-
 void Trainer::load_state(const StateDict& values) {
   impl_->collective({"load_state"}, [&] { impl_->loop().runner().load(values); });
 }
@@ -385,41 +265,6 @@ void Trainer::replace_model(const RunConfig& config, ExternalModel model) {
   impl_->control().external = std::move(model);
   impl_->control().update = nullptr;
   impl_->guarded([&] { impl_->replace_model(own, workload, {}); });
-}
-
-void Trainer::set_graphs(const std::string& manifest, const StateDict& tensors) {
-  const auto lock = impl_->lock();
-  impl_->check_allowed("set_graphs");
-  impl_->set_graphs(manifest, tensors);
-  if (impl_->forwards_calls()) {
-    ForwardedCall call{"set_graphs", {manifest}, tensors};
-    std::erase_if(call.tensors, [this](const auto& entry) {
-      return impl_->converted().tensors.contains(entry.first);
-    });
-    impl_->collective(call, [] {});
-  }
-}
-
-void Trainer::set_training_graphs(const std::string& manifest, const StateDict& tensors) {
-  ForwardedCall call{"set_training_graphs", {manifest}, tensors};
-  std::erase_if(call.tensors, [&own = impl_->converted().tensors](const auto& entry) {
-    return own.contains(entry.first);
-  });
-  impl_->collective(call,
-                    [&] { impl_->loop().active().set_training_graphs(manifest, call.tensors); });
-}
-
-void Trainer::set_user_state(std::function<std::string()> text,
-                             std::function<StateDict()> tensors) {
-  const auto lock = impl_->lock_outside_callbacks("set_user_state");
-  impl_->control().user_text = std::move(text);
-  impl_->control().user_tensors = std::move(tensors);
-}
-
-UserState Trainer::take_user_state() {
-  auto [text, tensors] =
-      impl_->guarded([this] { return impl_->loop().caller_state().take_user_state(); });
-  return {std::move(text), std::move(tensors)};
 }
 
 void Trainer::save_checkpoint(const std::string& run_dir) {

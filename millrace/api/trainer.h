@@ -27,7 +27,6 @@
 #include "millrace/data/stream.h"
 #include "millrace/model/model.h"
 #include "millrace/runtime/train/external_model.h"
-#include "millrace/runtime/train/trial_step.h"
 
 namespace millrace {
 
@@ -75,12 +74,6 @@ struct TrainerPosition {
   int64_t step_in_epoch = 0;
 };
 
-// What the caller keeps in a checkpoint, such as the state of its schedulers and generators.
-struct UserState {
-  std::string text{};  // UTF-8
-  StateDict tensors{};
-};
-
 struct StepGradients {
   double loss = 0;
   // By parameter, in process 0: of the mean loss, reduced and clipped. They may share memory with
@@ -105,29 +98,18 @@ class Trainer {
   Trainer& operator=(Trainer&&) noexcept;
 
   // on_start, on_step, on_eval, on_checkpoint and on_done may call the trainer, except to train or
-  // close it. Process 0 makes such a call alone. The workers wait while on_step runs, if pauses().
-  // An exception from a callback stops the run as Ctrl-C does, and is then rethrown.
+  // close it. Process 0 makes such a call alone. The workers wait while on_step runs. They cannot
+  // without a flush, or with a parameter server, an asynchronous rule or dynamic load balancing.
+  // on_step then lags, and can neither read nor change the training state. An exception from a
+  // callback stops the run as Ctrl-C does, and is then rethrown.
   void add_callback(const Callback& callback);
   // The same, but it does not make the workers wait. For progress output and signals.
   void add_observer(const Callback& callback);
-  // Called after each epoch and its evaluation, with the counts so far. It may call the trainer.
-  void add_epoch_callback(const std::function<void(int64_t epochs, int64_t steps)>& callback);
-  // Whether fit() should wait for on_step; add_callback() turns this on.
-  void set_pausing(bool pausing);
-  // Whether it will. It cannot without a flush, or with a parameter server, an asynchronous rule
-  // or dynamic load balancing. on_step then lags, and can neither read nor change the training
-  // state.
-  bool pauses();
-  // Whether fit() may write checkpoints while it trains on; on_checkpoint then comes some steps
-  // later. add_callback() turns this off if the callback has on_checkpoint.
-  void set_background_saves(bool allowed);
   // Early stopping, from a callback or any thread: the running fit() saves and returns normally.
   void request_stop();
 
-  // From the next step on, and after a resume. The first replaces [train] lr, and the second,
-  // unless empty, the StepInput::groups of streams. lr_schedule still scales both.
+  // Replaces [train] lr from the next step on, and after a resume. lr_schedule still scales it.
   void set_learning_rate(double lr);
-  void set_group_settings(const std::vector<OptimizerSettings>& groups);
 
   // Replaces the optimizer; an empty function restores it. Process 0 calls `update` in each step,
   // and passes its result to load_state(). It may call the trainer. Throws kUnsupported if the
@@ -149,30 +131,11 @@ class Trainer {
   // it. `test` may be null. Of several processes only process 0 reads its streams, and sends each
   // other one the rows that its ranks run.
   DoneEvent fit(BatchStream& train, BatchStream* test, int64_t epochs);
-  // The same until position().epoch is `last_epoch`.
-  DoneEvent fit_until(BatchStream& train, BatchStream* test, int64_t last_epoch);
 
   // One optimizer step on a global batch of any size; returns its mean loss. Needs a schedule with
   // a flush. To an exchange rule each call is a whole epoch.
   // `groups`: see StepInput.
   double step(const Batch& batch, const std::vector<OptimizerSettings>& groups = {});
-  // The same on the only batch of a stream, which is read as in fit().
-  double step_on(BatchStream& stream);
-  // step() under rule bsp, with its gradients. The trainer's state does not change.
-  TrialStep try_step(const Batch& batch, const std::vector<OptimizerSettings>& groups = {});
-  // The forward and backward passes of a step, without its update. Limited as set_update() is.
-  StepGradients compute_gradients(const Batch& batch);
-
-  // For a caller that can repeat its steps; call it before each. Takes the checkpoint of
-  // max_restarts and the replicas in memory if they are due, or if any process `renews` them, as
-  // the first call must. Returns a step before which no recovery will go. Until the next fit(), a
-  // loss that the other processes can survive leaves the trainer open, but only for recover().
-  int64_t keep_recovery_point(bool renews);
-  // In all survivors: plans for them, and goes back to steps_done().
-  void recover();
-  // The largest value that any process passes. Survivors may have failed in different calls, and
-  // can agree through this.
-  double all_reduce_max(double value);
 
   // Loss and accuracy, counting every sample once. Throws kInterrupted after a stop request.
   EvalEvent evaluate();  // on the test set
@@ -189,14 +152,12 @@ class Trainer {
   StateDict state_dict();
   // A copy of the optimizer's state, such as "fc1.weight/m".
   StateDict optimizer_state();
-  // Copies of some parameters, buffers and optimizer state, by their names in checkpoints.
-  StateDict read_state(const std::vector<std::string>& names);
-  // Overwrites any of these with process 0's values. New parameters restart an exchange rule.
+  // Overwrites parameters, buffers or optimizer state with process 0's values. New parameters
+  // restart an exchange rule.
   void load_state(const StateDict& values);
   // The same tensors on the workers' own memory, to read and write between calls and in callbacks.
   // Only in one process, on the CPU, with a flush and rule bsp, and without ZeRO. Tensor-parallel
-  // shards and the buffers of replicas are left out. Call it again after try_step() or
-  // replace_model().
+  // shards and the buffers of replicas are left out. Call it again after replace_model().
   StateDict aliases();
 
   // Plans again, and continues at the same position with this model and its initial weights. For a
@@ -206,17 +167,6 @@ class Trainer {
   // Continues at the same position, with steps that the caller makes, also in place of
   // set_update()'s. Process 0 calls this, and the others call close().
   void replace_model(const RunConfig& config, ExternalModel model);
-  // Gives a converted model its graphs for evaluation or prediction (docs/model-folder.md).
-  void set_graphs(const std::string& manifest, const StateDict& tensors);
-  // Later steps run these graphs, on the same weights and plan. Their layers must have the names,
-  // parameters and buffers of the model's. Not from a callback of fit(), which has read ahead.
-  void set_training_graphs(const std::string& manifest, const StateDict& tensors);
-
-  // Process 0 calls `text` and then `tensors` for every checkpoint, and `text` again after the
-  // callbacks of that step.
-  void set_user_state(std::function<std::string()> text, std::function<StateDict()> tensors = {});
-  // That of the resumed checkpoint: once, and before training.
-  UserState take_user_state();
 
   // Writes a checkpoint below `run_dir`, from which TrainerOptions::resume continues. Empty: the
   // trainer's own run folder.
@@ -241,7 +191,7 @@ class Trainer {
   // True after a failure that Millrace's launcher will print, so that this process need not.
   bool launcher_has_error() const;
 
- private:
+ protected:
   class Impl;
   std::unique_ptr<Impl> impl_;
 };

@@ -2,8 +2,8 @@
 //
 // Every artifact and run.toml is read through Reader: unknown, missing, duplicate and ill-typed
 // keys, NaN, negative quantities are refused with file, line, key, what was expected and, for a
-// misspelt key, the nearest known name. Heavy parsing headers stay in parse_json.cc and
-// parse_toml.cc. Values are plain; const access from several threads is safe.
+// misspelt key, the nearest known name. Heavy parsing headers stay in json.cc and toml.cc. Values
+// are plain; const access from several threads is safe.
 #pragma once
 
 #include <cstdint>
@@ -48,6 +48,9 @@ struct Value {
   const Value* find(std::string_view key) const;
   // Adds or replaces a member; the value must be an object (or null, which becomes one).
   Value& set(std::string key, Value value);
+  void erase(std::string_view key) {
+    std::erase_if(object, [key](const auto& member) { return member.first == key; });
+  }
   void push(Value item) { array.push_back(std::move(item)); }
 
   // Ignores lines, origins and the order of keys; 1 and 1.0 differ.
@@ -68,11 +71,10 @@ Document parse_toml(std::string_view text, std::string file);
 // Reads and parses by content: a file whose first non-blank byte is '{' is JSON, else TOML.
 Document read_document(const std::string& path);
 
-// Shortest text that reads back to the same doubles; keys in insertion order; `indent` spaces a
-// level (a list or object of plain values stays on one line where 100 columns hold it), or all on
-// one line when `indent` is negative. NaN and infinities are a kInternal error; bytes that are not
-// UTF-8 become U+FFFD. to_toml puts a table's plain values before its tables, and has no form for
-// null (kInternal).
+// Text that reads back to the same doubles. NaN and infinities are a kInternal error; bytes that
+// are not UTF-8 become U+FFFD. JSON has its keys in insertion order, and `indent` spaces a level,
+// or is all on one line if `indent` is negative. TOML has sorted keys, and no form for null
+// (kInternal).
 std::string to_json(const Value& value, int indent = 2);
 std::string to_toml(const Value& value);
 

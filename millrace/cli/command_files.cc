@@ -38,7 +38,7 @@ std::vector<OutputFile> schedule_outputs(const ScheduleArgs& args, bool json) {
   return {OutputFile{args.output, "a schedule", {".sched"}}, OutputFile{plan_file_of(args.output)}};
 }
 
-InputFiles& add_source(InputFiles& inputs, const ScheduleSource& given) {
+InputFiles& add_source_files(InputFiles& inputs, const ScheduleSource& given) {
   return inputs.plan(given.plan).file(given.file).schedule(given.name);
 }
 
@@ -75,12 +75,12 @@ std::vector<OutputFile> list_command_files(const Options& options, InputFiles& i
       inputs.run(options.plan.profile).file(options.plan.cluster).schedule(options.plan.schedule);
       return {OutputFile{options.plan.output}};
     case Command::kSchedule:
-      add_source(inputs, options.schedule.source)
+      add_source_files(inputs, options.schedule.source)
           .run(options.schedule.profile)
           .file(options.schedule.cluster);
       return schedule_outputs(options.schedule, options.json);
     case Command::kSimulate:
-      add_source(inputs, options.simulate.source)
+      add_source_files(inputs, options.simulate.source)
           .run(options.simulate.profile)
           .file(options.simulate.cluster);
       return {OutputFile{options.simulate.trace},

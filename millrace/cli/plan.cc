@@ -37,7 +37,7 @@ constexpr const char* kRule = "bsp";
 constexpr double kSlowestLink = 500;    // bytes a second
 constexpr std::size_t kMostWidths = 8;  // stages written out one by one
 // Of one simulation, a few seconds: the answer is to come while one waits.
-constexpr double kMostActions = 3e6;
+constexpr double kMostPlannedActions = 3e6;
 
 struct Candidate {
   const char* title;
@@ -86,7 +86,7 @@ Question read_question(const PlanArgs& args) {
 
 void simulate_candidate(Candidate& candidate, const Question& question) {
   try {
-    if (const double actions = simulated_actions(candidate.plan); actions > kMostActions) {
+    if (const double actions = simulated_actions(candidate.plan); actions > kMostPlannedActions) {
       candidate.refusal = fmt::format(
           "this plan is not simulated because that would take {:.0f} million actions; its time "
           "comes from the planner's formula",

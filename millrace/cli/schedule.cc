@@ -13,6 +13,7 @@
 #include "millrace/cli/schedule_source.h"
 #include "millrace/core/cluster.h"
 #include "millrace/core/grid.h"
+#include "millrace/core/registered.h"
 #include "millrace/core/report/report.h"
 #include "millrace/planning/sim/simulate.h"
 
@@ -143,10 +144,12 @@ Value to_value(const LoweredSchedule& lowered) {
 
 int run_schedule(const ScheduleArgs& args, Output& output) {
   if (args.source.name == kSearchName) {
-#define SCHEDULE_FILES(read, search) return search(args, output);
+    const std::initializer_list<int (*)(const ScheduleArgs&, Output&)> searches = {
+#define SCHEDULE_FILES(read, search) search,
 #include "millrace/methods/registered.def"
 #undef SCHEDULE_FILES
-    throw Error(ErrorCode::kUnsupported, "--name auto needs a build with MILLRACE_METHODS=ON");
+    };
+    return first_registered(searches, "--name auto")(args, output);
   }
   refuse_search_options(args);
   check_form(args.draw, {"text", "svg", "html"});

@@ -32,7 +32,9 @@
 namespace millrace::cli {
 namespace {
 
-Error wrong(std::string message) { return {ErrorCode::kInvalidArgument, std::move(message)}; }
+Error simulation_error(std::string message) {
+  return {ErrorCode::kInvalidArgument, std::move(message)};
+}
 
 // A simulation and what it was asked about.
 struct Answer {
@@ -47,22 +49,24 @@ struct Answer {
 bool in_slots(const SimulateArgs& args) {
   const bool profile = !args.profile.empty();
   if (profile != !args.cluster.empty()) {
-    throw wrong(
+    throw simulation_error(
         "--profile and --cluster must be used together; give both, or use --slots F:B instead");
   }
   if (profile && !args.slots.empty()) {
-    throw wrong("--slots and --profile exclude each other; give one");
+    throw simulation_error("--slots and --profile exclude each other; give one");
   }
   if (profile && args.source.plan.empty()) {
-    throw wrong(
+    throw simulation_error(
         "--profile needs a plan that assigns layers to stages; create one with `millrace plan`, or "
         "use --slots F:B instead");
   }
   if (!profile && !args.source.plan.empty() && args.slots.empty()) {
-    throw wrong("a plan needs --profile FILE and --cluster FILE, or --slots F:B instead");
+    throw simulation_error(
+        "a plan needs --profile FILE and --cluster FILE, or --slots F:B instead");
   }
   if (!profile && args.batch) {
-    throw wrong("--batch requires --profile; time slots do not depend on the batch size");
+    throw simulation_error(
+        "--batch requires --profile; time slots do not depend on the batch size");
   }
   return !profile;
 }
@@ -87,10 +91,11 @@ AllReduceSeconds chosen_all_reduce_s(const SimulateArgs& args, const Cluster& cl
 
 void simulate_slots(const SimulateArgs& args, Answer& answer) {
   if (make_link_codec(args.boundary_codec) != nullptr) {
-    throw wrong("--boundary-codec needs the sizes of messages; add --profile and --cluster");
+    throw simulation_error(
+        "--boundary-codec needs the sizes of messages; add --profile and --cluster");
   }
   if (chooses_all_reduce(args)) {
-    throw wrong(
+    throw simulation_error(
         "--collective and --codec need the sizes of gradients; add --profile and --cluster");
   }
   answer.slots = parse_slots(args.slots.empty() ? "1:2" : args.slots);
@@ -116,10 +121,10 @@ void simulate_profile(const SimulateArgs& args, Answer& answer) {
   check_analysis(plan, PlanAnalysis::kSimulation, args.source.plan);
   check_plan(plan, layer_names(profile), profile.edges, args.source.plan);
   if (cluster.num_devices() < static_cast<int>(answer.chosen.lowered.ranks.size())) {
-    throw wrong(fmt::format("{} for the plan's {}; use another cluster file or "
-                            "plan again",
-                            counted(cluster.num_devices(), "device"),
-                            counted(std::ssize(answer.chosen.lowered.ranks), "worker")))
+    throw simulation_error(fmt::format("{} for the plan's {}; use another cluster file or "
+                                       "plan again",
+                                       counted(cluster.num_devices(), "device"),
+                                       counted(std::ssize(answer.chosen.lowered.ranks), "worker")))
         .in_file(args.cluster);
   }
   // Not all ranks of a stage need be replicas that take a share of their own: a microbatch of a
@@ -138,9 +143,10 @@ void simulate_profile(const SimulateArgs& args, Answer& answer) {
       std::ranges::none_of(profile.layers, [&plan](const LayerProfile& layer) {
         return layer.can_split(plan.split_parts) || !layer.block.degrees.empty();
       })) {
-    throw wrong(fmt::format("the plan's tensor-parallel degree is {}, which exceeds most_parts of "
-                            "every layer; profile the model again",
-                            plan.split_parts))
+    throw simulation_error(
+        fmt::format("the plan's tensor-parallel degree is {}, which exceeds most_parts of "
+                    "every layer; profile the model again",
+                    plan.split_parts))
         .in_file(args.profile);
   }
   const Plan part = plan_of_part(plan, 0);
@@ -346,7 +352,7 @@ std::string describe(const Answer& answer) {
 int run_simulate(const SimulateArgs& args, Output& output) {
   const bool slots = in_slots(args);
   if (args.draw.empty() != args.output.empty()) {
-    throw wrong(
+    throw simulation_error(
         "--draw and -o must be used together: --draw sets the format and -o the file; give both");
   }
   if (!args.draw.empty()) {

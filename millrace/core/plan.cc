@@ -153,7 +153,8 @@ std::vector<int> Plan::stages_of_rank(int rank) const {
 
 std::string describe(const Plan& plan) {
   std::vector<std::string> parts;
-  for (const PlanStage& stage : plan.graph.is_full_graph() ? joined_by_ranks(plan) : plan.stages) {
+  const bool has_halos = plan.halo != HaloMode::kNothing;
+  for (const PlanStage& stage : has_halos ? joined_by_ranks(plan) : plan.stages) {
     std::string layers = stage.layers.empty() ? "(no layers)" : stage.layers.front();
     if (stage.layers.size() > 1) {
       layers += ".." + stage.layers.back();

@@ -8,10 +8,8 @@
 #include <vector>
 
 #include "millrace/base/document.h"
-#include "millrace/methods/gnn/graph_plan.h"
 #include "millrace/core/kernel_choices.h"
 #include "millrace/core/layer_split.h"
-#include "millrace/methods/ppll/local_config.h"
 #include "millrace/core/profile.h"
 
 namespace millrace {
@@ -76,6 +74,9 @@ const char* to_string(Shard shard);  // "none", "zero-1", "zero-2", "zero-3"
 // Throws Error(kInvalidArgument) that names all four.
 Shard parse_shard(const std::string& text);
 
+// Whether the replicas of a stage exchange halo rows, and when they receive them (schedule/halo.h).
+enum class HaloMode { kNothing, kBlocking, kDelayed };
+
 // Stage `to` uses tensors that the earlier stage `from` makes.
 struct StageLink {
   int from = 0;
@@ -114,9 +115,10 @@ struct Plan {
   std::vector<std::string> notes;  // the planner's, on how far its answer holds
   // Of a float32 run on the CPU. A plan without them runs with the default schedules.
   std::optional<KernelChoices> kernels{};
-  GraphPlan graph{};
-  // Under schedule ppll: the most minibatches that a stage has sent and the next has not finished.
-  int queue_depth = kDefaultQueueDepth;
+  // Methods' own keys of the plan file. A method reads them by PLAN_KEYS(symbol) in its method.def,
+  // which names a `void symbol(Reader& root, Plan& plan)`.
+  Value method_options = Value::map();
+  HaloMode halo = HaloMode::kNothing;  // not stored: it follows from `method_options`
   // Set by a run: between processes it uses the backend's collectives, and not sums in rank order.
   bool backend_collectives = false;
   // The layers whose frozen weights are loaded only while they compute. Each starts a stage.

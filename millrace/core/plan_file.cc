@@ -16,6 +16,11 @@
 #include "millrace/core/plan.h"
 
 namespace millrace {
+
+#define PLAN_KEYS(symbol) void symbol(Reader& root, Plan& plan);
+#include "millrace/methods/registered.def"
+#undef PLAN_KEYS
+
 namespace {
 
 // The first stage that names each layer and rank.
@@ -244,8 +249,6 @@ Plan plan_from(const Document& document) {
     throw reader.error("shard", error.message());
   }
   plan.split_parts = static_cast<int>(bounded_count(reader, "split_parts", 1, kRankLimit, 1));
-  plan.queue_depth = static_cast<int>(
-      bounded_count(reader, "queue_depth", 1, kQueueDepthLimit, kDefaultQueueDepth));
   plan.bucket_bytes =
       bounded_count(reader, "bucket_bytes", 0, std::numeric_limits<int64_t>::max(), 0);
   plan.threads = static_cast<int>(bounded_count(reader, "threads", 1, kThreadLimit, 1));
@@ -301,9 +304,9 @@ Plan plan_from(const Document& document) {
   if (reader.raw("kernels") != nullptr) {
     plan.kernels = kernel_choices_from(reader.object("kernels"));
   }
-  if (reader.has("graph")) {
-    plan.graph = graph_plan_from(reader.object("graph"));
-  }
+#define PLAN_KEYS(symbol) symbol(reader, plan);
+#include "millrace/methods/registered.def"
+#undef PLAN_KEYS
   // `millrace plan --json` prints these two beside the plan; what it printed can be read back.
   reader.raw("simulated_step_s");
   reader.raw("simulation");
@@ -328,9 +331,6 @@ Value to_value(const Plan& plan) {
   root.set("split_parts", Value::of(plan.split_parts));
   if (!plan.layer_splits.empty()) {
     root.set("layer_splits", layer_splits_value(plan.layer_splits));
-  }
-  if (plan.schedule == kPpllSchedule || plan.queue_depth != kDefaultQueueDepth) {
-    root.set("queue_depth", Value::of(plan.queue_depth));
   }
   if (plan.bucket_bytes > 0) {
     root.set("bucket_bytes", Value::of(plan.bucket_bytes));
@@ -402,8 +402,8 @@ Value to_value(const Plan& plan) {
   if (plan.kernels) {
     root.set("kernels", to_value(*plan.kernels));
   }
-  if (plan.graph.method != GraphMethod::kNoGraph) {
-    root.set("graph", to_value(plan.graph));
+  for (const auto& [key, value] : plan.method_options.object) {
+    root.set(key, value);
   }
   return root;
 }

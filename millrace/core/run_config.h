@@ -11,10 +11,7 @@
 #include "millrace/base/document.h"
 #include "millrace/core/cpu_kernels.h"
 #include "millrace/core/emulate_config.h"
-#include "millrace/methods/gnn/graph_options.h"
-#include "millrace/methods/ppll/local_config.h"
 #include "millrace/core/method_options.h"
-#include "millrace/methods/out_of_core/out_of_core_config.h"
 #include "millrace/core/plan.h"
 #include "millrace/core/precision.h"
 #include "millrace/core/timeout.h"
@@ -91,9 +88,7 @@ struct ParallelConfig {
   std::optional<int> threads{};  // intra-op threads of each rank; unset: its share of the cores
   bool pin_threads = true;       // where the run takes all cores
   bool auto_workers = false;     // workers = "auto"; see has_open_layout() in config/parse.h
-  // How a graph network is trained. "auto" in the file is kPartition with plan = "auto".
-  GraphMethod graph = GraphMethod::kNoGraph;
-  bool trains_full_graph() const { return GraphPlan{.method = graph}.is_full_graph(); }
+  Value method_options = Value::map();  // methods' own keys of [parallel] (config/hooks.h)
   // The keys that the file leaves to planning: microbatches, recompute and shard, and schedule,
   // rule and split if the planner chooses them. Empty once there is a plan.
   std::vector<std::string> free;
@@ -175,8 +170,6 @@ struct TrainConfig {
   std::string loading = "parallel";  // or "inline"
   std::string dtype = "float32";
   CpuKernels kernels = CpuKernels::kAuto;
-  std::optional<OutOfCoreConfig> out_of_core{};
-  std::optional<LocalConfig> local{};  // unset: backpropagation through the whole model
   Precision precision = Precision::kFull;
   double loss_scale = 65536;        // the first one, under fp16
   int64_t loss_scale_steps = 2000;  // without an overflow, after which it doubles
@@ -211,7 +204,7 @@ struct RunConfig {
   std::optional<EmulateConfig> emulate;
   Value rule_options =
       Value::map();  // [rule]: keys of parallel.rule, see millrace/planning/rule/rule.h
-  GraphConfig graph{};
+  Value method_options = Value::map();  // methods' own top-level tables (config/hooks.h)
   // Whether the model is made from a profile, and so has no [model].
   bool emulates_model() const { return emulate && !emulate->profile.empty(); }
   bool operator==(const RunConfig&) const = default;

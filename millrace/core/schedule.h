@@ -55,9 +55,6 @@ ActionLists unroll(const Schedule& schedule, int64_t num_steps);
 Schedule schedule_from(const Document& document);
 Value to_value(const Schedule& schedule);
 
-// Whether the replicas of a stage exchange halo rows, and when they receive them (schedule/halo.h).
-enum class HaloMode { kNothing, kBlocking, kDelayed };
-
 // What lowering makes of a schedule and a plan: complete actions per world rank. Executed by the
 // interpreter, timed by the simulator. With a flush it holds one step and is repeated, each time
 // advancing microbatches by `microbatches_per_step` and versions by one; without, it holds a whole

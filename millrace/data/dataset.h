@@ -6,6 +6,7 @@
 
 #include <ATen/core/Tensor.h>
 
+#include <any>
 #include <cstdint>
 #include <functional>
 #include <memory>
@@ -14,7 +15,6 @@
 #include <vector>
 
 #include "millrace/base/document.h"
-#include "millrace/methods/gnn/graph.h"
 #include "millrace/core/sample_size.h"
 #include "millrace/model/batch.h"
 #include "millrace/model/layer.h"
@@ -94,8 +94,8 @@ class Dataset {
   // Samples per class, of num_classes() entries. Empty: unknown, or the targets are no classes.
   virtual std::vector<int64_t> class_counts() const { return {}; }
   virtual PixelRange pixel_range() const { return {}; }  // empty: unknown, or no images
-  // The graph whose nodes are the samples, shared by the training and the test set; else null.
-  virtual const gnn::Graph* graph() const { return nullptr; }
+  // What a method needs beside the samples, such as the graph whose nodes they are.
+  virtual std::any method_data() const { return {}; }
   // It lives as long as this dataset. Null: a saved run loads its data again to predict.
   virtual const Preprocessor* preprocessor() const { return nullptr; }
   virtual std::optional<TargetScale> target_scale() const { return std::nullopt; }

@@ -13,11 +13,7 @@ namespace millrace {
 #include "millrace/data/builtin.def"
 #undef DATASET
 
-std::unique_ptr<Preprocessor> restore_images(Reader& description);
-std::unique_ptr<Preprocessor> restore_numeric_csv(Reader& description);
-std::unique_ptr<Preprocessor> restore_text(Reader& description);
-
-// A method gives its dataset a DataEntry::restore with this line.
+// A dataset gets its DataEntry::restore with this line.
 #define PREPROCESSOR(dataset, symbol) std::unique_ptr<Preprocessor> symbol(Reader&);
 #include "millrace/methods/registered.def"
 #undef PREPROCESSOR
@@ -27,10 +23,6 @@ namespace {
 // The other builtins fit nothing to a user's files.
 decltype(DataEntry::restore) builtin_restore(const std::string& name) {
   std::map<std::string, decltype(DataEntry::restore)> functions = {
-      {"csv", restore_numeric_csv},
-      {"fashion-mnist", restore_images},
-      {"image-folder", restore_images},
-      {"text", restore_text},
 #define PREPROCESSOR(dataset, symbol) {dataset, symbol},
 #include "millrace/methods/registered.def"
 #undef PREPROCESSOR

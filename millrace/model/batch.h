@@ -3,10 +3,9 @@
 
 #include <ATen/core/Tensor.h>
 
+#include <any>
 #include <cstdint>
 #include <vector>
-
-#include "millrace/methods/gnn/block.h"
 
 namespace millrace {
 
@@ -14,8 +13,8 @@ struct Batch {
   at::Tensor input;   // [B, sample_shape...] in the asked dtype; of int64 data, as it is
   at::Tensor target;  // int64 [B], or [B, T] where every position of a sequence has a class
   std::vector<at::Tensor> extra = {};  // further inputs, such as a mask: Model::extra_inputs
-  // Of a graph. `input` then has a row per node, and `target` one per target of the last block.
-  gnn::Blocks blocks = {};
+  // What a method's layers need beside the tensors, such as a graph's edges.
+  std::any method_data = {};
 
   int64_t samples() const { return input.size(0); }
   // What a layer takes that is fed by the model's input: `input`, then `extra`.

@@ -8,7 +8,9 @@
 #include <ATen/core/Tensor.h>
 #include <c10/core/ScalarType.h>
 
+#include <any>
 #include <cstdint>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <string>
@@ -17,9 +19,7 @@
 #include "millrace/base/error.h"
 #include "millrace/base/random.h"
 #include "millrace/core/cpu_kernels.h"
-#include "millrace/methods/gnn/block.h"
 #include "millrace/core/kernel_choices.h"
-#include "millrace/methods/out_of_core/out_of_core_config.h"
 #include "millrace/core/shard_range.h"
 #include "millrace/model/parameter_store.h"
 
@@ -113,6 +113,13 @@ class LayerPeers {
 // What part `part` of `parts` gets of `count` rows, as evenly as can be.
 RowRange rows_of_part(int64_t count, int part, int parts);
 
+namespace kernels {
+struct Matmul;
+}
+// Replaces Millrace's and libtorch's kernels in all unbatched float32 matrix products of a pass.
+// Several threads may call it at once.
+using MatrixProduct = std::function<void(const kernels::Matmul&)>;
+
 // What a pass knows beside tensors. Random draws are keyed by (seed, step, layer, place of the
 // sample): equal for every layout, and replayed when a backward or a second forward draws again.
 struct LayerContext {
@@ -127,18 +134,18 @@ struct LayerContext {
   // Likewise its accumulators (Stage::new_accumulators()) where buffers are updated once a step
   // from all its microbatches; empty where every forward updates them.
   at::TensorList accumulators = {};
-  LayerPeers* peers = nullptr;                   // of split layers; outlives the pass
-  const ParameterStore* store = nullptr;         // of the stage; null: the pass runs on the host
-  CpuKernels kernels = CpuKernels::kAuto;        // a stage sets it to its model's
-  const OutOfCoreConfig* out_of_core = nullptr;  // likewise, in training; null: off
-  const KernelTuning* tuning = nullptr;          // likewise; null: the default schedules
+  LayerPeers* peers = nullptr;             // of split layers; outlives the pass
+  const ParameterStore* store = nullptr;   // of the stage; null: the pass runs on the host
+  CpuKernels kernels = CpuKernels::kAuto;  // a stage sets it to its model's
+  const MatrixProduct* product = nullptr;  // likewise, in training; null: the usual kernels
+  const KernelTuning* tuning = nullptr;    // likewise; null: the default schedules
   // The next pass is this microbatch's whole backward, with the same weights, so the forward may do
   // some of its work. That may change the rounding of float32 gradients.
   bool backward_follows = false;
-  bool smooth_spikes = false;  // see for_gradient_check()
-  gnn::Blocks blocks = {};     // of a graph model: Batch::blocks
-  at::Tensor target = {};      // Batch::target, for a local loss or a builtin model's last layer
-  int64_t samples = 0;         // of the whole microbatch; a stage sets it if it has layer splits
+  bool checks_gradient = false;  // see for_gradient_check()
+  std::any method_data = {};     // Batch::method_data
+  at::Tensor target = {};        // Batch::target, for a local loss or a builtin model's last layer
+  int64_t samples = 0;           // of the whole microbatch; a stage sets it if it has layer splits
   Tensors host_batch = {};  // a stage on a device sets it to a converted model's inputs, as given
   int64_t tokens = 0;       // of a whole sequence; a stage sets it if it may divide them
 
@@ -151,10 +158,10 @@ struct LayerContext {
   // outputs the smooth function whose derivative that is.
   LayerContext for_gradient_check() const {
     LayerContext copy = *this;
-    copy.smooth_spikes = true;
+    copy.checks_gradient = true;
     return copy;
   }
-  bool is_gradient_check() const { return smooth_spikes; }
+  bool is_gradient_check() const { return checks_gradient; }
 };
 
 // A new virtual function also belongs in ForwardingLayer (model/forwarding_layer.h).

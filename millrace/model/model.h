@@ -2,6 +2,7 @@
 // rank, stage or microbatch.
 #pragma once
 
+#include <any>
 #include <functional>
 #include <map>
 #include <memory>
@@ -26,7 +27,6 @@ using StateDict = std::map<std::string, at::Tensor>;
 
 // What a model that was converted from PyTorch has beside its layers (model/convert/converted.h).
 struct ConvertedParts;
-struct Diffusion;  // methods/diffusion/torch/diffusion.h
 
 // How a model wants to be trained by plain SGD.
 struct StepRule {
@@ -51,10 +51,10 @@ struct Model {
   // Of the parameters. Unset: that of the input or, if that is int64, of the first layer's output.
   std::optional<at::ScalarType> parameter_dtype{};
   std::shared_ptr<const ConvertedParts> converted{};  // null for a model written in C++
-  std::shared_ptr<const Diffusion> diffusion{};       // null unless it is trained on noised images
-  CpuKernels kernels = CpuKernels::kAuto;             // a run sets it to [train] kernels
-  std::optional<OutOfCoreConfig> out_of_core{};       // and this to [train.out_of_core]
-  KernelTuning tuning{};                              // and this to its plan's schedules
+  std::any method_data{};                  // what the method that has built it wants to find again
+  CpuKernels kernels = CpuKernels::kAuto;  // a run sets it to [train] kernels
+  KernelTuning tuning{};                   // and this to its plan's schedules
+  MatrixProduct product{};                 // a method may set it; only training uses it
   // Null unless the model can choose its batch size and learning rate. The first call may be slow.
   std::function<StepRule()> step_rule{};
 

@@ -6,6 +6,7 @@
 #include <tuple>
 #include <vector>
 
+#include "millrace/api/script_trainer.h"
 #include "millrace/comm/launch/find_world.h"
 #include "millrace/planning/config/features.h"
 #include "millrace/runtime/train/script_rule.h"

@@ -1,6 +1,4 @@
 // _native.Trainer: the C++ trainer for a converted model. Its calls do not hold the GIL.
-#include "millrace/api/trainer.h"
-
 #include <fmt/format.h>
 
 #include <cstdlib>
@@ -11,11 +9,11 @@
 #include <variant>
 
 #include "millrace/api/launched_world.h"
+#include "millrace/api/script_trainer.h"
 #include "millrace/comm/launch/find_world.h"
 #include "millrace/core/report/brief.h"
 #include "millrace/core/report/report.h"
 #include "millrace/core/report/run_metrics.h"
-#include "millrace/model/convert/converted.h"
 #include "millrace/planning/collective/codec_monitor.h"
 #include "millrace/planning/config/load.h"
 #include "millrace/planning/schedule/registry.h"
@@ -26,20 +24,6 @@
 
 namespace millrace {
 namespace {
-
-using GroupValues = std::vector<std::map<std::string, double>>;
-
-std::vector<OptimizerSettings> group_settings(const GroupValues& groups) {
-  std::vector<OptimizerSettings> all;
-  for (const auto& group : groups) {
-    const auto at = [&group](const char* key) {
-      return group.contains(key) ? std::optional(group.at(key)) : std::nullopt;
-    };
-    all.push_back({at("lr"), at("momentum"), at("weight_decay"), at("beta1"), at("beta2"),
-                   at("epsilon"), at("alpha")});
-  }
-  return all;
-}
 
 // Calls a method of a Python object with the GIL.
 template <typename Result = void, typename... Arguments>
@@ -177,15 +161,11 @@ Callback python_callback(py::handle listener) {
 }
 
 // `listener` outlives it.
-struct BoundTrainer : Trainer {
+struct BoundTrainer : ScriptTrainer {
   py::handle listener;
 };
 
-Model model_from_json(const std::string& manifest, const StateDict& tensors) {
-  return converted_model(parse_json(manifest, "the converted model"), tensors);
-}
-
-BoundTrainer with_listener(Trainer trainer, py::handle listener) {
+BoundTrainer with_listener(ScriptTrainer trainer, py::handle listener) {
   BoundTrainer bound{std::move(trainer), listener};
   bound.add_observer(python_callback(listener));
   bound.add_epoch_callback([listener](int64_t epoch, int64_t step) {
@@ -199,7 +179,7 @@ BoundTrainer with_listener(Trainer trainer, py::handle listener) {
   return bound;
 }
 
-// How this process finds the others: as one of LocalProcesses, or through a launcher.
+// How this process finds the others: as the one that has started them, or through a launcher.
 using TrainerPlace = std::variant<LocalPlace, std::shared_ptr<LaunchedWorld>>;
 
 BoundTrainer make_trainer(const std::string& config, const std::string& manifest,
@@ -207,11 +187,9 @@ BoundTrainer make_trainer(const std::string& config, const std::string& manifest
                           const StateDict& optimizer_state, const std::string& run_dir,
                           const std::string& resume, const std::string& backend,
                           const std::optional<TrainerPlace>& place, py::handle listener) {
-  constexpr double kProfileS = 0.3;
   TrainerOptions options{.run_dir = run_dir,
                          .resume = resume,
                          .backend = backend,
-                         .profile_s = kProfileS,
                          .optimizer_state = optimizer_state,
                          .reword = python_wording(listener)};
   if (place && std::holds_alternative<LocalPlace>(*place)) {
@@ -219,8 +197,7 @@ BoundTrainer make_trainer(const std::string& config, const std::string& manifest
   } else if (place) {
     options.launched_world = std::get<std::shared_ptr<LaunchedWorld>>(*place);
   }
-  return with_listener(Trainer(config_from_json(config), model_from_json(manifest, tensors),
-                               batch_of(example), options),
+  return with_listener(ScriptTrainer(config_from_json(config), manifest, tensors, example, options),
                        listener);
 }
 
@@ -258,8 +235,8 @@ BoundTrainer make_external_trainer(const std::string& config, const std::string&
                                    const std::string& run_dir, const std::string& resume,
                                    py::handle listener) {
   return with_listener(
-      Trainer(config_from_json(config), python_model(name, listener),
-              {.run_dir = run_dir, .resume = resume, .reword = python_wording(listener)}),
+      ScriptTrainer(config_from_json(config), python_model(name, listener),
+                    {.run_dir = run_dir, .resume = resume, .reword = python_wording(listener)}),
       listener);
 }
 
@@ -367,17 +344,17 @@ void bind_trainer(py::module_& module) {
   py::class_<BoundTrainer>(module, "Trainer")
       .def(py::init(&make_trainer), py::keep_alive<1, kListener>())
       .def_static("external", &make_external_trainer, py::keep_alive<0, 5>())
-      .def("set_graphs", &Trainer::set_graphs, without_gil)
-      .def("set_training_graphs", &Trainer::set_training_graphs, without_gil)
+      .def("set_graphs", &ScriptTrainer::set_graphs, without_gil)
+      .def("set_training_graphs", &ScriptTrainer::set_training_graphs, without_gil)
       .def("use_external_model", &use_external_model, without_gil)
       .def("replace_model", &replace_model, without_gil)
       .def("use_own_update", &use_own_update, without_gil)
       .def("plan", &describe_plan, without_gil)
-      .def("steps_done", &Trainer::steps_done, without_gil)
-      .def("set_pausing", &Trainer::set_pausing, without_gil)
-      .def("set_background_saves", &Trainer::set_background_saves, without_gil)
-      .def("pauses", &Trainer::pauses, without_gil)
-      .def("request_stop", &Trainer::request_stop, without_gil)
+      .def("steps_done", &ScriptTrainer::steps_done, without_gil)
+      .def("set_pausing", &ScriptTrainer::set_pausing, without_gil)
+      .def("set_background_saves", &ScriptTrainer::set_background_saves, without_gil)
+      .def("pauses", &ScriptTrainer::pauses, without_gil)
+      .def("request_stop", &ScriptTrainer::request_stop, without_gil)
       .def(
           "position",
           [](BoundTrainer& self) {
@@ -441,21 +418,21 @@ void bind_trainer(py::module_& module) {
             return self.predict_all(tensors_of(batch));
           },
           without_gil)
-      .def("state_dict", &Trainer::state_dict, without_gil)
-      .def("optimizer_state", &Trainer::optimizer_state, without_gil)
-      .def("read_state", &Trainer::read_state, without_gil)
-      .def("load_state", &Trainer::load_state, without_gil)
-      .def("aliases", &Trainer::aliases, without_gil)
+      .def("state_dict", &ScriptTrainer::state_dict, without_gil)
+      .def("optimizer_state", &ScriptTrainer::optimizer_state, without_gil)
+      .def("read_state", &ScriptTrainer::read_state, without_gil)
+      .def("load_state", &ScriptTrainer::load_state, without_gil)
+      .def("aliases", &ScriptTrainer::aliases, without_gil)
       .def("export_weights",
            py::overload_cast<const std::string&, int64_t, const std::vector<std::string>&>(
-               &Trainer::export_weights),
+               &ScriptTrainer::export_weights),
            without_gil)
-      .def("close", &Trainer::close, without_gil)
-      .def("save_checkpoint", &Trainer::save_checkpoint, py::arg("run_dir") = "", without_gil)
-      .def("keep_recovery_point", &Trainer::keep_recovery_point, without_gil)
-      .def("recover", &Trainer::recover, without_gil)
-      .def("all_reduce_max", &Trainer::all_reduce_max, without_gil)
-      .def("is_closed", &Trainer::is_closed)
+      .def("close", &ScriptTrainer::close, without_gil)
+      .def("save_checkpoint", &ScriptTrainer::save_checkpoint, py::arg("run_dir") = "", without_gil)
+      .def("keep_recovery_point", &ScriptTrainer::keep_recovery_point, without_gil)
+      .def("recover", &ScriptTrainer::recover, without_gil)
+      .def("all_reduce_max", &ScriptTrainer::all_reduce_max, without_gil)
+      .def("is_closed", &ScriptTrainer::is_closed)
       .def(
           "abort",
           [](BoundTrainer& self, const std::string& message) {

@@ -7,6 +7,7 @@
 
 #include <thread>
 
+#include "millrace/api/script_trainer.h"
 #include "millrace/api/trainer.h"
 #include "millrace/base/text.h"
 #include "millrace/comm/launch/job_board.h"
@@ -150,7 +151,7 @@ class LayoutTest : public ::testing::Test {
   }
 
   // Calls `work` in every process, and returns the final state. Each run has a new folder.
-  StateDict run(const Layout& layout, const std::function<void(Trainer&)>& work,
+  StateDict run(const Layout& layout, const std::function<void(ScriptTrainer&)>& work,
                 const std::string& resume = "") {
     const RunConfig config = config_of(layout);
     const JobBoard board = JobBoard::create(layout.processes);
@@ -168,8 +169,9 @@ class LayoutTest : public ::testing::Test {
         place.board_fd = board.fd();
       }
       try {
-        Trainer trainer(config, classifier(), labelled(0),
-                        {.run_dir = last_run(), .resume = resume, .profile_s = 0, .place = place});
+        ScriptTrainer trainer(
+            config, classifier(), labelled(0),
+            {.run_dir = last_run(), .resume = resume, .profile_s = 0, .place = place});
         work(trainer);
         const StateDict state = whole_state(trainer);
         if (process == 0) {

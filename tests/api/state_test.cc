@@ -3,6 +3,7 @@
 
 #include <filesystem>
 
+#include "millrace/api/script_trainer.h"
 #include "tests/api/layouts.h"
 
 namespace millrace::testing {
@@ -15,7 +16,7 @@ TEST_F(TrainerState, ACustomUpdateEqualsTheBuiltinOne) {
   for (Layout layout : plain_layouts()) {
     layout.settings += " train.momentum=0";
     SCOPED_TRACE(layout.settings);
-    const StateDict found = run(layout, [&](Trainer& trainer) {
+    const StateDict found = run(layout, [&](ScriptTrainer& trainer) {
       trainer.set_update([](const StepGradients&) -> StateDict { throw std::range_error("mine"); });
       EXPECT_ANY_THROW(trainer.step(labelled(0)));
       trainer.set_update([&](const StepGradients& step) {
@@ -70,15 +71,21 @@ TEST_F(TrainerState, AnExternalModelTrainsAndResumesWithoutAProfile) {
   adapted.close();
   EXPECT_FALSE(std::filesystem::exists(folder.path("run/profile.json")));
 
-  Trainer resumed(config, external, {.resume = folder.path("run")});
+  ScriptTrainer resumed(config, external, {.resume = folder.path("run")});
   EXPECT_TRUE(resumed.aliases().empty());
   resumed.step({});
   EXPECT_EQ(resumed.steps_done(), 4);
   EXPECT_EQ(resumed.read_state({"calls"}).at("calls").item<int64_t>(), 4);
 }
 
+TEST_F(TrainerState, AnExternalModelNeedsBothFunctions) {
+  const RunConfig config = config_of({"workers=1"});
+  const ExternalModel stateless{[](double) { return StepEvent(); }, {}};
+  EXPECT_EQ(caught([&] { Trainer(config, stateless, {}); }).code(), ErrorCode::kInvalidArgument);
+}
+
 TEST_F(TrainerState, AnUpdateMayComputeItsGradientsAgain) {
-  run({kPipeline, 2}, [&](Trainer& trainer) {
+  run({kPipeline, 2}, [&](ScriptTrainer& trainer) {
     trainer.set_update([&](const StepGradients& step) {
       const at::Tensor first = step.gradients.at("conv.weight").clone();
       const StepGradients again = trainer.compute_gradients(labelled(trainer.steps_done()));
@@ -92,7 +99,7 @@ TEST_F(TrainerState, AnUpdateMayComputeItsGradientsAgain) {
 
 TEST_F(TrainerState, MethodsThatOwnTheUpdateSaySo) {
   for (const std::string setting : {" schedule=pipedream", " rule=local-sgd", " shard=zero-1"}) {
-    run({kReplicas + setting}, [&](Trainer& trainer) {
+    run({kReplicas + setting}, [&](ScriptTrainer& trainer) {
       const Error error =
           caught([&] { trainer.set_update([](const StepGradients&) { return StateDict(); }); });
       EXPECT_EQ(error.key(), "parallel." + setting.substr(1, setting.find('=') - 1));
@@ -104,7 +111,7 @@ TEST_F(TrainerState, LoadedStateReachesEveryCopy) {
   std::vector<Layout> layouts = pausing_layouts();
   layouts.push_back({kReplicas + " rule=diloco"});
   for (const Layout& layout : layouts) {
-    run(layout, [&](Trainer& trainer) {
+    run(layout, [&](ScriptTrainer& trainer) {
       const StateDict initial = whole_state(trainer);
       fit_steps(trainer, 3);
       const StateDict trained = whole_state(trainer);
@@ -122,7 +129,7 @@ TEST_F(TrainerState, LoadedStateReachesEveryCopy) {
 
 TEST_F(TrainerState, AliasesFollowTheWorkersAndWriteToThem) {
   for (const std::string& settings : {kPipeline, kReplicas}) {
-    const StateDict expected = run({settings}, [&](Trainer& trainer) {
+    const StateDict expected = run({settings}, [&](ScriptTrainer& trainer) {
       for (const StepInput& input : labelled_steps(4)) {
         trainer.step(input.batch);
         StateDict values = trainer.read_state({"fc.weight", "conv.bias/velocity"});
@@ -133,7 +140,7 @@ TEST_F(TrainerState, AliasesFollowTheWorkersAndWriteToThem) {
       }
     });
     StateDict aliases;
-    const StateDict found = run({settings}, [&](Trainer& trainer) {
+    const StateDict found = run({settings}, [&](ScriptTrainer& trainer) {
       aliases = trainer.aliases();
       trainer.add_callback({.on_step = [&](const StepEvent&) {
         aliases.at("fc.weight").mul_(0.5);
@@ -152,7 +159,7 @@ TEST_F(TrainerState, AliasesFollowTheWorkersAndWriteToThem) {
 
 TEST_F(TrainerState, MomentumMayRiseFromZeroAndResume) {
   const auto train_to = [](int64_t last) {
-    return [last](Trainer& trainer) {
+    return [last](ScriptTrainer& trainer) {
       for (int64_t step = trainer.steps_done(); step < last; ++step) {
         trainer.step(labelled(step), {{.momentum = 0.2 * static_cast<double>(step)}});
       }
@@ -170,7 +177,7 @@ TEST_F(TrainerState, MomentumMayRiseFromZeroAndResume) {
 TEST_F(TrainerState, ACheckpointHoldsWhatTheCallbacksOfItsStepChanged) {
   const Layout layout{kPipeline, 2};
   const auto train_to = [](int calls) {
-    return [calls](Trainer& trainer) {
+    return [calls](ScriptTrainer& trainer) {
       UserState state = trainer.take_user_state();
       EXPECT_EQ(std::ssize(state.text), trainer.position().epoch);
       EXPECT_TRUE(state.text.empty() || state.tensors.at("mine").equal(at::arange(3)));
@@ -194,7 +201,7 @@ TEST_F(TrainerState, ACheckpointHoldsWhatTheCallbacksOfItsStepChanged) {
 
 TEST_F(TrainerState, AReplacedModelContinuesInTheMiddleOfAnEpoch) {
   const Layout layout{"workers=2 stages=2 microbatches=2", 2};
-  const StateDict found = run(layout, [&](Trainer& trainer) {
+  const StateDict found = run(layout, [&](ScriptTrainer& trainer) {
     trainer.add_callback({.on_step = [&](const StepEvent& event) {
       if (event.step == 2) {
         trainer.request_stop();

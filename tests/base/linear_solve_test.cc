@@ -5,29 +5,27 @@
 namespace millrace::internal {
 namespace {
 
-SquareMatrix example() {
-  SquareMatrix matrix(3);
-  matrix.values = {4, 2, 1, 2, 5, 3, 1, 3, 6};
-  return matrix;
-}
+MatrixRows example() { return {{4, 2, 1}, {2, 5, 3}, {1, 3, 6}}; }
 
 TEST(LinearSolve, SolvesWhatItWasBuiltFrom) {
-  const SquareMatrix factor = cholesky(example());
   // The matrix times (1, -2, 3).
-  const std::vector<double> x = solve(factor, {3, 1, 13});
+  const std::vector<double> x = solve_positive_definite(example(), {3, 1, 13}).x;
   EXPECT_NEAR(x[0], 1, 1e-12);
   EXPECT_NEAR(x[1], -2, 1e-12);
   EXPECT_NEAR(x[2], 3, 1e-12);
 }
 
 TEST(LinearSolve, TheInversesDiagonalIsThatOfTheSolvedUnitVectors) {
-  const SquareMatrix factor = cholesky(example());
-  const std::vector<double> diagonal = inverse_diagonal(factor);
   for (std::size_t i = 0; i < 3; ++i) {
     std::vector<double> unit(3, 0.0);
     unit[i] = 1;
-    EXPECT_NEAR(diagonal[i], solve(factor, unit)[i], 1e-12);
+    const SolvedSystem solved = solve_positive_definite(example(), unit);
+    EXPECT_NEAR(solved.inverse_diagonal[i], solved.x[i], 1e-12);
   }
+}
+
+TEST(LinearSolve, ARidgeShrinksTheSlope) {
+  EXPECT_NEAR(ridge_regression({{1}, {2}}, {2, 4}, 5)[0], 1, 1e-12);  // 10 / (5 + 5)
 }
 
 TEST(LinearSolve, NonNegativeFindsWhatIsThereAndCutsWhatWouldBeNegative) {

@@ -36,12 +36,12 @@ def main():
 
     import millrace
     from millrace import _native
-    from millrace._launch import processes
+    from millrace._training.local_workers import LocalWorkers
 
     def threads():
         return {int(path.name) for path in Path("/proc/self/task").iterdir()}
 
-    children = processes.LocalProcesses(2, processes.Follower)
+    children = LocalWorkers(2)
     found = {"child": sorted(os.sched_getaffinity(children._children[1][0].pid))}
     children.stop()
     model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))

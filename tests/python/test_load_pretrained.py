@@ -19,6 +19,7 @@ from training import on_meta, sgd, train_eagerly
 from transformers.core_model_loading import PermuteForRope, WeightConverter
 
 import millrace
+from millrace import _native
 from millrace._convert.weights import formats, quantization, weight_names
 from millrace._convert.weights.stored import StoredTensor
 from millrace._convert.weights.unread import UnreadTensor, read_once
@@ -285,4 +286,5 @@ def test_other_processes_get_the_address_of_one_copy_of_the_codes():
     message = pickle.dumps(weights.portable(codes))
     assert len(message) < 1000
     assert weights.portable(codes) == pickle.loads(message)  # as after a restart
-    torch.testing.assert_close(mapped.resolve(pickle.loads(message)), values)
+    for name, (path, offset, shape) in pickle.loads(message).items():
+        assert _native.MappedFile(path).bytes(offset, list(shape)).equal(values[name])

@@ -8,8 +8,10 @@
 #include <numeric>
 #include <utility>
 
+#include "millrace/api/internal/given_model.h"
 #include "millrace/base/counted.h"
 #include "millrace/model/convert/converted.h"
+#include "millrace/planning/schedule/registry.h"
 #include "millrace/runtime/train/workload.h"
 
 namespace millrace::internal {
@@ -190,6 +192,47 @@ Tensors in_order(const StateDict& tensors) {
     list.at(std::stoul(position)) = tensor;
   }
   return list;
+}
+
+Batch training_batch(const Batch& batch, const Model& model) {
+  if (model.layers.empty()) {  // nothing reads the batch
+    return batch;
+  }
+  check_model_takes(model, "single batches");
+  if (!batch.target.defined() && model.converted == nullptr) {
+    throw Error(ErrorCode::kInvalidArgument, "step() needs a batch with targets");
+  }
+  return checked_batch(batch, model);
+}
+
+StateDict cloned(StateDict state) {
+  for (auto& [name, tensor] : state) {
+    tensor = tensor.clone();
+  }
+  return state;
+}
+
+void check_single_steps(const std::string& schedule) {
+  if (!has_flush(*find_schedule(schedule).builtin)) {
+    throw Error(ErrorCode::kUnsupported,
+                fmt::format("step() needs a schedule with a flush, and {} has none; call fit(), or "
+                            "use 1f1b",
+                            schedule))
+        .at_key("parallel.schedule");
+  }
+}
+
+void check_epochs(bool streamed, int64_t epochs) {
+  if (!streamed || epochs < 1) {
+    throw Error(
+        ErrorCode::kInvalidArgument,
+        "fit() on streams needs at least one epoch, and a trainer that was given an example batch");
+  }
+  constexpr int64_t kMostEpochs = 1'000'000'000;  // so that no count of steps overflows
+  if (epochs > kMostEpochs) {
+    throw Error(ErrorCode::kInvalidArgument,
+                fmt::format("expected at most {} epochs, found {}", kMostEpochs, epochs));
+  }
 }
 
 }  // namespace millrace::internal

@@ -28,4 +28,12 @@ std::unique_ptr<BatchStream> stream_of(const Dataset& dataset, int64_t batch, at
 StateDict numbered(const Tensors& tensors);
 Tensors in_order(const StateDict& tensors);
 
+// checked_batch() for a training step.
+Batch training_batch(const Batch& batch, const Model& model);
+// These throw if step(), or fit() on streams, cannot run.
+void check_single_steps(const std::string& schedule);
+void check_epochs(bool streamed, int64_t epochs);
+
+StateDict cloned(StateDict state);
+
 }  // namespace millrace::internal

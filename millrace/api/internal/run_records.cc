@@ -27,20 +27,6 @@ namespace fs = std::filesystem;
 // A measured time that differs from its prediction by more than this fraction is reported.
 constexpr double kReportedDifference = 0.2;
 
-// 0 if the trace does not allow the estimate, which is no reason to fail a finished run.
-double contention_free_step_s(const ResolvedRun& run, const Trace& measured) {
-  try {
-    for (const CommandHooks& hooks : command_hooks()) {
-      if (hooks.contention_free_step_s != nullptr) {
-        return hooks.contention_free_step_s(measured, run.plan.rule, &run.cluster);
-      }
-    }
-    return 0;
-  } catch (const Error&) {
-    return 0;
-  }
-}
-
 bool has_steady_time(const TrainResult& result) {
   return !has_too_few_steps(result.measured) &&
          is_long_enough_to_compare(result.done.steps, result.measured.step_s);
@@ -56,7 +42,7 @@ std::string prediction_advice(const ResolvedRun& run, const TrainResult& result)
   }
   const std::string text =
       fmt::format("the step took {:+.0f}% {}", 100 * difference(measured.step_s), kStepComparison);
-  const double quiet_s = contention_free_step_s(run, measured);
+  const double quiet_s = contention_free_step_s(measured, run.plan.rule, &run.cluster);
   if (quiet_s <= 0) {
     return text +
            ": other work may be using this machine, or did during profiling; --fresh profiles "

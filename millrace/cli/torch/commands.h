@@ -7,8 +7,6 @@
 namespace millrace::cli {
 
 int run_train(const TrainArgs& args, Output& output);
-int run_verify(const VerifyArgs& args, Output& output);
-int run_compare_until(const RunArgs& run, const UntilArgs& args, Output& output);
 int run_profile(const ProfileArgs& args, Output& output);
 int run_eval(const EvalArgs& args, Output& output);
 int run_export(const ExportArgs& args, Output& output);
@@ -17,5 +15,7 @@ int run_doctor(const DoctorArgs& args, Output& output);
 int run_doctor_hosts(const DoctorArgs& args, Output& output);
 int run_self_test(const DoctorArgs& args, Output& output);
 int run_method_command(const MethodCall& call, Output& output);  // a TORCH_COMMAND
+// A command that tools/tools.def implements by TOOL(command, symbol). `symbol` has this type.
+int run_tool(const Options& options, Output& output);
 
 }  // namespace millrace::cli

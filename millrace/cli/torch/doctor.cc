@@ -17,6 +17,7 @@
 #include "millrace/base/text.h"
 #include "millrace/base/value_list.h"
 #include "millrace/cli/torch/commands.h"
+#include "millrace/cli/torch/links.h"
 #include "millrace/comm/engines.h"
 #include "millrace/comm/launch/find_world.h"
 #include "millrace/core/report/flops_text.h"
@@ -24,7 +25,6 @@
 #include "millrace/model/device.h"
 #include "millrace/runtime/profiler/measure_cluster.h"
 #include "millrace/runtime/profiler/measure_peak.h"
-#include "millrace/cli/torch/links.h"
 
 namespace millrace::cli {
 namespace {
@@ -112,7 +112,7 @@ void measure_peaks(int workers, Output& output, Value& value) {
 }
 
 void measure(const DoctorArgs& args, const std::string& machine,
-             const std::vector<bench::EngineLink>& links, Output& output, Value& value) {
+             const std::vector<EngineLink>& links, Output& output, Value& value) {
   output.text(fmt::format("measuring between {} ...\n", counted(args.workers, "worker")));
   measure_peaks(args.workers, output, value);
   const Cluster cluster = measure_cluster(args.workers, machine);
@@ -120,7 +120,7 @@ void measure(const DoctorArgs& args, const std::string& machine,
   const NetworkLevel& level = cluster.levels.front();
   Value answers = Value::map();
   answers.set("inproc", to_answer(level));
-  for (const bench::EngineLink& link : links) {
+  for (const EngineLink& link : links) {
     if (link.failure.empty()) {
       output.text(fmt::format("link      {} between two processes of this machine, over {}\n",
                               speeds(link.level), link.engine));
@@ -161,13 +161,13 @@ int run_doctor(const DoctorArgs& args, Output& output) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("--workers {}: expected at least 1", args.workers));
   }
-  std::vector<bench::EngineLink> links;
+  std::vector<EngineLink> links;
   if (args.measure) {
     const WorldPlace place = find_world({}, std::getenv);
     if (place.num_processes > 1) {
-      return bench::measure_this_world(args.output, place, output);
+      return measure_this_world(args.output, place, output);
     }
-    links = bench::measure_links_between_processes();  // before this process has other threads
+    links = measure_links_between_processes();  // before this process has other threads
   }
   const std::string machine = machine_name();
   const std::string blas = blas_library();

@@ -15,8 +15,8 @@
 #include "millrace/comm/launch/job_status.h"
 #include "millrace/hosts/remote/job.h"
 #include "millrace/hosts/remote/weight_cache.h"
-#include "millrace/hosts/supervisor/worker_table.h"
 #include "millrace/hosts/supervisor/worker.h"
+#include "millrace/hosts/supervisor/worker_table.h"
 
 namespace millrace::cli {
 namespace {
@@ -113,13 +113,13 @@ class HostsDoctor {
 
   // Joins the workers as a script does, which measures the links of a ring.
   void measure_links(const std::shared_ptr<WorkerPool>& pool) {
-    Roster roster([](const RosterWorker&) {}, [](const Error&) { return false; });
-    roster.add(pool);
-    const ReleasedWorkers released = roster.release(false, {kDefaultTimeoutS, kDefaultTimeoutS});
+    WorkerTable table([](const WorkerRecord&) {}, [](const Error&) { return false; });
+    table.add(pool);
+    const AdmittedWorkers released = table.release(false, {kDefaultTimeoutS, kDefaultTimeoutS});
     std::vector<std::string> names = released.names;
-    names.insert(names.begin(), roster.script_host());
+    names.insert(names.begin(), table.script_host());
     WorldPlace place = script_world_place(static_cast<int>(names.size()), released.address,
-                                          released.listener.local_port(), roster.secret());
+                                          released.listener.local_port(), table.secret());
     place.listener_fd = released.listener.fd();
     auto measuring = std::async(std::launch::async, [&place] {
       return remote::Job(place, {"cpu"}, Timeout(kDefaultTimeoutS, /*follows=*/true)).hardware();
@@ -127,12 +127,12 @@ class HostsDoctor {
     while (measuring.wait_for(std::chrono::duration<double>(kNoticeS)) !=
            std::future_status::ready) {
       print_launcher_line("measuring the hosts and their links");
-      roster.watch();
+      table.watch();
     }
     try {
       links_ = *measuring.get().find("links");
     } catch (const Error& error) {
-      roster.watch();  // says why a worker has failed
+      table.watch();  // says why a worker has failed
       faults_.emplace_back(names.front(), "the hosts cannot exchange tensors: " + error.message());
     }
     if (links_.array.size() == 2) {  // the same link in both directions

@@ -15,7 +15,7 @@
 #include "millrace/runtime/profiler/measure_cluster.h"
 #include "millrace/runtime/train/membership.h"
 
-namespace millrace::bench {
+namespace millrace::cli {
 namespace {
 
 constexpr double kTimeoutS = 60;
@@ -85,4 +85,4 @@ int measure_this_world(const std::string& cluster_file, const WorldPlace& place,
   }
 }
 
-}  // namespace millrace::bench
+}  // namespace millrace::cli

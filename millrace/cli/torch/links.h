@@ -10,7 +10,7 @@
 #include "millrace/core/report/output.h"
 #include "millrace/core/world_place.h"
 
-namespace millrace::bench {
+namespace millrace::cli {
 
 struct EngineLink {
   std::string engine;
@@ -27,4 +27,4 @@ std::vector<EngineLink> measure_links_between_processes();
 // exit status; throws what joining and measuring do where no launcher prints it.
 int measure_this_world(const std::string& cluster_file, const WorldPlace& place, Output& output);
 
-}  // namespace millrace::bench
+}  // namespace millrace::cli

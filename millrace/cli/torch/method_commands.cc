@@ -1,4 +1,4 @@
-// Runs the methods' commands that need libtorch.
+// Runs the commands of methods and tools that need libtorch.
 #include <map>
 
 #include "millrace/cli/method_command.h"
@@ -19,6 +19,22 @@ int run_method_command(const MethodCall& call, Output& output) {
 #undef TORCH_COMMAND
   };
   return functions.at(call.command->entry)(*call.args, output);
+}
+
+#define TOOL(command, run) int run(const Options& options, Output& output);
+#include "millrace/methods/registered.def"
+#undef TOOL
+
+int run_tool(const Options& options, Output& output) {
+  const std::map<Command, decltype(&run_tool)> functions = {
+#define TOOL(command, run) {Command::command, run},
+#include "millrace/methods/registered.def"
+#undef TOOL
+  };
+  if (!functions.contains(options.command)) {
+    throw Error(ErrorCode::kUnsupported, "this command needs a build with MILLRACE_TOOLS=ON");
+  }
+  return functions.at(options.command)(options, output);
 }
 
 }  // namespace millrace::cli

@@ -6,6 +6,7 @@
 #include <string>
 
 #include "millrace/api/process_setup.h"
+#include "millrace/api/trainer_worker.h"
 #include "millrace/base/heap.h"
 #include "millrace/cli/command_files.h"
 #include "millrace/cli/commands.h"
@@ -18,7 +19,6 @@
 #include "millrace/core/report/output.h"
 #include "millrace/hosts/supervisor/supervisor.h"
 #include "millrace/hosts/supervisor/worker.h"
-#include "millrace/tools/bench/bench.h"
 
 namespace millrace {
 namespace {
@@ -29,12 +29,6 @@ int run_with_torch(const cli::Options& options, Output& output) {
   switch (options.command) {
     case Command::kTrain:
       return run_train(options.train, output);
-    case Command::kVerify:
-      return run_verify(options.verify, output);
-    case Command::kCompare:
-      return options.until.target.empty()
-                 ? bench::run_compare(options.compare, output)
-                 : run_compare_until(options.compare.run, options.until, output);
     case Command::kProfile:
       return run_profile(options.profile, output);
     case Command::kEval:
@@ -47,10 +41,8 @@ int run_with_torch(const cli::Options& options, Output& output) {
       return run_method_command(options.method, output);
     case Command::kDoctor:
       return run_doctor(options.doctor, output);
-    case Command::kBench:
-      return bench::run_bench(options.bench, output);
     default:
-      throw Error(ErrorCode::kInternal, "a subcommand that nobody runs");
+      return run_tool(options, output);
   }
 }
 
@@ -60,6 +52,9 @@ int run_program(int argc, char** argv) {
   const std::string first = argc > 1 ? argv[1] : "";
   if (first == kWorkerCommand) {
     return guarded(false, [&] { return run_worker({argv + 2, argv + argc}); });
+  }
+  if (first == kTrainerWorkerCommand && argc == 4) {
+    return guarded(false, [&] { return serve_trainer(std::stoi(argv[2]), std::stoi(argv[3])); });
   }
   if (first == kIdentityCommand) {
     return guarded(false, [&] { return print_worker_identity(/*with_cuda=*/argc > 2); });

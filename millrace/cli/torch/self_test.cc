@@ -1,7 +1,5 @@
-// millrace doctor --self-test: runs the checks of cli/torch/self_test_checks.h, and starts the processes of
-// those that need several.
-#include "millrace/cli/torch/self_test_checks.h"
-
+// millrace doctor --self-test: runs the checks of cli/torch/self_test_checks.h, and starts the
+// processes of those that need several.
 #include <fmt/format.h>
 #include <torch/version.h>
 
@@ -19,6 +17,7 @@
 #include "millrace/base/text.h"
 #include "millrace/cli/torch/commands.h"
 #include "millrace/cli/torch/python_checks.h"
+#include "millrace/cli/torch/self_test_checks.h"
 #include "millrace/comm/engines.h"
 #include "millrace/comm/launch/find_world.h"
 #include "millrace/comm/launch/launch.h"

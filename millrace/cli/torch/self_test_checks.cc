@@ -18,12 +18,12 @@
 #include "millrace/base/cuda.h"
 #include "millrace/base/scratch_folder.h"
 #include "millrace/base/text.h"
+#include "millrace/cli/torch/self_test_models.h"
 #include "millrace/comm/engines.h"
 #include "millrace/model/device.h"
 #include "millrace/model/float32_mode.h"
 #include "millrace/runtime/profiler/measure_cluster.h"
 #include "millrace/runtime/train/state/checkpointing.h"
-#include "millrace/cli/torch/self_test_models.h"
 
 namespace millrace {
 namespace {

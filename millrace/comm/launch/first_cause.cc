@@ -10,7 +10,7 @@
 namespace millrace {
 namespace {
 
-using How = ProcessEnd::How;
+using CauseKind = ProcessEnd::How;
 
 // Knows the signals that can end a process. sigabbrev_np() would need glibc 2.32.
 std::string signal_name(int signal) {
@@ -102,10 +102,10 @@ Error silent(const ProcessEnd& end) {
 bool is_drained_status(int status) { return status == 128 + SIGINT || status == 128 + SIGTERM; }
 
 bool ended_badly(const ProcessEnd& end) {
-  if (end.how == How::kSignal) {
+  if (end.how == CauseKind::kSignal) {
     return !end.ended_by_us;
   }
-  return end.how == How::kStatus && end.value != 0 && !is_drained_status(end.value);
+  return end.how == CauseKind::kStatus && end.value != 0 && !is_drained_status(end.value);
 }
 
 bool reported_own_error(const ProcessEnd& end) {
@@ -113,7 +113,7 @@ bool reported_own_error(const ProcessEnd& end) {
 }
 
 bool lost_connection(const ProcessEnd& end) {
-  return end.by_ssh && end.how == How::kStatus && end.value == 255;
+  return end.by_ssh && end.how == CauseKind::kStatus && end.value == 255;
 }
 
 std::string describe(const ProcessEnd& end) {
@@ -143,7 +143,7 @@ std::optional<Error> first_cause(const std::vector<ProcessEnd>& ends) {
     return [fits](const ProcessEnd& end) { return end.failure && fits(end.failure->error.code()); };
   };
   const auto is_killed = [](const ProcessEnd& end) {
-    return end.how == How::kSignal && ended_badly(end) &&
+    return end.how == CauseKind::kSignal && ended_badly(end) &&
            !(end.value == SIGABRT && (end.after_a_failure || end.failure));
   };
   if (const ProcessEnd* end = first_of(ends, is_killed, seen_order)) {
@@ -157,12 +157,12 @@ std::optional<Error> first_cause(const std::vector<ProcessEnd>& ends) {
   const bool in_vain = std::any_of(ends.begin(), ends.end(), [&](const ProcessEnd& end) {
     return waited(end) || lost(end) || ended_badly(end) || end.frozen;
   });
-  const auto is_stopped = [](const ProcessEnd& end) { return end.how == How::kStopped; };
+  const auto is_stopped = [](const ProcessEnd& end) { return end.how == CauseKind::kStopped; };
   if (const ProcessEnd* end = first_of(ends, is_stopped, seen_order); end != nullptr && in_vain) {
     return stopped(*end);
   }
   const auto is_silent = [](const ProcessEnd& end) {
-    return end.how == How::kStatus && ended_badly(end) && !end.failure;
+    return end.how == CauseKind::kStatus && ended_badly(end) && !end.failure;
   };
   if (const ProcessEnd* end = first_of(ends, is_silent, seen_order)) {
     return silent(*end);
@@ -174,7 +174,7 @@ std::optional<Error> first_cause(const std::vector<ProcessEnd>& ends) {
   }
   // Fell over in a way that the above takes for a consequence, of nothing that anybody told.
   if (const ProcessEnd* end = first_of(ends, ended_badly, seen_order)) {
-    return end->how == How::kSignal ? killed(*end) : silent(*end);
+    return end->how == CauseKind::kSignal ? killed(*end) : silent(*end);
   }
   return std::nullopt;
 }

@@ -9,8 +9,8 @@
 #include <algorithm>
 #include <array>
 #include <atomic>
+#include <board_error>
 #include <cerrno>
-#include <system_error>
 
 #include "millrace/base/error_text.h"
 
@@ -53,7 +53,7 @@ class OnceText {
   std::array<char, kBytes> bytes_;
 };
 
-Error system_error(const char* call) {
+Error board_error(const char* call) {
   return {ErrorCode::kInternal, fmt::format("cannot make the job board: {}: {}", call,
                                             std::generic_category().message(errno))};
 }
@@ -122,7 +122,7 @@ JobBoard JobBoard::create(int num_processes) {
   MILLRACE_CHECK(num_processes >= 1 && num_processes <= kMaxProcesses);
   const int fd = ::memfd_create("millrace-job", MFD_CLOEXEC | MFD_ALLOW_SEALING);
   if (fd < 0) {
-    throw system_error("memfd_create");
+    throw board_error("memfd_create");
   }
   const std::size_t bytes = Page::bytes(num_processes);
   void* memory = MAP_FAILED;
@@ -132,7 +132,7 @@ JobBoard JobBoard::create(int num_processes) {
     memory = ::mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
   }
   if (memory == MAP_FAILED) {
-    Error error = system_error("mmap");
+    Error error = board_error("mmap");
     ::close(fd);
     throw error;
   }

@@ -16,11 +16,13 @@
 namespace millrace {
 namespace {
 
-Error wrong(std::string message) { return {ErrorCode::kInvalidArgument, std::move(message)}; }
+Error launch_error(std::string message) {
+  return {ErrorCode::kInvalidArgument, std::move(message)};
+}
 
 void check_workers(int num_workers, int num_processes) {
   if (num_workers < num_processes) {
-    throw wrong(
+    throw launch_error(
         fmt::format("expected at least one worker for each process, found {} and {} "
                     "processes; add -n {}, or use fewer --processes",
                     num_workers == 1 ? "1 worker" : fmt::format("{} workers", num_workers),
@@ -37,7 +39,7 @@ int remote_port(const std::string& chosen) {
   const char* end = chosen.data() + chosen.size();
   const auto [stop, error] = std::from_chars(chosen.data(), end, port);
   if (error != std::errc() || stop != end || port < 1 || port > 65535) {
-    throw wrong(fmt::format("expected a port from 1 to 65535, found {}", in_quotes(chosen)))
+    throw launch_error(fmt::format("expected a port from 1 to 65535, found {}", in_quotes(chosen)))
         .at_key("MASTER_PORT");
   }
   return port;
@@ -49,10 +51,11 @@ std::string chosen_variable(const std::string& argument, const GetVariable& get)
   const auto is_letter = [](unsigned char c) { return std::isalnum(c) != 0 || c == '_'; };
   if (name.empty() || std::isdigit(static_cast<unsigned char>(name[0])) != 0 ||
       !std::all_of(name.begin(), name.end(), is_letter)) {
-    throw wrong(fmt::format("--env: expected NAME or NAME=VALUE, found {}", in_quotes(argument)));
+    throw launch_error(
+        fmt::format("--env: expected NAME or NAME=VALUE, found {}", in_quotes(argument)));
   }
   if (name == kSecretVariable) {
-    throw wrong(
+    throw launch_error(
         fmt::format("--env cannot pass {}; remove it, because Millrace gives its processes a new "
                     "secret",
                     name));
@@ -62,7 +65,8 @@ std::string chosen_variable(const std::string& argument, const GetVariable& get)
   }
   const char* value = get(name.c_str());
   if (value == nullptr) {
-    throw wrong(fmt::format("--env: {0} is not set here; export it, or pass {0}=VALUE", name));
+    throw launch_error(
+        fmt::format("--env: {0} is not set here; export it, or pass {0}=VALUE", name));
   }
   return fmt::format("{}={}", name, value);
 }
@@ -71,14 +75,14 @@ std::string chosen_variable(const std::string& argument, const GetVariable& get)
 void check_hosts_of_mpirun(const std::vector<Host>& hosts, const std::string& file) {
   for (const Host& host : hosts) {
     if (host.name.find(':') != std::string::npos) {
-      throw wrong(
+      throw launch_error(
           fmt::format("expected a host without colons, since the backend is mpi, found "
                       "{}; give it an alias in your ssh configuration, or use --backend gloo",
                       in_quotes(host.name)))
           .in_file(file);
     }
     if (const std::size_t at = host.name.find('@'); at != std::string::npos) {
-      throw wrong(
+      throw launch_error(
           fmt::format("expected a host without a user, since the backend is mpi, found {}; set the "
                       "user in your ssh configuration (Host {}, User {}), or use --backend gloo",
                       in_quotes(host.name), host.name.substr(at + 1), host.name.substr(0, at)))
@@ -90,9 +94,10 @@ void check_hosts_of_mpirun(const std::vector<Host>& hosts, const std::string& fi
 void check_hosts_of_run(const std::vector<Host>& hosts, const std::string& file) {
   for (const Host& host : hosts) {
     if (!host.devices.empty() || !host.program.empty() || !host.cache.empty()) {
-      throw wrong(fmt::format("cache=, devices= and program= apply only to `millrace run` and "
-                              "parallelize; remove them from the line of {}",
-                              in_quotes(host.name)))
+      throw launch_error(
+          fmt::format("cache=, devices= and program= apply only to `millrace run` and "
+                      "parallelize; remove them from the line of {}",
+                      in_quotes(host.name)))
           .in_file(file);
     }
   }
@@ -102,10 +107,10 @@ void check_hosts_of_run(const std::vector<Host>& hosts, const std::string& file)
 
 void check_launch_options(const LaunchOptions& args, const WorldPlace& place) {
   if (!args.env.empty() && args.hosts.empty()) {
-    throw wrong("--env needs --hosts; local processes inherit the whole environment");
+    throw launch_error("--env needs --hosts; local processes inherit the whole environment");
   }
   if (place.num_processes > 1 && !args.hosts.empty()) {
-    throw wrong(fmt::format(
+    throw launch_error(fmt::format(
         "--hosts starts processes, but this is already one of {} that {} started; use either "
         "--hosts or that launcher",
         place.num_processes, place.started_by.empty() ? "somebody" : place.started_by));
@@ -155,7 +160,7 @@ std::optional<LaunchPlan> plan_launch(const LaunchOptions& args, std::optional<i
     plan.num_processes = args.processes.value_or(1);
     if (plan.num_processes == 1) {
       if (!args.backend.empty() && !args.processes) {
-        throw wrong("--backend needs more than one process; add --processes N");
+        throw launch_error("--backend needs more than one process; add --processes N");
       }
       return restart.max_restarts > 0 ? std::optional(plan) : std::nullopt;
     }

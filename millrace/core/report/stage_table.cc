@@ -24,8 +24,8 @@ Cells time_columns(bool synchronised) {
                       : Cells{"compute", "comm", "wait", "update", "busy"};
 }
 
-void add_times(Cells& cells, const std::optional<StageTimes>& times, TimeUnit unit,
-               bool synchronised) {
+void add_table_times(Cells& cells, const std::optional<StageTimes>& times, TimeUnit unit,
+                     bool synchronised) {
   if (!times) {
     cells.insert(cells.end(), time_columns(synchronised).size(), "-");
     return;
@@ -127,10 +127,10 @@ std::string stage_table(const Plan& plan, const Trace& predicted, const Trace& m
     Cells cells = {internal::stage_ranges(row.stages, 9), fmt::format("{}", row.layers.size()),
                    internal::rank_ranges(row.ranks, 9)};
     if (left != nullptr) {
-      add_times(cells, row.predicted, unit, synchronised);
+      add_table_times(cells, row.predicted, unit, synchronised);
     }
     if (right != nullptr) {
-      add_times(cells, row.measured, unit, synchronised);
+      add_table_times(cells, row.measured, unit, synchronised);
     }
     if (groups.size() == 2) {
       cells.push_back(row.predicted && row.measured

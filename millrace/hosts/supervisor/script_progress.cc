@@ -25,9 +25,9 @@ std::string command_of(pid_t process) {
   return shell_command(words).substr(0, kLongest);
 }
 
-std::vector<std::string> awaited_hosts(const Roster& roster) {
+std::vector<std::string> awaited_hosts(const WorkerTable& table) {
   std::vector<std::string> hosts;
-  for (const RosterWorker& worker : roster.workers()) {
+  for (const WorkerRecord& worker : table.workers()) {
     if (worker.is_admitted && worker.is_silent() && std::ranges::count(hosts, worker.host) == 0) {
       hosts.push_back(worker.host);
     }
@@ -61,23 +61,23 @@ void ScriptProgress::set_steps(Value steps) {
   }
 }
 
-void ScriptProgress::print_notice(const Roster& roster) {
+void ScriptProgress::print_notice(const WorkerTable& table) {
   const double now_s = monotonic_s();
   if (phase_.empty() || !is_shown_ || now_s - noticed_s_ < kNoticeS) {
     return;
   }
   noticed_s_ = now_s;
-  if (awaited_hosts(roster).empty() && !is_stopped(script_)) {
+  if (awaited_hosts(table).empty() && !is_stopped(script_)) {
     print_launcher_line(
         fmt::format("{} ({} so far)", phase_, format_duration(now_s - busy_since_s_)));
   }
 }
 
-std::string ScriptProgress::present_phase(const Roster& roster) const {
+std::string ScriptProgress::present_phase(const WorkerTable& table) const {
   if (is_stopped(script_)) {
     return "the script is stopped";
   }
-  if (const std::vector<std::string> awaited = awaited_hosts(roster); !awaited.empty()) {
+  if (const std::vector<std::string> awaited = awaited_hosts(table); !awaited.empty()) {
     return "waiting for " + join(awaited, " and ");
   }
   if (!phase_.empty()) {
@@ -88,23 +88,24 @@ std::string ScriptProgress::present_phase(const Roster& roster) const {
 
 // Adds a row for each of the process's devices, or else one with only the `common` keys.
 void ScriptProgress::add_host_rows(int id, const Value& common, Value& rows) const {
-  const Value* sites = steps_.find("sites");
-  const Value* own = sites == nullptr ? nullptr : sites->find(std::to_string(id));
-  for (const Value& site : own == nullptr ? std::vector{Value::map()} : own->array) {
+  const Value* device_rows = steps_.find("device_rows");
+  const Value* own = device_rows == nullptr ? nullptr : device_rows->find(std::to_string(id));
+  for (const Value& device : own == nullptr ? std::vector{Value::map()} : own->array) {
     Value row = common;
-    for (const auto& [key, value] : site.object) {
+    for (const auto& [key, value] : device.object) {
       row.set(key, value);
     }
     rows.push(std::move(row));
   }
 }
 
-Value ScriptProgress::status(const Roster& roster, const std::vector<AbsentHost>& absent) const {
+Value ScriptProgress::status(const WorkerTable& table,
+                             const std::vector<AbsentHost>& absent) const {
   Value rows = Value::list();
-  if (!roster.script_host().empty()) {
-    add_host_rows(0, host_state(roster.script_host(), "script"), rows);
+  if (!table.script_host().empty()) {
+    add_host_rows(0, host_state(table.script_host(), "script"), rows);
   }
-  for (const RosterWorker& worker : roster.workers()) {
+  for (const WorkerRecord& worker : table.workers()) {
     Value common = host_state(worker.host, worker.is_admitted ? "worker" : "standby");
     if (worker.is_silent()) {
       common.set("state", Value::of("silent"));
@@ -125,10 +126,10 @@ Value ScriptProgress::status(const Roster& roster, const std::vector<AbsentHost>
   status.set("command", Value::of(command_of(script_)));
   status.set("elapsed_s", Value::of(monotonic_s() - started_s_));
   status.set("restarts", Value::of(restarts_));
-  status.set("phase", Value::of(present_phase(roster)));
+  status.set("phase", Value::of(present_phase(table)));
   status.set("hosts", std::move(rows));
   for (const auto& [key, value] : steps_.object) {
-    if (key != "sites") {
+    if (key != "device_rows") {
       status.set(key, value);
     }
   }

@@ -20,15 +20,15 @@ class ScriptProgress {
 
   // `phase` is such as "converting", or empty. Unless it `is_shown`, only the status has it.
   void set_phase(const std::string& phase, bool is_shown);
-  // `steps` has keys of the status, and under "sites" the rows of each worker's ID.
+  // `steps` has keys of the status, and under "device_rows" the rows of each worker's ID.
   void set_steps(Value steps);
   // Says which phase lasts, if that is due.
-  void print_notice(const Roster& roster);
+  void print_notice(const WorkerTable& table);
 
-  Value status(const Roster& roster, const std::vector<AbsentHost>& absent) const;
+  Value status(const WorkerTable& table, const std::vector<AbsentHost>& absent) const;
 
  private:
-  std::string present_phase(const Roster& roster) const;
+  std::string present_phase(const WorkerTable& table) const;
   void add_host_rows(int id, const Value& common, Value& rows) const;
 
   const pid_t script_;

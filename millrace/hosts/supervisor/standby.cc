@@ -278,17 +278,17 @@ std::vector<std::string> StandbyServer::notes() const {
   return notes;
 }
 
-void StandbyServer::release(const StandbyRelease& release) {
-  for (const int member : release.members) {
+void StandbyServer::admit(const StandbyAdmission& admission) {
+  for (const int member : admission.members) {
     control_->set_patience(member, std::numeric_limits<double>::infinity());
   }
   Value start = Value::map();
-  start.set("members", value_list(release.members));
-  start.set("first_process", Value::of(release.first_process));
-  start.set("num_processes", Value::of(release.num_processes));
-  start.set("port", Value::of(release.port));
-  start.set("are_newcomers", Value::of(release.are_newcomers));
-  start.set("patience_s", Value::of(release.patience_s));
+  start.set("members", value_list(admission.members));
+  start.set("first_process", Value::of(admission.first_process));
+  start.set("num_processes", Value::of(admission.num_processes));
+  start.set("port", Value::of(admission.port));
+  start.set("are_newcomers", Value::of(admission.are_newcomers));
+  start.set("patience_s", Value::of(admission.patience_s));
   put_key(*control_, "start", to_json(start, -1));
 }
 

@@ -40,7 +40,7 @@ struct HostReport {
 Value to_value(const HostReport& report);
 
 // How workers in standby join the script.
-struct StandbyRelease {
+struct StandbyAdmission {
   std::vector<int> members;  // those that do, by their numbers in standby
   int first_process = 1;     // their first number at the script's rendezvous
   int num_processes = 1;     // there
@@ -81,7 +81,7 @@ class StandbyServer {
 
   // Tells the workers to join the script, which from then on decides when one is lost. Call it
   // once.
-  void release(const StandbyRelease& release);
+  void admit(const StandbyAdmission& admission);
 
  private:
   std::string await_key(const std::string& kind, int process);

@@ -21,8 +21,8 @@
 #include "millrace/comm/launch/signals.h"
 #include "millrace/core/report/output.h"
 #include "millrace/core/timeout.h"
-#include "millrace/hosts/supervisor/worker_starter.h"
 #include "millrace/hosts/supervisor/script_progress.h"
+#include "millrace/hosts/supervisor/worker_starter.h"
 
 namespace millrace {
 namespace {
@@ -60,25 +60,25 @@ class Supervisor {
         script_end_(open_pidfd(script_)),
         socket_(listen_locally(request.text("socket"))),
         progress_(script_, static_cast<int>(request.integer("restarts", 0))),
-        roster_([this](const RosterWorker& worker) { note_loss(worker); },
-                [this](const Error& error) { return end_join(error); }) {
+        table_([this](const WorkerRecord& worker) { note_loss(worker); },
+               [this](const Error& error) { return end_join(error); }) {
     const std::shared_ptr<WorkerPool> pool = start_workers(request);
     progress_.set_phase("", false);
     for (const std::string& note : pool->standby()->notes()) {
       print_launcher_line(note);
     }
-    roster_.add(pool);
+    table_.add(pool);
     has_had_workers_ = pool->place().num_processes > 1;
   }
 
   void run() {
     constexpr double kLookS = 0.2;
     constexpr double kBusyLookS = 0.02;
-    while (serve(recruiter_ && recruiter_->is_busy() ? kBusyLookS : kLookS)) {
+    while (serve(starter_ && starter_->is_busy() ? kBusyLookS : kLookS)) {
       if (wants_workers_) {
-        release_workers();
-      } else if (recruiter_ && !is_joining()) {  // both may need the same port
-        recruit();
+        admit_workers();
+      } else if (starter_ && !is_joining()) {  // both may need the same port
+        start_missing();
       }
     }
     if (!connection_.open() && has_had_workers_) {
@@ -86,8 +86,8 @@ class Supervisor {
           "the script ended without using its workers, which serve only millrace.parallelize");
     }
     listener_ = {};
-    recruiter_.reset();
-    roster_.stop();
+    starter_.reset();
+    table_.stop();
   }
 
  private:
@@ -110,7 +110,7 @@ class Supervisor {
     const LaunchOptions options = launch_options_of(request);
     const auto lines = request.has("hosts") ? request.texts("hosts") : std::vector<std::string>();
     if (!lines.empty() || !options.hosts.empty() || find_launcher(std::getenv).num_processes <= 1) {
-      return recruiter_.emplace(options, lines).start(request.integer("restarts", 0) == 0, on_wait);
+      return starter_.emplace(options, lines).start(request.integer("restarts", 0) == 0, on_wait);
     }
     // The rendezvous itself says for whom it waits.
     auto pool = std::make_shared<WorkerPool>(find_worker_world(options.processes, std::getenv),
@@ -124,7 +124,7 @@ class Supervisor {
   // Waits for an event, at most `wait_s`, and handles all. Returns whether the script still needs
   // it.
   bool serve(double wait_s) {
-    std::vector<pollfd> descriptors = roster_.descriptors();
+    std::vector<pollfd> descriptors = table_.descriptors();
     for (const int fd : {script_end_.get(), socket_.get(), connection_.get(), status_.fd()}) {
       descriptors.push_back({fd, POLLIN, 0});
     }
@@ -148,18 +148,18 @@ class Supervisor {
     if (is_dismissed_ || !is_script_running()) {
       return false;
     }
-    roster_.watch();
+    table_.watch();
     inform_user();
     return true;
   }
 
   std::vector<AbsentHost> absent_hosts() const {
-    return recruiter_ ? recruiter_->absent_hosts(roster_) : std::vector<AbsentHost>();
+    return starter_ ? starter_->absent_hosts(table_) : std::vector<AbsentHost>();
   }
 
   void inform_user() {
-    progress_.print_notice(roster_);
-    status_.answer([this] { return progress_.status(roster_, absent_hosts()); });
+    progress_.print_notice(table_);
+    status_.answer([this] { return progress_.status(table_, absent_hosts()); });
   }
 
   void obey(Reader message) {
@@ -177,9 +177,9 @@ class Supervisor {
       send_message(connection_, answer, losses.read.get());
       losses_ = std::move(losses);
     } else if (command == "lost") {
-      roster_.drop(message.integers("workers"));
+      table_.drop(message.integers("workers"));
     } else if (command == "only_copies") {
-      roster_.note_only_copies(message.integers("workers"));
+      table_.note_only_copies(message.integers("workers"));
     } else if (command == "phase") {
       progress_.set_phase(message.text("phase"), message.boolean("is_shown"));
     } else if (const Value* steps = message.raw("steps")) {
@@ -187,28 +187,28 @@ class Supervisor {
     }
   }
 
-  void release_workers() {
+  void admit_workers() {
     listener_ = {};
-    ReleasedWorkers released = roster_.release(has_released_, limits_);
+    AdmittedWorkers admitted = table_.admit(has_admitted_, limits_);
     const bool expects_more = !absent_hosts().empty();
-    released.names.insert(released.names.begin(), roster_.script_host());
+    admitted.names.insert(admitted.names.begin(), table_.script_host());
     Value place = Value::map();
-    place.set("address", Value::of(released.address));
-    place.set("port", Value::of(released.listener.local_port()));
-    place.set("secret", Value::of(roster_.secret()));
-    place.set("workers", value_list(released.ids));
-    place.set("names", value_list(released.names));
+    place.set("address", Value::of(admitted.address));
+    place.set("port", Value::of(admitted.listener.local_port()));
+    place.set("secret", Value::of(table_.secret()));
+    place.set("workers", value_list(admitted.ids));
+    place.set("names", value_list(admitted.names));
     place.set("devices",
-              value_list(recruiter_ ? recruiter_->script().devices : std::vector<std::string>()));
+              value_list(starter_ ? starter_->script().devices : std::vector<std::string>()));
     place.set("patience_s", Value::of(limits_.only_copy_s));
     place.set("expects_more", Value::of(expects_more));
-    send_message(connection_, place, released.listener.fd());
-    if (!released.ids.empty()) {
-      listener_ = std::move(released.listener);
-    } else if (!has_released_ && !expects_more) {
-      recruiter_.reset();  // such a script trains as it does without hosts
+    send_message(connection_, place, admitted.listener.fd());
+    if (!admitted.ids.empty()) {
+      listener_ = std::move(admitted.listener);
+    } else if (!has_admitted_ && !expects_more) {
+      starter_.reset();  // such a script trains as it does without hosts
     }
-    has_released_ = true;
+    has_admitted_ = true;
     wants_workers_ = false;
   }
 
@@ -222,21 +222,21 @@ class Supervisor {
     return true;
   }
 
-  void note_loss(const RosterWorker& worker) {
+  void note_loss(const WorkerRecord& worker) {
     const std::string line = fmt::format("{}\n", worker.id);
     std::ignore = ::write(losses_.write.get(), line.data(), line.size());
-    if (recruiter_) {
-      recruiter_->note_loss(worker);
+    if (starter_) {
+      starter_->note_loss(worker);
     }
   }
 
-  void recruit() {
+  void start_missing() {
     std::shared_ptr<WorkerPool> pool;
     try {
-      pool = recruiter_->recruit(roster_, [this] { return serve(0) && !wants_workers_; });
+      pool = starter_->start_missing(table_, [this] { return serve(0) && !wants_workers_; });
     } catch (const std::exception& failure) {  // the running workers would end with this process
       print_launcher_line(fmt::format("no further workers will be started: {}", failure.what()));
-      recruiter_.reset();
+      starter_.reset();
     }
     if (pool == nullptr) {
       return;
@@ -244,8 +244,8 @@ class Supervisor {
     for (const std::string& note : pool->standby()->notes()) {
       print_launcher_line(note);
     }
-    roster_.add(pool);
-    if (has_released_) {
+    table_.add(pool);
+    if (has_admitted_) {
       Value offer = Value::map();
       offer.set("offer", Value::of(true));
       send_message(connection_, offer);
@@ -260,13 +260,13 @@ class Supervisor {
   Pipe losses_;            // its read end stays open too, so that no write raises SIGPIPE
   const StatusServer status_;
   ScriptProgress progress_;
-  std::optional<Recruiter> recruiter_;  // none under another launcher
-  Roster roster_;
+  std::optional<WorkerStarter> starter_;  // none under another launcher
+  WorkerTable table_;
   SilenceLimits limits_;
   TcpSocket listener_;  // of the script's last rendezvous
   bool has_had_workers_ = false;
   bool wants_workers_ = false;
-  bool has_released_ = false;
+  bool has_admitted_ = false;
   bool is_dismissed_ = false;
 };
 

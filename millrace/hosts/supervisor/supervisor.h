@@ -1,9 +1,9 @@
 // The supervisor: a process that provides a script's workers, and ends them when the script ends.
 // `millrace run` and python/millrace/_launch/hosts.py start it with a request in JSON.
 //
-// - supervisor/recruiter starts workers, as a supervisor/worker_pool at a time. They wait for the
+// - supervisor/starter starts workers, as a supervisor/worker_pool at a time. They wait for the
 //   script in supervisor/standby.
-// - supervisor/roster hands them to the script, and watches them.
+// - supervisor/table hands them to the script, and watches them.
 // - supervisor/script_progress tells the user what the script is doing.
 //
 // It prints "ready" once the first workers stand by. The script then connects to its Unix socket,

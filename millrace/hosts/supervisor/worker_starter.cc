@@ -45,7 +45,7 @@ std::optional<std::string> host_file_bytes(const std::string& file) {
 
 }  // namespace
 
-Recruiter::Recruiter(LaunchOptions options, const std::vector<std::string>& host_lines)
+WorkerStarter::WorkerStarter(LaunchOptions options, const std::vector<std::string>& host_lines)
     : options_(std::move(options)),
       wanted_(plan_workers(options_, host_lines, std::getenv)),
       script_(wanted_.processes.front()),
@@ -53,8 +53,8 @@ Recruiter::Recruiter(LaunchOptions options, const std::vector<std::string>& host
       setups_(own_worker()),
       host_file_(host_file_bytes(options_.hosts).value_or("")) {}
 
-std::shared_ptr<WorkerPool> Recruiter::start(bool needs_all,
-                                             const std::function<void(bool is_quiet)>& on_wait) {
+std::shared_ptr<WorkerPool> WorkerStarter::start(
+    bool needs_all, const std::function<void(bool is_quiet)>& on_wait) {
   WorkerPlan plan = wanted_;
   const auto leave_out = [&](const std::string& host, const Error& error) {
     if (needs_all) {
@@ -78,7 +78,7 @@ std::shared_ptr<WorkerPool> Recruiter::start(bool needs_all,
   }
 }
 
-void Recruiter::note_failure(const std::string& host, const Error& error) {
+void WorkerStarter::note_failure(const std::string& host, const Error& error) {
   Retry& retry = retries_[host];
   if (retry.failures == 0) {
     print_launcher_line(error.message() +
@@ -88,7 +88,7 @@ void Recruiter::note_failure(const std::string& host, const Error& error) {
   retry.problem = error.message();
 }
 
-void Recruiter::note_loss(const RosterWorker& worker) {
+void WorkerStarter::note_loss(const WorkerRecord& worker) {
   Retry& retry = retries_[worker.host];
   if (retry.due_s > monotonic_s()) {
     return;  // it has lost another worker just before
@@ -97,7 +97,7 @@ void Recruiter::note_loss(const RosterWorker& worker) {
   retry.due_s = monotonic_s() + pause_s(retry.early_losses - 1, kLongestPauseAfterLossS);
 }
 
-void Recruiter::reread_host_file() {
+void WorkerStarter::reread_host_file() {
   if (monotonic_s() - read_s_ < kRereadS) {
     return;
   }
@@ -118,18 +118,18 @@ void Recruiter::reread_host_file() {
   }
 }
 
-WorkerPlan Recruiter::missing_workers(const Roster& roster) const {
+WorkerPlan WorkerStarter::missing_workers(const WorkerTable& table) const {
   WorkerPlan plan = wanted_;
-  std::erase_if(plan.processes, [&roster](const PlannedProcess& each) {
-    return !each.is_remote || roster.has_worker(each.host, each.local_process);
+  std::erase_if(plan.processes, [&table](const PlannedProcess& each) {
+    return !each.is_remote || worker_table.has_worker(each.host, each.local_process);
   });
   plan.processes.insert(plan.processes.begin(), script_);
   return plan;
 }
 
-std::vector<AbsentHost> Recruiter::absent_hosts(const Roster& roster) const {
+std::vector<AbsentHost> WorkerStarter::absent_hosts(const WorkerTable& table) const {
   std::vector<AbsentHost> absent;
-  for (const PlannedProcess& process : missing_workers(roster).processes) {
+  for (const PlannedProcess& process : missing_workers(table).processes) {
     if (process.is_remote && std::ranges::count(absent, process.host, &AbsentHost::host) == 0) {
       absent.push_back(
           {process.host, retries_.contains(process.host) ? retries_.at(process.host).problem : ""});
@@ -138,10 +138,10 @@ std::vector<AbsentHost> Recruiter::absent_hosts(const Roster& roster) const {
   return absent;
 }
 
-std::shared_ptr<WorkerPool> Recruiter::recruit(const Roster& roster,
-                                               const std::function<bool()>& keeps_waiting) {
+std::shared_ptr<WorkerPool> WorkerStarter::start_missing(
+    const WorkerTable& table, const std::function<bool()>& keeps_waiting) {
   reread_host_file();
-  WorkerPlan plan = missing_workers(roster);
+  WorkerPlan plan = missing_workers(table);
   std::set<std::string> unready;
   for (const PlannedProcess& process : plan.processes) {
     unready.insert(process.host);
@@ -165,8 +165,8 @@ std::shared_ptr<WorkerPool> Recruiter::recruit(const Roster& roster,
   return plan.has_remote_hosts() ? start_later(plan, keeps_waiting) : nullptr;
 }
 
-std::shared_ptr<WorkerPool> Recruiter::start_later(const WorkerPlan& plan,
-                                                   const std::function<bool()>& keeps_waiting) {
+std::shared_ptr<WorkerPool> WorkerStarter::start_later(const WorkerPlan& plan,
+                                                       const std::function<bool()>& keeps_waiting) {
   std::shared_ptr<WorkerPool> pool;
   try {
     pool = std::make_shared<WorkerPool>(plan, secret_, [&keeps_waiting] {

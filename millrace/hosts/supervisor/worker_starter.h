@@ -1,4 +1,4 @@
-// Recruiter: starts the workers that a script lacks. After the first start it keeps trying the
+// WorkerStarter: starts the workers that a script lacks. After the first start it keeps trying the
 // other hosts that have no worker, and rereads the host file. Main thread only.
 #pragma once
 
@@ -18,10 +18,10 @@ struct AbsentHost {
   std::string problem;  // of the last attempt; may be empty
 };
 
-class Recruiter {
+class WorkerStarter {
  public:
   // The arguments are those of plan_workers(), and it throws what that throws.
-  Recruiter(LaunchOptions options, const std::vector<std::string>& host_lines);
+  WorkerStarter(LaunchOptions options, const std::vector<std::string>& host_lines);
 
   const PlannedProcess& script() const { return script_; }
 
@@ -33,11 +33,11 @@ class Recruiter {
 
   // Returns new workers that stand by, or null. Call it many times a second. It waits only while
   // workers start, and gives those up if `keeps_waiting`, which it calls regularly, returns false.
-  std::shared_ptr<WorkerPool> recruit(const Roster& roster,
-                                      const std::function<bool()>& keeps_waiting);
-  void note_loss(const RosterWorker& worker);
+  std::shared_ptr<WorkerPool> start_missing(const WorkerTable& table,
+                                            const std::function<bool()>& keeps_waiting);
+  void note_loss(const WorkerRecord& worker);
   bool is_busy() const { return setups_.is_busy(); }
-  std::vector<AbsentHost> absent_hosts(const Roster& roster) const;
+  std::vector<AbsentHost> absent_hosts(const WorkerTable& table) const;
 
  private:
   struct Retry {
@@ -48,7 +48,7 @@ class Recruiter {
   };
 
   void reread_host_file();
-  WorkerPlan missing_workers(const Roster& roster) const;
+  WorkerPlan missing_workers(const WorkerTable& table) const;
   void note_failure(const std::string& host, const Error& error);
   std::shared_ptr<WorkerPool> start_later(const WorkerPlan& plan,
                                           const std::function<bool()>& keeps_waiting);

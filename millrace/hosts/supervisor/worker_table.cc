@@ -20,15 +20,15 @@ void say_continues(const std::string& cause) {
   print_launcher_line(cause + "; the script continues without it");
 }
 
-std::string worker_title(const RosterWorker& worker) {
+std::string worker_title(const WorkerRecord& worker) {
   return fmt::format("the worker on {} (process {})", worker.host, worker.process);
 }
 
 }  // namespace
 
-bool RosterWorker::is_silent() const { return silence_s() > kSilentS; }
+bool WorkerRecord::is_silent() const { return silence_s() > kSilentS; }
 
-void Roster::add(const std::shared_ptr<WorkerPool>& pool) {
+void WorkerTable::add(const std::shared_ptr<WorkerPool>& pool) {
   const std::vector<std::string>& names = pool->standby()->names();
   place_ = pool->place();
   script_host_ = script_host_.empty() ? names.front() : script_host_;
@@ -41,15 +41,15 @@ void Roster::add(const std::shared_ptr<WorkerPool>& pool) {
   }
 }
 
-bool Roster::has_worker(const std::string& host, int slot) const {
-  return std::ranges::any_of(workers_, [&](const RosterWorker& each) {
+bool WorkerTable::has_worker(const std::string& host, int slot) const {
+  return std::ranges::any_of(workers_, [&](const WorkerRecord& each) {
     return !each.is_gone() && each.host == host && each.slot == slot;
   });
 }
 
-std::vector<std::shared_ptr<WorkerPool>> Roster::pools() const {
+std::vector<std::shared_ptr<WorkerPool>> WorkerTable::pools() const {
   std::vector<std::shared_ptr<WorkerPool>> pools;
-  for (const RosterWorker& worker : workers_) {
+  for (const WorkerRecord& worker : workers_) {
     if (pools.empty() || pools.back() != worker.pool) {
       pools.push_back(worker.pool);
     }
@@ -57,7 +57,7 @@ std::vector<std::shared_ptr<WorkerPool>> Roster::pools() const {
   return pools;
 }
 
-std::vector<pollfd> Roster::descriptors() const {
+std::vector<pollfd> WorkerTable::descriptors() const {
   std::vector<pollfd> all;
   for (const std::shared_ptr<WorkerPool>& pool : pools()) {
     if (const WorkerProcesses* processes = pool->processes()) {
@@ -68,11 +68,11 @@ std::vector<pollfd> Roster::descriptors() const {
   return all;
 }
 
-void Roster::watch() {
+void WorkerTable::watch() {
   for (const std::shared_ptr<WorkerPool>& pool : pools()) {
     report_faults(*pool);
   }
-  for (RosterWorker& worker : workers_) {
+  for (WorkerRecord& worker : workers_) {
     if (!worker.is_gone() && worker.pool->standby()->is_lost(worker.process)) {
       report_standby_loss(worker);
       mark_gone(worker);
@@ -84,12 +84,12 @@ void Roster::watch() {
   remove_gone();
 }
 
-void Roster::report_faults(WorkerPool& pool) {
+void WorkerTable::report_faults(WorkerPool& pool) {
   if (pool.processes() == nullptr) {
     return;
   }
   for (const HostFault& fault : pool.processes()->take_faults()) {
-    RosterWorker& worker = *std::ranges::find_if(workers_, [&](const RosterWorker& each) {
+    WorkerRecord& worker = *std::ranges::find_if(workers_, [&](const WorkerRecord& each) {
       return each.pool.get() == &pool && each.process == fault.process;
     });
     if (!worker.is_admitted) {
@@ -102,7 +102,7 @@ void Roster::report_faults(WorkerPool& pool) {
 }
 
 // A worker that this process has started, and that has ended, has a fault instead.
-void Roster::report_standby_loss(const RosterWorker& worker) {
+void WorkerTable::report_standby_loss(const WorkerRecord& worker) {
   if (worker.is_admitted) {
     return;
   }
@@ -113,7 +113,7 @@ void Roster::report_standby_loss(const RosterWorker& worker) {
   }
 }
 
-void Roster::report_silence(RosterWorker& worker) const {
+void WorkerTable::report_silence(WorkerRecord& worker) const {
   const double silence_s = worker.silence_s();
   if (silence_s < worker.noticed_silence_s) {
     worker.noticed_silence_s = 0;
@@ -129,7 +129,7 @@ void Roster::report_silence(RosterWorker& worker) const {
   }
 }
 
-void Roster::mark_gone(RosterWorker& worker) {
+void WorkerTable::mark_gone(WorkerRecord& worker) {
   if (!worker.is_gone()) {
     worker.gone_s = monotonic_s();
     worker.pool->standby()->dismiss(worker.process);
@@ -140,12 +140,12 @@ void Roster::mark_gone(RosterWorker& worker) {
   }
 }
 
-void Roster::remove_gone() {
+void WorkerTable::remove_gone() {
   const double now_s = monotonic_s();
-  const auto is_past = [now_s](const RosterWorker& each) {
+  const auto is_past = [now_s](const WorkerRecord& each) {
     return each.is_gone() && now_s - each.gone_s > kLastWordsS;
   };
-  for (const RosterWorker& worker : workers_) {
+  for (const WorkerRecord& worker : workers_) {
     if (is_past(worker) && worker.pool->processes() != nullptr) {
       worker.pool->processes()->kill(worker.process);
     }
@@ -153,12 +153,12 @@ void Roster::remove_gone() {
   std::erase_if(workers_, is_past);
 }
 
-ReleasedWorkers Roster::release(bool are_newcomers, const SilenceLimits& limits) {
+AdmittedWorkers WorkerTable::admit(bool are_newcomers, const SilenceLimits& limits) {
   limits_ = limits;
   watch();
   std::set<std::string> interfaces;
-  ReleasedWorkers released;
-  for (RosterWorker& worker : workers_) {
+  AdmittedWorkers admitted;
+  for (WorkerRecord& worker : workers_) {
     if (!worker.is_admitted &&
         worker.silence_s() > kNoticeS) {  // the script would wait for it in vain
       say_continues(worker_title(worker) + " has stopped answering");
@@ -168,53 +168,53 @@ ReleasedWorkers Roster::release(bool are_newcomers, const SilenceLimits& limits)
     if (worker.is_joining) {
       worker.is_admitted = true;
       interfaces.insert(worker.pool->interface());
-      released.ids.push_back(worker.id);
-      released.names.push_back(worker.host);
+      admitted.ids.push_back(worker.id);
+      admitted.names.push_back(worker.host);
     }
   }
   if (interfaces.empty()) {
     interfaces.insert("127.0.0.1");
   }
-  released.address = script_address(place_);
-  released.listener = TcpSocket::listen(interfaces.size() == 1 ? *interfaces.begin() : "",
+  admitted.address = script_address(place_);
+  admitted.listener = TcpSocket::listen(interfaces.size() == 1 ? *interfaces.begin() : "",
                                         place_.store_served ? 0 : place_.store_port);
-  StandbyRelease release{.members = {},
-                         .num_processes = 1 + static_cast<int>(released.ids.size()),
-                         .port = released.listener.local_port(),
-                         .are_newcomers = are_newcomers,
-                         .patience_s = limits.only_copy_s};
+  StandbyAdmission admission{.members = {},
+                             .num_processes = 1 + static_cast<int>(admitted.ids.size()),
+                             .port = admitted.listener.local_port(),
+                             .are_newcomers = are_newcomers,
+                             .patience_s = limits.only_copy_s};
   for (const std::shared_ptr<WorkerPool>& pool : pools()) {
-    for (const RosterWorker& worker : workers_) {
+    for (const WorkerRecord& worker : workers_) {
       if (worker.is_joining && worker.pool == pool) {
-        release.members.push_back(worker.process);
+        admission.members.push_back(worker.process);
       }
     }
-    if (!release.members.empty()) {
+    if (!admission.members.empty()) {
       if (WorkerProcesses* processes = pool->processes()) {
         processes->show_output();
       }
-      pool->standby()->release(release);
-      release.first_process += static_cast<int>(std::exchange(release.members, {}).size());
+      pool->standby()->admit(admission);
+      admission.first_process += static_cast<int>(std::exchange(admission.members, {}).size());
     }
   }
-  return released;
+  return admitted;
 }
 
-void Roster::note_only_copies(const std::vector<int64_t>& ids) {
-  for (RosterWorker& worker : workers_) {
+void WorkerTable::note_only_copies(const std::vector<int64_t>& ids) {
+  for (WorkerRecord& worker : workers_) {
     worker.has_only_copy = std::ranges::count(ids, worker.id) > 0;
   }
 }
 
-void Roster::drop(const std::vector<int64_t>& ids) {
-  for (RosterWorker& worker : workers_) {
+void WorkerTable::drop(const std::vector<int64_t>& ids) {
+  for (WorkerRecord& worker : workers_) {
     if (std::ranges::count(ids, worker.id) > 0) {
       mark_gone(worker);
     }
   }
 }
 
-void Roster::stop() {
+void WorkerTable::stop() {
   const std::vector<std::shared_ptr<WorkerPool>> all = pools();
   workers_.clear();
   for (const std::shared_ptr<WorkerPool>& pool : all) {

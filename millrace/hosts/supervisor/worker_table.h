@@ -1,5 +1,5 @@
-// Roster: the workers of one script, which may have been started at different times. It hands them
-// to the script, and notices those that end or fall silent. Main thread only.
+// WorkerTable: the workers of one script, which may have been started at different times. It hands
+// them to the script, and notices those that end or fall silent. Main thread only.
 #pragma once
 
 #include <functional>
@@ -12,7 +12,7 @@
 
 namespace millrace {
 
-struct RosterWorker {
+struct WorkerRecord {
   int id = 0;  // from 1; the script has 0
   std::string host;
   int slot = 0;  // on its host
@@ -31,7 +31,7 @@ struct RosterWorker {
 };
 
 // Workers that have been told to join the script.
-struct ReleasedWorkers {
+struct AdmittedWorkers {
   TcpSocket listener;  // of the script's rendezvous
   std::string address;
   std::vector<int> ids{};  // of the processes from 1
@@ -44,19 +44,19 @@ struct SilenceLimits {
   double only_copy_s = 0;
 };
 
-class Roster {
+class WorkerTable {
  public:
-  using OnLoss = std::function<void(const RosterWorker&)>;
+  using OnLoss = std::function<void(const WorkerRecord&)>;
   // Is given the error of a worker that the script has been told to join. Returns whether the
   // script is still waiting for it, and gets the error.
   using OnJoinFault = std::function<bool(const Error&)>;
 
-  Roster(OnLoss on_loss, OnJoinFault on_join_fault)
+  WorkerTable(OnLoss on_loss, OnJoinFault on_join_fault)
       : on_loss_(std::move(on_loss)), on_join_fault_(std::move(on_join_fault)) {}
 
   // The pool's workers stand by. The first one names the script's host.
   void add(const std::shared_ptr<WorkerPool>& pool);
-  const std::vector<RosterWorker>& workers() const { return workers_; }  // with some that are gone
+  const std::vector<WorkerRecord>& workers() const { return workers_; }  // with some that are gone
   const std::string& script_host() const { return script_host_; }
   const std::string& secret() const { return place_.secret; }
   bool has_worker(const std::string& host, int slot) const;
@@ -67,7 +67,7 @@ class Roster {
   void watch();
 
   // Tells the workers in standby to join the script.
-  ReleasedWorkers release(bool are_newcomers, const SilenceLimits& limits);
+  AdmittedWorkers admit(bool are_newcomers, const SilenceLimits& limits);
   void note_only_copies(const std::vector<int64_t>& ids);
   // Ends the workers that the script has given up.
   void drop(const std::vector<int64_t>& ids);
@@ -77,16 +77,16 @@ class Roster {
  private:
   std::vector<std::shared_ptr<WorkerPool>> pools() const;
   void report_faults(WorkerPool& pool);
-  static void report_standby_loss(const RosterWorker& worker);
-  void report_silence(RosterWorker& worker) const;
-  void mark_gone(RosterWorker& worker);
+  static void report_standby_loss(const WorkerRecord& worker);
+  void report_silence(WorkerRecord& worker) const;
+  void mark_gone(WorkerRecord& worker);
   void remove_gone();
 
   OnLoss on_loss_;
   OnJoinFault on_join_fault_;
   WorldPlace place_;  // of the latest pool
   std::string script_host_;
-  std::vector<RosterWorker> workers_;  // those of one pool are consecutive
+  std::vector<WorkerRecord> workers_;  // those of one pool are consecutive
   int last_id_ = 0;
   SilenceLimits limits_;
 };

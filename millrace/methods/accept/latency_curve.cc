@@ -96,25 +96,15 @@ void set_scales(LatencyCurve& curve, const std::vector<std::vector<double>>& fea
 
 void fit_line(LatencyCurve& curve, const std::vector<std::vector<double>>& points,
               const std::vector<double>& targets) {
-  const std::size_t count = curve.means.size();
   curve.intercept = 0;
   for (const double target : targets) {
     curve.intercept += target / static_cast<double>(targets.size());
   }
-  SquareMatrix normal(count);
-  std::vector<double> right(count, 0.0);
-  for (std::size_t r = 0; r < points.size(); ++r) {
-    for (std::size_t i = 0; i < count; ++i) {
-      for (std::size_t j = 0; j <= i; ++j) {
-        normal.at(i, j) += points[r][i] * points[r][j];
-      }
-      right[i] += points[r][i] * (targets[r] - curve.intercept);
-    }
+  std::vector<double> centred = targets;
+  for (double& target : centred) {
+    target -= curve.intercept;
   }
-  for (std::size_t i = 0; i < count; ++i) {
-    normal.at(i, i) += kRidge;
-  }
-  curve.slopes = solve(cholesky(std::move(normal)), std::move(right));
+  curve.slopes = ridge_regression(points, centred, kRidge);
 }
 
 double likeness(double squared_distance, double length, double power) {
@@ -123,18 +113,17 @@ double likeness(double squared_distance, double length, double power) {
 
 // The process over the line's residuals: weights, and how far each observation is from what the
 // others say of it, in the mean.
-double fit_process(const SquareMatrix& distances, const std::vector<double>& residuals,
-                   double length, double power, double noise, std::vector<double>& weights) {
-  SquareMatrix kernel(distances.size);
-  for (std::size_t i = 0; i < distances.size; ++i) {
+double fit_process(const MatrixRows& distances, const std::vector<double>& residuals, double length,
+                   double power, double noise, std::vector<double>& weights) {
+  MatrixRows kernel = distances;
+  for (std::size_t i = 0; i < distances.size(); ++i) {
     for (std::size_t j = 0; j < i; ++j) {
-      kernel.at(i, j) = likeness(distances.at(i, j), length, power);
+      kernel[i][j] = likeness(distances[i][j], length, power);
     }
-    kernel.at(i, i) = 1 + noise;
+    kernel[i][i] = 1 + noise;
   }
-  const SquareMatrix factor = cholesky(std::move(kernel));
-  weights = solve(factor, residuals);
-  const std::vector<double> diagonal = inverse_diagonal(factor);
+  const auto [x, diagonal] = solve_positive_definite(kernel, residuals);
+  weights = x;
   double error = 0;
   for (std::size_t i = 0; i < weights.size(); ++i) {
     error += std::abs(weights[i] / diagonal[i]);
@@ -164,13 +153,13 @@ LatencyCurve fit_curve(const std::vector<std::vector<double>>& features,
     return curve;
   }
   std::vector<double> residuals;
-  SquareMatrix distances(points.size());
+  MatrixRows distances(points.size(), std::vector<double>(points.size()));
   double least_error = 0;  // of the line alone
   for (std::size_t i = 0; i < points.size(); ++i) {
     residuals.push_back(targets[i] - line(curve, points[i]));
     least_error += std::abs(residuals[i]) / static_cast<double>(points.size());
     for (std::size_t j = 0; j < i; ++j) {
-      distances.at(i, j) = squared_distance(points[i], points[j]);
+      distances[i][j] = squared_distance(points[i], points[j]);
     }
   }
   for (const double power : {1.0, 2.0}) {

@@ -5,8 +5,8 @@
 #include <vector>
 
 #include "millrace/methods/flexflow/soap_stages.h"
-#include "millrace/planning/schedule/split.h"
 #include "millrace/methods/flexflow/task_graph.h"
+#include "millrace/planning/schedule/split.h"
 #include "millrace/planning/sim/split.h"
 
 namespace millrace::internal {

@@ -1,4 +1,5 @@
-// The cost of a plan's layer_splits; see profile_of_part in sim/split.h.
+// The cost of a plan's layer_splits (sim/split.h). A stage's passes take what its task graph takes,
+// and its parameters are those of the rank that holds most.
 #include <fmt/format.h>
 
 #include <algorithm>
@@ -72,14 +73,8 @@ void keep_weights_of_fullest_rank(const internal::SoapProblem& problem, const La
 
 }  // namespace
 
-Profile profile_of_part(const Profile& profile, const Plan& plan, const Cluster& cluster) {
-  if (plan.has_mixed_degrees()) {
-    return profile_of_mixed_degrees(profile, plan, cluster);
-  }
+Profile profile_of_task_graphs(const Profile& profile, const Plan& plan, const Cluster& cluster) {
   const int parts = plan.split_parts;
-  if (plan.layer_splits.empty()) {
-    return profile_of_part(profile, parts, cluster);
-  }
   if (const int most = std::min(cluster.num_devices(), kMostSimulatedParts); parts > most) {
     throw Error(
         ErrorCode::kInvalidArgument,

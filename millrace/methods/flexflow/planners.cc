@@ -3,7 +3,7 @@
 // costs are simulated on the iteration's task graph.
 //
 // Source: "Beyond Data and Model Parallelism for Deep Neural Networks" (FlexFlow), SysML 2019.
-// sim/soap has the cost model, and methods/flexflow the searches: one over stages and replicas, and
+// soap.h has the cost model. There are two searches: one over stages and replicas, and
 // one over the layer splits within a group. The cost is that of one iteration on its own:
 // pipelining over minibatches, updates and memory are not counted.
 #include "millrace/methods/flexflow/flexflow.h"

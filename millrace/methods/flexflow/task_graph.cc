@@ -8,7 +8,7 @@
 namespace millrace::internal {
 namespace {
 
-constexpr double kNever = std::numeric_limits<double>::infinity();
+constexpr double kNoTime = std::numeric_limits<double>::infinity();
 
 template <typename Block>
 void mark(Block& block, int place) {
@@ -43,7 +43,7 @@ TaskGraph::Task TaskGraph::make_task(Kind kind, int owner, int index, int queue,
                         ? std::nearbyint(duration_s / problem_.tick_s) * problem_.tick_s
                         : duration_s;
   task.key = (static_cast<uint64_t>(rank) << 32U) | part;
-  task.ready_s = kNever;  // not simulated
+  task.ready_s = kNoTime;  // not simulated
   return task;
 }
 
@@ -142,7 +142,7 @@ double TaskGraph::forward_s() const {
 }
 
 double TaskGraph::earliest_effect_s(const std::vector<Edit>& edits) const {
-  double earliest_s = kNever;
+  double earliest_s = kNoTime;
   for (const auto& [op, configuration] : edits) {
     if (problem_.incoming[op].empty()) {
       return 0;

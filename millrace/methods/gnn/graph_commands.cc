@@ -6,6 +6,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/methods/gnn/graph_options.h"
 #include "millrace/methods/gnn/graph_run.h"
 #include "millrace/planning/config/command_hooks.h"
 
@@ -24,7 +25,7 @@ std::optional<std::string> graph_profile_warning(const Profile& profile) {
 }
 
 void check_graph_analysis(const Plan& plan, PlanAnalysis analysis, const std::string& file) {
-  if (!plan.graph.is_full_graph()) {
+  if (!graph_plan_of(plan).is_full_graph()) {
     return;
   }
   if (analysis == PlanAnalysis::kReplay) {
@@ -42,8 +43,8 @@ void check_graph_analysis(const Plan& plan, PlanAnalysis analysis, const std::st
 // alike.
 std::vector<std::string> compared_graph_methods(const std::string& list,
                                                 const ParallelConfig& parallel) {
-  if (list.empty() && !parallel.trains_full_graph()) {
-    return {to_string(parallel.graph)};
+  if (list.empty() && !trains_full_graph(parallel)) {
+    return {to_string(graph_method_of(parallel))};
   }
   std::vector<std::string> names;
   for (const std::string& part : split(list.empty() ? "partition,pipegcn,gnnpipe" : list, ',')) {
@@ -60,21 +61,21 @@ std::vector<std::string> compared_graph_methods(const std::string& list,
 RunConfig with_graph_method(RunConfig config, const std::string& name) {
   ParallelConfig& parallel = config.parallel;
   parallel.auto_workers = false;  // or partition alone would get more
-  if (const GraphMethod method = *find_graph_method(name); method != parallel.graph) {
-    parallel.graph = method;
+  if (const GraphMethod method = *find_graph_method(name); method != graph_method_of(parallel)) {
+    set_graph_method(parallel, method);
     parallel.plan = ParallelConfig().plan;
     parallel.stages.reset();
     parallel.replicas.clear();
     parallel.microbatch_size.reset();
     parallel.microbatches = method == GraphMethod::kGnnPipe ? default_graph_chunks(parallel) : 1;
-    config.graph = {};
+    set_graph_options(config, {});
   }
   return config;
 }
 
 std::vector<RunVariant> graph_variants(const RunConfig& config, const std::string& list) {
   std::vector<RunVariant> variants;
-  if (config.parallel.graph != GraphMethod::kNoGraph) {
+  if (graph_method_of(config.parallel) != GraphMethod::kNoGraph) {
     for (const std::string& name : compared_graph_methods(list, config.parallel)) {
       variants.push_back({name, with_graph_method(config, name)});
     }

@@ -2,6 +2,7 @@
 #include "millrace/core/constraints.h"
 #include "millrace/core/plan.h"
 #include "millrace/core/run_config.h"
+#include "millrace/methods/gnn/graph_options.h"
 
 namespace millrace {
 namespace {
@@ -53,7 +54,8 @@ Features graph_method_features(GraphMethod method) {
 
 extern const MethodConstraints gnn_constraints = {
     .rows = kGraphConstraints,
-    .of_config = [](const RunConfig& run) { return graph_method_features(run.parallel.graph); },
-    .of_plan = [](const Plan& plan) { return graph_method_features(plan.graph.method); }};
+    .of_config =
+        [](const RunConfig& run) { return graph_method_features(graph_method_of(run.parallel)); },
+    .of_plan = [](const Plan& plan) { return graph_method_features(graph_plan_of(plan).method); }};
 
 }  // namespace millrace

@@ -8,6 +8,7 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
+#include "millrace/methods/gnn/graph_options.h"
 #include "millrace/planning/sim/simulate.h"
 
 namespace millrace {
@@ -25,7 +26,7 @@ std::vector<int> graph_counts_up_to(int most, bool searches) {
 }
 
 std::vector<int> graph_group_counts(const ParallelConfig& parallel, int num_stages) {
-  if (parallel.graph != GraphMethod::kGnnPipe) {
+  if (graph_method_of(parallel) != GraphMethod::kGnnPipe) {
     return {1};
   }
   if (parallel.stages) {
@@ -106,12 +107,12 @@ Plan graph_layout_plan(const RunConfig& config, const GraphLayout& layout,
                        const Profile& profile) {
   const ParallelConfig& parallel = config.parallel;
   Plan plan;
-  plan.planner = parallel.plan == "auto" ? "auto" : to_string(parallel.graph);
+  plan.planner = parallel.plan == "auto" ? "auto" : to_string(graph_method_of(parallel));
   plan.schedule = kGraphSchedule;
   plan.microbatches = parallel.microbatches;
   plan.recompute = parallel.recompute;
   plan.workers = parallel.workers;
-  plan.graph = config.graph.plan_for(parallel.graph);
+  set_graph_plan(plan, graph_options_of(config).plan_for(graph_method_of(parallel)));
   for (const std::vector<std::string>& layers : stages) {
     plan.stages.push_back({.layers = layers, .ranks = {}});
   }

@@ -8,6 +8,7 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/base/error.h"
+#include "millrace/methods/gnn/graph_plan.h"
 
 namespace millrace {
 namespace {
@@ -50,8 +51,9 @@ PlanLoad GraphLoad::of_plan(const LoadRequest& request) const {
     LoadOfStage& stage = load.stages.emplace_back();
     stage.durations = relative_work();
     for (int partition = 0; partition < num_partitions(); ++partition) {
-      stage.replicas.push_back({.stash_factor = relative_stash(partition),
-                                .store_bytes = store_bytes(request.plan.graph, s, partition)});
+      stage.replicas.push_back(
+          {.stash_factor = relative_stash(partition),
+           .store_bytes = store_bytes(graph_plan_of(request.plan), s, partition)});
     }
     for (const gnn::PartSizes& part : parts) {
       stage.output_bytes.push_back(part.targets * row.output_bytes);

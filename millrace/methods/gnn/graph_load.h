@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "millrace/core/plan.h"
+#include "millrace/methods/gnn/graph_plan.h"
 #include "millrace/methods/gnn/layout.h"
 #include "millrace/planning/sim/microbatch_load.h"
 

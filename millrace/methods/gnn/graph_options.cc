@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <utility>
 
 #include "millrace/base/text.h"
 #include "millrace/base/value_list.h"
@@ -110,6 +111,38 @@ Value to_value(const GraphConfig& config, GraphMethod method) {
     table.set("host_cache_share", Value::of(config.host_cache_share));
   }
   return table;
+}
+
+GraphMethod graph_method_of(const ParallelConfig& parallel) {
+  const Value* name = parallel.method_options.find("graph");
+  return name == nullptr ? GraphMethod::kNoGraph : find_graph_method(name->string).value();
+}
+
+void set_graph_method(ParallelConfig& parallel, GraphMethod method) {
+  parallel.method_options.erase("graph");
+  if (method != GraphMethod::kNoGraph) {
+    parallel.method_options.set("graph", Value::of(to_string(method)));
+  }
+}
+
+bool trains_full_graph(const ParallelConfig& parallel) {
+  return GraphPlan{.method = graph_method_of(parallel)}.is_full_graph();
+}
+
+GraphConfig graph_options_of(const RunConfig& config) {
+  const Value* table = config.method_options.find("graph");
+  if (table == nullptr) {
+    return {};
+  }
+  const Document document{"graph", *table};
+  return graph_config_from(Reader(document), graph_method_of(config.parallel));
+}
+
+void set_graph_options(RunConfig& config, const GraphConfig& options) {
+  config.method_options.erase("graph");
+  if (Value table = to_value(options, graph_method_of(config.parallel)); !table.object.empty()) {
+    config.method_options.set("graph", std::move(table));
+  }
 }
 
 }  // namespace millrace

@@ -1,11 +1,11 @@
-// [graph]: the options of the methods that [parallel] graph chooses from.
+// [parallel] graph, and [graph]: the options of the methods that it chooses from.
 #pragma once
 
 #include <cstdint>
 #include <string>
 #include <vector>
 
-#include "millrace/base/document.h"
+#include "millrace/core/run_config.h"
 #include "millrace/methods/gnn/graph_plan.h"
 
 namespace millrace {
@@ -34,5 +34,13 @@ struct GraphConfig {
 // Rejects the keys of methods other than `method`.
 GraphConfig graph_config_from(Reader reader, GraphMethod method);
 Value to_value(const GraphConfig& config, GraphMethod method);  // the keys of `method`
+
+// A run keeps both in its `method_options`. "auto" in the file is kPartition with plan = "auto".
+GraphMethod graph_method_of(const ParallelConfig& parallel);
+void set_graph_method(ParallelConfig& parallel, GraphMethod method);
+bool trains_full_graph(const ParallelConfig& parallel);
+GraphConfig graph_options_of(const RunConfig& config);
+// Keeps only the options of the run's method.
+void set_graph_options(RunConfig& config, const GraphConfig& options);
 
 }  // namespace millrace

@@ -23,6 +23,19 @@ HaloSmoothing halo_smoothing_from(Reader& reader, HaloSmoothing fallback) {
                      "expected none, features, gradients or both, found " + in_quotes(name));
 }
 
+GraphPlan graph_plan_from(Reader reader) {
+  const std::string name = reader.text("method");
+  const std::optional<GraphMethod> method = find_graph_method(name);
+  if (!method) {
+    throw reader.error("method", fmt::format("expected one of {}, found {}",
+                                             join(graph_method_names(), ", "), in_quotes(name)));
+  }
+  GraphPlan plan{.method = *method};
+  read_graph_options(reader, plan);
+  reader.finish();
+  return plan;
+}
+
 }  // namespace
 
 const char* to_string(GraphMethod method) {
@@ -56,26 +69,33 @@ void read_graph_options(Reader& reader, GraphPlan& plan) {
   plan.shuffle_chunks = reader.boolean("shuffle_chunks", plan.shuffle_chunks);
 }
 
-GraphPlan graph_plan_from(Reader reader) {
-  const std::string name = reader.text("method");
-  const std::optional<GraphMethod> method = find_graph_method(name);
-  if (!method) {
-    throw reader.error("method", fmt::format("expected one of {}, found {}",
-                                             join(graph_method_names(), ", "), in_quotes(name)));
+GraphPlan graph_plan_of(const Plan& plan) {
+  const Value* table = plan.method_options.find("graph");
+  if (table == nullptr) {
+    return {};
   }
-  GraphPlan plan{.method = *method};
-  read_graph_options(reader, plan);
-  reader.finish();
-  return plan;
+  const Document document{"the plan", *table};
+  return graph_plan_from(Reader(document));
 }
 
-Value to_value(const GraphPlan& plan) {
-  Value table = Value::map();
-  table.set("method", Value::of(to_string(plan.method)));
-  table.set("smoothing", Value::of(to_string(plan.smoothing)));
-  table.set("gamma", Value::of(plan.gamma));
-  table.set("shuffle_chunks", Value::of(plan.shuffle_chunks));
-  return table;
+void set_graph_plan(Plan& plan, const GraphPlan& graph) {
+  const HaloMode halo = graph.delays_halo() ? HaloMode::kDelayed : HaloMode::kBlocking;
+  plan.halo = graph.is_full_graph() ? halo : HaloMode::kNothing;
+  if (graph.method == GraphMethod::kNoGraph) {
+    plan.method_options.erase("graph");
+    return;
+  }
+  Value& table = plan.method_options.set("graph", Value::map());
+  table.set("method", Value::of(to_string(graph.method)));
+  table.set("smoothing", Value::of(to_string(graph.smoothing)));
+  table.set("gamma", Value::of(graph.gamma));
+  table.set("shuffle_chunks", Value::of(graph.shuffle_chunks));
+}
+
+void read_graph_plan(Reader& root, Plan& plan) {
+  if (root.has("graph")) {
+    set_graph_plan(plan, graph_plan_from(root.object("graph")));
+  }
 }
 
 }  // namespace millrace

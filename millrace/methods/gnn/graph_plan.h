@@ -5,7 +5,7 @@
 #include <string>
 #include <vector>
 
-#include "millrace/base/document.h"
+#include "millrace/core/plan.h"
 
 namespace millrace {
 
@@ -55,7 +55,10 @@ struct GraphPlan {
 
 // Reads smoothing, gamma and shuffle_chunks, which a plan and the [graph] table have in common.
 void read_graph_options(Reader& reader, GraphPlan& plan);
-GraphPlan graph_plan_from(Reader reader);
-Value to_value(const GraphPlan& plan);
+
+// The plan's table `graph`, which it keeps in its `method_options`.
+GraphPlan graph_plan_of(const Plan& plan);
+void set_graph_plan(Plan& plan, const GraphPlan& graph);
+void read_graph_plan(Reader& root, Plan& plan);
 
 }  // namespace millrace

@@ -8,6 +8,7 @@
 #include <string_view>
 
 #include "millrace/base/error.h"
+#include "millrace/methods/gnn/graph_options.h"
 
 namespace millrace {
 namespace {
@@ -55,7 +56,7 @@ void reject_graph_key(bool is_wrong, const ParallelConfig& parallel, const char*
                       const char* text) {
   if (is_wrong) {
     throw Error(ErrorCode::kInvalidArgument,
-                fmt::format("graph = \"{}\" {}", to_string(parallel.graph), text))
+                fmt::format("graph = \"{}\" {}", to_string(graph_method_of(parallel)), text))
         .at_key(fmt::format("parallel.{}", key));
   }
 }
@@ -69,19 +70,20 @@ void check_keys_of_any_method(const ParallelConfig& parallel) {
   const std::array<std::string, 4> planners = {defaults.plan, "auto", "data-parallel", "one"};
   reject_graph_key(std::ranges::count(planners, parallel.plan) == 0 && !parallel.plan_is_file(),
                    parallel, "plan", "makes its own plan; remove this key, or set it to \"auto\"");
-  reject_graph_key(parallel.graph != GraphMethod::kGnnPipe && parallel.stages.value_or(1) > 1,
-                   parallel, "stages",
-                   "runs all layers on every worker; remove this key, or use gnnpipe");
-  reject_graph_key(parallel.graph != GraphMethod::kGnnPipe && parallel.replicas.size() > 1,
-                   parallel, "replicas", "runs all layers on every worker; give one number");
+  reject_graph_key(
+      graph_method_of(parallel) != GraphMethod::kGnnPipe && parallel.stages.value_or(1) > 1,
+      parallel, "stages", "runs all layers on every worker; remove this key, or use gnnpipe");
+  reject_graph_key(
+      graph_method_of(parallel) != GraphMethod::kGnnPipe && parallel.replicas.size() > 1, parallel,
+      "replicas", "runs all layers on every worker; give one number");
   reject_graph_key(
       std::ranges::adjacent_find(parallel.replicas, std::not_equal_to()) != parallel.replicas.end(),
       parallel, "replicas", "needs the same number of partitions in every stage; give one number");
 }
 
 void check_full_graph_keys(const ParallelConfig& parallel) {
-  reject_graph_key(parallel.graph != GraphMethod::kGnnPipe && parallel.microbatches > 1, parallel,
-                   "microbatches",
+  reject_graph_key(graph_method_of(parallel) != GraphMethod::kGnnPipe && parallel.microbatches > 1,
+                   parallel, "microbatches",
                    "runs a partition as one microbatch; remove this key, or use gnnpipe");
   reject_graph_key(parallel.microbatch_size.has_value(), parallel, "microbatch_size",
                    "trains on the whole graph in every step; remove this key");
@@ -93,8 +95,9 @@ void check_full_graph_keys(const ParallelConfig& parallel) {
 
 GraphMethod graph_method_of(const ParallelConfig& parallel, const std::string& model) {
   const bool is_graph_network = !graph_recipe_of(model).model.empty();
-  return parallel.graph == GraphMethod::kNoGraph && is_graph_network ? GraphMethod::kPartition
-                                                                     : parallel.graph;
+  return graph_method_of(parallel) == GraphMethod::kNoGraph && is_graph_network
+             ? GraphMethod::kPartition
+             : graph_method_of(parallel);
 }
 
 void set_graph_train_defaults(const std::string& model, GraphMethod method, const Value& given,
@@ -121,7 +124,7 @@ int default_graph_chunks(const ParallelConfig& parallel) {
 }
 
 void settle_graph_keys(ParallelConfig& parallel) {
-  if (parallel.graph == GraphMethod::kNoGraph) {
+  if (graph_method_of(parallel) == GraphMethod::kNoGraph) {
     if (parallel.schedule == kGraphSchedule) {
       throw Error(ErrorCode::kInvalidArgument,
                   "this schedule is for graph networks; choose another, or set [parallel] graph")
@@ -131,7 +134,7 @@ void settle_graph_keys(ParallelConfig& parallel) {
   }
   check_keys_of_any_method(parallel);
   parallel.free.clear();
-  if (parallel.trains_full_graph()) {
+  if (trains_full_graph(parallel)) {
     check_full_graph_keys(parallel);
     parallel.schedule = kGraphSchedule;
     return;

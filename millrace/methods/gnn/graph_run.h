@@ -6,6 +6,7 @@
 
 #include "millrace/base/document.h"
 #include "millrace/core/run_config.h"
+#include "millrace/methods/gnn/graph_options.h"
 
 namespace millrace {
 

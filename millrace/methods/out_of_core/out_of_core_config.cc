@@ -88,4 +88,13 @@ Value to_value(const OutOfCoreConfig& config) {
   return table;
 }
 
+std::optional<OutOfCoreConfig> out_of_core_config_of(const TrainConfig& train) {
+  const Value* table = train.method_options.find("out_of_core");
+  if (table == nullptr) {
+    return std::nullopt;
+  }
+  const Document document{"train.out_of_core", *table};
+  return out_of_core_config_from(Reader(document));
+}
+
 }  // namespace millrace

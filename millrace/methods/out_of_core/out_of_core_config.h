@@ -2,9 +2,10 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <vector>
 
-#include "millrace/base/document.h"
+#include "millrace/core/run_config.h"
 
 namespace millrace {
 
@@ -29,5 +30,6 @@ struct OutOfCoreConfig {
 
 OutOfCoreConfig out_of_core_config_from(Reader reader);
 Value to_value(const OutOfCoreConfig& config);
+std::optional<OutOfCoreConfig> out_of_core_config_of(const TrainConfig& train);
 
 }  // namespace millrace

@@ -8,13 +8,8 @@ namespace {
 
 void read_out_of_core_table(Reader& train, TrainConfig& config) {
   if (train.raw("out_of_core") != nullptr) {
-    config.out_of_core = out_of_core_config_from(train.object("out_of_core"));
-  }
-}
-
-void write_out_of_core_table(const RunConfig& config, Value& root) {
-  if (config.train.out_of_core) {
-    insert_config_key(root, "train.out_of_core", to_value(*config.train.out_of_core), "drop_last");
+    config.method_options.set("out_of_core",
+                              to_value(out_of_core_config_from(train.object("out_of_core"))));
   }
 }
 
@@ -33,7 +28,7 @@ constexpr Constraint kOutOfCoreConstraints[] = {
 
 Features out_of_core_features(const RunConfig& config) {
   Features features;
-  if (config.train.out_of_core) {
+  if (out_of_core_config_of(config.train)) {
     features[kOutOfCore] = "[train.out_of_core]";
   }
   return features;
@@ -41,8 +36,7 @@ Features out_of_core_features(const RunConfig& config) {
 
 }  // namespace
 
-extern const ConfigHooks out_of_core_config_hooks = {.read_train = read_out_of_core_table,
-                                                     .write = write_out_of_core_table};
+extern const ConfigHooks out_of_core_config_hooks = {.read_train = read_out_of_core_table};
 extern const MethodConstraints out_of_core_constraints = {kOutOfCoreConstraints,
                                                           out_of_core_features};
 

@@ -52,4 +52,33 @@ Value to_value(const LocalConfig& config) {
   return table;
 }
 
+std::optional<LocalConfig> local_config_of(const TrainConfig& train) {
+  const Value* table = train.method_options.find("local");
+  if (table == nullptr) {
+    return std::nullopt;
+  }
+  const Document document{"train.local", *table};
+  return local_config_from(Reader(document));
+}
+
+void set_local_config(TrainConfig& train, const LocalConfig& config) {
+  train.method_options.set("local", to_value(config));
+}
+
+int queue_depth_of(const Plan& plan) {
+  const Value* depth = plan.method_options.find("queue_depth");
+  return depth == nullptr ? kDefaultQueueDepth : static_cast<int>(depth->integer);
+}
+
+void set_queue_depth(Plan& plan, int depth) {
+  plan.method_options.set("queue_depth", Value::of(depth));
+}
+
+void read_queue_depth(Reader& root, Plan& plan) {
+  if (root.raw("queue_depth") != nullptr) {
+    set_queue_depth(plan,
+                    static_cast<int>(bounded_count(root, "queue_depth", 1, kQueueDepthLimit)));
+  }
+}
+
 }  // namespace millrace

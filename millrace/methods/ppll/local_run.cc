@@ -13,13 +13,7 @@ namespace {
 
 void read_local_table(Reader& train, TrainConfig& config) {
   if (train.raw("local") != nullptr) {
-    config.local = local_config_from(train.object("local"));
-  }
-}
-
-void write_local_table(const RunConfig& config, Value& root) {
-  if (config.train.local) {
-    insert_config_key(root, "train.local", to_value(*config.train.local), "drop_last");
+    set_local_config(config, local_config_from(train.object("local")));
   }
 }
 
@@ -31,7 +25,7 @@ void reject_local_key(bool rejected, const char* key, const std::string& message
 
 void check_local_run(Reader& root, const RunConfig& config) {
   const ParallelConfig& parallel = config.parallel;
-  const std::optional<LocalConfig>& local = config.train.local;
+  const std::optional<LocalConfig> local = local_config_of(config.train);
   if (parallel.schedule != kPpllSchedule) {
     reject_local_key(local && local->queue_depth, "train.local",
                      "only schedule ppll has queues; use it, or remove queue_depth");
@@ -71,7 +65,7 @@ constexpr Constraint kLocalConstraints[] = {
 
 Features local_run_features(const RunConfig& config) {
   Features features;
-  if (config.train.local) {
+  if (local_config_of(config.train)) {
     features[kLocalLearning] = "[train.local]";
   }
   return features;
@@ -79,8 +73,8 @@ Features local_run_features(const RunConfig& config) {
 
 }  // namespace
 
-extern const ConfigHooks ppll_config_hooks = {
-    .read_train = read_local_table, .check = check_local_run, .write = write_local_table};
+extern const ConfigHooks ppll_config_hooks = {.read_train = read_local_table,
+                                              .check = check_local_run};
 extern const MethodConstraints ppll_constraints = {kLocalConstraints, local_run_features};
 
 }  // namespace millrace

@@ -49,7 +49,8 @@ Plan ppll_plan(const RunConfig& config, const LayerBlocks& blocks) {
   Plan plan;
   plan.planner = kPpllSchedule;
   plan.workers = config.parallel.workers;
-  plan.queue_depth = config.train.local.value().queue_depth.value_or(kDefaultQueueDepth);
+  set_queue_depth(plan,
+                  local_config_of(config.train).value().queue_depth.value_or(kDefaultQueueDepth));
   for (int rank = 0; rank < stages; ++rank) {
     plan.stages.push_back({.layers = {}, .ranks = {rank}});
   }
@@ -64,6 +65,7 @@ Plan ppll_plan(const RunConfig& config, const LayerBlocks& blocks) {
 // Moves each RECV_B of minibatch m to just before the SEND_F of minibatch m + queue_depth, or to
 // the end of its list. At most that many minibatches are then sent and not yet acknowledged.
 void bound_queues(LoweredSchedule& lowered, const Plan& plan) {
+  const int queue_depth = queue_depth_of(plan);
   lowered.sends_gradients = false;
   for (ActionList& list : lowered.ranks) {
     ActionList reordered;
@@ -74,7 +76,7 @@ void bound_queues(LoweredSchedule& lowered, const Plan& plan) {
         continue;
       }
       while (action.kind == ActionKind::kSendForward && !postponed.empty() &&
-             postponed.front().first + plan.queue_depth <= action.first) {
+             postponed.front().first + queue_depth <= action.first) {
         reordered.push_back(postponed.front());
         postponed.pop_front();
       }
@@ -101,6 +103,6 @@ const ScheduleBuiltin ppll = {
     .needs_own_plan = true,
     .planner = ppll_plan,
     .lowering_pass = bound_queues,
-    .extra_steps_in_flight = [](const Plan& plan) { return plan.queue_depth; }};
+    .extra_steps_in_flight = queue_depth_of};
 
 }  // namespace millrace::schedule_builtin

@@ -21,7 +21,7 @@ const TraceEvent& event_at(const Trace& trace, const EventPlace& place, bool bes
   return (beside ? rank.beside : rank.events)[static_cast<std::size_t>(place.event)];
 }
 
-std::vector<RecordedAction> actions_of(const RankTrace& rank) {
+std::vector<RecordedAction> recorded_actions(const RankTrace& rank) {
   std::vector<RecordedAction> actions;
   std::map<int, int64_t> update;                                  // by stage
   std::map<std::tuple<ActionKind, int, int, int>, int> ordinals;  // within the stage's update
@@ -121,8 +121,8 @@ void add_ask(std::vector<RecordedAction>& actions, std::size_t last, double aske
   action.own_s -= after_s;
 }
 
-void add_reductions(const Trace& trace, const Matches& matches, const Cluster* cluster,
-                    Recording& recording) {
+void record_reductions(const Trace& trace, const Matches& matches, const Cluster* cluster,
+                       Recording& recording) {
   std::map<std::vector<int>, double> channel_free_s;  // by ranks, of those beside
   for (const MatchedReduction& match : matches.reductions) {
     const TraceEvent& first = event_at(trace, match.members.front(), match.beside);
@@ -197,10 +197,10 @@ Recording take_apart(const Trace& trace, const Matches& matches, const Cluster* 
   for (const RankTrace& rank : trace.ranks) {
     recording.ranks.push_back(rank.rank);
     recording.processes.push_back(rank.process);
-    recording.actions.push_back(actions_of(rank));
+    recording.actions.push_back(recorded_actions(rank));
   }
   add_messages(trace, matches, cluster, recording);
-  add_reductions(trace, matches, cluster, recording);
+  record_reductions(trace, matches, cluster, recording);
   if (cluster != nullptr) {
     raise_latencies(*cluster, recording);
   }

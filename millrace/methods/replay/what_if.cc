@@ -18,7 +18,7 @@ namespace {
 using Subject = WhatIf::Subject;
 using Quantity = WhatIf::Quantity;
 
-Error wrong(const std::string& text, const std::string& message) {
+Error what_if_error(const std::string& text, const std::string& message) {
   return {ErrorCode::kInvalidArgument, fmt::format("--set {}: {}", text, message)};
 }
 
@@ -96,15 +96,16 @@ void read_value(const std::string& value, WhatIf& what_if) {
       number<double>(std::string_view(value).substr(what_if.is_factor ? 1 : 0));
   const bool zero_is_fine = what_if.quantity == Quantity::kLatency;
   if (!read || !std::isfinite(*read) || *read < 0 || (*read == 0 && !zero_is_fine)) {
-    throw wrong(what_if.text,
-                fmt::format("expected a factor such as x2 or x0.5{}, found {}",
-                            what_if.quantity == Quantity::kSpeed       ? ""
-                            : what_if.quantity == Quantity::kBandwidth ? ", or bytes per second"
-                                                                       : ", or seconds",
-                            in_quotes(value)));
+    throw what_if_error(
+        what_if.text,
+        fmt::format("expected a factor such as x2 or x0.5{}, found {}",
+                    what_if.quantity == Quantity::kSpeed       ? ""
+                    : what_if.quantity == Quantity::kBandwidth ? ", or bytes per second"
+                                                               : ", or seconds",
+                    in_quotes(value)));
   }
   if (!what_if.is_factor && what_if.quantity == Quantity::kSpeed) {
-    throw wrong(
+    throw what_if_error(
         what_if.text,
         fmt::format("a speed must be a factor relative to the recorded speed; write x{}", value));
   }
@@ -175,7 +176,7 @@ WhatIf parse_what_if(const std::string& text) {
   what_if.text = text;
   const std::size_t equals = text.find('=');
   if (equals == std::string::npos) {
-    throw wrong(text, "expected KEY=VALUE, such as link.bandwidth=x2");
+    throw what_if_error(text, "expected KEY=VALUE, such as link.bandwidth=x2");
   }
   const std::string key = text.substr(0, equals);
   const std::size_t dot = key.find('.');
@@ -190,8 +191,8 @@ WhatIf parse_what_if(const std::string& text) {
     what_if.quantity = Quantity::kSpeed;
   } else {
     const std::vector<std::string> keys = known_keys();
-    throw wrong(text, fmt::format("unknown key {}{}; there are {}", in_quotes(key),
-                                  did_you_mean(key, keys), join(keys, ", ")));
+    throw what_if_error(text, fmt::format("unknown key {}{}; there are {}", in_quotes(key),
+                                          did_you_mean(key, keys), join(keys, ", ")));
   }
   read_value(text.substr(equals + 1), what_if);
   return what_if;
@@ -227,8 +228,9 @@ Recording changed(Recording recording, const WhatIf& what_if) {
     }
   }
   if (!any) {
-    throw wrong(what_if.text, fmt::format("nothing in this run matches the key; its ranks are {}",
-                                          fmt::join(recording.ranks, ", ")));
+    throw what_if_error(what_if.text,
+                        fmt::format("nothing in this run matches the key; its ranks are {}",
+                                    fmt::join(recording.ranks, ", ")));
   }
   return recording;
 }

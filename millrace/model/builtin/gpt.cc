@@ -21,8 +21,8 @@ int close_half(Model& model, const std::string& where, const std::string& number
   return model.append(add(where + "add" + number), {x, from});
 }
 
-int block(Model& model, const std::string& where, int from, int64_t width, int64_t heads,
-          double p) {
+int gpt_block(Model& model, const std::string& where, int from, int64_t width, int64_t heads,
+              double p) {
   int x = model.append(layer_norm(where + "norm1", width), {from});
   x = model.append(linear(where + "qkv", width, 3 * width), {x});
   x = model.append(attention(where + "attention", width, heads), {x});
@@ -60,7 +60,7 @@ Model gpt(ModelRequest& request) {
   int x = model.append(position_embedding("positions", length, width, kDeviation));
   x = internal::append_dropout(model, "drop", p, x);
   for (int64_t i = 1; i <= layers; ++i) {
-    x = block(model, fmt::format("b{}.", i), x, width, heads, p);
+    x = gpt_block(model, fmt::format("b{}.", i), x, width, heads, p);
   }
   model.append(layer_norm("norm", width), {x});
   model.append(tied ? tied_linear("projection", "tokens", width, request.num_classes)

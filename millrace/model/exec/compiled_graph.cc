@@ -17,7 +17,7 @@
 #include "millrace/model/internal/native.h"
 #include "millrace/model/ir/arguments.h"
 #include "millrace/model/ir/operator_table.h"
-#include "millrace/model/kernel_settings.h"
+#include "millrace/model/model.h"
 #include "millrace/model/ops/cpu/widening.h"
 #include "millrace/model/unwritten_sums.h"
 #include "millrace/model/weight_casts.h"
@@ -216,7 +216,7 @@ struct CompiledGraph::Step {
   // Like call(). Returns false, and does nothing, unless it is a product with enough rows of zeros.
   bool call_on_nonzero_rows(torch::jit::Stack& stack, const LayerContext& context,
                             const std::string& layer) const {
-    return product && find_matrix_product_hook(context) == nullptr &&
+    return product && context.product == nullptr &&
            internal::multiply_nonzero_rows(*product, stack, [&] { call(stack, context, layer); });
   }
 };

@@ -18,7 +18,7 @@
 #include "millrace/model/internal/native.h"
 #include "millrace/model/ir/arguments.h"
 #include "millrace/model/ir/operator_table.h"
-#include "millrace/model/kernel_settings.h"
+#include "millrace/model/model.h"
 #include "millrace/model/ops/cpu/images.h"
 #include "millrace/model/passes/accumulation.h"
 #include "millrace/model/passes/lowered_layer.h"
@@ -256,7 +256,7 @@ class GraphLayer::Program {
 
   bool should_chunk(const LayerContext& context, const Tensors& values) const {
     return chunked_ != nullptr && context.training && context.backward_follows &&
-           find_matrix_product_hook(context) == nullptr && chunking_applies_(values);
+           context.product == nullptr && chunking_applies_(values);
   }
 
   Tensors forward_by(const Program& variant, const LayerContext& context, at::TensorList inputs,

@@ -54,7 +54,7 @@ Tensors tile_views(const at::Tensor& tensor, const TensorTile& held, const Tenso
                       range_size(later))};
 }
 
-// The rank from which `receiver` takes a tile. methods/flexflow/task_graph assumes the same.
+// The rank from which `receiver` takes a tile. The cost model of layer splits assumes the same.
 int tile_source(const GroupTiles& from, int tile, int receiver) {
   const int copies = from.split.channels;
   return from.index_of(receiver) == tile ? receiver

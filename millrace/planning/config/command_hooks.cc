@@ -43,4 +43,18 @@ std::vector<RunVariant> run_variants(const RunConfig& config, const std::string&
   return variants;
 }
 
+double contention_free_step_s(const Trace& measured, const std::string& rule,
+                              const Cluster* cluster) {
+  try {
+    for (const CommandHooks& hooks : command_hooks()) {
+      if (hooks.contention_free_step_s != nullptr) {
+        return hooks.contention_free_step_s(measured, rule, cluster);
+      }
+    }
+    return 0;
+  } catch (const Error&) {  // no reason to fail a finished run
+    return 0;
+  }
+}
+
 }  // namespace millrace

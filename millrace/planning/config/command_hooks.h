@@ -47,5 +47,8 @@ const std::vector<CommandHooks>& command_hooks();
 std::optional<std::string> profile_warning(const Profile& profile);
 void check_analysis(const Plan& plan, PlanAnalysis analysis, const std::string& file);
 std::vector<RunVariant> run_variants(const RunConfig& config, const std::string& list);
+// 0 if the trace does not allow the estimate.
+double contention_free_step_s(const Trace& measured, const std::string& rule,
+                              const Cluster* cluster);
 
 }  // namespace millrace

@@ -13,6 +13,9 @@
 //     }
 //   }
 //   extern const ConfigHooks toy_config_hooks = {.read_train = read_toy};
+//
+// ParallelConfig and RunConfig have `method_options` too, for keys of [parallel] and for top-level
+// tables.
 #pragma once
 
 #include <string>
@@ -38,8 +41,6 @@ struct ConfigHooks {
   // only a key, "table.key"; file and line are then added.
   void (*check)(Reader& root, const RunConfig& config) = nullptr;
 
-  // Adds the keys that it keeps outside `method_options` to the written configuration.
-  void (*write)(const RunConfig& config, Value& root) = nullptr;
   // Whether the batch is all of the data, so that train.batch is neither checked nor written.
   bool (*is_full_batch)(const RunConfig& config) = nullptr;
 
@@ -60,9 +61,5 @@ void run_config_hooks(Hook ConfigHooks::*hook, Args&... args) {
     }
   }
 }
-
-// For `write`: adds the key `path` ("table.key" or "key") behind its table's key `after`, or last.
-void insert_config_key(Value& root, const std::string& path, Value value,
-                       const std::string& after = "");
 
 }  // namespace millrace

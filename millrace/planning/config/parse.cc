@@ -11,7 +11,6 @@
 #include "millrace/core/limits.h"
 #include "millrace/core/options.h"
 #include "millrace/planning/config/hooks.h"
-#include "millrace/planning/config/internal/absent_methods.h"
 #include "millrace/planning/config/internal/branch_keys.h"
 #include "millrace/planning/config/internal/parallel_config.h"
 #include "millrace/planning/config/internal/train_config.h"
@@ -133,7 +132,6 @@ bool trains_on_full_batch(const RunConfig& config) {
 }  // namespace
 
 RunConfig run_config_from(const Document& document, WorkloadSource source) {
-  internal::reject_absent_methods(document);
   Reader reader(document);
   RunConfig config;
   config.name = run_name(reader, document.file);
@@ -184,7 +182,6 @@ RunConfig run_config_from(const Document& document, WorkloadSource source) {
 }
 
 Value to_value(const RunConfig& config) {
-  internal::reject_absent_methods(config);
   Value root = Value::map();
   root.set("name", Value::of(config.name));
   const auto add_named = [&root](const char* table, const std::string& name, const Value& options) {
@@ -208,7 +205,10 @@ Value to_value(const RunConfig& config) {
     add_named("data", config.data.name, config.data.options);
   }
 
-  root.set("parallel", internal::to_value(config.parallel));
+  Value& parallel = root.set("parallel", internal::to_value(config.parallel));
+  for (const auto& [key, value] : config.parallel.method_options.object) {
+    parallel.set(key, value);
+  }
   if (!config.rule_options.object.empty()) {
     root.set("rule", config.rule_options);
   }
@@ -219,7 +219,9 @@ Value to_value(const RunConfig& config) {
   if (config.emulate) {
     root.set("emulate", to_value(*config.emulate));
   }
-  run_config_hooks(&ConfigHooks::write, config, root);
+  for (const auto& [name, table] : config.method_options.object) {
+    root.set(name, table);
+  }
   return root;
 }
 

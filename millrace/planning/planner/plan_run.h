@@ -52,7 +52,7 @@ struct PlanLimits {
   // Returns why the run cannot execute a plan, or nothing.
   std::function<std::optional<std::string>(const Plan&)> refuses{};
   std::function<Value(const std::string& rule)> rule_options{};
-  GraphPlan graph{};
+  std::function<void(Plan&)> add_method_options{};
   std::vector<int64_t> bucket_choices{};
   // Whether a pipeline whose microbatches are open gets two where the planner has left it one.
   bool fills_pipelines = false;

@@ -21,7 +21,7 @@ namespace {
 constexpr double kWorthOfSurviving = 0.1;
 
 // Returns the bandwidth of the slowest link from the script to a rank of the plan.
-double slowest_link_of(const Plan& plan, const Cluster& cluster) {
+double slowest_plan_link(const Plan& plan, const Cluster& cluster) {
   double bytes_per_s = std::numeric_limits<double>::infinity();
   for (const PlanStage& stage : plan.stages) {
     for (const int rank : stage.ranks) {
@@ -61,7 +61,7 @@ SimulatedPlan PlanRanking::simulate(Plan plan, WeightOwners owners) {
       plan.weight_owners = choose_owners(plan, request_, owners);
     }
     if (plan.bucket_bytes == 0) {
-      plan.bucket_bytes = bucket_bytes_for(slowest_link_of(plan, request_.cluster));
+      plan.bucket_bytes = bucket_bytes_for(slowest_plan_link(plan, request_.cluster));
     }
   }
   const Simulation simulation =

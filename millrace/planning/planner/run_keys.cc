@@ -73,7 +73,9 @@ void apply_keys(const ParallelConfig& keys, const PlanLimits& limits, Plan& plan
   plan.update = keys.update;
   plan.recompute = keys.recompute;
   plan.shard = keys.shard;
-  plan.graph = limits.graph;
+  if (limits.add_method_options) {
+    limits.add_method_options(plan);
+  }
 }
 
 void adopt_choices(const Plan& plan, const PlanLimits& limits, ParallelConfig& keys) {

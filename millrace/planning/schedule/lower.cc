@@ -24,9 +24,7 @@ namespace {
 LoweredSchedule placed(const Plan& plan) {
   LoweredSchedule lowered;
   lowered.num_stages = plan.num_stages();
-  if (plan.graph.is_full_graph()) {
-    lowered.halo = plan.graph.delays_halo() ? HaloMode::kDelayed : HaloMode::kBlocking;
-  }
+  lowered.halo = plan.halo;
   int num_ranks = std::max(plan.workers, 0);
   for (const PlanStage& stage : plan.stages) {
     for (const int rank : stage.ranks) {
@@ -148,20 +146,16 @@ Features lowering_features(const Schedule& schedule, const Plan& plan, bool clip
 }
 
 // For a plan that needs halo exchanges under a schedule that has none.
-Error halo_schedule_error(const Schedule& schedule, const Plan& plan) {
+Error halo_schedule_error(const Schedule& schedule) {
   std::vector<std::string> fitting;
   for (const ScheduleEntry& entry : all_schedules()) {
     if (entry.builtin->exchanges_halos) {
       fitting.push_back(entry.name);
     }
   }
-  const char* method = to_string(plan.graph.method);
-  if (fitting.empty()) {
-    return {ErrorCode::kUnsupported,
-            fmt::format("graph method {} is not part of this build of Millrace", method)};
-  }
-  return {ErrorCode::kInvalidArgument, fmt::format("graph method {} needs schedule {}, found {}",
-                                                   method, join(fitting, " or "), schedule.name)};
+  return {ErrorCode::kInvalidArgument,
+          fmt::format("a plan with halo exchanges needs schedule {}, found {}",
+                      join(fitting, " or "), schedule.name)};
 }
 
 // Which position runs what: runner[stage][microbatch], read off the lists.
@@ -446,7 +440,7 @@ LoweredSchedule lower(const Schedule& schedule, const Plan& plan, int64_t num_st
   }
   policy.annotate(lowered.ranks);
   if (lowered.halo != HaloMode::kNothing && (builtin == nullptr || !builtin->exchanges_halos)) {
-    throw halo_schedule_error(schedule, plan);
+    throw halo_schedule_error(schedule);
   }
   add_halo_exchanges(lowered);
   if (plan.shard != Shard::kNothing) {
@@ -484,7 +478,7 @@ LoweredSchedule lower_evaluation(const Plan& plan, int64_t num_microbatches,
         ErrorCode::kInvalidArgument,
         fmt::format("evaluation: expected at least one microbatch, found {}", num_microbatches));
   }
-  MILLRACE_CHECK(!plan.graph.is_full_graph() || num_microbatches == plan.max_replicas(),
+  MILLRACE_CHECK(plan.halo == HaloMode::kNothing || num_microbatches == plan.max_replicas(),
                  "a graph is evaluated with one microbatch per partition");
   LoweredSchedule lowered = placed(plan);
   lowered.name = "evaluation";

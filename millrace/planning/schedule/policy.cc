@@ -110,9 +110,9 @@ void annotate_vertical_sync(ActionLists& lists) {
 }
 
 // Update that applies each microbatch of a stage, from 0: STEPs of a list stand in their order.
-class Updates {
+class PolicyUpdates {
  public:
-  explicit Updates(const ActionList& list) {
+  explicit PolicyUpdates(const ActionList& list) {
     for (const Action& action : list) {
       if (action.kind == ActionKind::kStep) {
         lasts_[action.stage].push_back(action.last);
@@ -135,7 +135,7 @@ class Updates {
 
 void annotate_double_buffer(ActionLists& lists) {
   for (ActionList& list : lists) {
-    const Updates updates(list);
+    const PolicyUpdates updates(list);
     std::map<int32_t, int64_t> newest;
     for (Action& action : list) {
       if (is_compute(action.kind)) {
@@ -172,7 +172,7 @@ void annotate_vertical_newest(ActionLists& lists) {
   const int64_t lag = backward_lag(lists);
   std::unordered_map<int64_t, int64_t> entered_on;  // minibatch -> version at stage 0's first F
   for (const ActionList& list : lists) {
-    const Updates updates(list);
+    const PolicyUpdates updates(list);
     int64_t newest = 0;
     for (const Action& action : list) {
       if (action.stage == 0 && action.kind == ActionKind::kStep) {
@@ -183,7 +183,7 @@ void annotate_vertical_newest(ActionLists& lists) {
     }
   }
   for (ActionList& list : lists) {
-    const Updates updates(list);
+    const PolicyUpdates updates(list);
     std::map<int32_t, int64_t> newest;
     for (Action& action : list) {
       if (action.kind == ActionKind::kStep) {
@@ -295,7 +295,7 @@ int64_t extrapolated_updates(const LoweredSchedule& lowered, int stage) {
   int64_t staleness = 0;
   for (const int rank : lowered.stage_ranks.at(stage)) {
     const ActionList& list = lowered.ranks.at(rank);
-    const Updates updates(list);
+    const PolicyUpdates updates(list);
     for (const Action& action : list) {
       if (action.kind == ActionKind::kForward && action.stage == stage) {
         staleness = std::max<int64_t>(staleness, updates.of(stage, action.last) - action.version);

@@ -11,6 +11,7 @@
 #include "millrace/base/paths.h"
 #include "millrace/base/text.h"
 #include "millrace/core/limits.h"
+#include "millrace/core/registered.h"
 #include "millrace/planning/schedule/internal/builtins.h"
 #include "millrace/planning/schedule/policy.h"
 #include "millrace/planning/schedule/replicate.h"
@@ -55,11 +56,12 @@ bool is_schedule_file(const std::string& name) { return has_suffix(name, ".sched
 
 const ScheduleEntry& find_schedule(const std::string& name) {
   if (is_schedule_file(name)) {
-#define SCHEDULE_FILES(read, search) return read(name);
+    const std::initializer_list<const ScheduleEntry& (*)(const std::string&)> readers = {
+#define SCHEDULE_FILES(read, search) read,
 #include "millrace/methods/registered.def"
 #undef SCHEDULE_FILES
-    throw Error(ErrorCode::kUnsupported, "schedule files need a build with MILLRACE_METHODS=ON")
-        .in_file(name);
+    };
+    return first_registered(readers, "the schedule file " + name)(name);
   }
   std::vector<std::string> names;
   for (const ScheduleEntry& entry : all_schedules()) {

@@ -158,7 +158,7 @@ bool has_fixed_order(const Plan& plan, const Schedule& schedule) {
   // safe only in equal pipelines with one stage per rank.
   const bool orders_buckets = schedule.num_ranks == schedule.num_stages * plan.max_replicas();
   return schedule.flush && plan.rule == "bsp" && plan.layer_splits.empty() &&
-         !plan.has_mixed_degrees() && plan.graph.method == GraphMethod::kNoGraph &&
+         !plan.has_mixed_degrees() && plan.method_options.object.empty() &&
          (plan.bucket_bytes == 0 || orders_buckets);
 }
 

@@ -360,8 +360,8 @@ class StepSimulator {
   void add_local_copies(CallEvents& call, bool are_gradients) {
     const std::vector<Event> before = call.last;
     for (const LocalCopy& copy : traffic_.local_copies) {
-      const int from = are_gradients ? copy.reader : copy.holder;
-      const int to = are_gradients ? copy.holder : copy.reader;
+      const int from = are_gradients ? copy.reader : copy.source;
+      const int to = are_gradients ? copy.source : copy.reader;
       if (!are_gradients || copy.has_gradient) {
         call.last[to] =
             graph_.join(call.last[to], graph_.transfer(from, to, copy.bytes, 1, before[from]));

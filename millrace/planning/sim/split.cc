@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "millrace/base/error.h"
+#include "millrace/core/registered.h"
 #include "millrace/planning/schedule/split.h"
 #include "millrace/planning/sim/internal/part_time.h"
 
@@ -108,6 +109,25 @@ Profile profile_of_part(const Profile& profile, int parts, const Cluster& cluste
         layer.input_gradient_s + input_s + (n - 1) * cluster.all_reduce_s(devices, bytes);
   }
   return part;
+}
+
+#define LAYER_SPLIT_COST(symbol) Profile symbol(const Profile&, const Plan&, const Cluster&);
+#include "millrace/methods/registered.def"
+#undef LAYER_SPLIT_COST
+
+Profile profile_of_part(const Profile& profile, const Plan& plan, const Cluster& cluster) {
+  if (plan.has_mixed_degrees()) {
+    return profile_of_mixed_degrees(profile, plan, cluster);
+  }
+  if (plan.layer_splits.empty()) {
+    return profile_of_part(profile, plan.split_parts, cluster);
+  }
+  const std::initializer_list<Profile (*)(const Profile&, const Plan&, const Cluster&)> costs = {
+#define LAYER_SPLIT_COST(symbol) symbol,
+#include "millrace/methods/registered.def"
+#undef LAYER_SPLIT_COST
+  };
+  return first_registered(costs, "splitting single layers or sequences")(profile, plan, cluster);
 }
 
 Profile profile_of_mixed_degrees(const Profile& profile, const Plan& plan, const Cluster& cluster) {

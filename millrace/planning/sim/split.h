@@ -24,8 +24,8 @@ namespace millrace {
 // A layer in a block (LayerProfile::block) has that block's all-reduces instead.
 Profile profile_of_part(const Profile& profile, int parts, const Cluster& cluster);
 
-// The same for a plan, which may have layer_splits. A stage's passes then take what its task graph
-// takes (sim/soap), and its parameters are those of the rank that holds most.
+// The same for a plan. If it has layer_splits, a method predicts them: its method.def has
+// LAYER_SPLIT_COST(symbol), which names a function of this type.
 Profile profile_of_part(const Profile& profile, const Plan& plan, const Cluster& cluster);
 
 // The same for a plan whose stages have different degrees.

@@ -20,11 +20,11 @@ int owner_of_layer(const Plan& plan, const PlanStage& stage, std::size_t layer) 
 // else the process's first reader.
 void add_local_copies(std::vector<LocalCopy>& copies, const std::vector<int>& processes, int owner,
                       const std::vector<int>& readers, int64_t bytes, bool has_gradient) {
-  std::map<int, int> holders = {{processes[owner], owner}};
+  std::map<int, int> sources = {{processes[owner], owner}};
   for (const int rank : readers) {
-    if (const int holder = holders.try_emplace(processes[rank], rank).first->second;
-        holder != rank) {
-      copies.push_back({holder, rank, static_cast<double>(bytes), has_gradient});
+    if (const int source = sources.try_emplace(processes[rank], rank).first->second;
+        source != rank) {
+      copies.push_back({source, rank, static_cast<double>(bytes), has_gradient});
     }
   }
 }
@@ -166,8 +166,8 @@ WeightTraffic weight_traffic(const Plan& plan, const Profile& profile, const Pla
     const PlanStage& stage = plan.stages[stages[layer]];
     if (const int64_t bytes = profile.layers[layer].frozen_bytes; bytes > 0) {
       const int owner = owner_of_layer(plan, stage, layer);
-      const int holder = std::ranges::count(stage.ranks, owner) > 0 ? owner : stage.ranks.front();
-      add_local_copies(traffic.local_copies, processes, holder, stage.ranks, bytes, false);
+      const int source = std::ranges::count(stage.ranks, owner) > 0 ? owner : stage.ranks.front();
+      add_local_copies(traffic.local_copies, processes, source, stage.ranks, bytes, false);
     }
   }
   return traffic;

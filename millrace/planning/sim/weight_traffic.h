@@ -38,7 +38,7 @@ std::vector<int> first_ranks_of_processes(const Plan& plan, const PlanSimulation
 
 // Weights that a GPU copies from another one of its process, in every call.
 struct LocalCopy {
-  int holder = 0;
+  int source = 0;
   int reader = 0;
   double bytes = 0;
   bool has_gradient = false;

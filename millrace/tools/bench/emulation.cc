@@ -29,7 +29,7 @@ RunConfig as_data_parallel(RunConfig config) {
 }
 
 // Enough steps for a median; without a flush as many as the simulation takes.
-int64_t steps_of(const ResolvedRun& job) {
+int64_t emulated_steps(const ResolvedRun& job) {
   constexpr int64_t kFlushSteps = 10;
   const Schedule schedule =
       make_schedule(job.plan.schedule, schedule_config(job.plan), job.config.parallel.policy);
@@ -42,11 +42,11 @@ int64_t steps_of(const ResolvedRun& job) {
 double emulated_step_s(const ResolvedRun& job) {
   const SampleOrder order(job.data().train->size(), job.config.train.batch, 1);
   Session session(session_setup(job));
-  session.train(*job.data().train, order, 0, 0, steps_of(job), {});
+  session.train(*job.data().train, order, 0, 0, emulated_steps(job), {});
   return session.tracer().trace().step_s;
 }
 
-struct Contender {
+struct EmulatedContender {
   std::string name;
   ResolvedRun job;
   std::vector<double> steps_s = {};
@@ -56,7 +56,7 @@ struct Contender {
   double difference() const { return emulated_s() / simulated_s() - 1; }
 };
 
-Value to_value(const Contender& contender) {
+Value to_value(const EmulatedContender& contender) {
   Value value = Value::map();
   value.set("plan", Value::of(describe(contender.job.plan)));
   value.set("simulated_s", Value::of(contender.simulated_s()));
@@ -83,11 +83,11 @@ void bench_emulation(const BenchArgs& args, Output& output, Value& answer) {
   }
   const PrepareOptions options{.cache_dir = default_cache_dir(),
                                .callback = print_progress(output)};
-  std::vector<Contender> contenders;
+  std::vector<EmulatedContender> contenders;
   contenders.push_back({"this plan", prepare(config, options)});
   contenders.push_back({"data parallel", prepare(as_data_parallel(config), options)});
   for (int repeat = 0; repeat < args.repeats; ++repeat) {
-    for (Contender& contender : contenders) {
+    for (EmulatedContender& contender : contenders) {
       output.progress(fmt::format("{}: run {} of {}", contender.name, repeat + 1, args.repeats));
       contender.steps_s.push_back(emulated_step_s(contender.job));
     }
@@ -95,14 +95,14 @@ void bench_emulation(const BenchArgs& args, Output& output, Value& answer) {
   output.end_progress();
 
   TextTable table({"step", "simulated", "emulated", "difference", "plan"});
-  for (const Contender& contender : contenders) {
+  for (const EmulatedContender& contender : contenders) {
     table.row({contender.name, format_seconds(contender.simulated_s()),
                format_seconds(contender.emulated_s()),
                fmt::format("{:+.1f}%", 100 * contender.difference()),
                describe(contender.job.plan)});
   }
-  const Contender& own = contenders[0];
-  const Contender& replicated = contenders[1];
+  const EmulatedContender& own = contenders[0];
+  const EmulatedContender& replicated = contenders[1];
   const double promise = replicated.simulated_s() / own.simulated_s();
   const double gain = replicated.emulated_s() / own.emulated_s();
   output.text(table.str());

@@ -19,7 +19,7 @@
 namespace millrace::bench {
 namespace {
 
-constexpr double kTimeoutS = 600;
+constexpr double kRuleTimeoutS = 600;
 // A rank that spins while it waits would take processor time; in a world of more ranks than there
 // are cores none does.
 constexpr int kRanksOfWorld = 1024;
@@ -149,7 +149,7 @@ class Replica {
 }  // namespace
 
 RuleCosts measure_rule(const RuleSubject& subject, const std::string& rule, const Value& options) {
-  InprocWorld world(kRanksOfWorld, kTimeoutS);
+  InprocWorld world(kRanksOfWorld, kRuleTimeoutS);
   std::barrier meeting(kCostReplicas + 1);
   std::vector<RuleCosts> costs(kCostReplicas);
   std::vector<double> fill_s(kCostReplicas);

@@ -26,7 +26,7 @@
 namespace millrace::bench {
 namespace {
 
-struct Contender {
+struct OverheadContender {
   std::string text;
   std::string rule;
   Value options = Value::map();
@@ -43,8 +43,8 @@ struct Contender {
 };
 
 // "daso:node_size=2"
-Contender contender_of(const std::string& text) {
-  Contender contender{.text = text, .rule = text.substr(0, text.find(':'))};
+OverheadContender contender_of(const std::string& text) {
+  OverheadContender contender{.text = text, .rule = text.substr(0, text.find(':'))};
   const RuleEntry& entry = find_rule(contender.rule);
   if (const std::size_t colon = text.find(':'); colon != std::string::npos) {
     Document document{.file = "--rule", .root = Value::map()};
@@ -57,7 +57,7 @@ Contender contender_of(const std::string& text) {
   return contender;
 }
 
-std::vector<Contender> contenders_of(const BenchArgs& args) {
+std::vector<OverheadContender> contenders_of(const BenchArgs& args) {
   std::vector<std::string> texts = args.rules;
   if (texts.empty()) {
     for (const RuleEntry& entry : rules()) {
@@ -67,7 +67,7 @@ std::vector<Contender> contenders_of(const BenchArgs& args) {
     texts.emplace_back("daso:node_size=2");
     texts.emplace_back("gradient-flow:density=0.1");
   }
-  std::vector<Contender> contenders;
+  std::vector<OverheadContender> contenders;
   for (const std::string& text : texts) {
     contenders.push_back(contender_of(text));
   }
@@ -156,15 +156,15 @@ void bench_config_of(const RunConfig& config, const BenchArgs& args, Output& out
   at::set_num_threads(1);
   PlainStep plain(config);
   const RuleSubject subject = subject_of(config, plain);
-  std::vector<Contender> contenders = contenders_of(args);
-  Contender bsp = contender_of("bsp");
+  std::vector<OverheadContender> contenders = contenders_of(args);
+  OverheadContender bsp = contender_of("bsp");
   std::vector<double> plain_s;
   std::vector<double> passes_s;
   for (int repeat = 0; repeat < args.repeats; ++repeat) {
     plain_s.push_back(plain.measure());
     passes_s.push_back(pass_s(subject));
     bsp.runs.push_back(measure_rule(subject, bsp.rule, bsp.options));
-    for (Contender& contender : contenders) {
+    for (OverheadContender& contender : contenders) {
       output.progress(fmt::format("{}: run {} of {}", contender.text, repeat + 1, args.repeats));
       contender.runs.push_back(measure_rule(subject, contender.rule, contender.options));
     }
@@ -183,7 +183,7 @@ void bench_config_of(const RunConfig& config, const BenchArgs& args, Output& out
   TextTable table({"rule", "own", "of a step", "vs bsp", "ns/parameter", "update", "server",
                    "passes", "moved", "lower bound", "own / bound"});
   Value list = Value::list();
-  for (const Contender& contender : contenders) {
+  for (const OverheadContender& contender : contenders) {
     const RuleCosts& counts = contender.runs.front();
     const double own_s = contender.own_s();
     const double bound_s = least_s(counts, one_pass_s);

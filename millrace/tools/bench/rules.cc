@@ -21,7 +21,7 @@ namespace {
 
 // "server-bounded:staleness=15,lr=0.02,train.momentum=0.5": a rule, options of it, a learning rate
 // for it, and any other keys with their tables.
-struct Contender {
+struct RuleContender {
   std::string text;
   std::string rule;
   std::vector<std::string> settings{};  // "rule.staleness=15"
@@ -32,8 +32,8 @@ struct Contender {
   std::vector<int> diverged_seeds{};  // these runs have no other result
 };
 
-Contender contender_of(const std::string& text) {
-  Contender contender{.text = text, .rule = text.substr(0, text.find(':'))};
+RuleContender rule_contender(const std::string& text) {
+  RuleContender contender{.text = text, .rule = text.substr(0, text.find(':'))};
   find_rule(contender.rule);
   if (const std::size_t colon = text.find(':'); colon != std::string::npos) {
     for (const std::string& option : split(text.substr(colon + 1), ',')) {
@@ -45,20 +45,20 @@ Contender contender_of(const std::string& text) {
   return contender;
 }
 
-std::vector<Contender> contenders_of(const BenchArgs& args) {
-  std::vector<Contender> contenders;
+std::vector<RuleContender> rule_contenders(const BenchArgs& args) {
+  std::vector<RuleContender> contenders;
   for (const std::string& text : args.rules) {
-    contenders.push_back(contender_of(text));
+    contenders.push_back(rule_contender(text));
   }
   for (const RuleEntry& entry : rules()) {
     if (args.rules.empty()) {
-      contenders.push_back(contender_of(entry.name));
+      contenders.push_back(rule_contender(entry.name));
     }
   }
   return contenders;
 }
 
-RunConfig config_of(const BenchArgs& args, const Contender& contender, int seed) {
+RunConfig config_of(const BenchArgs& args, const RuleContender& contender, int seed) {
   std::vector<std::string> set = args.set;
   set.push_back("parallel.rule=" + contender.rule);
   set.push_back("train.seed=" + std::to_string(seed));
@@ -111,7 +111,7 @@ double predict_run_s(const ResolvedRun& job) {
 }
 
 // Trains and evaluates one run.
-void run(const ResolvedRun& job, Contender& contender) {
+void run(const ResolvedRun& job, RuleContender& contender) {
   const RunConfig& config = job.config;
   const SampleOrder order(job.data().train->size(), config.train.batch, config.train.seed,
                           config.train.drop_last);
@@ -156,7 +156,7 @@ double median_of(const std::vector<StageTimes>& times, double StageTimes::*part)
 }
 
 // Adds the seeds that diverged to the contender's row, and returns a line about them, if any.
-std::string report_divergence(const Contender& contender, Value& row) {
+std::string report_divergence(const RuleContender& contender, Value& row) {
   row.set("diverged_seeds", value_list(contender.diverged_seeds));
   return contender.diverged_seeds.empty()
              ? ""
@@ -171,11 +171,11 @@ void bench_rules(const BenchArgs& args, Output& output, Value& answer) {
     throw Error(ErrorCode::kInvalidArgument,
                 "bench rules needs a configuration: millrace bench rules RUN.toml");
   }
-  std::vector<Contender> contenders = contenders_of(args);
+  std::vector<RuleContender> contenders = rule_contenders(args);
   const PrepareOptions options{.cache_dir = default_cache_dir(),
                                .callback = print_progress(output)};
   for (int seed = 1; seed <= args.repeats; ++seed) {
-    for (Contender& contender : contenders) {
+    for (RuleContender& contender : contenders) {
       output.progress(fmt::format("{}: run {} of {}", contender.text, seed, args.repeats));
       ResolvedRun job = prepare(config_of(args, contender, seed), options);
       try {
@@ -193,13 +193,13 @@ void bench_rules(const BenchArgs& args, Output& output, Value& answer) {
   }
   output.end_progress();
 
-  const Contender& first = contenders.front();
+  const RuleContender& first = contenders.front();
   const int64_t steps = total_steps(first.job.config.train, steps_per_epoch(first.job));
   TextTable table({"rule", "accuracy", "spread", "trained in", "predicted", "difference",
                    "per step:", "compute", "communicate", "synchronise", "wait", "update"});
   Value& rows = answer.set("rules", Value::list());
   std::string divergences;
-  for (const Contender& contender : contenders) {
+  for (const RuleContender& contender : contenders) {
     Value row = Value::map();
     row.set("rule", Value::of(contender.text));
     divergences += report_divergence(contender, row);

@@ -11,12 +11,12 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/text.h"
-#include "millrace/cli/torch/commands.h"
 #include "millrace/comm/launch/gpu_defaults.h"
 #include "millrace/comm/launch/stop_signal.h"
 #include "millrace/planning/config/parse.h"
 #include "millrace/planning/config/run_candidates.h"
 #include "millrace/tools/bench/curve_trainer.h"
+#include "millrace/tools/commands/commands.h"
 
 namespace millrace::cli {
 namespace {

@@ -11,7 +11,6 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/text.h"
 #include "millrace/base/value_list.h"
-#include "millrace/cli/torch/commands.h"
 #include "millrace/comm/launch/find_world.h"
 #include "millrace/core/report/progress.h"
 #include "millrace/model/device.h"
@@ -19,6 +18,7 @@
 #include "millrace/planning/config/parse.h"
 #include "millrace/planning/config/process_workers.h"
 #include "millrace/runtime/train/membership.h"
+#include "millrace/tools/commands/commands.h"
 
 namespace millrace::cli {
 namespace {
@@ -31,9 +31,6 @@ constexpr std::array<Part, 4> kParts = {{{"weight", &MemoryUse::weight_bytes},
                                          {"gradient", &MemoryUse::gradient_bytes},
                                          {"optimizer", &MemoryUse::optimizer_bytes},
                                          {"stash", &MemoryUse::stash_bytes}}};
-
-// JSON has no infinity or NaN.
-Value finite_or_null(double number) { return std::isfinite(number) ? Value::of(number) : Value(); }
 
 Value codec_losses_value(const CodecLosses& losses) {
   const auto list = [](const std::vector<double>& numbers) {
@@ -181,7 +178,8 @@ bool join_and_verify(const VerifyArgs& args, int num_processes, Membership& memb
 
 }  // namespace
 
-int run_verify(const VerifyArgs& args, Output& output) {
+int run_verify_command(const Options& options, Output& output) {
+  const VerifyArgs& args = options.verify;
   const WorldPlace place = find_world({.engine = args.launch.backend}, std::getenv);
   if (place.process != 0) {
     output.silence();

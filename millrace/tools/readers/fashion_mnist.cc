@@ -14,9 +14,9 @@
 #include <filesystem>
 
 #include "millrace/data/dataset.h"
+#include "millrace/data/fingerprint.h"
 #include "millrace/tools/readers/internal/crop_mirror.h"
 #include "millrace/tools/readers/internal/data_path.h"
-#include "millrace/data/fingerprint.h"
 #include "millrace/tools/readers/internal/idx.h"
 #include "millrace/tools/readers/internal/image_preprocessor.h"
 

@@ -9,8 +9,8 @@
 #include <utility>
 
 #include "millrace/data/dataset.h"
-#include "millrace/tools/readers/internal/crop_mirror.h"
 #include "millrace/data/fingerprint.h"
+#include "millrace/tools/readers/internal/crop_mirror.h"
 #include "millrace/tools/readers/internal/image_preprocessor.h"
 #include "millrace/tools/readers/internal/image_sets.h"
 

@@ -9,8 +9,8 @@
 
 #include "millrace/base/safetensors_header.h"
 #include "millrace/data/dataset.h"
-#include "millrace/tools/readers/internal/data_path.h"
 #include "millrace/data/fingerprint.h"
+#include "millrace/tools/readers/internal/data_path.h"
 #include "millrace/tools/readers/internal/mapped_file.h"
 
 namespace millrace {

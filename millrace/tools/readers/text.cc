@@ -16,8 +16,8 @@
 
 #include "millrace/base/file_format.h"
 #include "millrace/data/dataset.h"
-#include "millrace/tools/readers/internal/data_path.h"
 #include "millrace/data/fingerprint.h"
+#include "millrace/tools/readers/internal/data_path.h"
 #include "millrace/tools/readers/internal/mapped_file.h"
 
 namespace millrace {

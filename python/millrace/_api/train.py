@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from .._errors import Error, invalid, native_error
-from .._launch.processes import cpus_for_children, set_cpus
+from .._launch.cpus import cpus_for_children, set_cpus
 from .._system import installation
 from .._system.signals import on_stop_signal
 

@@ -5,7 +5,7 @@ docs/formats.md describes plans, and docs/keys.md the configuration. The convert
 
 from typing import TypedDict
 
-Place = tuple[int, int, int, int, str, str, int, str]  # of a process; see python/native/arguments.h
+Place = tuple[int, int, int, int, str, str, int, str]  # of a process; see millrace/api/script_trainer.h
 
 
 class PlanStage(TypedDict, total=False):

@@ -94,18 +94,6 @@ def _page_offsets(tensors: Sequence[Tensor]) -> tuple[list[int], int]:
     return offsets, total
 
 
-def resolve(tensors: Mapping[str, Portable]) -> dict[str, Tensor]:
-    """Maps the files in this process."""
-    stored, file_of = functools.cache(_native.map_weights), functools.cache(_native.MappedFile)
-
-    def mapped(each: Portable) -> Tensor:
-        if isinstance(each, ReadOnlyBytes):
-            return file_of(each.path).bytes(each.offset, list(each.shape))
-        return stored(each.path)[each.key] if isinstance(each, InFile) else each
-
-    return {name: mapped(each) for name, each in tensors.items()}
-
-
 def read_only_bytes(chunks: Iterable[Tensor], shape: Sequence[int]) -> Tensor:
     """Joins uint8 tensors in a read-only mapping of a temporary file, of which nothing is resident yet."""
     with temporary_file(math.prod(shape)) as path:

@@ -11,10 +11,9 @@ from .. import _native
 from .._convert import Conversion
 from .._errors import Error, is_process_loss
 from .._formats.documents import RunConfig
-from .._launch.processes import LocalProcesses
 from .._reports.events import Event, Listener
 from .data.data import Stream
-from .follower import NoStream, TrainerFollower
+from .local_workers import LocalWorkers
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -32,8 +31,8 @@ class Engine:
         # Both are set by ResumePoint, the second once a launcher's processes have met.
         self.resume = ""
         self.world: _native.LaunchedWorld | None = None
-        self._others = LocalProcesses(processes, TrainerFollower) if processes > 1 and not launched else None
-        self._float32_mode: list[int] = []  # as last sent to the followers
+        self._others = LocalWorkers(processes) if processes > 1 and not launched else None
+        self._float32_mode: list[int] = []  # as last sent to the workers
         self._native: _native.Trainer | None = None
         self._tensors: dict[str, Tensor] = {}
         self.shared_error: Error | None = None  # the last one that all processes have raised
@@ -77,12 +76,12 @@ class Engine:
         settings, training, example = self._model
         manifest, rest = json.dumps(training.manifest), (example, state, run_dir, resume, self.backend)
         place = (
-            self.world if self._others is None else self._others.invite(self.backend, self.restarts, cause)
+            self.world if self._others is None else self._others.place(self.backend, self.restarts, cause)
         )
         self._native = _native.Trainer(settings, manifest, self._tensors, *rest, place, self._listener)
         if self._others is not None:
             tensors = training.weights.portable(self._tensors)
-            self._send(TrainerFollower.start, settings, manifest, tensors, *map(_portable, rest))
+            self._send("start", settings, manifest, tensors, *rest, place)
 
     def replace(
         self, config: RunConfig, training: Conversion, example: list[Tensor], state: dict[str, Tensor]
@@ -97,7 +96,7 @@ class Engine:
     def start_external(self, config: RunConfig, name: str) -> None:
         """Starts or continues the run in this process alone, with steps that the listener makes."""
         self._tensors, self._model, self._graphs = {}, None, {}
-        self._send(TrainerFollower.repeat, "close")
+        self._send("close")
         others, self._others, self.processes = self._others, None, 1
         try:
             if self.running:
@@ -121,7 +120,7 @@ class Engine:
             return
         self.native.set_graphs(manifest, conversion.tensors)
         if self._others is not None and not self.in_call:
-            self._send(TrainerFollower.set_graphs, manifest, conversion.weights.portable(added))
+            self._send("set_graphs", manifest, conversion.weights.portable(added))
 
     def call(self, method: NativeMethod[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
         """Calls a method of ``_native.Trainer`` in every process, and returns this one's result."""
@@ -159,7 +158,7 @@ class Engine:
         self.restarts += 1
         self._others.kill(range(self.processes))
         self._others.stop()
-        self._others, self._float32_mode = LocalProcesses(self.processes, TrainerFollower), []
+        self._others, self._float32_mode = LocalWorkers(self.processes), []
         self._create({}, str(self._listener.run_dir), "auto", cause)
         self._call_once(_native.Trainer.steps_done)
         self._call_once(_native.Trainer.use_own_update, self._has_own_update)
@@ -172,11 +171,12 @@ class Engine:
                 result = method(self.native, *args, **kwargs)
             return result
         with self._listener.native_call():
-            if self._others is not None:  # they receive a state through the backend
-                sent = [{}] if method is _native.Trainer.load_state else list(map(_portable, args))
+            if self._others is not None:  # they receive a state and a stream's rows through the backend
+                own = () if method is _native.Trainer.load_state else args
+                sent: list[object] = ["stream" if isinstance(each, Stream) else each for each in own]
                 if method is _native.Trainer.replace_model and self._model is not None:
                     sent[2] = self._model[1].weights.portable(self._tensors)
-                self._send(TrainerFollower.repeat, method.__name__, *sent)
+                self._send(method.__name__, *sent)
             self._caller = threading.get_ident()
             try:
                 result = method(self.native, *args, **kwargs)
@@ -188,15 +188,13 @@ class Engine:
                 self._caller = None
         return result
 
-    def _send(
-        self, command: Callable[Concatenate[TrainerFollower, P], None], *args: P.args, **kwargs: P.kwargs
-    ) -> None:
+    def _send(self, call: str, *arguments: object) -> None:
         if self._others is not None and self.running:
             try:
                 if (mode := _native.float32_mode()) != self._float32_mode:
-                    self._others.send(TrainerFollower.set_float32_mode, mode)
+                    self._others.send("set_float32_mode", mode)
                     self._float32_mode = mode
-                self._others.send(command, *args, **kwargs)
+                self._others.send(call, *arguments)
             except Error as error:
                 self.native.abort(error.message)
                 raise
@@ -219,10 +217,3 @@ class Engine:
             others, self._others = self._others, None
             if others is not None:
                 others.stop()
-
-
-def _portable(argument: object) -> object:
-    """Returns what the followers get in place of a native call's argument."""
-    if isinstance(argument, list):  # pickling a view would send all of its storage
-        return [item.detach().to("cpu", copy=True) if isinstance(item, Tensor) else item for item in argument]
-    return NoStream() if isinstance(argument, Stream) else argument

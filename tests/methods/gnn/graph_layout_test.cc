@@ -6,6 +6,7 @@
 #include <vector>
 
 #include "millrace/base/error.h"
+#include "millrace/methods/gnn/graph_options.h"
 
 namespace millrace {
 namespace {
@@ -15,9 +16,9 @@ using Layouts = std::vector<GraphLayout>;
 TEST(GraphLayouts, UseAllWorkersUnlessKeysSayOtherwise) {
   ParallelConfig parallel;
   parallel.workers = 6;
-  parallel.graph = GraphMethod::kPipeGcn;
+  set_graph_method(parallel, GraphMethod::kPipeGcn);
   EXPECT_EQ(graph_layouts(parallel, 16), (Layouts{{1, 6}}));
-  parallel.graph = GraphMethod::kGnnPipe;
+  set_graph_method(parallel, GraphMethod::kGnnPipe);
   EXPECT_EQ(graph_layouts(parallel, 16), (Layouts{{6, 1}}));
   EXPECT_EQ(graph_layouts(parallel, 3), (Layouts{{3, 2}}));
   parallel.replicas = {3};
@@ -31,7 +32,7 @@ TEST(GraphLayouts, UseAllWorkersUnlessKeysSayOtherwise) {
 TEST(GraphLayouts, AutoOffersFewerPartitionsToo) {
   ParallelConfig parallel;
   parallel.workers = 6;
-  parallel.graph = GraphMethod::kPartition;
+  set_graph_method(parallel, GraphMethod::kPartition);
   parallel.plan = "auto";
   EXPECT_EQ(graph_layouts(parallel, 3), (Layouts{{1, 1}, {1, 2}, {1, 4}, {1, 6}}));
 }
@@ -48,13 +49,13 @@ TEST(GraphLayouts, GroupsAreBalancedByTimeAndThePlanReadsBack) {
   make_chain(profile);
   RunConfig config;
   config.parallel.workers = 6;
-  config.parallel.graph = GraphMethod::kGnnPipe;
-  config.graph.shuffle_chunks = false;
+  set_graph_method(config.parallel, GraphMethod::kGnnPipe);
+  graph_options_of(config).shuffle_chunks = false;
   const Plan plan = graph_layout_plan(config, {3, 2}, stages, profile);
   EXPECT_EQ(describe(plan),
             "conv1 -> ranks 0, 1 | conv2..conv4 -> ranks 2, 3 | conv5..conv6 -> ranks 4, 5");
   EXPECT_EQ(plan.num_stages(), 6);
-  EXPECT_FALSE(plan.graph.shuffle_chunks);
+  EXPECT_FALSE(graph_plan_of(plan).shuffle_chunks);
   EXPECT_EQ(plan_from(Document{"plan.json", to_value(plan)}), plan);
 }
 

@@ -4,6 +4,7 @@
 
 #include <algorithm>
 
+#include "millrace/methods/gnn/graph_plan.h"
 #include "tests/methods/gnn/graph_testing.h"
 #include "tests/planning/sim/sim_testing.h"
 

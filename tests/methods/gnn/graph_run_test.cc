@@ -6,6 +6,7 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/methods/gnn/graph_options.h"
 #include "millrace/planning/config/load.h"
 #include "millrace/planning/config/parse.h"
 #include "tests/planning/config/config_testing.h"
@@ -26,7 +27,7 @@ RunConfig graph_config_with(const std::vector<std::string>& settings) {
 
 TEST(GraphRun, AGraphModelImpliesPartitionAndItsPapersRecipe) {
   const RunConfig config = graph_config_with({});
-  EXPECT_EQ(config.parallel.graph, GraphMethod::kPartition);
+  EXPECT_EQ(graph_method_of(config.parallel), GraphMethod::kPartition);
   EXPECT_EQ(config.parallel.schedule, kGraphSchedule);
   EXPECT_EQ(config.train.optimizer, "adam");
   EXPECT_EQ(config.train.lr, 0.01);

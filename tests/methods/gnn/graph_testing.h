@@ -3,6 +3,7 @@
 
 #include <vector>
 
+#include "millrace/methods/gnn/graph_plan.h"
 #include "millrace/planning/schedule/lower.h"
 #include "millrace/planning/schedule/registry.h"
 
@@ -13,7 +14,7 @@ inline Plan full_graph_plan(GraphMethod method, const std::vector<int>& groups, 
                             int chunks = 1) {
   Plan plan;
   plan.schedule = kGraphSchedule;
-  plan.graph.method = method;
+  set_graph_plan(plan, {.method = method});
   plan.microbatches = chunks;
   plan.workers = 0;
   for (const int size : groups) {

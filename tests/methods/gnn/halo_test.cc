@@ -6,6 +6,7 @@
 #include <string>
 
 #include "millrace/base/error.h"
+#include "millrace/methods/gnn/graph_plan.h"
 #include "millrace/planning/schedule/validate.h"
 #include "tests/methods/gnn/graph_testing.h"
 

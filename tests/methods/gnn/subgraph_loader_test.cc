@@ -7,6 +7,7 @@
 #include <limits>
 
 #include "millrace/methods/gnn/communities.h"
+#include "millrace/methods/gnn/graph_options.h"
 #include "millrace/methods/gnn/sampling/placement.h"
 #include "tests/methods/gnn/graph_checks.h"
 

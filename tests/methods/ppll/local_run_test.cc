@@ -1,5 +1,6 @@
 #include <gmock/gmock.h>
 
+#include "millrace/methods/ppll/local_config.h"
 #include "millrace/planning/config/load.h"
 #include "millrace/planning/config/parse.h"
 #include "tests/base/caught.h"
@@ -17,9 +18,9 @@ TEST(LocalRun, ItsKeysAreWrittenAndReadBack) {
   const RunConfig config =
       read_run_config(kPpllExample, {"train.local.queue_depth=3", "train.local.classes=10"});
   const LocalConfig expected{.after = {"relu3"}, .classes = 10, .queue_depth = 3};
-  EXPECT_TRUE(config.train.local == expected);
+  EXPECT_TRUE(local_config_of(config.train) == expected);
   const Document written{"config.toml", to_value(config)};
-  EXPECT_TRUE(run_config_from(written, WorkloadSource::kConfig).train.local == expected);
+  EXPECT_TRUE(local_config_of(run_config_from(written, WorkloadSource::kConfig).train) == expected);
   EXPECT_EQ(checked_config(config, WorkloadSource::kConfig).parallel, config.parallel);
 }
 
@@ -47,8 +48,9 @@ TEST(LocalRun, RejectsWhatPpllCannotRunAtItsKey) {
 TEST(LocalRun, ItsKeysMatchTheParser) {
   for (const RunKey& key : keys_with_prefix("train.local.")) {
     expect_key_matches_parser(key, "[train.local]", [](RunConfig& config) {
-      std::optional<int>& depth = config.train.local->queue_depth;
-      depth = depth.value_or(kDefaultQueueDepth);
+      LocalConfig local = local_config_of(config.train).value();
+      local.queue_depth = local.queue_depth.value_or(kDefaultQueueDepth);
+      set_local_config(config.train, local);
     });
   }
 }

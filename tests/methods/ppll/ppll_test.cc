@@ -1,5 +1,6 @@
 #include <gmock/gmock.h>
 
+#include "millrace/methods/ppll/local_config.h"
 #include "millrace/planning/schedule/lower.h"
 #include "millrace/planning/schedule/registry.h"
 #include "millrace/planning/schedule/validate.h"
@@ -22,7 +23,7 @@ TEST(PpllSchedule, IsValidAndFillsEachQueueToItsDepth) {
     for (const int depth : {1, 2, kQueueDepthLimit}) {
       const Schedule schedule = make_schedule("ppll", {.num_ranks = ranks});
       Plan plan = plan_of_positions(schedule);
-      plan.queue_depth = depth;
+      set_queue_depth(plan, depth);
       validate(schedule, plan, chain_links(ranks));
       const LoweredSchedule lowered = lower(schedule, plan, 20);
       EXPECT_TRUE(find_faults(lowered).empty());
@@ -46,7 +47,7 @@ TEST(PpllSchedule, SteadyStateEqualsFullLowering) {
     for (const int depth : {1, 2, kQueueDepthLimit}) {
       const Schedule schedule = make_schedule(kPpllSchedule, {.num_ranks = ranks});
       Plan plan = plan_of_positions(schedule);
-      plan.queue_depth = depth;
+      set_queue_depth(plan, depth);
       testing::expect_same_as_full(schedule, plan);
     }
   }
@@ -56,7 +57,7 @@ TEST(PpllSchedule, ItsPlannerGivesEachStageWholeBlocks) {
   ASSERT_TRUE(schedule_has_planner("ppll"));
   RunConfig config;
   config.parallel.workers = 2;
-  config.train.local = LocalConfig{.queue_depth = 3};
+  set_local_config(config.train, LocalConfig{.queue_depth = 3});
   const ScheduleBuiltin& builtin = *find_schedule("ppll").builtin;
   EXPECT_TRUE(builtin.needs_own_plan);
   const LayerBlocks blocks = {{"a"}, {"b", "c", "d"}, {"e"}};
@@ -64,7 +65,7 @@ TEST(PpllSchedule, ItsPlannerGivesEachStageWholeBlocks) {
   ASSERT_EQ(plan.num_stages(), 2);
   EXPECT_THAT(plan.stages[0].layers, ::testing::ElementsAre("a", "b", "c", "d"));
   EXPECT_THAT(plan.stages[1].layers, ::testing::ElementsAre("e"));
-  EXPECT_EQ(plan.queue_depth, 3);
+  EXPECT_EQ(queue_depth_of(plan), 3);
   config.parallel.workers = 5;
   EXPECT_EQ(builtin.planner(config, blocks).num_stages(), 3);
 }

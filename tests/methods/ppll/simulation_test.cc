@@ -3,6 +3,7 @@
 #include <numeric>
 #include <vector>
 
+#include "millrace/methods/ppll/local_config.h"
 #include "tests/planning/sim/sim_testing.h"
 
 namespace millrace {

@@ -3,12 +3,13 @@
 
 #include <gtest/gtest.h>
 
+#include <any>
 #include <memory>
 #include <string>
 #include <vector>
 
 #include "millrace/base/text.h"
-#include "millrace/methods/gnn/block.h"
+#include "millrace/model/stage.h"
 #include "millrace/planning/config/load.h"
 #include "millrace/runtime/train/workload.h"
 
@@ -29,12 +30,36 @@ inline RunConfig with_listed_options(const std::string& toml, const std::string&
 
 inline Batch two_samples_of(const Dataset& data) {
   const std::vector<int64_t> indices = {0, 1};
-  Batch batch = data.get(indices.data(), 2, at::kFloat);
-  if (data.graph() != nullptr) {
-    const gnn::Adjacency edge{{0, 1, 2}, {1, 0}};
-    batch.blocks = {std::make_shared<gnn::Block>(gnn::Block{{0, 1}, {1, 1}, edge, edge})};
-  }
-  return batch;
+  return data.get(indices.data(), 2, at::kFloat);
+}
+
+// Of a training pass on two samples.
+inline at::Tensor first_gradient_of(const RunConfig& config, const std::any& method_data) {
+  const Workload workload = load_workload(config);
+  const Stage stage(workload.model, 0, static_cast<int>(workload.model.layers.size()));
+  at::Tensor weights = stage.new_flat();
+  stage.initialize(weights, 1);
+  weights.add_(1e-3);  // layers that start at zero would hide the others
+  const Batch batch = two_samples_of(*workload.data.train);
+  Tensors inputs(stage.inputs().size());
+  stage.set_data(batch, inputs);
+  const Tensors buffers = stage.new_buffers();
+  Stash stash;
+  LossSums sums;
+  stage.forward({.buffers = buffers, .method_data = method_data}, inputs, stage.views(weights),
+                batch.target, stash, sums);
+  at::Tensor gradient = stage.new_flat();
+  stage.backward(stash, stage.views(weights), {}, stage.views(gradient));
+  return gradient;
+}
+
+inline void expect_listed_model_defaults(const ModelEntry& entry, const std::string& keys,
+                                         const std::any& method_data = {}) {
+  const std::string toml = "model.name = '" + entry.name + "'\n" + keys;
+  const at::Tensor gradient = first_gradient_of(with_listed_options(toml), method_data);
+  EXPECT_TRUE(gradient.any().item<bool>()) << entry.name;
+  const RunConfig stated = with_listed_options(toml, "model", entry.options);
+  EXPECT_TRUE(gradient.equal(first_gradient_of(stated, method_data))) << entry.name;
 }
 
 inline void expect_listed_data_defaults(const std::string& name, const std::string& path = "") {

@@ -11,46 +11,20 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/scratch_folder.h"
-#include "millrace/model/stage.h"
 #include "millrace/runtime/train/workload.h"
 
 namespace millrace {
 namespace {
 
-// Of a training pass on two samples.
-at::Tensor first_gradient_of(const RunConfig& config) {
-  const Workload workload = load_workload(config);
-  const Stage stage(workload.model, 0, static_cast<int>(workload.model.layers.size()));
-  at::Tensor weights = stage.new_flat();
-  stage.initialize(weights, 1);
-  weights.add_(1e-3);  // layers that start at zero would hide the others
-  const Batch batch = two_samples_of(*workload.data.train);
-  Tensors inputs(stage.inputs().size());
-  stage.set_data(batch, inputs);
-  const Tensors buffers = stage.new_buffers();
-  Stash stash;
-  LossSums sums;
-  stage.forward({.buffers = buffers, .blocks = batch.blocks}, inputs, stage.views(weights),
-                batch.target, stash, sums);
-  at::Tensor gradient = stage.new_flat();
-  stage.backward(stash, stage.views(weights), {}, stage.views(gradient));
-  return gradient;
-}
-
-void expect_listed_model_defaults(const ModelEntry& entry, const std::string& more_keys = "") {
+void expect_defaults_on_fitting_data(const ModelEntry& entry, const std::string& more_keys = "") {
   std::string data = "name = 'synthetic', samples = 64";
-  if (entry.text.ends_with("node classification")) {
-    data = "name = 'communities'";
-  } else if (entry.text.find("sequences of tokens") != std::string::npos) {
+  if (entry.text.find("sequences of tokens") != std::string::npos) {
     data = "name = 'text', path = 'CMakeLists.txt', length = 8";
   } else if (entry.name == "vlm") {
     data = "name = 'captioned-images', images = 'synthetic'";
   }
-  const std::string toml = "data = {" + data + "}\nmodel.name = '" + entry.name + "'\n" + more_keys;
-  const at::Tensor gradient = first_gradient_of(with_listed_options(toml));
-  EXPECT_TRUE(gradient.any().item<bool>()) << entry.name;
-  EXPECT_TRUE(gradient.equal(first_gradient_of(with_listed_options(toml, "model", entry.options))))
-      << entry.name;
+  expect_listed_model_defaults(entry, "data = {" + data + "}
+" + more_keys);
 }
 
 void write_grey_ramp(const std::string& path, unsigned char first) {
@@ -65,14 +39,16 @@ void write_grey_ramp(const std::string& path, unsigned char first) {
 
 TEST(ListedDefaults, OfModels) {
   for (const ModelEntry& entry : models()) {
-    expect_listed_model_defaults(entry);
+    if (!entry.text.ends_with("node classification")) {  // their method tests those
+      expect_defaults_on_fitting_data(entry);
+    }
   }
-  expect_listed_model_defaults(find_model("lenet"), "model.loss = 'focal'");
+  expect_defaults_on_fitting_data(find_model("lenet"), "model.loss = 'focal'");
 }
 
 TEST(ListedDefaults, FocalGammaMayBeAFraction) {
-  expect_listed_model_defaults(find_model("lenet"),
-                               "model.loss = 'focal'\nmodel.focal_gamma = 0.5");
+  expect_defaults_on_fitting_data(find_model("lenet"),
+                                  "model.loss = 'focal'\nmodel.focal_gamma = 0.5");
 }
 
 TEST(ListedDefaults, OfGeneratedData) { expect_listed_data_defaults("synthetic"); }

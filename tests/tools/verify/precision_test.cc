@@ -5,8 +5,8 @@
 #include <cmath>
 #include <vector>
 
-#include "millrace/planning/schedule/split.h"
 #include "millrace/cli/torch/self_test_models.h"
+#include "millrace/planning/schedule/split.h"
 #include "tests/runtime/train/train_testing.h"
 #include "tests/support/torch/tiny.h"
 

@@ -1,9 +1,8 @@
-#include "millrace/cli/torch/self_test_checks.h"
-
 #include <gmock/gmock.h>
 
 #include <string>
 
+#include "millrace/cli/torch/self_test_checks.h"
 #include "tests/support/test_device.h"
 
 namespace millrace {

@@ -4,12 +4,14 @@
 // [0, 1] an image is (1 - t) image + t noise, and the model predicts the velocity, noise - image.
 #pragma once
 
+#include <any>
 #include <cstdint>
 #include <memory>
 #include <vector>
 
 #include "millrace/base/random.h"
 #include "millrace/model/loss.h"
+#include "millrace/model/model.h"
 
 namespace millrace {
 
@@ -45,6 +47,11 @@ struct Diffusion {
   at::Tensor conditioned(const at::Tensor& noisy, const at::Tensor& times,
                          const at::Tensor& labels) const;
 };
+
+// Null unless the model is trained on noised images.
+inline const Diffusion* diffusion_of(const Model& model) {
+  return std::any_cast<Diffusion>(&model.method_data);
+}
 
 // The mean squared error of a sample's velocity. It counts no predictions, so there is no accuracy.
 std::unique_ptr<Loss> velocity_loss();

@@ -82,7 +82,7 @@ Model dit(ModelRequest& request) {
   model.append(layer_norm("norm", width));
   model.append(linear("projection", width, diffusion.token_elements()));
   internal::check_parameter_count(model, request.options);
-  model.diffusion = std::make_shared<const Diffusion>(std::move(diffusion));
+  model.method_data = std::move(diffusion);
   return model;
 }
 

@@ -1,6 +1,7 @@
 // A diffusion model trains on noised images.
 #include <utility>
 
+#include "millrace/methods/diffusion/torch/diffusion.h"
 #include "millrace/methods/diffusion/torch/noised_images.h"
 #include "millrace/runtime/train/prepare/hooks.h"
 
@@ -8,9 +9,9 @@ namespace millrace {
 namespace {
 
 void noise_workload(Workload& workload, const RunConfig& config) {
-  if (workload.model.diffusion != nullptr) {
+  if (diffusion_of(workload.model) != nullptr) {
     workload.data =
-        with_noise(std::move(workload.data), *workload.model.diffusion, config.train.seed);
+        with_noise(std::move(workload.data), *diffusion_of(workload.model), config.train.seed);
   }
 }
 

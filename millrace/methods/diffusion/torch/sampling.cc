@@ -9,6 +9,7 @@
 
 #include "millrace/base/clock.h"
 #include "millrace/comm/world_collectives.h"
+#include "millrace/methods/diffusion/torch/diffusion.h"
 #include "millrace/methods/diffusion/torch/internal/sampling_rank.h"
 #include "millrace/methods/diffusion/torch/patch_schedule.h"
 #include "millrace/runtime/stage/team.h"
@@ -66,7 +67,7 @@ at::Tensor starting_noise(const Model& model, const SamplingOptions& options) {
   const RandomKey key = RandomKey(options.seed).with("sampling noise");
   Tensors images;
   for (int64_t i = 0; i < options.images; ++i) {
-    images.push_back(model.diffusion->noise(key.with(static_cast<uint64_t>(i))));
+    images.push_back(diffusion_of(model)->noise(key.with(static_cast<uint64_t>(i))));
   }
   return at::stack(images).to(model.dtype());
 }
@@ -90,13 +91,13 @@ std::vector<SamplingUsage> exchange_usage(const std::map<int, SamplingRank>& loc
 
 SampledImages sample_images(const Model& model, const ParameterReader& read, World& world,
                             const SamplingOptions& options) {
-  if (model.diffusion == nullptr) {
+  if (diffusion_of(model) == nullptr) {
     throw Error(ErrorCode::kUnsupported,
                 fmt::format("the model \"{}\" is no diffusion model; train one with model.name = "
                             "\"dit\", as examples/dit.toml does",
                             model.name));
   }
-  const Diffusion& diffusion = *model.diffusion;
+  const Diffusion& diffusion = *diffusion_of(model);
   const SamplingMethod method = checked_method(diffusion, options, world.num_ranks());
   const at::Tensor noise = starting_noise(model, options);
   SampledImages result{

@@ -7,6 +7,7 @@
 #include "millrace/methods/gnn/torch/commands/numbered_nodes.h"
 #include "millrace/methods/gnn/torch/data/graph_batch.h"
 #include "millrace/methods/gnn/torch/data/graph_dataset.h"
+#include "millrace/methods/gnn/torch/method_data.h"
 #include "millrace/runtime/train/indexed_input.h"
 
 namespace millrace {
@@ -24,16 +25,16 @@ at::Tensor checked_dataset_nodes(const Dataset& train, const Tensors& inputs) {
 }
 
 const gnn::Graph& graph_of_saved_run(const Dataset& train) {
-  if (train.graph() == nullptr) {
+  if (gnn::graph_of(train) == nullptr) {
     throw Error(ErrorCode::kInvalidArgument,
                 "this run's model needs a graph; restore the dataset that it was trained on")
         .at_key("data");
   }
-  return *train.graph();
+  return *gnn::graph_of(train);
 }
 
 void check_test_nodes(const Dataset& train, const std::string& run_dir) {
-  if (train.graph() != nullptr && train.graph()->test.empty()) {
+  if (gnn::graph_of(train) != nullptr && gnn::graph_of(train)->test.empty()) {
     throw Error(ErrorCode::kUnsupported, "this run's graph has no test nodes").in_file(run_dir);
   }
 }
@@ -42,7 +43,7 @@ DatasetSums evaluate_saved_nodes(CheckpointModel& saved, const Dataset& train) {
   const gnn::Graph& graph = graph_of_saved_run(train);
   const Batch batch = whole_graph_batch(graph, saved.model());
   const Tensors outputs = saved.outputs_of(batch);
-  const gnn::Block& block = *batch.blocks.front();
+  const gnn::Block& block = *gnn::blocks_of(batch).front();
   return {split_loss(graph, block, saved.model(), outputs, graph.test),
           split_loss(graph, block, saved.model(), outputs, graph.validation)};
 }

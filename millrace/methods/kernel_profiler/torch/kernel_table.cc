@@ -10,7 +10,7 @@
 namespace millrace {
 namespace {
 
-constexpr double kLeastShare = 0.005;
+constexpr double kLeastListedShare = 0.005;
 constexpr std::size_t kMostFindings = 12;
 constexpr std::size_t kMostLayers = 4;
 
@@ -58,7 +58,7 @@ std::string kernel_table(const KernelProfile& profile) {
   std::size_t folded = 0;
   double folded_s = 0;
   for (const KernelRow& row : profile.rows) {
-    if (row.self_s < kLeastShare * profile.step_s) {
+    if (row.self_s < kLeastListedShare * profile.step_s) {
       ++folded;
       folded_s += row.self_s;
     } else {

@@ -1,27 +1,23 @@
-// What [train.out_of_core] changes in profiling and in the division of the cores.
-#include <fmt/format.h>
-
-#include <string>
-
-#include "millrace/base/file.h"
+// What [train.out_of_core] changes in the model and in the division of the cores.
+#include "millrace/methods/out_of_core/emulated_devices.h"
 #include "millrace/runtime/train/prepare/hooks.h"
 
 namespace millrace {
 namespace {
 
-bool trains_out_of_core(const RunConfig& config) { return config.train.out_of_core.has_value(); }
-
-std::string out_of_core_profile_key(const RunConfig& config, const Workload& /*workload*/) {
-  if (!config.train.out_of_core) {
-    return "";
+void use_out_of_core_product(Model& model, const RunConfig& config) {
+  if (const std::optional<OutOfCoreConfig> options = out_of_core_config_of(config.train)) {
+    model.product = kernels::out_of_core_product(*options);
   }
-  const std::string text = to_json(to_value(*config.train.out_of_core), -1);
-  return fmt::format(" out of core {:08x}", crc32_of(text.data(), text.size()));
+}
+
+bool trains_out_of_core(const RunConfig& config) {
+  return out_of_core_config_of(config.train).has_value();
 }
 
 }  // namespace
 
-extern const PreparationHooks out_of_core_preparation = {.has_own_threads = trains_out_of_core,
-                                                         .profile_key = out_of_core_profile_key};
+extern const PreparationHooks out_of_core_preparation = {.adjust_model = use_out_of_core_product,
+                                                         .has_own_threads = trains_out_of_core};
 
 }  // namespace millrace

@@ -1,10 +1,9 @@
-#include "millrace/model/parareal.h"
-
 #include <fmt/format.h>
 
 #include <vector>
 
 #include "millrace/model/layers.h"
+#include "millrace/model/parareal.h"
 
 namespace millrace {
 

@@ -13,12 +13,12 @@
 #include "millrace/model/compact_tensor.h"
 #include "millrace/model/intra_op.h"
 #include "millrace/model/ir/operator_table.h"
-#include "millrace/model/kernel_settings.h"
 #include "millrace/model/kernels/compiled.h"
 #include "millrace/model/kernels/matmul.h"
 #include "millrace/model/kernels/parallel.h"
 #include "millrace/model/kernels/subnormals.h"
 #include "millrace/model/kernels/tuned.h"
+#include "millrace/model/model.h"
 #include "millrace/model/ops/cpu/product_choice.h"
 #include "millrace/model/ops/cpu/tensors.h"
 #include "millrace/model/unwritten_sums.h"
@@ -71,7 +71,7 @@ bool prefers_library(const LayerContext& context, const at::Tensor& left, const 
 // Batched products never go to a hook.
 bool can_multiply(const LayerContext& context, const at::Tensor& left, const at::Tensor& right,
                   int64_t dims, const at::Tensor* sum = nullptr) {
-  const bool has_hook = dims == 2 && find_matrix_product_hook(context) != nullptr;
+  const bool has_hook = dims == 2 && context.product != nullptr;
   return is_cpu_float(left, dims) && is_cpu_float(right, dims) && left.size(-1) == right.size(-2) &&
          (has_hook || (!prefers_library(context, left, right) && suits_own_matmul(left, right)) ||
           has_tuned_schedule(context, left, right, sum));
@@ -96,8 +96,8 @@ void apply_epilogue(const kernels::Matmul& product) {
 }
 
 void run_product(const LayerContext& context, const kernels::Matmul& product) {
-  if (const MatrixProductHook* hook = find_matrix_product_hook(context)) {
-    hook->multiply(context, {product.size, product.left, product.right, product.output});
+  if (context.product != nullptr) {
+    (*context.product)({product.size, product.left, product.right, product.output});
     apply_epilogue(product);
   } else {
     kernels::parallel_matmul(intra_op_threads(), scheduled(context, product));
@@ -172,7 +172,7 @@ void multiply_compact_into(const LayerContext& context, const at::Tensor& left,
                            const kernels::CompactMatrix& right, const ProductTerms& terms,
                            const at::Tensor& out) {
   if (left.scalar_type() == at::kFloat && kernels::has_wide_vectors() &&
-      find_matrix_product_hook(context) == nullptr) {
+      context.product == nullptr) {
     kernels::Matmul product = product_into(left, terms, out);
     product.on_matrix_unit = suits_matrix_unit(context, product.size);
     product.in_integers = multiplies_in_integers(context, right);

@@ -12,7 +12,7 @@
 namespace millrace::builtin_collectives {
 namespace {
 
-CollectiveProgram make(const CollectiveConfig& config) {
+CollectiveProgram make_asa(const CollectiveConfig& config) {
   const int count = config.num_members;
   internal::Builder builder("asa", config);
   if (count == 1) {
@@ -55,6 +55,6 @@ CollectiveProgram make(const CollectiveConfig& config) {
 
 }  // namespace
 
-const CollectiveBuiltin asa = {make};
+const CollectiveBuiltin asa = {make_asa};
 
 }  // namespace millrace::builtin_collectives

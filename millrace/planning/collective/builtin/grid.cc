@@ -94,7 +94,7 @@ std::vector<internal::Ring> rings_along(const std::vector<int>& sizes, std::size
   return rings;
 }
 
-CollectiveProgram make(const CollectiveConfig& config) {
+CollectiveProgram make_grid(const CollectiveConfig& config) {
   const std::vector<std::vector<int>> hosts = internal::members_by_host(config);
   const std::vector<int> sizes = choose_grid(config, hosts);
   std::vector<int> order;
@@ -128,6 +128,6 @@ CollectiveProgram make(const CollectiveConfig& config) {
 
 }  // namespace
 
-const CollectiveBuiltin grid = {make, offers};
+const CollectiveBuiltin grid = {make_grid, offers};
 
 }  // namespace millrace::builtin_collectives

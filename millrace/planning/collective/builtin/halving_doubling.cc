@@ -30,7 +30,7 @@ struct Held {
   std::vector<Place> blocks;  // by whom `place` was completed, once it is
 };
 
-CollectiveProgram make(const CollectiveConfig& config) {
+CollectiveProgram make_halving_doubling(const CollectiveConfig& config) {
   internal::Builder builder("halving-doubling", config);
   const Place whole = internal::all_data(config);
   int power = 1;
@@ -95,6 +95,6 @@ CollectiveProgram make(const CollectiveConfig& config) {
 
 }  // namespace
 
-const CollectiveBuiltin halving_doubling = {make};
+const CollectiveBuiltin halving_doubling = {make_halving_doubling};
 
 }  // namespace millrace::builtin_collectives

@@ -12,7 +12,7 @@
 namespace millrace::builtin_collectives {
 namespace {
 
-CollectiveProgram make(const CollectiveConfig& config) {
+CollectiveProgram make_hierarchical(const CollectiveConfig& config) {
   const std::vector<std::vector<int>> hosts = internal::members_by_host(config);
   const int num_hosts = static_cast<int>(hosts.size());
   internal::Builder builder("hierarchical", config);
@@ -51,6 +51,6 @@ CollectiveProgram make(const CollectiveConfig& config) {
 
 }  // namespace
 
-const CollectiveBuiltin hierarchical = {make};
+const CollectiveBuiltin hierarchical = {make_hierarchical};
 
 }  // namespace millrace::builtin_collectives

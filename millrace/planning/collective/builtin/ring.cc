@@ -10,7 +10,7 @@
 namespace millrace::builtin_collectives {
 namespace {
 
-CollectiveProgram make(const CollectiveConfig& config) {
+CollectiveProgram make_ring(const CollectiveConfig& config) {
   internal::Builder builder("ring", config);
   internal::Ring ring;
   ring.chunks = internal::chunks_of(internal::all_data(config), config.num_members);
@@ -31,6 +31,6 @@ CollectiveProgram make(const CollectiveConfig& config) {
 
 }  // namespace
 
-const CollectiveBuiltin ring = {make};
+const CollectiveBuiltin ring = {make_ring};
 
 }  // namespace millrace::builtin_collectives

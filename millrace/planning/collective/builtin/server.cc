@@ -9,7 +9,7 @@
 namespace millrace::builtin_collectives {
 namespace {
 
-CollectiveProgram make(const CollectiveConfig& config) {
+CollectiveProgram make_server(const CollectiveConfig& config) {
   internal::Builder builder("server", config);
   const Place whole = internal::all_data(config);
   for (int member = 1; member < config.num_members; ++member) {
@@ -26,6 +26,6 @@ CollectiveProgram make(const CollectiveConfig& config) {
 
 }  // namespace
 
-const CollectiveBuiltin server = {make};
+const CollectiveBuiltin server = {make_server};
 
 }  // namespace millrace::builtin_collectives

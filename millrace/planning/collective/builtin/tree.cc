@@ -13,7 +13,7 @@
 namespace millrace::builtin_collectives {
 namespace {
 
-CollectiveProgram make(const CollectiveConfig& config) {
+CollectiveProgram make_tree(const CollectiveConfig& config) {
   internal::Builder builder("tree", config);
   const Place whole = internal::all_data(config);
   std::vector<int> members;
@@ -34,6 +34,6 @@ CollectiveProgram make(const CollectiveConfig& config) {
 
 }  // namespace
 
-const CollectiveBuiltin tree = {make};
+const CollectiveBuiltin tree = {make_tree};
 
 }  // namespace millrace::builtin_collectives

@@ -11,6 +11,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/text.h"
+#include "millrace/planning/planner/internal/numbers.h"
 #include "millrace/planning/planner/internal/requests.h"
 #include "millrace/planning/planner/internal/search_size.h"
 #include "millrace/planning/planner/memory/fit.h"
@@ -32,8 +33,6 @@ constexpr double kMostGraphSteps = 1.2e7;
 // A pipeline of more stages is too much to simulate beside others.
 constexpr int kMostInLine = 128;
 constexpr int kMostWorkersForLines = 4096;
-
-std::size_t at(int i) { return static_cast<std::size_t>(i); }
 
 // Whether a planner or schedule has refused, which is an answer; anything else passes through.
 template <typename Make>

@@ -22,27 +22,29 @@
 namespace millrace::builtin_planners {
 namespace {
 
-Error invalid(std::string message) { return {ErrorCode::kInvalidArgument, std::move(message)}; }
+Error invalid_2bw_request(std::string message) {
+  return {ErrorCode::kInvalidArgument, std::move(message)};
+}
 
 }  // namespace
 
 Plan pipedream_2bw(const PlanRequest& request) {
   const std::string schedule = request.schedule.value_or("1f1b");
   if (schedule != "1f1b" && schedule != "pipedream-2bw") {
-    throw invalid(
+    throw invalid_2bw_request(
         fmt::format("planner `pipedream-2bw` plans for schedules pipedream-2bw and 1f1b, found "
                     "{0}; use one of those, or planner `pipedream` for {0}",
                     schedule));
   }
   if (request.recompute == Recompute::kLayer) {
-    throw invalid(
+    throw invalid_2bw_request(
         "planner `pipedream-2bw` supports only recompute = \"none\" and \"stage\", found "
         "\"layer\"; leave recompute out or use planner `pipedream`");
   }
   const std::vector<int>& replicas = request.replicas;
   if (std::any_of(replicas.begin(), replicas.end(),
                   [&](int count) { return count != replicas.front(); })) {
-    throw invalid(
+    throw invalid_2bw_request(
         "planner `pipedream-2bw` gives all stages the same number of replicas; set replicas to one "
         "number, or use planner `pipedream` for unequal numbers");
   }
@@ -65,7 +67,7 @@ Plan pipedream_2bw(const PlanRequest& request) {
   }
   const std::optional<internal::EqualWidthPlan> best = internal::best_equal_width(problem);
   if (!best) {
-    throw invalid(fmt::format(
+    throw invalid_2bw_request(fmt::format(
         "no plan with equally replicated stages on {} fits into {} per device with {} "
         "samples per minibatch{}; use more workers, a larger device, or lift restrictions (stages, "
         "replicas, recompute, microbatches)",

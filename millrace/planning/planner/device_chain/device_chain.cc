@@ -9,17 +9,15 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/planning/planner/internal/numbers.h"
 #include "millrace/planning/planner/internal/search_size.h"
 #include "millrace/planning/sim/frozen_memory.h"
 
 namespace millrace::internal {
 namespace {
 
-constexpr double kNever = std::numeric_limits<double>::infinity();
 // Numbers of a table that counts stages: 1.6 GB with what belongs to each.
 constexpr double kMostEntries = 1e8;
-
-std::size_t at(int i) { return static_cast<std::size_t>(i); }
 
 }  // namespace
 

@@ -13,14 +13,11 @@
 
 #include <algorithm>
 
+#include "millrace/planning/planner/internal/numbers.h"
 #include "millrace/planning/planner/pipedream/endings.h"
 
 namespace millrace::internal {
-namespace {
-
-constexpr double kNever = PartitionCosts::kNever;
-
-}  // namespace
+namespace {}  // namespace
 
 InnerPlans::Table::Table(int num_states, int num_cuts)
     : num_cuts_(static_cast<std::size_t>(num_cuts)),

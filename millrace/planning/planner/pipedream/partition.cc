@@ -20,6 +20,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/planning/planner/internal/numbers.h"
 #include "millrace/planning/planner/internal/search_size.h"
 #include "millrace/planning/planner/pipedream/inner_plans.h"
 #include "millrace/planning/planner/pipedream/preferred.h"
@@ -27,7 +28,6 @@
 namespace millrace::internal {
 namespace {
 
-constexpr double kNever = PartitionCosts::kNever;
 constexpr double kMost = std::numeric_limits<double>::max();
 constexpr int kTooMany = std::numeric_limits<int>::max() / 2;
 constexpr double kMostSteps = 1e9;  // for tables of inner plans, a few seconds

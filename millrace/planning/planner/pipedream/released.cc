@@ -5,13 +5,13 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/planning/planner/internal/numbers.h"
 #include "millrace/planning/planner/internal/search_size.h"
 #include "millrace/planning/planner/pipedream/endings.h"
 
 namespace millrace::internal {
 namespace {
 
-constexpr double kNever = std::numeric_limits<double>::infinity();
 constexpr int kMostTriedCuts = 400;
 
 // The last stage of a plan that begins in a fixed cut, on exactly so many

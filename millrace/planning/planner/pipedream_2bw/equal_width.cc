@@ -8,12 +8,10 @@
 #include <tuple>
 #include <utility>
 
+#include "millrace/planning/planner/internal/numbers.h"
+
 namespace millrace::internal {
 namespace {
-
-constexpr double kNever = std::numeric_limits<double>::infinity();
-
-std::size_t at(int i) { return static_cast<std::size_t>(i); }
 
 // Depth, width and recompute: for these the cut and the microbatches are searched.
 struct Shape {

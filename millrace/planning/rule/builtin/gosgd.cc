@@ -23,8 +23,8 @@
 namespace millrace::builtin_rules {
 namespace {
 
-constexpr int kPush = 0;     // weights; numbers: the share that goes with them
-constexpr int kGoodbye = 1;  // numbers: how many pushes this member has sent to the receiver
+constexpr int kPush = 0;           // weights; numbers: the share that goes with them
+constexpr int kGossipGoodbye = 1;  // numbers: how many pushes this member has sent to the receiver
 
 class Gosgd final : public Rule {
  public:
@@ -57,7 +57,7 @@ class Gosgd final : public Rule {
     for (int member = 0; member < port.num_members(); ++member) {
       if (member != port.member()) {
         const Numbers numbers{static_cast<double>(peer(member).num_sent)};
-        port.send(member, kGoodbye, nullptr, numbers);
+        port.send(member, kGossipGoodbye, nullptr, numbers);
       }
     }
     while (!heard_all(port)) {
@@ -91,7 +91,7 @@ class Gosgd final : public Rule {
 
   void take_in(Port& port, const Message& message) {
     Peer& from = peer(message.from);
-    if (message.kind == kGoodbye) {
+    if (message.kind == kGossipGoodbye) {
       from.running = false;
       from.num_promised = static_cast<int64_t>(message.numbers[0]);
       return;

@@ -51,8 +51,8 @@ using Keys = std::vector<uint32_t>;
 
 enum Kind { kPush, kPull, kCenter, kCore };
 // The first of a message's numbers.
-constexpr double kMore = 0;     // another push, or an answer that keeps the core
-constexpr double kGoodbye = 1;  // on kPush, without a vector
+constexpr double kSlimMore = 0;     // another push, or an answer that keeps the core
+constexpr double kSlimGoodbye = 1;  // on kPush, without a vector
 constexpr double kNewCore = 2;  // on kPull and kCenter: keys of the core come with it, or behind
 
 // What a push holds of a vector of `num_elements`.
@@ -69,7 +69,7 @@ struct Layout {
   }
 };
 
-struct Options {
+struct SlimOptions {
   double alpha = 1;
   double beta = 1;
   int64_t period = 1;
@@ -77,7 +77,7 @@ struct Options {
   double weight = 1;
 };
 
-Layout layout_of(const Options& options, Port& port) {
+Layout layout_of(const SlimOptions& options, Port& port) {
   Layout layout{.num_elements = port.num_elements(), .is_double = port.weights().is_double};
   if (layout.num_elements > int64_t{UINT32_MAX}) {
     throw Error(ErrorCode::kUnsupported,
@@ -127,7 +127,7 @@ void keep_keys(RuleMemory& memory, std::string_view name, Keys& keys) {
 
 class Slim final : public Rule {
  public:
-  Slim(const Options& options, const RuleConfig& config)
+  Slim(const SlimOptions& options, const RuleConfig& config)
       : options_(options),
         key_(RandomKey(config.seed).with("slim").with(static_cast<uint64_t>(config.member))) {}
 
@@ -157,13 +157,13 @@ class Slim final : public Rule {
     }
     steps_since_exchange_ = 0;
     pack(port);
-    port.give(Port::kServer, kPush, *push_, {kMore});
+    port.give(Port::kServer, kPush, *push_, {kSlimMore});
     const Message answer = co_await port.receive(Port::kServer, kPull, answer_);
     unpack(port, answer.numbers[0] == kNewCore);
   }
 
   Task finish(Port& port) override {
-    port.send(Port::kServer, kPush, nullptr, {kGoodbye});
+    port.send(Port::kServer, kPush, nullptr, {kSlimGoodbye});
     if (center_ == nullptr) {
       center_ = &port.make_vector(0);
     }
@@ -185,7 +185,7 @@ class Slim final : public Rule {
   // The server's, beside member 0.
   class Server {
    public:
-    Task serve(Port& port, const Options& options) {
+    Task serve(Port& port, const SlimOptions& options) {
       if (refresh_ == nullptr) {
         open(port, options);
       }
@@ -199,7 +199,7 @@ class Slim final : public Rule {
         for (const int member : running) {
           Vector* push = pushes_[static_cast<std::size_t>(member)];
           const Message message = co_await port.receive(member, kPush, push);
-          if (message.numbers[0] != kGoodbye) {
+          if (message.numbers[0] != kSlimGoodbye) {
             merge(port, *push);
             pushed.push_back(member);
           }
@@ -227,7 +227,7 @@ class Slim final : public Rule {
     }
 
    private:
-    void open(Port& port, const Options& options) {
+    void open(Port& port, const SlimOptions& options) {
       const std::lock_guard lock(mutex_);
       layout_ = layout_of(options, port);
       const bool starts = center_ == nullptr;  // else from what was kept
@@ -273,7 +273,7 @@ class Slim final : public Rule {
       for (const int member : members) {
         Vector& reply = *pushes_[static_cast<std::size_t>(member)];
         fill(port, member, reply);
-        port.give(member, kPull, reply, {kMore});
+        port.give(member, kPull, reply, {kSlimMore});
       }
     }
 
@@ -289,7 +289,7 @@ class Slim final : public Rule {
     void say_goodbye(Port& port, bool new_core) {
       internal::put_keys(*core_keys_, 0, core_);
       for (int member = 0; member < port.num_members(); ++member) {
-        port.send(member, kCenter, center_, {new_core ? kNewCore : kMore});
+        port.send(member, kCenter, center_, {new_core ? kNewCore : kSlimMore});
         if (new_core) {
           port.send(member, kCore, *core_keys_);
         }
@@ -349,7 +349,7 @@ class Slim final : public Rule {
     }
   }
 
-  Options options_;
+  SlimOptions options_;
   RandomKey key_;
   Layout layout_;
   Vector* delta_ = nullptr;
@@ -368,11 +368,11 @@ class Slim final : public Rule {
 
 std::unique_ptr<Rule> slim(const RuleConfig& config) {
   check_rule_config(config);
-  const Options options{.alpha = config.options.number("alpha"),
-                        .beta = config.options.number("beta"),
-                        .period = config.options.integer("period"),
-                        .refresh = config.options.integer("refresh"),
-                        .weight = config.options.number("weight")};
+  const SlimOptions options{.alpha = config.options.number("alpha"),
+                            .beta = config.options.number("beta"),
+                            .period = config.options.integer("period"),
+                            .refresh = config.options.integer("refresh"),
+                            .weight = config.options.number("weight")};
   if (!(options.alpha > 0 && options.alpha <= 1)) {
     refuse_option(config, "alpha", "a fraction of the parameters, 0 < alpha <= 1,");
   }

@@ -12,7 +12,7 @@ namespace millrace::schedule_builtin {
 namespace {
 
 // Up to here the list-scheduled order keeps the paper's formula.
-constexpr int kMostRanksOfRule = 8;
+constexpr int kBitpipeMostRanksOfRule = 8;
 
 // In slots of F=1, B=2, whatever the real times, with a stash of 2P+2 chunks.
 std::optional<internal::ListScheduled> by_rule(const Schedule& schedule) {
@@ -29,7 +29,7 @@ std::optional<internal::ListScheduled> by_rule(const Schedule& schedule) {
       ranks, internal::two_routes(schedule.stage_ranks, schedule.num_microbatches), rule);
 }
 
-Schedule make(const ScheduleConfig& config) {
+Schedule make_bitpipe(const ScheduleConfig& config) {
   Schedule schedule = internal::bitpipe_published_schedule("bitpipe", config);
   if (config.num_microbatches == config.num_ranks) {
     return schedule;
@@ -43,20 +43,20 @@ Schedule make(const ScheduleConfig& config) {
   return schedule;
 }
 
-std::vector<std::string> policies() { return {"flush"}; }
+std::vector<std::string> bitpipe_policies() { return {"flush"}; }
 
-std::optional<SlotFormula> formula(const ScheduleConfig& config, double f, double b) {
+std::optional<SlotFormula> bitpipe_formula(const ScheduleConfig& config, double f, double b) {
   const bool unit = config.num_microbatches == config.num_ranks;
   if (!unit && b != 2 * f) {
     return std::nullopt;
   }
-  const double idle = !unit && config.num_ranks <= kMostRanksOfRule
+  const double idle = !unit && config.num_ranks <= kBitpipeMostRanksOfRule
                           ? (config.num_ranks - 2) * b
                           : internal::bitpipe_published_idle(config, f, b);
   return internal::slots_of_rank(config, 2 * config.num_microbatches * (f + b), idle, unit);
 }
 
-StashFormula peak_stash(const ScheduleConfig& config) {
+StashFormula bitpipe_peak_stash(const ScheduleConfig& config) {
   if (config.num_microbatches == config.num_ranks) {
     return {internal::bitpipe_published_stash(config)};
   }
@@ -68,11 +68,11 @@ StashFormula peak_stash(const ScheduleConfig& config) {
 }  // namespace
 
 const ScheduleBuiltin bitpipe = {
-    .make = make,
+    .make = make_bitpipe,
     .offers = internal::bitpipe_offers,
-    .policies = policies,
-    .formula = formula,
-    .peak_stash = peak_stash,
+    .policies = bitpipe_policies,
+    .formula = bitpipe_formula,
+    .peak_stash = bitpipe_peak_stash,
     .formula_text =
         "bubble fraction (P-2)/(3M+P-2) with B = 2F at M = P; for larger M, at most that for P <= "
         "8 and at most (P-2)(M/P+1) idle slots per rank; stash 3P/2+1+min(r, P-1-r) chunks at M = "

@@ -8,13 +8,14 @@
 namespace millrace::schedule_builtin {
 namespace {
 
-Schedule make(const ScheduleConfig& config) {
+Schedule make_bitpipe_published(const ScheduleConfig& config) {
   return internal::bitpipe_published_schedule("bitpipe-published", config);
 }
 
-std::vector<std::string> policies() { return {"flush"}; }
+std::vector<std::string> bitpipe_published_policies() { return {"flush"}; }
 
-std::optional<SlotFormula> formula(const ScheduleConfig& config, double f, double b) {
+std::optional<SlotFormula> bitpipe_published_formula(const ScheduleConfig& config, double f,
+                                                     double b) {
   if (config.num_microbatches > config.num_ranks && b != 2 * f) {
     return std::nullopt;
   }
@@ -22,18 +23,18 @@ std::optional<SlotFormula> formula(const ScheduleConfig& config, double f, doubl
                                  internal::bitpipe_published_idle(config, f, b));
 }
 
-StashFormula peak_stash(const ScheduleConfig& config) {
+StashFormula bitpipe_published_peak_stash(const ScheduleConfig& config) {
   return {internal::bitpipe_published_stash(config)};
 }
 
 }  // namespace
 
 const ScheduleBuiltin bitpipe_published = {
-    .make = make,
+    .make = make_bitpipe_published,
     .offers = internal::bitpipe_offers,
-    .policies = policies,
-    .formula = formula,
-    .peak_stash = peak_stash,
+    .policies = bitpipe_published_policies,
+    .formula = bitpipe_published_formula,
+    .peak_stash = bitpipe_published_peak_stash,
     .formula_text =
         "idle (P-2)(M/P+1) slots per rank with B = 2F; stash 3P/2+1+min(r, P-1-r) chunks (BitPipe "
         "2024, reconstructed; section not verified)",

@@ -7,10 +7,10 @@
 namespace millrace::schedule_builtin {
 namespace {
 
-constexpr int kChunks = 2;
+constexpr int kBreadthFirstChunks = 2;
 
-Schedule make(const ScheduleConfig& config) {
-  const int chunks = internal::chunks_of(config, kChunks);
+Schedule make_breadth_first(const ScheduleConfig& config) {
+  const int chunks = internal::chunks_of(config, kBreadthFirstChunks);
   Schedule schedule = internal::placed_schedule(
       "breadth-first", config, internal::looped_placement(config.num_ranks, chunks), true);
   for (int stage = 0; stage < schedule.num_stages; ++stage) {
@@ -28,32 +28,33 @@ Schedule make(const ScheduleConfig& config) {
   return schedule;
 }
 
-std::optional<std::string> offers(const ScheduleConfig&) { return std::nullopt; }
+std::optional<std::string> breadth_first_offers(const ScheduleConfig&) { return std::nullopt; }
 
-std::vector<std::string> policies() { return {"flush"}; }
+std::vector<std::string> breadth_first_policies() { return {"flush"}; }
 
 // The paper's overhead (P-1)/(MV) holds from M = P on; below, every further chunk waits until a
 // microbatch has come round.
-std::optional<SlotFormula> formula(const ScheduleConfig& config, double f, double b) {
-  return internal::slots_of_loops(config, internal::chunks_of(config, kChunks), f, b);
+std::optional<SlotFormula> breadth_first_formula(const ScheduleConfig& config, double f, double b) {
+  return internal::slots_of_loops(config, internal::chunks_of(config, kBreadthFirstChunks), f, b);
 }
 
-StashFormula peak_stash(const ScheduleConfig& config) {
-  return {std::vector<int>(static_cast<std::size_t>(config.num_ranks),
-                           internal::chunks_of(config, kChunks) * config.num_microbatches)};
+StashFormula breadth_first_peak_stash(const ScheduleConfig& config) {
+  return {
+      std::vector<int>(static_cast<std::size_t>(config.num_ranks),
+                       internal::chunks_of(config, kBreadthFirstChunks) * config.num_microbatches)};
 }
 
 }  // namespace
 
 const ScheduleBuiltin breadth_first = {
-    .make = make,
-    .offers = offers,
-    .policies = policies,
-    .formula = formula,
-    .peak_stash = peak_stash,
+    .make = make_breadth_first,
+    .offers = breadth_first_offers,
+    .policies = breadth_first_policies,
+    .formula = breadth_first_formula,
+    .peak_stash = breadth_first_peak_stash,
     .formula_text =
         "idle time / busy time (P-1)/(MV) for M >= P, ((V-1)(P-M)+P-1)/(MV) below; stash VM chunks "
         "(MLSys 2023, section 4)",
-    .chunks = kChunks};
+    .chunks = kBreadthFirstChunks};
 
 }  // namespace millrace::schedule_builtin

@@ -12,7 +12,7 @@
 namespace millrace::schedule_builtin {
 namespace {
 
-constexpr int kMostRanksOfRule = 14;
+constexpr int kChimeraMostRanksOfRule = 14;
 
 // N = P on one rank. It holds stage `rank` of the pipeline down and P-1-rank of the one up; `own`
 // is the one that it is nearer to the start of, and at the ends of both passes it works only there.
@@ -57,7 +57,7 @@ double score(ActionKind kind, int stage, int64_t index) {
   return kind == ActionKind::kForward ? stage : stage - 2 * place;
 }
 
-Schedule make(const ScheduleConfig& config) {
+Schedule make_chimera(const ScheduleConfig& config) {
   const int ranks = config.num_ranks;
   Schedule schedule = internal::placed_schedule(
       "chimera", config, internal::both_ways(internal::looped_placement(ranks, 1)), true);
@@ -76,7 +76,7 @@ Schedule make(const ScheduleConfig& config) {
   return schedule;
 }
 
-std::optional<std::string> offers(const ScheduleConfig& config) {
+std::optional<std::string> chimera_offers(const ScheduleConfig& config) {
   const int ranks = config.num_ranks;
   const int num = config.num_microbatches;
   if (ranks % 2 != 0) {
@@ -93,20 +93,20 @@ std::optional<std::string> offers(const ScheduleConfig& config) {
   return internal::refused_chunks(config, 1);
 }
 
-std::vector<std::string> policies() { return {"flush"}; }
+std::vector<std::string> chimera_policies() { return {"flush"}; }
 
 // The paper's, for other slots and more microbatches as replays show it. With more than
 // kMostRanksOfRule ranks some sizes of list scheduling miss it by a slot or a few.
-std::optional<SlotFormula> formula(const ScheduleConfig& config, double f, double b) {
+std::optional<SlotFormula> chimera_formula(const ScheduleConfig& config, double f, double b) {
   const int ranks = config.num_ranks;
-  if (config.num_microbatches > ranks && (b != 2 * f || ranks > kMostRanksOfRule)) {
+  if (config.num_microbatches > ranks && (b != 2 * f || ranks > kChimeraMostRanksOfRule)) {
     return std::nullopt;
   }
   return internal::slots_of_rank(config, config.num_microbatches * (f + b),
                                  (ranks - 2) * std::max(f, b));
 }
 
-StashFormula peak_stash(const ScheduleConfig& config) {
+StashFormula chimera_peak_stash(const ScheduleConfig& config) {
   const int ranks = config.num_ranks;
   if (config.num_microbatches > ranks) {
     return {.ranks = std::vector<int>(static_cast<std::size_t>(ranks), ranks), .exact = false};
@@ -121,11 +121,11 @@ StashFormula peak_stash(const ScheduleConfig& config) {
 }  // namespace
 
 const ScheduleBuiltin chimera = {
-    .make = make,
-    .offers = offers,
-    .policies = policies,
-    .formula = formula,
-    .peak_stash = peak_stash,
+    .make = make_chimera,
+    .offers = chimera_offers,
+    .policies = chimera_policies,
+    .formula = chimera_formula,
+    .peak_stash = chimera_peak_stash,
     .formula_text =
         "bubble fraction (P-2)/(1.5M+P-2) with B = 2F; stash P/2+1+min(r, P-1-r) at M = P, at most "
         "P above (SC'21, section 3)",

@@ -8,7 +8,7 @@
 namespace millrace::schedule_builtin {
 namespace {
 
-Schedule make(const ScheduleConfig& config) {
+Schedule make_gpipe(const ScheduleConfig& config) {
   Schedule schedule = internal::pipeline_schedule("gpipe", config, true);
   for (const internal::Position& position : internal::positions_of(config)) {
     schedule.period[position.rank] = internal::staggered_order(
@@ -17,19 +17,19 @@ Schedule make(const ScheduleConfig& config) {
   return schedule;
 }
 
-std::optional<std::string> offers(const ScheduleConfig&) { return std::nullopt; }
+std::optional<std::string> gpipe_offers(const ScheduleConfig&) { return std::nullopt; }
 
-std::vector<std::string> policies() { return {"flush"}; }
+std::vector<std::string> gpipe_policies() { return {"flush"}; }
 
 // Filling and draining each cost S-1 slots of a microbatch's forward and backward, on every rank
 // alike.
-std::optional<SlotFormula> formula(const ScheduleConfig& config, double f, double b) {
+std::optional<SlotFormula> gpipe_formula(const ScheduleConfig& config, double f, double b) {
   const double ranks = config.num_ranks;
   return SlotFormula{.window_slots = (config.num_microbatches + ranks - 1) * (f + b),
                      .idle_slots = ranks * (ranks - 1) * (f + b)};
 }
 
-StashFormula peak_stash(const ScheduleConfig& config) {
+StashFormula gpipe_peak_stash(const ScheduleConfig& config) {
   std::vector<int> peaks;
   for (const internal::Position& position : internal::positions_of(config)) {
     peaks.push_back(static_cast<int>(position.num_own(config.num_parts())));
@@ -40,8 +40,12 @@ StashFormula peak_stash(const ScheduleConfig& config) {
 }  // namespace
 
 const ScheduleBuiltin gpipe = {
-    make,    offers,     policies,
-    formula, peak_stash, "bubble fraction (S-1)/(M+S-1); stash M (GPipe, NeurIPS 2019, section 2)",
+    make_gpipe,
+    gpipe_offers,
+    gpipe_policies,
+    gpipe_formula,
+    gpipe_peak_stash,
+    "bubble fraction (S-1)/(M+S-1); stash M (GPipe, NeurIPS 2019, section 2)",
     true};
 
 }  // namespace millrace::schedule_builtin

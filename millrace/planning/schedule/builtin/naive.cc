@@ -7,7 +7,7 @@
 namespace millrace::schedule_builtin {
 namespace {
 
-Schedule make(const ScheduleConfig& config) {
+Schedule make_naive(const ScheduleConfig& config) {
   Schedule schedule = internal::pipeline_schedule("naive", config, true);
   for (const internal::Position& position : internal::positions_of(config)) {
     schedule.period[position.rank] =
@@ -16,27 +16,30 @@ Schedule make(const ScheduleConfig& config) {
   return schedule;
 }
 
-std::optional<std::string> offers(const ScheduleConfig&) { return std::nullopt; }
+std::optional<std::string> naive_offers(const ScheduleConfig&) { return std::nullopt; }
 
-std::vector<std::string> policies() { return {"flush"}; }
+std::vector<std::string> naive_policies() { return {"flush"}; }
 
-std::optional<SlotFormula> formula(const ScheduleConfig& config, double f, double b) {
+std::optional<SlotFormula> naive_formula(const ScheduleConfig& config, double f, double b) {
   const double ranks = config.num_ranks;
   const double busy_of_rank = config.num_microbatches * (f + b);
   return SlotFormula{.window_slots = ranks * busy_of_rank,
                      .idle_slots = ranks * (ranks - 1) * busy_of_rank};
 }
 
-StashFormula peak_stash(const ScheduleConfig& config) {
+StashFormula naive_peak_stash(const ScheduleConfig& config) {
   return {std::vector<int>(static_cast<std::size_t>(config.num_ranks), 1)};
 }
 
 }  // namespace
 
 const ScheduleBuiltin naive = {
-    make,       offers,
-    policies,   formula,
-    peak_stash, "bubble fraction (S-1)/S for any M; stash 1 (GPipe, NeurIPS 2019, section 2)",
+    make_naive,
+    naive_offers,
+    naive_policies,
+    naive_formula,
+    naive_peak_stash,
+    "bubble fraction (S-1)/S for any M; stash 1 (GPipe, NeurIPS 2019, section 2)",
     true};
 
 }  // namespace millrace::schedule_builtin

@@ -9,7 +9,7 @@
 namespace millrace::schedule_builtin {
 namespace {
 
-Schedule make(const ScheduleConfig& config) {
+Schedule make_one_f_one_b(const ScheduleConfig& config) {
   Schedule schedule = internal::pipeline_schedule("1f1b", config, true);
   for (const internal::Position& position : internal::positions_of(config)) {
     // Bounded by M as well: fewer microbatches than stages simply never reach the alternation.
@@ -22,17 +22,17 @@ Schedule make(const ScheduleConfig& config) {
   return schedule;
 }
 
-std::optional<std::string> offers(const ScheduleConfig&) { return std::nullopt; }
+std::optional<std::string> one_f_one_b_offers(const ScheduleConfig&) { return std::nullopt; }
 
-std::vector<std::string> policies() { return {"flush"}; }
+std::vector<std::string> one_f_one_b_policies() { return {"flush"}; }
 
-std::optional<SlotFormula> formula(const ScheduleConfig& config, double f, double b) {
+std::optional<SlotFormula> one_f_one_b_formula(const ScheduleConfig& config, double f, double b) {
   const double ranks = config.num_ranks;
   return SlotFormula{.window_slots = (config.num_microbatches + ranks - 1) * (f + b),
                      .idle_slots = ranks * (ranks - 1) * (f + b)};
 }
 
-StashFormula peak_stash(const ScheduleConfig& config) {
+StashFormula one_f_one_b_peak_stash(const ScheduleConfig& config) {
   std::vector<int> peaks;
   for (const internal::Position& position : internal::positions_of(config)) {
     const auto own = static_cast<int>(position.num_own(config.num_parts()));
@@ -44,11 +44,11 @@ StashFormula peak_stash(const ScheduleConfig& config) {
 }  // namespace
 
 const ScheduleBuiltin one_f_one_b = {
-    make,
-    offers,
-    policies,
-    formula,
-    peak_stash,
+    make_one_f_one_b,
+    one_f_one_b_offers,
+    one_f_one_b_policies,
+    one_f_one_b_formula,
+    one_f_one_b_peak_stash,
     "bubble fraction (S-1)/(M+S-1); stash min(M, S-s) on stage s (ICML'21, section 3.2)",
     true};
 

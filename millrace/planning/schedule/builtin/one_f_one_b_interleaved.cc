@@ -10,7 +10,7 @@
 namespace millrace::schedule_builtin {
 namespace {
 
-constexpr int kChunks = 2;
+constexpr int kOneFOneBInterleavedChunks = 2;
 
 int first_group(const ScheduleConfig& config) {
   const int m = config.num_microbatches;
@@ -19,14 +19,14 @@ int first_group(const ScheduleConfig& config) {
 
 // Forwards of a rank before its first backward.
 int warm_up_of(const ScheduleConfig& config, int rank) {
-  const int chunks = internal::chunks_of(config, kChunks);
+  const int chunks = internal::chunks_of(config, kOneFOneBInterleavedChunks);
   return std::min(chunks * config.num_microbatches,
                   2 * (config.num_ranks - rank - 1) + (chunks - 1) * first_group(config));
 }
 
-Schedule make(const ScheduleConfig& config) {
+Schedule make_one_f_one_b_interleaved(const ScheduleConfig& config) {
   const int ranks = config.num_ranks;
-  const int chunks = internal::chunks_of(config, kChunks);
+  const int chunks = internal::chunks_of(config, kOneFOneBInterleavedChunks);
   Schedule schedule = internal::placed_schedule("1f1b-interleaved", config,
                                                 internal::looped_placement(ranks, chunks), true);
   std::vector<int> groups(static_cast<std::size_t>(std::max(1, config.num_microbatches / ranks)),
@@ -49,21 +49,26 @@ Schedule make(const ScheduleConfig& config) {
   return schedule;
 }
 
-std::optional<std::string> offers(const ScheduleConfig&) { return std::nullopt; }
+std::optional<std::string> one_f_one_b_interleaved_offers(const ScheduleConfig&) {
+  return std::nullopt;
+}
 
-std::vector<std::string> policies() { return {"flush"}; }
+std::vector<std::string> one_f_one_b_interleaved_policies() { return {"flush"}; }
 
 // With fewer microbatches than ranks a group does not fill the loop, which every further chunk
 // pays.
-std::optional<SlotFormula> formula(const ScheduleConfig& config, double f, double b) {
-  return internal::slots_of_loops(config, internal::chunks_of(config, kChunks), f, b);
+std::optional<SlotFormula> one_f_one_b_interleaved_formula(const ScheduleConfig& config, double f,
+                                                           double b) {
+  return internal::slots_of_loops(config, internal::chunks_of(config, kOneFOneBInterleavedChunks),
+                                  f, b);
 }
 
-StashFormula peak_stash(const ScheduleConfig& config) {
+StashFormula one_f_one_b_interleaved_peak_stash(const ScheduleConfig& config) {
   std::vector<int> peaks;
   for (int rank = 0; rank < config.num_ranks; ++rank) {
-    peaks.push_back(std::min(internal::chunks_of(config, kChunks) * config.num_microbatches,
-                             warm_up_of(config, rank) + 1));
+    peaks.push_back(
+        std::min(internal::chunks_of(config, kOneFOneBInterleavedChunks) * config.num_microbatches,
+                 warm_up_of(config, rank) + 1));
   }
   return {std::move(peaks)};
 }
@@ -71,14 +76,14 @@ StashFormula peak_stash(const ScheduleConfig& config) {
 }  // namespace
 
 const ScheduleBuiltin one_f_one_b_interleaved = {
-    .make = make,
-    .offers = offers,
-    .policies = policies,
-    .formula = formula,
-    .peak_stash = peak_stash,
+    .make = make_one_f_one_b_interleaved,
+    .offers = one_f_one_b_interleaved_offers,
+    .policies = one_f_one_b_interleaved_policies,
+    .formula = one_f_one_b_interleaved_formula,
+    .peak_stash = one_f_one_b_interleaved_peak_stash,
     .formula_text =
         "bubble fraction (P-1)/(VM+P-1) for M >= P, ((V-1)(P-M)+P-1)/(VP+M-1) below; stash min(VM, "
         "2(P-r-1)+(V-1)g+1) chunks, g = P + M mod P (SC'21, section 2.2)",
-    .chunks = kChunks};
+    .chunks = kOneFOneBInterleavedChunks};
 
 }  // namespace millrace::schedule_builtin

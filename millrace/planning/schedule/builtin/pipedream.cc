@@ -10,7 +10,7 @@
 namespace millrace::schedule_builtin {
 namespace {
 
-Schedule make(const ScheduleConfig& config) {
+Schedule make_pipedream(const ScheduleConfig& config) {
   Schedule schedule = internal::pipeline_schedule("pipedream", config, false);
   schedule.policy = "stash";
   // A period is as many minibatches as bring every stage back to its replica 0.
@@ -34,7 +34,7 @@ Schedule make(const ScheduleConfig& config) {
   return schedule;
 }
 
-std::optional<std::string> offers(const ScheduleConfig& config) {
+std::optional<std::string> pipedream_offers(const ScheduleConfig& config) {
   if (config.num_microbatches == 1) {
     return std::nullopt;
   }
@@ -44,16 +44,16 @@ std::optional<std::string> offers(const ScheduleConfig& config) {
          "flush, or a schedule with a flush such as 1f1b";
 }
 
-std::vector<std::string> policies() {
+std::vector<std::string> pipedream_policies() {
   return {"stash", "vertical_sync", "latest", "aggregate", "vertical_aggregate", "extrapolate"};
 }
 
 // The steady period is one forward and one backward on every rank: nobody waits.
-std::optional<SlotFormula> formula(const ScheduleConfig&, double f, double b) {
+std::optional<SlotFormula> pipedream_formula(const ScheduleConfig&, double f, double b) {
   return SlotFormula{.window_slots = f + b, .idle_slots = 0};
 }
 
-StashFormula peak_stash(const ScheduleConfig& config) {
+StashFormula pipedream_peak_stash(const ScheduleConfig& config) {
   std::vector<int> peaks;
   for (const internal::Position& position : internal::positions_of(config)) {
     peaks.push_back(internal::one_f_one_b_warm_up(config, position.stage) + 1);
@@ -63,11 +63,11 @@ StashFormula peak_stash(const ScheduleConfig& config) {
 
 }  // namespace
 
-const ScheduleBuiltin pipedream = {.make = make,
-                                   .offers = offers,
-                                   .policies = policies,
-                                   .formula = formula,
-                                   .peak_stash = peak_stash,
+const ScheduleBuiltin pipedream = {.make = make_pipedream,
+                                   .offers = pipedream_offers,
+                                   .policies = pipedream_policies,
+                                   .formula = pipedream_formula,
+                                   .peak_stash = pipedream_peak_stash,
                                    .formula_text =
                                        "no bubble in the steady state; stash and weight versions "
                                        "S-s on stage s (SOSP'19, section 3)",

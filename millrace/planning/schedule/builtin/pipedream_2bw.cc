@@ -10,7 +10,7 @@
 namespace millrace::schedule_builtin {
 namespace {
 
-Schedule make(const ScheduleConfig& config) {
+Schedule make_pipedream_2bw(const ScheduleConfig& config) {
   Schedule schedule = internal::placed_schedule(
       "pipedream-2bw", config, internal::looped_placement(config.num_ranks, 1), false);
   schedule.policy = "double_buffer";
@@ -30,7 +30,7 @@ Schedule make(const ScheduleConfig& config) {
   return schedule;
 }
 
-std::optional<std::string> offers(const ScheduleConfig& config) {
+std::optional<std::string> pipedream_2bw_offers(const ScheduleConfig& config) {
   if (config.num_microbatches < config.num_ranks - 1) {
     return "two weight versions require at least P-1 microbatches per update; found microbatches "
            "= " +
@@ -41,14 +41,16 @@ std::optional<std::string> offers(const ScheduleConfig& config) {
   return internal::refused_chunks(config, 1);
 }
 
-std::vector<std::string> policies() { return {"double_buffer", "stash", "extrapolate"}; }
+std::vector<std::string> pipedream_2bw_policies() {
+  return {"double_buffer", "stash", "extrapolate"};
+}
 
 // The steady period is the M forwards and backwards of a step: nobody waits.
-std::optional<SlotFormula> formula(const ScheduleConfig& config, double f, double b) {
+std::optional<SlotFormula> pipedream_2bw_formula(const ScheduleConfig& config, double f, double b) {
   return internal::slots_of_rank(config, config.num_microbatches * (f + b), 0);
 }
 
-StashFormula peak_stash(const ScheduleConfig& config) {
+StashFormula pipedream_2bw_peak_stash(const ScheduleConfig& config) {
   std::vector<int> peaks;
   for (int rank = 0; rank < config.num_ranks; ++rank) {
     peaks.push_back(internal::one_f_one_b_warm_up(config, rank) + 1);
@@ -58,11 +60,11 @@ StashFormula peak_stash(const ScheduleConfig& config) {
 
 }  // namespace
 
-const ScheduleBuiltin pipedream_2bw = {.make = make,
-                                       .offers = offers,
-                                       .policies = policies,
-                                       .formula = formula,
-                                       .peak_stash = peak_stash,
+const ScheduleBuiltin pipedream_2bw = {.make = make_pipedream_2bw,
+                                       .offers = pipedream_2bw_offers,
+                                       .policies = pipedream_2bw_policies,
+                                       .formula = pipedream_2bw_formula,
+                                       .peak_stash = pipedream_2bw_peak_stash,
                                        .formula_text =
                                            "no bubble in the steady state; stash P-r, two weight "
                                            "versions for M >= P-1 (ICML'21, section 3.1)"};

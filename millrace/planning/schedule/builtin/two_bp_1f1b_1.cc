@@ -8,21 +8,21 @@
 namespace millrace::schedule_builtin {
 namespace {
 
-Schedule make(const ScheduleConfig& config) {
+Schedule make_two_bp_1f1b_1(const ScheduleConfig& config) {
   return internal::two_bp_one_f_one_b("2bp-1f1b-1", config);
 }
 
-std::optional<std::string> offers(const ScheduleConfig& config) {
+std::optional<std::string> two_bp_1f1b_1_offers(const ScheduleConfig& config) {
   return internal::two_bp_refuses(config, 1);
 }
 
-std::vector<std::string> policies() { return {"flush"}; }
+std::vector<std::string> two_bp_1f1b_1_policies() { return {"flush"}; }
 
 }  // namespace
 
-const ScheduleBuiltin two_bp_1f1b_1 = {.make = make,
-                                       .offers = offers,
-                                       .policies = policies,
+const ScheduleBuiltin two_bp_1f1b_1 = {.make = make_two_bp_1f1b_1,
+                                       .offers = two_bp_1f1b_1_offers,
+                                       .policies = two_bp_1f1b_1_policies,
                                        .formula = internal::two_bp_one_f_one_b_formula,
                                        .peak_stash = internal::two_bp_stash,
                                        .formula_text =

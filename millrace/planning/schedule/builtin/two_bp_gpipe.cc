@@ -7,7 +7,7 @@
 namespace millrace::schedule_builtin {
 namespace {
 
-Schedule make(const ScheduleConfig& config) {
+Schedule make_two_bp_gpipe(const ScheduleConfig& config) {
   Schedule schedule = internal::placed_schedule(
       "2bp-gpipe", config, internal::looped_placement(config.num_ranks, 1), true);
   for (int rank = 0; rank < config.num_ranks; ++rank) {
@@ -23,14 +23,14 @@ Schedule make(const ScheduleConfig& config) {
   return schedule;
 }
 
-std::optional<std::string> offers(const ScheduleConfig& config) {
+std::optional<std::string> two_bp_gpipe_offers(const ScheduleConfig& config) {
   return internal::refused_chunks(config, 1);
 }
 
-std::vector<std::string> policies() { return {"flush"}; }
+std::vector<std::string> two_bp_gpipe_policies() { return {"flush"}; }
 
 // Rank 0 waits for the others' fill and drain, without their W.
-std::optional<SlotFormula> formula(const ScheduleConfig& config, double f, double b) {
+std::optional<SlotFormula> two_bp_gpipe_formula(const ScheduleConfig& config, double f, double b) {
   return internal::slots_of_rank(config, config.num_microbatches * (f + b),
                                  (config.num_ranks - 1) * (f + b / 2));
 }
@@ -38,10 +38,10 @@ std::optional<SlotFormula> formula(const ScheduleConfig& config, double f, doubl
 }  // namespace
 
 const ScheduleBuiltin two_bp_gpipe = {
-    .make = make,
-    .offers = offers,
-    .policies = policies,
-    .formula = formula,
+    .make = make_two_bp_gpipe,
+    .offers = two_bp_gpipe_offers,
+    .policies = two_bp_gpipe_policies,
+    .formula = two_bp_gpipe_formula,
     .peak_stash = internal::two_bp_stash,
     .formula_text =
         "bubble fraction 2(P-1)/(2(P-1)+3M) with F = I = W; stash M until W (2BP 2024, figure 1)"};

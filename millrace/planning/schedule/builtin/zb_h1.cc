@@ -9,7 +9,7 @@
 namespace millrace::schedule_builtin {
 namespace {
 
-Schedule make(const ScheduleConfig& config) {
+Schedule make_zb_h1(const ScheduleConfig& config) {
   const int m = config.num_microbatches;
   Schedule schedule = internal::placed_schedule(
       "zb-h1", config, internal::looped_placement(config.num_ranks, 1), true);
@@ -36,15 +36,15 @@ Schedule make(const ScheduleConfig& config) {
   return schedule;
 }
 
-std::optional<std::string> offers(const ScheduleConfig& config) {
+std::optional<std::string> zb_h1_offers(const ScheduleConfig& config) {
   return internal::refused_chunks(config, 1);
 }
 
-std::vector<std::string> policies() { return {"flush"}; }
+std::vector<std::string> zb_h1_policies() { return {"flush"}; }
 
 // Below M = P there are not enough weight gradients to fill the gaps, and how many are missing is
 // known for F = I = W alone.
-std::optional<SlotFormula> formula(const ScheduleConfig& config, double f, double b) {
+std::optional<SlotFormula> zb_h1_formula(const ScheduleConfig& config, double f, double b) {
   const int ranks = config.num_ranks;
   const int m = config.num_microbatches;
   if (m >= ranks) {
@@ -56,7 +56,7 @@ std::optional<SlotFormula> formula(const ScheduleConfig& config, double f, doubl
   return internal::slots_of_rank(config, m * (f + b), (2 * ranks - 1 - m) * f);
 }
 
-StashFormula peak_stash(const ScheduleConfig& config) {
+StashFormula zb_h1_peak_stash(const ScheduleConfig& config) {
   return {std::vector<int>(static_cast<std::size_t>(config.num_ranks),
                            std::min(config.num_microbatches, config.num_ranks))};
 }
@@ -64,11 +64,11 @@ StashFormula peak_stash(const ScheduleConfig& config) {
 }  // namespace
 
 const ScheduleBuiltin zb_h1 = {
-    .make = make,
-    .offers = offers,
-    .policies = policies,
-    .formula = formula,
-    .peak_stash = peak_stash,
+    .make = make_zb_h1,
+    .offers = zb_h1_offers,
+    .policies = zb_h1_policies,
+    .formula = zb_h1_formula,
+    .peak_stash = zb_h1_peak_stash,
     .formula_text =
         "idle max(P-1, 2P-1-M) slots per rank with F = I = W, a third of 1f1b's from M = P on; "
         "stash min(M, P) until W on every rank (ICLR'24, section 2)"};

@@ -9,12 +9,12 @@
 namespace millrace::schedule_builtin {
 namespace {
 
-constexpr int kChunks = 2;
+constexpr int kZbVChunks = 2;
 
 // One rank's order for `num` >= 2P-1 microbatches.
-class Writer {
+class ZbvWriter {
  public:
-  Writer(ActionList& list, int num_ranks, int rank, int num)
+  ZbvWriter(ActionList& list, int num_ranks, int rank, int num)
       : order_(list), num_ranks_(num_ranks), rank_(rank), num_(num) {}
 
   void write() {
@@ -67,28 +67,28 @@ class Writer {
   int num_;
 };
 
-Schedule make(const ScheduleConfig& config) {
+Schedule make_zb_v(const ScheduleConfig& config) {
   Schedule schedule =
       internal::placed_schedule("zb-v", config, internal::v_placement(config.num_ranks), true);
   // Fewer microbatches than fill the V run in the order of as many as do.
   const int num = std::max(config.num_microbatches, 2 * config.num_ranks - 1);
   for (int rank = 0; rank < config.num_ranks; ++rank) {
     ActionList& list = schedule.period[static_cast<std::size_t>(rank)];
-    Writer(list, config.num_ranks, rank, num).write();
+    ZbvWriter(list, config.num_ranks, rank, num).write();
     std::erase_if(
         list, [&config](const Action& action) { return action.first >= config.num_microbatches; });
   }
   return schedule;
 }
 
-std::optional<std::string> offers(const ScheduleConfig& config) {
-  return internal::refused_chunks(config, kChunks);
+std::optional<std::string> zb_v_offers(const ScheduleConfig& config) {
+  return internal::refused_chunks(config, kZbVChunks);
 }
 
-std::vector<std::string> policies() { return {"flush"}; }
+std::vector<std::string> zb_v_policies() { return {"flush"}; }
 
 // The order is made for F = I = W; with other slots some waits return.
-std::optional<SlotFormula> formula(const ScheduleConfig& config, double f, double b) {
+std::optional<SlotFormula> zb_v_formula(const ScheduleConfig& config, double f, double b) {
   const int ranks = config.num_ranks;
   const int m = config.num_microbatches;
   if (b != 2 * f) {
@@ -98,7 +98,7 @@ std::optional<SlotFormula> formula(const ScheduleConfig& config, double f, doubl
                                  std::max(ranks - 1, 4 * ranks - 2 - 2 * m) * f);
 }
 
-StashFormula peak_stash(const ScheduleConfig& config) {
+StashFormula zb_v_peak_stash(const ScheduleConfig& config) {
   const int ranks = config.num_ranks;
   return {.ranks = std::vector<int>(static_cast<std::size_t>(ranks),
                                     2 * std::min(config.num_microbatches, ranks)),
@@ -107,15 +107,15 @@ StashFormula peak_stash(const ScheduleConfig& config) {
 
 }  // namespace
 
-const ScheduleBuiltin zb_v = {.make = make,
-                              .offers = offers,
-                              .policies = policies,
-                              .formula = formula,
-                              .peak_stash = peak_stash,
+const ScheduleBuiltin zb_v = {.make = make_zb_v,
+                              .offers = zb_v_offers,
+                              .policies = zb_v_policies,
+                              .formula = zb_v_formula,
+                              .peak_stash = zb_v_peak_stash,
                               .formula_text =
                                   "idle max(P-1, 4P-2-2M) slots per rank with F = I = W, none "
                                   "between a rank's first and last action from M = 2P-1 on; stash "
                                   "at most min(2M, 2P) chunks until W (ICLR'24, section 6)",
-                              .chunks = kChunks};
+                              .chunks = kZbVChunks};
 
 }  // namespace millrace::schedule_builtin

@@ -10,13 +10,13 @@ namespace millrace::internal {
 namespace {
 
 // The stages of a rank: of the pipeline down and of the one up, on the way out and on the way back.
-struct Chunk {
+struct BitPipeChunk {
   int stage;
   int64_t first;
 };
-using Turns = std::vector<Chunk>;
+using Turns = std::vector<BitPipeChunk>;
 
-void add(Turns& turns, int times, std::initializer_list<Chunk> chunks) {
+void add(Turns& turns, int times, std::initializer_list<BitPipeChunk> chunks) {
   for (int i = 0; i < times; ++i) {
     turns.insert(turns.end(), chunks);
   }
@@ -34,15 +34,15 @@ class Writer {
     const bool upper = rank < half;
     const int lone = upper ? half - rank : rank - half + 1;
     const int64_t up_first = int64_t{half} * units;
-    const Chunk down_out{rank, 0};
-    const Chunk down_back{2 * num_ranks - 1 - rank, 0};
-    const Chunk up_out{num_ranks - 1 - rank, up_first};
-    const Chunk up_back{num_ranks + rank, up_first};
+    const BitPipeChunk down_out{rank, 0};
+    const BitPipeChunk down_back{2 * num_ranks - 1 - rank, 0};
+    const BitPipeChunk up_out{num_ranks - 1 - rank, up_first};
+    const BitPipeChunk up_back{num_ranks + rank, up_first};
     // Own is the pipeline that the rank is nearer to the start of.
-    const Chunk own_out = upper ? down_out : up_out;
-    const Chunk own_back = upper ? down_back : up_back;
-    const Chunk other_out = upper ? up_out : down_out;
-    const Chunk other_back = upper ? up_back : down_back;
+    const BitPipeChunk own_out = upper ? down_out : up_out;
+    const BitPipeChunk own_back = upper ? down_back : up_back;
+    const BitPipeChunk other_out = upper ? up_out : down_out;
+    const BitPipeChunk other_back = upper ? up_back : down_back;
     add(forwards_, lone, {own_out});
     add(forwards_, half - lone, {other_out, own_out});
     add(forwards_, lone, {other_out, other_back});
@@ -84,7 +84,9 @@ class Writer {
       backwards(1);
     }
   }
-  void take(ActionKind kind, const Chunk& chunk) { order_.next(kind, chunk.stage, chunk.first); }
+  void take(ActionKind kind, const BitPipeChunk& chunk) {
+    order_.next(kind, chunk.stage, chunk.first);
+  }
 
   RankOrder order_;
   int warm_up_;  // forwards before the first backward

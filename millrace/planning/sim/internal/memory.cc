@@ -26,10 +26,10 @@ struct Change {
   int versions = 0;  // of the stage
 };
 
-class Ledger {
+class MemoryChanges {
  public:
-  Ledger(const RankRun& run, const LoweredSchedule& lowered, const std::vector<StageCost>& costs,
-         int optimizer_buffers)
+  MemoryChanges(const RankRun& run, const LoweredSchedule& lowered,
+                const std::vector<StageCost>& costs, int optimizer_buffers)
       : run_(run), lowered_(lowered), costs_(costs), optimizer_buffers_(optimizer_buffers) {}
 
   std::vector<Change> changes() {
@@ -325,7 +325,7 @@ RankMemory memory_of(const RankRun& run, const LoweredSchedule& lowered,
   MemoryUse now;
   int in_flight = 0;
   std::map<int, int> versions;  // of each stage
-  for (const Change& change : Ledger(run, lowered, costs, optimizer_buffers).changes()) {
+  for (const Change& change : MemoryChanges(run, lowered, costs, optimizer_buffers).changes()) {
     now.weight_bytes += change.bytes.weight_bytes;
     now.gradient_bytes += change.bytes.gradient_bytes;
     now.optimizer_bytes += change.bytes.optimizer_bytes;

@@ -13,7 +13,7 @@ namespace {
 
 // Rules speak of elements; StageCost knows bytes. Elements are turned back into bytes in
 // proportion, so the element's size cancels out of what is as large as the stage.
-constexpr int64_t kElementBytes = 4;
+constexpr int64_t kPortElementBytes = 4;
 
 std::string name_of(int member) {
   return member == Port::kServer ? "the server" : fmt::format("group rank {}", member);
@@ -311,7 +311,7 @@ StagePorts::StagePorts(PortHost& host, int stage, const std::vector<Member>& mem
     : host_(host),
       stage_(stage),
       parameter_bytes_(parameter_bytes),
-      num_elements_((parameter_bytes + kElementBytes - 1) / kElementBytes),
+      num_elements_((parameter_bytes + kPortElementBytes - 1) / kPortElementBytes),
       fusion_(fusion) {
   std::vector<int> everybody;
   std::map<int, int> number_of;  // of each node
@@ -357,7 +357,7 @@ std::vector<std::string> StagePorts::untaken() const {
 
 double StagePorts::bytes_of(int64_t elements) const {
   return num_elements_ == 0
-             ? static_cast<double>(elements * kElementBytes)
+             ? static_cast<double>(elements * kPortElementBytes)
              : static_cast<double>(parameter_bytes_) * static_cast<double>(elements) /
                    static_cast<double>(num_elements_);
 }

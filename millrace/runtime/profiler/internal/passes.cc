@@ -118,7 +118,7 @@ Passes::Passes(const ProfileRequest& request, const std::vector<int>& layers, at
 Tensors Passes::forward(Part& part, const Activations& activations) const {
   LossSums sums;
   return part.stage.forward(
-      {.training = true, .buffers = part.buffers, .blocks = activations.batch().blocks},
+      {.training = true, .buffers = part.buffers, .method_data = activations.batch().method_data},
       activations.inputs_of(part.stage), part.weight_views, activations.batch().target, part.stash,
       sums);
 }

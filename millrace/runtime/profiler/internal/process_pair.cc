@@ -14,7 +14,7 @@
 namespace millrace::internal {
 namespace {
 
-constexpr int kRepeats = 5;
+constexpr int kPairRepeats = 5;
 
 // Work of a given length for one core, a product of small matrices at a time.
 class Work {
@@ -58,7 +58,7 @@ double ProcessPair::latency_s() {
   const auto rounds =
       static_cast<int>(std::clamp(kLongEnoughS / first_s, 1.0 * kFirstRounds, kMostRounds));
   std::vector<double> results;
-  for (int repeat = 0; repeat < kRepeats; ++repeat) {
+  for (int repeat = 0; repeat < kPairRepeats; ++repeat) {
     results.push_back(round_trips_s(ones(1), rounds, true) / (2 * rounds));
   }
   return median(results);
@@ -75,7 +75,9 @@ std::pair<double, double> ProcessPair::probe() {
   return {latency_s, median_bandwidth(latency_s, kTransfers)};
 }
 
-double ProcessPair::bandwidth(double latency_s) { return median_bandwidth(latency_s, kRepeats); }
+double ProcessPair::bandwidth(double latency_s) {
+  return median_bandwidth(latency_s, kPairRepeats);
+}
 
 double ProcessPair::median_bandwidth(double latency_s, int repeats) {
   // Long enough that the start of a transfer does not count, and that a slow link is not kept

@@ -172,7 +172,7 @@ PlanLimits model_limits(const ResolvedRun& job, const World* world) {
     config.parallel.rule = rule;
     return rule_options(config);
   };
-  limits.graph = job.config.graph.plan_for(job.config.parallel.graph);
+  limits.add_method_options = [&job](Plan& plan) { add_method_options(plan, job.config); };
   limits.fills_pipelines = limits.is_optimizer_assumed = job.script_optimizer_buffers.has_value();
   return limits;
 }

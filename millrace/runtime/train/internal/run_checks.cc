@@ -267,9 +267,6 @@ std::string why_not_sized(const ResolvedRun& job) {
     if (!converted->whole_batch.empty()) {
       return converted->whole_batch;
     }
-    if (job.config.train.local) {
-      return "the auxiliary heads of [train.local] do not ignore padding";
-    }
   } else if (job.workload->streamed || !job.data().train->sample_size(0)) {
     return "the dataset gives no sample sizes (Dataset::sample_size)";
   }

@@ -49,9 +49,13 @@ void settle_config(RunConfig& config, const Workload& workload) {
   run_preparation_hooks(&PreparationHooks::adjust_config, config, workload);
   if (workload.model.num_hops() > 0 && find_planning_mode(config) == nullptr) {
     throw Error(ErrorCode::kUnsupported,
-                "the model needs the method \"gnn\", which is not part of this build of Millrace")
+                "a model on a graph needs a build with MILLRACE_METHODS=ON")
         .at_key("model");
   }
+}
+
+void add_method_options(Plan& plan, const RunConfig& config) {
+  run_preparation_hooks(&PreparationHooks::adjust_plan, plan, config);
 }
 
 const PlanningMode* find_planning_mode(const RunConfig& config) {

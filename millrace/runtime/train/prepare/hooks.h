@@ -62,6 +62,8 @@ struct PreparationHooks {
   // Sets or checks the keys that follow from the model and the data. Must be idempotent.
   void (*adjust_config)(RunConfig& config, const Workload& workload) = nullptr;
 
+  // Copies its settings into the `method_options` of a plan that the run considers.
+  void (*adjust_plan)(Plan& plan, const RunConfig& config) = nullptr;
   // Whether the method computes on threads of its own, so that the ranks leave it the spare cores.
   bool (*has_own_threads)(const RunConfig& config) = nullptr;
   // What changes the layers' times, for the profile's cache key: empty, or beginning with a space.
@@ -88,6 +90,8 @@ void set_up_model(Model& model, const RunConfig& config);
 void set_up_data(Workload& workload, const RunConfig& config);
 // Calls every adjust_config.
 void settle_config(RunConfig& config, const Workload& workload);
+// Calls every adjust_plan.
+void add_method_options(Plan& plan, const RunConfig& config);
 
 // Of a settled configuration; null if it has none.
 const PlanningMode* find_planning_mode(const RunConfig& config);

@@ -1,7 +1,5 @@
 #include "millrace/runtime/train/session/data_mode.h"
 
-#include "millrace/base/error.h"
-
 namespace millrace {
 
 #define DATA_MODE(symbol) extern const DataModeEntry symbol;
@@ -25,11 +23,6 @@ DataModeFactory select_data_mode(const DataModeRequest& request) {
     if (DataModeFactory factory = entry.select(request)) {
       return factory;
     }
-  }
-  if (request.plan.graph.method != GraphMethod::kNoGraph) {
-    throw Error(ErrorCode::kUnsupported,
-                "the plan needs the method \"gnn\", which is not part of this build of Millrace")
-        .at_key("parallel.graph");
   }
   return {};
 }

@@ -91,9 +91,11 @@ LossSums CheckpointModel::run(const NextMicrobatch& next, std::vector<Tensors>* 
     const LoadedGroup& group = load(stage);
     for (Activations& microbatch : window) {
       Stash stash;
-      Tensors made = stage.forward(
-          {.training = false, .buffers = group.buffers, .blocks = microbatch.batch().blocks},
-          microbatch.inputs_of(stage), group.weights, microbatch.batch().target, stash, sums);
+      Tensors made = stage.forward({.training = false,
+                                    .buffers = group.buffers,
+                                    .method_data = microbatch.batch().method_data},
+                                   microbatch.inputs_of(stage), group.weights,
+                                   microbatch.batch().target, stash, sums);
       if (!stage.is_last()) {
         microbatch.add(stage, made);
       } else if (outputs != nullptr) {

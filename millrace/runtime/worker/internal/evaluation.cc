@@ -107,7 +107,7 @@ Batch Worker::Evaluation::load(Lane& own, int64_t microbatch, LayerContext& cont
   context = {.training = false,
              .buffers = own.held->buffers,
              .peers = own.held->layer_peers(),
-             .blocks = batch.blocks};
+             .method_data = batch.method_data};
   feed_.extend_context(microbatch, context);
   return batch;
 }

@@ -225,7 +225,7 @@ Batch StageExecutor::load(int64_t microbatch, LayerContext& layer_context) {
                    .accumulators = held_.accumulators,
                    .peers = held_.layer_peers(),
                    .backward_follows = backward_follows_,
-                   .blocks = batch.blocks};
+                   .method_data = batch.method_data};
   feed().extend_context(index, layer_context);
   return batch;
 }

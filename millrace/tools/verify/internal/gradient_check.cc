@@ -43,7 +43,7 @@ class GradientCheck {
 
   void run(const Batch& batch) {
     const LayerContext training{
-        .training = true, .seed = seed_, .blocks = batch.blocks, .target = batch.target};
+        .training = true, .seed = seed_, .method_data = batch.method_data, .target = batch.target};
     context_ = training.for_gradient_check();
     const std::vector<TensorSpecs> specs = layer_outputs(model_);
     const at::AutoDispatchBelowADInplaceOrView guard;  // as in a stage

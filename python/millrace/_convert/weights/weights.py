@@ -65,7 +65,7 @@ class Weights:
         return manifest
 
     def portable(self, tensors: Mapping[str, Tensor]) -> dict[str, Portable]:
-        """Prepares a conversion's tensors for another process, which calls ``resolve``."""
+        """Prepares a conversion's tensors for a worker process, which maps the files."""
         codes = {
             n: each for n, each in tensors.items() if each.dtype == torch.uint8 and _native.is_mapped(each)
         }

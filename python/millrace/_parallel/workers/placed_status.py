@@ -153,7 +153,7 @@ class PlacedStatus:
             "predicted_step_s": main.prediction.step_s if main else None,
             "conclusion": self.conclusion() if self.step_s else None,
         }
-        steps = {"steps": self._steps, "sites": sites} | {key: each for key, each in optional.items() if each}
+        steps = {"steps": self._steps, "device_rows": sites} | {key: each for key, each in optional.items() if each}
         fleet.hosts.tell({"do": "steps", "steps": steps})
 
 

@@ -12,13 +12,14 @@ from collections.abc import Callable, Iterator
 
 from ... import _native
 from ..._errors import Error, invalid, warn
-from ..._launch.processes import DEFAULT_TIMEOUT_S
 from ..._reports.events import Event
 from ..._script.config import Table
 from ..data.data import Batches, Stream
 from ..run import Run
 from ..state.checkpoint import find_checkpoint
 from .replay import ReplayingEngine, ReplayOptions
+
+_DEFAULT_TIMEOUT_S = 60  # of parallel.timeout_s
 
 _REPLICATION_KEYS = ("chain_replication_steps", "global_replication_steps")
 _LOST_SHARD = "no survivor could read a lost process's shard; pass global data, or use torchrun"
@@ -85,7 +86,7 @@ class Recovery:
         elif engine.is_logging:
             engine.shorten_log()
         else:
-            timeout_s = run.config.parallel.get("timeout_s", DEFAULT_TIMEOUT_S)
+            timeout_s = run.config.parallel.get("timeout_s", _DEFAULT_TIMEOUT_S)
             engine.begin_log(ReplayOptions(self._max_restarts, timeout_s, self._after_replay))
 
     def _save_for_launcher(self) -> None:

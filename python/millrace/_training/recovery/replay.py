@@ -214,7 +214,7 @@ class ReplayingEngine(Engine):
             self._tolerate_losses()
             return
         self._call_once(_native.Trainer.recover)
-        for graphs in () if self.launched else self._graphs.values():  # a follower may have missed them
+        for graphs in () if self.launched else self._graphs.values():  # a worker may have missed them
             self._give_graphs(*graphs)
 
     def _catch_up(self) -> None:

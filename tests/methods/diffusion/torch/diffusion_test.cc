@@ -33,14 +33,14 @@ Batch three_samples(const Dataset& data) { return data.get(kNoisedIndices.data()
 TEST(DiffusionTraining, TokensAreSquaresRowByRow) {
   const SmallDit dit;
   const at::Tensor images = at::arange(96, at::kDouble).view({1, 2, 6, 8});
-  const at::Tensor tokens = dit.model.diffusion->to_tokens(images);
+  const at::Tensor tokens = diffusion_of(dit.model)->to_tokens(images);
   EXPECT_TRUE(tokens[0][6].equal(images[0].narrow(1, 2, 2).narrow(2, 4, 2).flatten()));
-  EXPECT_TRUE(dit.model.diffusion->to_images(tokens).equal(images));
+  EXPECT_TRUE(diffusion_of(dit.model)->to_images(tokens).equal(images));
 }
 
 TEST(DiffusionTraining, TheVelocityLeadsBackToTheImage) {
   const SmallDit dit;
-  const Diffusion& diffusion = *dit.model.diffusion;
+  const Diffusion& diffusion = *diffusion_of(dit.model);
   const Batch clean = three_samples(*clean_images().train);
   const Batch batch = three_samples(*with_noise(clean_images(), diffusion, 1).train);
   // The lowest frequency is a quarter turn per unit of time.
@@ -59,7 +59,7 @@ TEST(DiffusionTraining, TheVelocityLeadsBackToTheImage) {
 
 TEST(DiffusionTraining, NoiseDependsOnTheEpochAndNotOnTheBatch) {
   const SmallDit dit;
-  const DataSplits data = with_noise(clean_images(), *dit.model.diffusion, 1);
+  const DataSplits data = with_noise(clean_images(), *diffusion_of(dit.model), 1);
   const Batch first = three_samples(*data.train->in_epoch(1, 0));
   const Batch alone = data.train->in_epoch(1, 0)->get(&kNoisedIndices[2], 1, at::kDouble);
   EXPECT_TRUE(alone.input[0].equal(first.input[2]));
@@ -69,7 +69,7 @@ TEST(DiffusionTraining, NoiseDependsOnTheEpochAndNotOnTheBatch) {
 
 TEST(DiffusionTraining, OutputAndLossEqualTheReference) {
   const SmallDit dit;
-  const Batch batch = three_samples(*with_noise(clean_images(), *dit.model.diffusion, 1).test);
+  const Batch batch = three_samples(*with_noise(clean_images(), *diffusion_of(dit.model), 1).test);
   const Stage stage(dit.model, 0, static_cast<int>(dit.model.layers.size()));
   const at::Tensor flat = stage.new_flat();
   for (const ParameterSlot& slot : stage.slots()) {

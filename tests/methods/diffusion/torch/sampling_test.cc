@@ -8,6 +8,7 @@
 #include <vector>
 
 #include "millrace/comm/inproc/inproc.h"
+#include "millrace/methods/diffusion/torch/diffusion.h"
 #include "tests/methods/diffusion/torch/small_dit.h"
 
 namespace millrace {
@@ -57,7 +58,7 @@ SampledImages sample_case(const SmallDit& dit, const SamplingCase& run,
 
 at::Tensor reference_images(const SmallDit& dit, const SamplingCase& run,
                             const SampledImages& start) {
-  const Diffusion& diffusion = *dit.model.diffusion;
+  const Diffusion& diffusion = *diffusion_of(dit.model);
   testing::ReferenceDit reference(dit.weights);
   at::Tensor x = diffusion.to_tokens(start.noise);
   for (int64_t step = 0; step < kSampledSteps; ++step) {
@@ -203,7 +204,7 @@ TEST(ImageSampling, WhatCannotBeDividedIsRejected) {
   expect_error({"pipefusion", 2, 2, 6}, "pass --warmup-steps 5");
   expect_error({"distrifusion", 13, 13, 1}, "pass --workers 12");
   expect_error({"serial", 2, 1, 1}, "pass --workers 1");
-  dit.model.diffusion = nullptr;
+  dit.model.method_data.reset();
   expect_error({"serial"}, "no diffusion model");
 }
 

@@ -7,6 +7,8 @@
 #include <cstddef>
 #include <vector>
 
+#include "millrace/methods/gnn/graph_plan.h"
+
 namespace millrace {
 namespace {
 

@@ -18,6 +18,7 @@
 #include <utility>
 #include <vector>
 
+#include "millrace/methods/gnn/torch/method_data.h"
 #include "tests/model/reference.h"
 
 namespace millrace {
@@ -39,7 +40,7 @@ LayerContext context_with_block(const NeighbourLists& lists, std::vector<gnn::No
     edges.offsets.push_back(std::ssize(edges.columns));
   }
   block->transposed = gnn::transpose(edges, block->num_sources());
-  return {.seed = 3, .step = 2, .blocks = {block}};
+  return {.seed = 3, .step = 2, .method_data = gnn::Blocks{block}};
 }
 
 // Six targets of twelve sources. Target 0 is isolated, 1 is a hub, and 4 has a sample of two of its
@@ -54,7 +55,8 @@ LayerContext irregular_context() {
 at::Tensor shown_dropout_mask(const LayerContext& context, int64_t width, double p) {
   const LayerPtr layer = node_layer("conv", {.in = width, .out = width, .dropout = p});
   Tensors saved;
-  return layer->forward(context, at::ones({context.blocks[0]->num_sources(), width}, at::kDouble),
+  return layer->forward(context,
+                        at::ones({gnn::blocks_of(context)[0]->num_sources(), width}, at::kDouble),
                         {at::eye(width, at::kDouble), at::zeros({width}, at::kDouble)}, saved);
 }
 
@@ -106,7 +108,7 @@ at::Tensor dense_gat(const DenseBlock& block, const at::Tensor& x, const Tensors
 // All outputs side by side.
 at::Tensor dense_node_layer(const NodeLayerSpec& spec, const LayerContext& context,
                             const Tensors& inputs, const Tensors& weights) {
-  const DenseBlock block(*context.blocks[0]);
+  const DenseBlock block(*gnn::blocks_of(context)[0]);
   const at::Tensor x = inputs[0].mul(shown_dropout_mask(context, spec.in, spec.dropout));
   const at::Tensor h0 = block.of_targets(inputs.back());
   const at::Tensor transformed = x.mm(weights[0].t());

@@ -8,6 +8,7 @@
 
 #include "millrace/data/class_notes.h"
 #include "millrace/methods/gnn/communities.h"
+#include "millrace/methods/gnn/torch/method_data.h"
 #include "tests/support/files_and_output.h"
 
 namespace millrace::testing {
@@ -46,8 +47,8 @@ std::string write_small_graph(const TemporaryFolder& folder) {
 TEST(GraphDataset, SamplesAreTheNodesOfASplit) {
   const TemporaryFolder folder;
   const DataSplits data = load_graph_data("graph", write_small_graph(folder));
-  ASSERT_NE(data.train->graph(), nullptr);
-  EXPECT_EQ(data.train->graph(), data.test->graph());
+  ASSERT_NE(gnn::graph_of(*data.train), nullptr);
+  EXPECT_EQ(gnn::graph_of(*data.train), gnn::graph_of(*data.test));
   EXPECT_THAT(data.train->input().sample_shape, ElementsAre(2));
   EXPECT_THAT(class_notes(data),
               ElementsAre("2 classes in 3 training and 1 test samples: `cat` (2), `dog` (2)"));
@@ -63,10 +64,10 @@ TEST(GraphDataset, AReleasedGraphLeavesItsDescriptionAndTheKeptNodes) {
   const TemporaryFolder folder;
   DataSplits data = load_graph_data("graph", write_small_graph(folder));
   const std::string fingerprint = data.train->fingerprint();
-  const std::weak_ptr<const gnn::FeatureTable> features = data.train->graph()->features;
+  const std::weak_ptr<const gnn::FeatureTable> features = gnn::graph_of(*data.train)->features;
   release_graph(data, [](gnn::Node node) { return node >= 2; });
   EXPECT_TRUE(features.expired());
-  EXPECT_EQ(data.test->graph(), nullptr);
+  EXPECT_EQ(gnn::graph_of(*data.test), nullptr);
   EXPECT_EQ(data.train->size(), 3);
   EXPECT_EQ(data.train->fingerprint(), fingerprint);
   EXPECT_EQ(data.train->class_name(1), "dog");

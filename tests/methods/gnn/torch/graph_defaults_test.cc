@@ -5,10 +5,21 @@
 
 #include "millrace/base/file.h"
 #include "millrace/base/scratch_folder.h"
+#include "millrace/methods/gnn/block.h"
 #include "tests/runtime/train/listed_defaults.h"
 
 namespace millrace {
 namespace {
+
+TEST(ListedGraphDefaults, OfModels) {
+  const gnn::Adjacency edge{{0, 1, 2}, {1, 0}};
+  const gnn::Blocks blocks = {std::make_shared<gnn::Block>(gnn::Block{{0, 1}, {1, 1}, edge, edge})};
+  for (const ModelEntry& entry : models()) {
+    if (entry.text.ends_with("node classification")) {
+      expect_listed_model_defaults(entry, "data.name = 'communities'", blocks);
+    }
+  }
+}
 
 TEST(ListedGraphDefaults, OfGeneratedData) { expect_listed_data_defaults("communities"); }
 

@@ -9,6 +9,8 @@
 #include <vector>
 
 #include "millrace/methods/gnn/graph_load.h"
+#include "millrace/methods/gnn/graph_plan.h"
+#include "millrace/methods/gnn/torch/method_data.h"
 #include "millrace/planning/config/load.h"
 #include "millrace/runtime/checkpoint/resume.h"
 #include "millrace/runtime/train/state/identity.h"
@@ -61,7 +63,7 @@ TEST(GraphPlanning, PartitionSendsEachHaloRowTwicePerAggregatingLayer) {
   EXPECT_EQ(run.plan.num_stages(), 5);
   EXPECT_EQ(run.config.train.batch, run.data().train->size());
 
-  const gnn::Adjacency& neighbours = run.data().train->graph()->neighbours;
+  const gnn::Adjacency& neighbours = gnn::graph_of(*run.data().train)->neighbours;
   std::set<gnn::Node> halo;  // of either partition
   for (gnn::Node node = 0; node < neighbours.num_rows(); ++node) {
     for (int64_t e = neighbours.offsets[node]; e < neighbours.offsets[node + 1]; ++e) {

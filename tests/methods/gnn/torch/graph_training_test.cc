@@ -28,6 +28,8 @@
 #include "tests/runtime/train/train_testing.h"
 #include "tests/support/torch/tiny.h"
 #if __has_include(<gloo/context.h>)
+#include "millrace/methods/gnn/graph_plan.h"
+#include "millrace/methods/gnn/torch/method_data.h"
 #include "tests/comm/joined/joined_testing.h"
 #endif
 
@@ -98,7 +100,7 @@ ResolvedRun graph_run(RunConfig config, const GraphCase& layout,
   plan.schedule = kGraphSchedule;
   plan.microbatches = layout.chunks;
   plan.workers = layout.groups * layout.partitions;
-  plan.graph = {.method = layout.method, .smoothing = layout.smoothing, .gamma = 0.5};
+  set_graph_plan(plan, {.method = layout.method, .smoothing = layout.smoothing, .gamma = 0.5});
   for (const LayerPtr& layer : run.model().layers) {
     if (plan.stages.empty() || layer->hop() >= 0) {
       plan.stages.emplace_back();
@@ -111,8 +113,8 @@ ResolvedRun graph_run(RunConfig config, const GraphCase& layout,
     std::iota(ranks.begin(), ranks.end(),
               stage * layout.groups / plan.num_stages() * layout.partitions);
   }
-  run.prepared_data = std::make_shared<const gnn::Division>(
-      gnn::divide(run.data().train->graph()->neighbours, layout.partitions, layout.chunks, 1));
+  run.prepared_data = std::make_shared<const gnn::Division>(gnn::divide(
+      gnn::graph_of(*run.data().train)->neighbours, layout.partitions, layout.chunks, 1));
   return run;
 }
 
@@ -122,7 +124,7 @@ std::shared_ptr<const gnn::Division> division_in(const ResolvedRun& run) {
 
 // Pairs of a node and another partition in which it has a neighbour.
 int64_t count_halo_rows(const ResolvedRun& run) {
-  const gnn::Adjacency& edges = run.data().train->graph()->neighbours;
+  const gnn::Adjacency& edges = gnn::graph_of(*run.data().train)->neighbours;
   int64_t rows = 0;
   for (gnn::Node node = 0; node < edges.num_rows(); ++node) {
     std::set<int> partitions = {division_in(run)->partition(node)};
@@ -186,7 +188,7 @@ double adjacency_copies(const std::function<double(const RunConfig&)>& held_byte
   settings.back() = "data.degree=200";
   const RunConfig dense = graph_config("gcn", settings);
   const auto adjacency_bytes = [](const RunConfig& config) {
-    return static_cast<double>(make_data(config).train->graph()->neighbours.columns.size() *
+    return static_cast<double>(gnn::graph_of(*make_data(config).train)->neighbours.columns.size() *
                                sizeof(gnn::Node));
   };
   held_bytes(sparse);  // libraries allocate on first use
@@ -382,7 +384,7 @@ TEST_F(GraphTraining, AnotherLayoutStartsItsStoresFromZeroAndSaysSo) {
 TEST_F(GraphTraining, APartitionMayLackTrainingNodes) {
   ResolvedRun run = graph_run(graph_config("gcn"), kTwoPartitions);
   gnn::Division division{2, 1, std::vector<int32_t>(kGraphNodes, 0)};
-  for (const gnn::Node node : run.data().train->graph()->train) {
+  for (const gnn::Node node : gnn::graph_of(*run.data().train)->train) {
     division.part[static_cast<std::size_t>(node)] = 1;
   }
   run.prepared_data = std::make_shared<const gnn::Division>(division);
@@ -393,8 +395,8 @@ TEST_F(GraphTraining, APartitionMayLackTrainingNodes) {
 TEST_F(GraphTraining, PartitionsWithoutAHaloAreNeverStale) {
   const RunConfig config = graph_config("gcn", {"data.mixing=0"});
   ResolvedRun run = graph_run(config, {.method = GraphMethod::kPipeGcn, .partitions = 4});
-  run.prepared_data =
-      std::make_shared<const gnn::Division>(gnn::Division{4, 1, run.data().train->graph()->labels});
+  run.prepared_data = std::make_shared<const gnn::Division>(
+      gnn::Division{4, 1, gnn::graph_of(*run.data().train)->labels});
   ASSERT_EQ(count_halo_rows(run), 0);
   const GraphOutcome found = train(run);
   EXPECT_EQ(found.bytes_per_step(ActionKind::kSendHaloForward), 0);
@@ -408,7 +410,7 @@ TEST_F(GraphTraining, ReorderedPartitionsTrainAsOthers) {
       graph_config("graphsage", {"data.nodes=40000", "train.dtype=float32", "train.epochs=3"});
   const auto by_class = [&config](int partitions) {
     ResolvedRun run = graph_run(config, {.partitions = partitions});
-    gnn::Division division{partitions, 1, run.data().train->graph()->labels};
+    gnn::Division division{partitions, 1, gnn::graph_of(*run.data().train)->labels};
     for (int32_t& part : division.part) {
       part %= partitions;
     }
@@ -554,7 +556,7 @@ TEST_F(GraphTraining, ProcessesWithoutTheWholeGraphEvaluateAndSaveAsOneWorker) {
 
 TEST_F(GraphTraining, AProcessReadsOnlyItsPartitionAndHaloOnce) {
   const ResolvedRun run = graph_run(graph_config("gcn"), kTwoPartitions);
-  const gnn::Graph& whole = *run.data().train->graph();
+  const gnn::Graph& whole = *gnn::graph_of(*run.data().train);
   Worlds worlds = joined_worlds(2, 2, 60);
   const auto errors = run_ranks(2, [&](int process) {
     JoinedWorld& world = *worlds[static_cast<std::size_t>(process)];

@@ -18,6 +18,7 @@
 #include "tests/runtime/train/train_testing.h"
 #include "tests/support/torch/tiny.h"
 #if __has_include(<gloo/context.h>)
+#include "millrace/methods/gnn/graph_options.h"
 #include "tests/comm/joined/joined_testing.h"
 #endif
 
@@ -73,7 +74,7 @@ ResolvedRun sampled_run(const RunConfig& config, int replicas = 1, int microbatc
   run.workload = std::make_shared<Workload>(load_workload(config));
   run.plan.workers = replicas;
   run.plan.microbatches = microbatches;
-  run.plan.graph.method = GraphMethod::kBgl;
+  set_graph_plan(run.plan, {.method = GraphMethod::kBgl});
   PlanStage& stage = run.plan.stages.emplace_back();
   stage.layers = run.model().layer_names();
   stage.ranks.resize(static_cast<std::size_t>(replicas));
@@ -83,7 +84,9 @@ ResolvedRun sampled_run(const RunConfig& config, int replicas = 1, int microbatc
 
 // The same on one partition, with an aggregating layer at the start of each stage.
 ResolvedRun as_full_graph_run(ResolvedRun run) {
-  run.config.parallel.graph = run.plan.graph.method = GraphMethod::kPartition;
+  set_graph_method(run.config.parallel, GraphMethod::kPartition);
+  set_graph_options(run.config, {});
+  set_graph_plan(run.plan, {.method = GraphMethod::kPartition});
   run.plan.schedule = kGraphSchedule;
   run.plan.stages.clear();
   for (const LayerPtr& layer : run.model().layers) {

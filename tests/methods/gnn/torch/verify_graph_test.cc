@@ -5,6 +5,8 @@
 #include <string>
 #include <vector>
 
+#include "millrace/methods/gnn/graph_options.h"
+#include "millrace/methods/gnn/torch/method_data.h"
 #include "millrace/methods/gnn/torch/verify/graph_oracle.h"
 #include "millrace/runtime/train/session.h"
 #include "millrace/tools/verify/comparison.h"
@@ -35,7 +37,7 @@ RunConfig small_graph_run(const std::string& model, GraphMethod method, int part
   config.data.options.set("classes", Value::of(3));
   config.data.options.set("degree", Value::of(4));
   config.data.options.set("features", Value::of(13));
-  config.parallel.graph = method;
+  set_graph_method(config.parallel, method);
   config.parallel.workers = partitions;
   config.parallel.replicas = {partitions};
   config.train.epochs = kGraphSteps;
@@ -122,8 +124,7 @@ TEST(VerifyGraph, PipeGcnEqualsADelayOfOneStep) {
        {HaloSmoothing::kFeatures, HaloSmoothing::kGradients, HaloSmoothing::kBoth}) {
     SCOPED_TRACE(to_string(smoothing));
     RunConfig config = small_graph_run("graphsage", GraphMethod::kPipeGcn, 3);
-    config.graph.smoothing = smoothing;
-    config.graph.gamma = 0.7;
+    set_graph_options(config, {.smoothing = smoothing, .gamma = 0.7});
     expect_graph_run_verifies(config);
   }
 }
@@ -134,7 +135,7 @@ TEST(VerifyGraph, PipeGcnBecomesExactWhileWeightsStandStill) {
   config.model.options.set("dropout", Value::of(0.0));
   config.train.groups.push_back({.parameters = {"*"}, .settings = {.lr = 0.0}});
   const GraphHistory exact(config);
-  config.parallel.graph = GraphMethod::kPipeGcn;
+  set_graph_method(config.parallel, GraphMethod::kPipeGcn);
   const GraphHistory delayed(config);
   for (int step = 0; step < kGraphSteps; ++step) {
     SCOPED_TRACE(step);
@@ -163,7 +164,7 @@ TEST(VerifyGraph, GnnPipeAndItsHybridReadTheHistoryOfLaterChunks) {
     expect_graph_run_verifies(small_gnnpipe_run(model, 2, 2, 3));
   }
   RunConfig config = small_gnnpipe_run("gcnii", 3, 1, 4);
-  config.graph.shuffle_chunks = false;
+  set_graph_options(config, {.shuffle_chunks = false});
   expect_graph_run_verifies(config);
 }
 
@@ -171,7 +172,7 @@ TEST(VerifyGraph, SampledMicrobatchesEqualOneBatch) {
   for (const std::string& model : kGraphModels) {
     RunConfig config = small_graph_run(model, GraphMethod::kBgl, 2);
     config.parallel.microbatches = 2;
-    config.graph.fanouts = {3, 2};
+    set_graph_options(config, {.fanouts = {3, 2}});
     config.train.batch = 18;
     expect_graph_run_verifies(config);
   }
@@ -181,7 +182,7 @@ TEST(GraphOracle, AListOfEdgesEqualsTheDenseMatrix) {
   for (const std::string& name : kGraphModels) {
     const Workload workload = load_workload(small_graph_run(name, GraphMethod::kGnnPipe, 1));
     const Model& model = workload.model;
-    const gnn::Graph& graph = *workload.data.train->graph();
+    const gnn::Graph& graph = *gnn::graph_of(*workload.data.train);
     const gnn::Division division = gnn::divide(graph.neighbours, 1, 3, 1);
     const GraphPlan plan{.method = GraphMethod::kGnnPipe};
     GraphOracle dense(model, graph, plan, division, 1);

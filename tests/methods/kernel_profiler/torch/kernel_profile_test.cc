@@ -58,10 +58,10 @@ const KernelRow* find_row(const KernelProfile& profile, const std::string& name,
 TEST(KernelProfile, TheRecordedModelKeepsItsKernelSettings) {
   Model model = testing::mlp4();
   model.kernels = CpuKernels::kLibtorch;
-  model.out_of_core = OutOfCoreConfig();
+  model.product = [](const kernels::Matmul&) {};
   const Model marked = internal::marked_model(model);
   EXPECT_EQ(marked.kernels, CpuKernels::kLibtorch);
-  EXPECT_TRUE(marked.out_of_core.has_value());
+  EXPECT_TRUE(marked.product != nullptr);
 }
 
 TEST(KernelProfile, RowsSumToTheStepAndAreGroupedByShape) {

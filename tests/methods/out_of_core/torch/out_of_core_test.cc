@@ -2,6 +2,7 @@
 #include <ATen/ops/zeros.h>
 #include <gtest/gtest.h>
 
+#include "millrace/methods/out_of_core/emulated_devices.h"
 #include "millrace/model/layers.h"
 #include "tests/base/caught.h"
 
@@ -10,9 +11,9 @@ namespace {
 
 // An arena of one byte makes a pass fail if, and only if, it multiplies out of core.
 TEST(OutOfCoreLinear, AllThreePassesRunOnTheDevices) {
-  const OutOfCoreConfig too_small = {.memory_bytes = 1};
+  const MatrixProduct too_small = kernels::out_of_core_product({.memory_bytes = 1});
   const LayerContext ordinary;
-  const LayerContext tiled = {.out_of_core = &too_small};
+  const LayerContext tiled = {.product = &too_small};
   const auto expect_on_devices = [&](const auto& pass) {
     EXPECT_EQ(caught([&] { pass(tiled); }).key(), "train.out_of_core.memory_bytes");
   };

@@ -5,6 +5,7 @@
 #include <map>
 #include <string_view>
 
+#include "millrace/methods/diffusion/torch/diffusion.h"
 #include "millrace/model/kernel_settings.h"
 
 namespace millrace::internal {
@@ -30,7 +31,7 @@ at::Tensor attend_to_image(const at::Tensor& projected, int64_t heads, int64_t b
 Denoiser::Denoiser(const Model& model, RowRange blocks, const ParameterReader& read)
     : model_(&model),
       first_block_(blocks.begin),
-      first_layer_(blocks.begin == 0 ? 0 : model.diffusion->block_starts.at(blocks.begin)) {
+      first_layer_(blocks.begin == 0 ? 0 : diffusion_of(model)->block_starts.at(blocks.begin)) {
   const int end = blocks.end == diffusion().blocks() ? static_cast<int>(model.layers.size())
                                                      : diffusion().block_starts.at(blocks.end);
   for (int index = first_layer_; index < end; ++index) {

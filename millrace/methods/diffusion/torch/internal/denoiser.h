@@ -23,7 +23,7 @@ class Denoiser {
   // `input` holds these tokens of the model's input, or of the previous block's output.
   at::Tensor forward(const at::Tensor& input, RowRange tokens, const KeyValueSource& source) const;
 
-  const Diffusion& diffusion() const { return *model_->diffusion; }
+  const Diffusion& diffusion() const { return *diffusion_of(*model_); }
   int64_t parameter_bytes() const;
 
  private:

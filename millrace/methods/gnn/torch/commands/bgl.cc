@@ -12,8 +12,10 @@
 #include "millrace/base/counted.h"
 #include "millrace/base/text.h"
 #include "millrace/comm/transport/pause.h"
+#include "millrace/methods/gnn/graph_options.h"
 #include "millrace/methods/gnn/sampling/placement.h"
 #include "millrace/methods/gnn/sampling/subgraph_loader.h"
+#include "millrace/methods/gnn/torch/method_data.h"
 #include "millrace/methods/gnn/torch/prepare/graph_config.h"
 #include "millrace/methods/gnn/torch/runtime/graph_mode.h"
 #include "millrace/planning/config/load.h"
@@ -48,7 +50,7 @@ RunConfig bgl_config(const BenchArgs& args) {
     apply_setting(document, setting);
   }
   RunConfig config = checked_document(document, WorkloadSource::kConfig);
-  if (config.parallel.graph != GraphMethod::kBgl) {
+  if (graph_method_of(config.parallel) != GraphMethod::kBgl) {
     throw Error(ErrorCode::kInvalidArgument, "this benchmark needs graph = \"bgl\"")
         .at_key("parallel.graph");
   }
@@ -167,7 +169,9 @@ class BglBench {
     Value rows = Value::list();
     for (const char* ordering : {"random", "proximity"}) {
       RunConfig config = config_;
-      config.graph.ordering = ordering;
+      GraphConfig options = graph_options_of(config);
+      options.ordering = ordering;
+      set_graph_options(config, options);
       std::vector<double> found;
       for (int repeat = 0; repeat < repeats_; ++repeat) {
         output_.progress(fmt::format("training in {} order, seed {}", ordering, config.train.seed));
@@ -192,8 +196,9 @@ class BglBench {
     constexpr int kDefaultThreads = 12;
     constexpr double kEmulatedSPerThread = 2e-3;  // long enough for a sleep to be accurate
     output_.progress("loader stages");
-    const int total =
-        config_.graph.loader_threads > 0 ? config_.graph.loader_threads : kDefaultThreads;
+    const int total = graph_options_of(config_).loader_threads > 0
+                          ? graph_options_of(config_).loader_threads
+                          : kDefaultThreads;
     const auto measured_s = load_first_epoch(gnn::Sampling(graph(), one_replica())).work_s;
     const double scale =
         total * kEmulatedSPerThread / std::accumulate(measured_s.begin(), measured_s.end(), 0.0);
@@ -232,10 +237,10 @@ class BglBench {
   }
 
  private:
-  const gnn::Graph& graph() const { return *workload_.data.train->graph(); }
+  const gnn::Graph& graph() const { return *gnn::graph_of(*workload_.data.train); }
 
   gnn::SamplingSetup one_replica() const {
-    return {.config = config_.graph,
+    return {.config = graph_options_of(config_),
             .hops = workload_.model.num_hops(),
             .batch = config_.train.batch,
             .drop_last = config_.train.drop_last,
@@ -246,7 +251,7 @@ class BglBench {
     Plan plan;
     plan.workers = 1;
     plan.stages = {{workload_.model.layer_names(), {0}}};
-    plan.graph = config.graph.plan_for(GraphMethod::kBgl);
+    set_graph_plan(plan, graph_options_of(config).plan_for(GraphMethod::kBgl));
     RunConfig own = config;
     own.graph.loader_threads = 0;
     Session session(session_setup(workload_.model, plan, own, &workload_.data));

@@ -9,6 +9,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/methods/gnn/layout.h"
+#include "millrace/methods/gnn/torch/method_data.h"
 #include "millrace/model/loss_kernels.h"
 
 namespace millrace {
@@ -52,15 +53,16 @@ Batch sampled_batch(const gnn::Graph& graph, const Model& model, const gnn::Bloc
                     std::span<const gnn::Node> split) {
   return {.input = node_features(graph, blocks.front()->sources, model),
           .target = block_labels(graph, *blocks.back(), split),
-          .blocks = blocks};
+          .method_data = blocks};
 }
 
 Batch whole_graph_batch(const gnn::Graph& graph, const Model& model) {
   const gnn::Division undivided{
       .part = std::vector<int32_t>(static_cast<std::size_t>(graph.num_nodes()))};
   Batch batch;
-  batch.blocks.push_back(gnn::partition_of(graph.neighbours, undivided, 0).chunks.front().block);
-  batch.input = block_features(graph, *batch.blocks.front(), model);
+  batch.method_data =
+      gnn::Blocks{gnn::partition_of(graph.neighbours, undivided, 0).chunks.front().block};
+  batch.input = block_features(graph, *gnn::blocks_of(batch).front(), model);
   return batch;
 }
 

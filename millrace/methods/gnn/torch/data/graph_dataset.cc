@@ -12,6 +12,7 @@
 
 #include "millrace/data/streaming_preprocessor.h"
 #include "millrace/methods/gnn/files.h"
+#include "millrace/methods/gnn/torch/method_data.h"
 
 namespace millrace {
 namespace {
@@ -93,7 +94,7 @@ class NodeDataset final : public Dataset {
   TensorSpec input() const override { return {{width_}, at::kFloat}; }
   TensorSpec target() const override { return {{}, at::kLong}; }
   int64_t num_classes() const override { return num_classes_; }
-  const gnn::Graph* graph() const override { return graph_.get(); }
+  std::any method_data() const override { return static_cast<const gnn::Graph*>(graph_.get()); }
   const Preprocessor* preprocessor() const override { return reader_.get(); }
   std::string fingerprint() const override { return fingerprint_; }
 
@@ -170,7 +171,7 @@ Value describe_graph_encoding(const gnn::GraphEncoding& encoding) {
 }
 
 NodeSplits node_splits(const Dataset& dataset) {
-  if (const gnn::Graph* graph = dataset.graph()) {
+  if (const gnn::Graph* graph = gnn::graph_of(dataset)) {
     return {graph->num_nodes(), graph->train, graph->validation, graph->test};
   }
   const auto* released = dynamic_cast<const NodeDataset*>(&dataset);
@@ -186,10 +187,10 @@ gnn::NodeIds node_ids(const Dataset& dataset) {
 
 void release_graph(DataSplits& data, const std::function<bool(gnn::Node)>& keeps) {
   auto* train = dynamic_cast<NodeDataset*>(data.train.get());
-  if (train == nullptr || train->graph() == nullptr) {
+  if (train == nullptr || gnn::graph_of(*train) == nullptr) {
     return;
   }
-  const auto kept = std::make_shared<const KeptNodes>(kept_nodes(*train->graph(), keeps));
+  const auto kept = std::make_shared<const KeptNodes>(kept_nodes(*gnn::graph_of(*train), keeps));
   if (auto* test = dynamic_cast<NodeDataset*>(data.test.get())) {
     test->release(kept);
   }

@@ -33,7 +33,7 @@ NodeSplits node_splits(const Dataset& dataset);
 gnn::NodeIds node_ids(const Dataset& dataset);
 
 // Makes the datasets of graph_splits() give up their graph; other datasets stay as they are.
-// Afterwards graph() is null, get() and class_counts() throw, and the rest answers as before.
+// Afterwards graph_of() is null, get() and class_counts() throw, and the rest answers as before.
 void release_graph(DataSplits& data, const std::function<bool(gnn::Node)>& keeps);
 
 }  // namespace millrace

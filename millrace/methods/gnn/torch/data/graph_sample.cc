@@ -5,18 +5,21 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/methods/gnn/graph_options.h"
 #include "millrace/methods/gnn/sampling/order.h"
 #include "millrace/methods/gnn/sampling/sampler.h"
 #include "millrace/methods/gnn/torch/data/graph_batch.h"
+#include "millrace/methods/gnn/torch/method_data.h"
 
 namespace millrace {
 
 Batch graph_sample(const RunConfig& config, const Workload& workload, int64_t nodes) {
-  const gnn::Graph& graph = *workload.data.train->graph();
+  const gnn::Graph& graph = *gnn::graph_of(*workload.data.train);
   const Model& model = workload.model;
-  if (config.parallel.graph == GraphMethod::kBgl) {
-    const gnn::TrainingOrder order(graph, config.graph.ordering, nodes, /*seed=*/0);
-    const gnn::NeighbourSampler sampler(graph.neighbours, model.num_hops(), config.graph.fanouts,
+  if (graph_method_of(config.parallel) == GraphMethod::kBgl) {
+    const gnn::TrainingOrder order(graph, graph_options_of(config).ordering, nodes, /*seed=*/0);
+    const gnn::NeighbourSampler sampler(graph.neighbours, model.num_hops(),
+                                        graph_options_of(config).fanouts,
                                         /*seed=*/0);
     return sampled_batch(graph, model, sampler.blocks(order.step(0), 0), graph.train);
   }
@@ -36,7 +39,7 @@ Batch graph_sample(const RunConfig& config, const Workload& workload, int64_t no
   }
   block->transposed = gnn::transpose(block->neighbours, nodes);
   Batch batch{block_features(graph, *block, model), block_labels(graph, *block, graph.train)};
-  batch.blocks.push_back(std::move(block));
+  batch.method_data = gnn::Blocks{std::move(block)};
   return batch;
 }
 

@@ -3,6 +3,7 @@
 #include <array>
 #include <utility>
 
+#include "millrace/methods/gnn/torch/method_data.h"
 #include "millrace/methods/gnn/torch/model/gnn_layers.h"
 #include "millrace/methods/gnn/torch/model/layer_kinds.h"
 #include "millrace/methods/gnn/torch/model/row_passes.h"
@@ -38,13 +39,14 @@ double NodeLayer::forward_flops(const TensorSpecs& /*inputs*/) const {
 }
 
 const gnn::Block& NodeLayer::block_of(const LayerContext& context) const {
-  if (context.blocks.empty()) {
+  if (gnn::blocks_of(context).empty()) {
     throw Error(ErrorCode::kInvalidArgument,
                 fmt::format("layer \"{}\" ({}) needs a graph, and the batch has none; use a graph "
                             "dataset such as \"graph\"",
                             name(), kind()));
   }
-  return *context.blocks.at(context.blocks.size() == 1 ? 0 : static_cast<std::size_t>(spec_.hop));
+  return *gnn::blocks_of(context).at(
+      gnn::blocks_of(context).size() == 1 ? 0 : static_cast<std::size_t>(spec_.hop));
 }
 
 at::Tensor NodeLayer::drop_input(const LayerContext& context, const at::Tensor& input) const {

@@ -13,13 +13,15 @@
 #include "millrace/base/text.h"
 #include "millrace/methods/gnn/graph_layout.h"
 #include "millrace/methods/gnn/graph_load.h"
+#include "millrace/methods/gnn/graph_plan.h"
+#include "millrace/methods/gnn/torch/method_data.h"
 #include "millrace/methods/gnn/torch/prepare/shared_division.h"
 #include "millrace/planning/planner/memory/fit.h"
 
 namespace millrace::internal {
 namespace {
 
-const gnn::Graph& graph_of_job(const ResolvedRun& job) { return *job.data().train->graph(); }
+const gnn::Graph& graph_of_job(const ResolvedRun& job) { return *gnn::graph_of(*job.data().train); }
 
 std::vector<GraphStageRows> graph_stage_rows(const Model& model) {
   const std::vector<TensorSpecs> outputs = layer_outputs(model);
@@ -130,15 +132,15 @@ std::string range_over_partitions(const GraphLoad& load, int64_t (GraphLoad::*co
 }
 
 std::string graph_method_text(const Plan& plan) {
-  std::string text = fmt::format("{} on {}", to_string(plan.graph.method),
+  std::string text = fmt::format("{} on {}", to_string(graph_plan_of(plan).method),
                                  counted(plan.max_replicas(), "partition"));
   if (plan.microbatches > 1) {
     text += fmt::format(" in {}, {}", counted(plan.microbatches, "chunk"),
-                        plan.graph.shuffle_chunks ? "shuffled" : "in fixed order");
+                        graph_plan_of(plan).shuffle_chunks ? "shuffled" : "in fixed order");
   }
-  if (plan.graph.smoothing != HaloSmoothing::kNothing) {
-    text += fmt::format(", smoothing {} with gamma {}", to_string(plan.graph.smoothing),
-                        plan.graph.gamma);
+  if (graph_plan_of(plan).smoothing != HaloSmoothing::kNothing) {
+    text += fmt::format(", smoothing {} with gamma {}", to_string(graph_plan_of(plan).smoothing),
+                        graph_plan_of(plan).gamma);
   }
   return text;
 }
@@ -200,7 +202,8 @@ const GraphLoad& graph_load_of(const ResolvedRun& job) {
 std::string describe_full_graph(const ResolvedRun& job) {
   const GraphLoad& load = graph_load_of(job);
   std::string text = "graph     " + counted(load.num_nodes(), "node");
-  if (const gnn::Graph* graph = job.data().train->graph()) {  // null after release_whole_graph()
+  if (const gnn::Graph* graph =
+          gnn::graph_of(*job.data().train)) {  // null after release_whole_graph()
     text += ", " + counted(std::ssize(graph->neighbours.columns) / 2, "edge");
   }
   text += fmt::format("; {}\n", graph_method_text(job.plan));

@@ -4,13 +4,14 @@
 #include <vector>
 
 #include "millrace/base/heap.h"
+#include "millrace/methods/gnn/graph_options.h"
 #include "millrace/methods/gnn/torch/data/graph_dataset.h"
 #include "millrace/methods/gnn/torch/prepare/graph_planning.h"
 
 namespace millrace {
 
 void release_whole_graph(ResolvedRun& run, Workload& workload, const World& world) {
-  if (!run.plan.graph.is_full_graph() || run.plan.microbatches > 1) {
+  if (!graph_plan_of(run.plan).is_full_graph() || run.plan.microbatches > 1) {
     return;
   }
   std::vector<bool> is_evaluated_here;  // by partition
@@ -26,7 +27,7 @@ void release_whole_graph(ResolvedRun& run, Workload& workload, const World& worl
 }
 
 void release_stored_graph(ResolvedRun& run, Workload& workload, const World& world) {
-  if (run.config.graph.store == "partitioned" && world.spans_processes() &&
+  if (graph_options_of(run.config).store == "partitioned" && world.spans_processes() &&
       !run.config.parallel.replicates()) {
     release_graph(workload.data, [](gnn::Node /*node*/) { return true; });
     return_freed_memory();

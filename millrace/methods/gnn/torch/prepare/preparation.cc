@@ -5,7 +5,9 @@
 
 #include "millrace/base/counted.h"
 #include "millrace/base/file.h"
+#include "millrace/methods/gnn/graph_options.h"
 #include "millrace/methods/gnn/torch/data/graph_sample.h"
+#include "millrace/methods/gnn/torch/method_data.h"
 #include "millrace/methods/gnn/torch/prepare/graph_config.h"
 #include "millrace/methods/gnn/torch/prepare/graph_planning.h"
 #include "millrace/methods/gnn/torch/prepare/graph_release.h"
@@ -15,11 +17,11 @@ namespace millrace {
 namespace {
 
 int64_t nodes_of_workload(const Workload& workload) {
-  return workload.data.train->graph()->num_nodes();
+  return gnn::graph_of(*workload.data.train)->num_nodes();
 }
 
 std::string summarize_full_graph(const Plan& plan) {
-  return fmt::format("graph method {}, {}", to_string(plan.graph.method),
+  return fmt::format("graph method {}, {}", to_string(graph_plan_of(plan).method),
                      counted(plan.max_replicas(), "partition"));
 }
 
@@ -37,10 +39,10 @@ constexpr PlanningMode kSampledGraphPlanning = {"neighbour sampling", "a graph m
                                                 nullptr, release_stored_graph};
 
 const PlanningMode* graph_planning_mode(const RunConfig& config) {
-  if (config.parallel.graph == GraphMethod::kNoGraph) {
+  if (graph_method_of(config.parallel) == GraphMethod::kNoGraph) {
     return nullptr;
   }
-  return config.parallel.trains_full_graph() ? &kFullGraphPlanning : &kSampledGraphPlanning;
+  return trains_full_graph(config.parallel) ? &kFullGraphPlanning : &kSampledGraphPlanning;
 }
 
 std::string graph_profile_key(const RunConfig& config, const Workload& workload) {
@@ -49,17 +51,22 @@ std::string graph_profile_key(const RunConfig& config, const Workload& workload)
   };
   std::string key;
   if (workload.model.num_hops() > 0) {
-    key += part("graph", workload.data.train->graph()->fingerprint);
+    key += part("graph", gnn::graph_of(*workload.data.train)->fingerprint);
   }
-  if (config.parallel.graph == GraphMethod::kBgl) {
-    key += part("sampled", to_json(to_value(config.graph, GraphMethod::kBgl), -1));
+  if (graph_method_of(config.parallel) == GraphMethod::kBgl) {
+    key += part("sampled", to_json(to_value(graph_options_of(config), GraphMethod::kBgl), -1));
   }
   return key;
+}
+
+void add_graph_plan(Plan& plan, const RunConfig& config) {
+  set_graph_plan(plan, graph_options_of(config).plan_for(graph_method_of(config.parallel)));
 }
 
 }  // namespace
 
 extern const PreparationHooks graph_preparation = {.adjust_config = settle_graph_config,
+                                                   .adjust_plan = add_graph_plan,
                                                    .profile_key = graph_profile_key,
                                                    .planning_mode = graph_planning_mode};
 

@@ -12,6 +12,7 @@
 
 #include "millrace/base/error.h"
 #include "millrace/base/heap.h"
+#include "millrace/methods/gnn/graph_plan.h"
 #include "millrace/model/device.h"
 
 namespace millrace {

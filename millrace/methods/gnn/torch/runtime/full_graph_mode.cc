@@ -10,6 +10,7 @@
 #include <set>
 #include <utility>
 
+#include "millrace/methods/gnn/graph_plan.h"
 #include "millrace/methods/gnn/torch/runtime/graph_mode.h"
 #include "millrace/methods/gnn/torch/runtime/halo_exchange.h"
 #include "millrace/methods/gnn/torch/runtime/partition_feed.h"
@@ -57,8 +58,8 @@ class FullGraphMode final : public GraphMode {
   DataModeTraits traits() const override;
   void set_up(StageSetup& stage) const override;
   std::unique_ptr<BatchSource> source(const Dataset& /*train*/) const override {
-    return std::make_unique<PartitionSource>(partitions_, ranks_.plan().graph.shuffle_chunks,
-                                             ranks_.setup().train.seed);
+    return std::make_unique<PartitionSource>(
+        partitions_, graph_plan_of(ranks_.plan()).shuffle_chunks, ranks_.setup().train.seed);
   }
   std::vector<LossSums> evaluate_nodes(
       const std::vector<std::span<const gnn::Node>>& splits) override;
@@ -119,12 +120,12 @@ std::shared_ptr<const LocalPartitions> FullGraphMode::local_partitions(
 DataModeTraits FullGraphMode::traits() const {
   const Plan& plan = ranks_.plan();
   DataModeTraits result = GraphMode::traits();
-  if (plan.graph.is_halo_stage(plan.num_stages() - 1) &&
-      (plan.microbatches > 1 || (plan.graph.delays_halo() && plan.max_replicas() > 1))) {
+  if (graph_plan_of(plan).is_halo_stage(plan.num_stages() - 1) &&
+      (plan.microbatches > 1 || (graph_plan_of(plan).delays_halo() && plan.max_replicas() > 1))) {
     result.stale_halos = StaleHalos{
-        .layout = fmt::format("{} with smoothing {}, {} chunks, division {}",
-                              to_string(plan.graph.method), to_string(plan.graph.smoothing),
-                              plan.microbatches, partitions_->digest()),
+        .layout = fmt::format(
+            "{} with smoothing {}, {} chunks, division {}", to_string(graph_plan_of(plan).method),
+            to_string(graph_plan_of(plan).smoothing), plan.microbatches, partitions_->digest()),
         .note_if_lost =
             "the checkpoint has no embedding stores of this graph method and layout: stale "
             "embeddings and gradients start from zero"};
@@ -133,15 +134,16 @@ DataModeTraits FullGraphMode::traits() const {
 }
 
 void FullGraphMode::set_up(StageSetup& stage) const {
-  if (!ranks_.plan().graph.is_halo_stage(stage.stage)) {
+  if (!graph_plan_of(ranks_.plan()).is_halo_stage(stage.stage)) {
     return;
   }
   const auto index = static_cast<std::size_t>(stage.stage);
   const int replica = stage.replica;
   stage.make_halo = [this, index, replica](const Stage& layers, Communicator& communicator) {
     const Plan& plan = ranks_.plan();
-    return std::make_unique<HaloExchange>(layers, partitions_->partition(replica), plan.graph,
-                                          plan.stages[index].ranks, communicator);
+    return std::make_unique<HaloExchange>(layers, partitions_->partition(replica),
+                                          graph_plan_of(plan), plan.stages[index].ranks,
+                                          communicator);
   };
 }
 

@@ -4,7 +4,9 @@
 
 #include "millrace/base/error.h"
 #include "millrace/comm/world_collectives.h"
+#include "millrace/methods/gnn/graph_options.h"
 #include "millrace/methods/gnn/torch/data/graph_dataset.h"
+#include "millrace/methods/gnn/torch/method_data.h"
 #include "millrace/methods/gnn/torch/runtime/partition_feed.h"
 #include "millrace/runtime/train/coordination.h"
 
@@ -12,13 +14,13 @@ namespace millrace {
 namespace {
 
 DataModeFactory select_graph_mode(const DataModeRequest& request) {
-  if (request.plan.graph.method == GraphMethod::kNoGraph) {
+  if (graph_plan_of(request.plan).method == GraphMethod::kNoGraph) {
     return {};
   }
-  const gnn::Graph* graph = request.data == nullptr ? nullptr : request.data->train->graph();
+  const gnn::Graph* graph = request.data == nullptr ? nullptr : gnn::graph_of(*request.data->train);
   MILLRACE_CHECK(graph != nullptr, "the plan of a graph network needs the graph");
-  if (!request.plan.graph.is_full_graph()) {
-    return sampled_graph_mode(*request.data, *graph, request.config.graph);
+  if (!graph_plan_of(request.plan).is_full_graph()) {
+    return sampled_graph_mode(*request.data, *graph, graph_options_of(request.config));
   }
   std::shared_ptr<const gnn::Division> division;
   if (request.prepared.has_value()) {

@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "millrace/base/error.h"
+#include "millrace/methods/gnn/graph_plan.h"
 #include "millrace/methods/gnn/torch/runtime/partition_feed.h"
 #include "millrace/model/device.h"
 

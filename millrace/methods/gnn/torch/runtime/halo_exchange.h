@@ -11,6 +11,7 @@
 
 #include "millrace/comm/communicator.h"
 #include "millrace/core/action.h"
+#include "millrace/methods/gnn/graph_plan.h"
 #include "millrace/methods/gnn/torch/runtime/embedding_store.h"
 #include "millrace/model/stage.h"
 #include "millrace/runtime/worker/halo.h"

@@ -53,7 +53,7 @@ LocalPartitions::LocalPartitions(const gnn::Graph& graph, const gnn::Division& d
         batch.input = block_features(graph, *chunk.block, model);
       }
       batch.target = block_labels(graph, *chunk.block, graph.train);
-      batch.blocks.push_back(chunk.block);
+      batch.method_data = gnn::Blocks{chunk.block};
     }
   }
 }

@@ -12,6 +12,7 @@
 #include <string>
 #include <vector>
 
+#include "millrace/methods/gnn/graph_plan.h"
 #include "millrace/methods/gnn/layout.h"
 #include "millrace/runtime/worker/feed/batch_source.h"
 
@@ -75,7 +76,7 @@ class PartitionFeed final : public Feed {
   }
   int64_t first_place(int64_t /*microbatch*/) const override { return 0; }
   void extend_context(int64_t microbatch, LayerContext& context) const override {
-    context.blocks = gnn::Blocks{chunk(microbatch).block};
+    context.method_data = gnn::Blocks{chunk(microbatch).block};
   }
   const gnn::Chunk& chunk(int64_t microbatch) const;
 

@@ -43,7 +43,7 @@ class SampledFeed final : public Feed {
         [subgraph](void* /*rows*/) {}, at::TensorOptions(at::kFloat));
     return {.input = features.to(model_.dtype()),
             .target = block_labels(graph, *subgraph->blocks.back(), graph.train),
-            .blocks = subgraph->blocks};
+            .method_data = subgraph->blocks};
   }
 
  private:

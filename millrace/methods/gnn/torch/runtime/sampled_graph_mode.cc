@@ -14,6 +14,7 @@
 #include "millrace/base/cores.h"
 #include "millrace/base/text.h"
 #include "millrace/comm/world_collectives.h"
+#include "millrace/methods/gnn/graph_options.h"
 #include "millrace/methods/gnn/torch/runtime/graph_mode.h"
 #include "millrace/methods/gnn/torch/runtime/sampled_feed.h"
 #include "millrace/methods/gnn/torch/runtime/shard_service.h"

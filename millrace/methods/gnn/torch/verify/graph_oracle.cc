@@ -11,6 +11,8 @@
 #include <string_view>
 #include <vector>
 
+#include "millrace/methods/gnn/graph_plan.h"
+#include "millrace/methods/gnn/torch/method_data.h"
 #include "millrace/methods/gnn/torch/model/gnn_layers.h"
 #include "millrace/methods/gnn/torch/verify/graph_formulas.h"
 
@@ -120,15 +122,15 @@ GraphGradients sampled_graph_step(const Model& model, const gnn::Graph& graph,
                                   const LayerContext& context, const Tensors& weights) {
   const auto edges_of = [&](std::size_t l, at::Tensor& /*input*/) {
     const gnn::Block& block =
-        *context.blocks.at(dynamic_cast<const NodeLayer&>(*model.layers[l]).spec().hop);
+        *gnn::blocks_of(context).at(dynamic_cast<const NodeLayer&>(*model.layers[l]).spec().hop);
     return internal::reference_edges(graph.neighbours, block.sources, block.neighbours,
                                      block.num_sources() <= kDenseOracleNodes);
   };
   const Tensors leaves = float64_leaves(weights);
-  const at::Tensor logits =
-      reference_logits(model, context, features_in_float64(graph, context.blocks.front()->sources),
-                       leaves, edges_of);
-  const gnn::Block& last = *context.blocks.back();
+  const at::Tensor logits = reference_logits(
+      model, context, features_in_float64(graph, gnn::blocks_of(context).front()->sources), leaves,
+      edges_of);
+  const gnn::Block& last = *gnn::blocks_of(context).back();
   const std::vector<gnn::Node> rows = first_node_numbers(last.num_targets());
   const at::Tensor loss =
       loss_of_nodes(graph, std::span(last.sources).first(rows.size()), logits, rows);

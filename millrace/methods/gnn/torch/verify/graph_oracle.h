@@ -35,7 +35,7 @@ struct GraphGradients {
 };
 
 // A step under neighbour sampling, which has no history: its samples are the last block's targets.
-// Of `context.blocks`, only sources and neighbours are read. `weights` are in model order.
+// Of the context's blocks, only sources and neighbours are read. `weights` are in model order.
 GraphGradients sampled_graph_step(const Model& model, const gnn::Graph& graph,
                                   const LayerContext& context, const Tensors& weights);
 

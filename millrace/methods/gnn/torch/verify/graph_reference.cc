@@ -6,8 +6,10 @@
 #include <optional>
 #include <string>
 
+#include "millrace/methods/gnn/graph_options.h"
 #include "millrace/methods/gnn/sampling/order.h"
 #include "millrace/methods/gnn/sampling/sampler.h"
+#include "millrace/methods/gnn/torch/method_data.h"
 #include "millrace/methods/gnn/torch/prepare/graph_planning.h"
 #include "millrace/methods/gnn/torch/verify/graph_oracle.h"
 #include "millrace/tools/verify/hooks.h"
@@ -65,12 +67,14 @@ GraphReference::GraphReference(const VerifiedRun& run)
     : run_(run),
       whole_(run.job.model(), 0, static_cast<int>(run.job.model().layers.size())),
       optimizer_(make_optimizer(run.job.config.train, flat_layout(whole_))) {
-  const gnn::Graph& graph = *run.job.data().train->graph();
+  const gnn::Graph& graph = *gnn::graph_of(*run.job.data().train);
   const TrainConfig& train = run.job.config.train;
-  if (run.job.plan.graph.is_full_graph()) {
-    oracle_.emplace(run.job.model(), graph, run.job.plan.graph, division_of(run.job), train.seed);
+  if (graph_plan_of(run.job.plan).is_full_graph()) {
+    oracle_.emplace(run.job.model(), graph, graph_plan_of(run.job.plan), division_of(run.job),
+                    train.seed);
   } else {
-    order_.emplace(graph, run.job.config.graph.ordering, train.batch, train.seed, train.drop_last);
+    order_.emplace(graph, graph_options_of(run.job.config).ordering, train.batch, train.seed,
+                   train.drop_last);
   }
 }
 
@@ -79,7 +83,7 @@ std::string GraphReference::text() const {
     return "one process, each step's sampled blocks as one batch by autograd, from equal weights";
   }
   std::string text = "one process, the whole graph by autograd, from equal weights each step";
-  const GraphPlan& plan = run_.job.plan.graph;
+  const GraphPlan plan = graph_plan_of(run_.job.plan);
   if (plan.method == GraphMethod::kPipeGcn) {
     text += fmt::format(", boundary rows and their gradients one step old, smoothing {}",
                         to_string(plan.smoothing));
@@ -90,12 +94,12 @@ std::string GraphReference::text() const {
 }
 
 GraphGradients GraphReference::sampled_step(int64_t step, const Tensors& weights) {
-  const gnn::Graph& graph = *run_.job.data().train->graph();
+  const gnn::Graph& graph = *gnn::graph_of(*run_.job.data().train);
   const RunConfig& config = run_.job.config;
   LayerContext context{.seed = config.train.seed, .step = run_.first_step + step};
-  gnn::NeighbourSampler sampler(graph.neighbours, run_.job.model().num_hops(), config.graph.fanouts,
-                                context.seed);
-  context.blocks = sampler.blocks(order_->step(context.step), context.step);
+  gnn::NeighbourSampler sampler(graph.neighbours, run_.job.model().num_hops(),
+                                graph_options_of(config).fanouts, context.seed);
+  context.method_data = sampler.blocks(order_->step(context.step), context.step);
   return sampled_graph_step(run_.job.model(), graph, context, weights);
 }
 
@@ -134,7 +138,7 @@ void add_path_block(Batch& batch, int64_t nodes) {
     block->degrees.push_back(static_cast<gnn::Node>(block->neighbours.degree(node)));
   }
   block->transposed = block->neighbours;
-  batch.blocks = {block};
+  batch.method_data = gnn::Blocks{block};
 }
 
 }  // namespace
@@ -142,8 +146,10 @@ void add_path_block(Batch& batch, int64_t nodes) {
 
 extern const VerifyHooks kGraphVerifyHooks = {
     .applies =
-        [](const ResolvedRun& job) { return job.plan.graph.method != GraphMethod::kNoGraph; },
-    .step_is_epoch = [](const ResolvedRun& job) { return job.plan.graph.is_full_graph(); },
+        [](const ResolvedRun& job) {
+          return graph_plan_of(job.plan).method != GraphMethod::kNoGraph;
+        },
+    .step_is_epoch = [](const ResolvedRun& job) { return graph_plan_of(job.plan).is_full_graph(); },
     .check_supported = internal::check_graph_supported,
     .reference = internal::graph_reference,
     .shared_with_run = "the optimizer's formula and the division or sampling of nodes",

@@ -1,5 +1,7 @@
+// Reads and writes JSON.
 #include <fmt/format.h>
 
+#include <cmath>
 #include <cstddef>
 #include <iterator>
 #include <nlohmann/json.hpp>
@@ -61,7 +63,7 @@ class CountingIterator {
 
 // "[json...] parse error at line 1, column 2: syntax error while parsing value - unexpected ..."
 // The place is told by file and line; what is left is cut, as it quotes the text read so far.
-std::string detail_of(std::string_view what) {
+std::string json_error_detail(std::string_view what) {
   const std::size_t column = what.find("column");
   const std::size_t colon = what.find(": ", column == std::string_view::npos ? 0 : column);
   if (colon != std::string_view::npos) {
@@ -117,7 +119,7 @@ class Builder {
   bool parse_error(std::size_t /*position*/, const std::string& /*last_token*/,
                    const nlohmann::detail::exception& error) {
     throw internal::bad_file(file_, cursor_->current_line(),
-                             "not valid JSON: " + detail_of(error.what()));
+                             "not valid JSON: " + json_error_detail(error.what()));
   }
 
   Value take() { return std::move(root_); }
@@ -176,7 +178,44 @@ class Builder {
   std::size_t num_values_ = 0;
 };
 
+nlohmann::ordered_json library_json(const Value& value) {
+  switch (value.kind) {
+    case Value::Kind::kNull:
+      return nullptr;
+    case Value::Kind::kBool:
+      return value.boolean;
+    case Value::Kind::kInteger:
+      return value.integer;
+    case Value::Kind::kFloat:
+      MILLRACE_CHECK(std::isfinite(value.number), "a number that is not finite cannot be written");
+      return value.number;
+    case Value::Kind::kString:
+      return value.string;
+    case Value::Kind::kArray: {
+      nlohmann::ordered_json::array_t items;
+      for (const Value& item : value.array) {
+        items.push_back(library_json(item));
+      }
+      return items;
+    }
+    case Value::Kind::kObject:
+      break;
+  }
+  nlohmann::ordered_json::object_t members;
+  members.reserve(value.object.size());  // growing would copy them, since their keys are const
+  for (const auto& [key, member] : value.object) {
+    members.emplace_back(key, library_json(member));
+  }
+  return members;
+}
+
 }  // namespace
+
+std::string to_json(const Value& value, int indent) {
+  const std::string text = library_json(value).dump(indent, ' ', /*ensure_ascii=*/false,
+                                                    nlohmann::json::error_handler_t::replace);
+  return indent < 0 ? text : text + '\n';
+}
 
 Document parse_json(std::string_view text, std::string file) {
   internal::check_text(text, file);

@@ -1,12 +1,14 @@
+// Reads and writes TOML.
 #define TOML_HEADER_ONLY 1
 #define TOML_EXCEPTIONS 1
-#define TOML_ENABLE_FORMATTERS 0
+#define TOML_FLOAT_CHARCONV 1  // for the shortest digits
 
 #include <fmt/format.h>
 #include <toml++/toml.h>
 
 #include <algorithm>
 #include <numeric>
+#include <sstream>
 #include <string>
 #include <utility>
 #include <vector>
@@ -200,7 +202,51 @@ std::string detail_of(std::string_view description) {
   return fmt::format("not valid TOML: {}", description.substr(0, 200));
 }
 
+toml::table library_table(const Value& object);
+
+// Appends `value` as the library's node of its kind.
+void append_node(toml::array& nodes, const Value& value) {
+  MILLRACE_CHECK(value.kind != Value::Kind::kNull, "TOML has no null");
+  if (value.kind == Value::Kind::kBool) {
+    nodes.push_back(value.boolean);
+  } else if (value.kind == Value::Kind::kInteger) {
+    nodes.push_back(value.integer);
+  } else if (value.kind == Value::Kind::kFloat) {
+    nodes.push_back(value.number);
+  } else if (value.kind == Value::Kind::kString) {
+    nodes.push_back(value.string);
+  } else if (value.kind == Value::Kind::kObject) {
+    nodes.push_back(library_table(value));
+  } else {
+    toml::array items;
+    for (const Value& item : value.array) {
+      append_node(items, item);
+    }
+    nodes.push_back(std::move(items));
+  }
+}
+
+toml::table library_table(const Value& object) {
+  toml::table table;
+  toml::array nodes;
+  for (const auto& [key, member] : object.object) {
+    append_node(nodes, member);
+    table.insert(key, std::move(nodes.back()));
+  }
+  return table;
+}
+
 }  // namespace
+
+std::string to_toml(const Value& value) {
+  MILLRACE_CHECK(value.kind == Value::Kind::kObject, "a TOML document is an object");
+  // The way through JSON checks the numbers, and mends text that is not UTF-8.
+  const toml::table table = library_table(parse_json(to_json(value, -1), "the table").root);
+  std::ostringstream text;
+  text << toml::toml_formatter(
+      table, toml::format_flags::allow_unicode_strings | toml::format_flags::indent_array_elements);
+  return table.empty() ? "" : text.str() + '\n';
+}
 
 Document parse_toml(std::string_view text, std::string file) {
   internal::check_text(text, file);

@@ -1,1 +1,0 @@
-set(VECTORIZE torch/matrix_product.cc)
