@@ -12,7 +12,7 @@ from torch.nn import functional as F
 from training import FULL
 
 import millrace
-from millrace._convert import conversion
+from millrace._convert.steps import conversion
 
 pytestmark = pytest.mark.usefixtures("isolated")
 WORDS, WIDTH, IGNORED = 23, 8, -100

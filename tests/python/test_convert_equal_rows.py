@@ -13,7 +13,7 @@ from torch.nn import functional as F
 from training import FULL
 
 import millrace
-from millrace._convert import conversion
+from millrace._convert.steps import conversion
 from millrace._parallel.routing.attachment import attachment_of
 
 pytestmark = pytest.mark.usefixtures("isolated")

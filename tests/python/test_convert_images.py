@@ -10,7 +10,8 @@ from torch.nn import functional as F
 from training import FULL
 
 from millrace._convert import convert_training
-from millrace._convert.check import check, eager
+from millrace._convert.check import eager
+from millrace._convert.steps import checks as check
 
 
 class Block(nn.ModuleList):

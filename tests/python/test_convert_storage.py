@@ -10,11 +10,8 @@ from torch import nn
 from torch.nn import functional as F
 
 from millrace import Error, _native
-from millrace._convert import (
-    conversion,
-    convert,
-    convert_training,
-)
+from millrace._convert import convert, convert_training
+from millrace._convert.steps import graphs as conversion
 
 pytestmark = pytest.mark.usefixtures("isolated")
 

@@ -24,7 +24,8 @@ from training import (
 
 import millrace
 from millrace import _native
-from millrace._convert import conversion, convert_training
+from millrace._convert import convert_training
+from millrace._convert.steps import checks as conversion
 from millrace._convert.weights.weights import FileWeights
 
 pytestmark = pytest.mark.usefixtures("isolated")

@@ -15,10 +15,10 @@ import millrace
 from millrace import _native
 from millrace._convert import convert_training
 from millrace._convert.calls import checks
-from millrace._convert.check import check
 from millrace._convert.check.outcome import Outcome
 from millrace._convert.module import stand_ins
 from millrace._convert.passes import manifest
+from millrace._convert.steps import checks as check
 
 pytestmark = pytest.mark.usefixtures("isolated")
 WIDTH, DEPTH = 512, 16

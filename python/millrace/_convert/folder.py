@@ -13,10 +13,10 @@ import torch
 
 from .._errors import Error, invalid
 from .capture import extensions
-from .conversion import Conversion, convert_evaluation, convert_prediction, convert_training
 from .ir import half
 from .ir.model_format import TensorEntry
 from .module.batch import Loss, without_targets
+from .steps.conversion import Conversion, convert_evaluation, convert_prediction, convert_training
 from .weights import weight_file, weight_names
 from .weights.stored import InSafetensors, open_safetensors
 from .weights.weights import open_weights

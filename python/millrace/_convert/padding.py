@@ -12,10 +12,10 @@ from .. import _native
 from .._errors import Error
 from .check.layer_runner import LayerRunner
 from .check.outcome import Outcome
-from .conversion import Conversion
 from .ir import half
 from .ir.model_format import Manifest, can_divide, graphs_of, has_batch_norm, parameter_layers
 from .module import stand_ins
+from .steps.conversion import Conversion
 
 # Relative to the loss, or to the norm of a layer's gradients. Rounding in float32 stays well below it.
 _TOLERANCE = 1e-3

@@ -16,6 +16,7 @@ from ..check import check, eager, equal_blocks, reference
 from ..check.check import Mismatch
 from ..check.layer_runner import LayerRunner
 from ..check.outcome import Outcome
+from ..check.trials import first_usable, resized, trial_sizes, unequal_parts
 from ..ir import half
 from ..ir.graph import Value, carries_gradient, dependents
 from ..ir.model_format import can_divide, parameter_layers
@@ -62,16 +63,14 @@ class _Reference:
         mixes = any(map(shares.mixes_samples, trace.nodes))
 
         def run(symbols: dict[str, int]) -> Outcome:
-            self.symbols, self.inputs = symbols, check.resized(example, trace, symbols)
-            self.parts = [*check.unequal_parts(symbols["B"], mixes, divides), 0][:2]
+            self.symbols, self.inputs = symbols, resized(example, trace, symbols)
+            self.parts = [*unequal_parts(symbols["B"], mixes, divides), 0][:2]
             if violations and symbols is not trials[-1] and self._violates(violations):
                 raise ValueError("the model rejects this part of its batch")
             return self._run(0)
 
-        trials = [at] if at else list(check.trials(trace, trace.sizes_of(example), mixes))
-        _, self.expected = check.first_usable(
-            trials, run, lambda r: not any(t.isnan().any() for t in r.outputs)
-        )
+        trials = [at] if at else list(trial_sizes(trace, trace.sizes_of(example), mixes))
+        _, self.expected = first_usable(trials, run, lambda r: not any(t.isnan().any() for t in r.outputs))
 
     def _violates(self, violations: Sequence[Value]) -> bool:
         """Whether a check of the model fails, such as that a text has a token for each image patch."""

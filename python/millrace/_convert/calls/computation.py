@@ -1,22 +1,19 @@
 """A trace as a pure function of its inputs and tensors, from which checked graphs are built."""
 
-import functools
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
 from torch import Tensor
 
-from .. import cache, driver
+from .. import driver
 from ..ir import sizes
 from ..ir.custom_gradient import nonlinear_gradient
 from ..ir.graph import Value, flops
 from ..ir.model_format import Header
 from ..ir.trace import Trace
 from ..module import state
-from ..passes import pipeline, shares
-from ..passes.rows.known import bias_tables
-from ..passes.sequence import add_sequence_graphs
+from ..passes import shares
+from ..passes.cuts import Layer
 from . import checks
 from .graphs import CallGraphs, PassThrough, build
 
@@ -47,31 +44,47 @@ class Computation:
         splits_sequence: bool = False,
     ) -> CallGraphs:
         """Builds checked graphs for some outputs. This also works after the module has changed."""
-        trace = self.trace
-        numbers = {
-            value: index for index, value in enumerate(v for node in trace.nodes for v in node.results)
-        }
-        with_tensors = replace(trace, tensors=dict(tensors))
+        results = (value for node in self.trace.nodes for value in node.results)
+        numbers = {value: index for index, value in enumerate(results)}
         wanted = [(numbers[value], value in seeded) for value in outputs]
-        name = cache.entry_of(self.key, [wanted, splits_sequence, bias_tables(with_tensors)])
-
-        def checked(program: shares.MicrobatchProgram) -> dict[str, object]:
-            layers = pipeline.layers_of(with_tensors, program)
-            built = build(trace, self.header, self.trained, outputs, seeded, program, layers)
-            checks.check_graphs(built, example, tensors, self.trained, seeded)
-            if splits_sequence:
-                add_sequence_graphs(built.manifest, with_tensors, program, (), PassThrough)
-            return {"manifest": built.manifest, "joins": built.joins, "may_reorder": built.may_reorder}
-
-        def divided() -> dict[str, object]:
-            divide = functools.partial((self.division or shares.OutputShares(trace)).program, outputs)
-            return driver.divided_if_correct(divide, checked, self.why_undivided, lambda _: "the model")
-
-        def check(entry: dict[str, Any]) -> None:
-            checks.check_graphs(CallGraphs(trace, outputs, **entry), example, tensors, self.trained, seeded)
-
+        builder = _CallBuilder(self, outputs, seeded, example, tensors, splits_sequence)
         with driver.rejecting(), driver.converting(), state.quiet():
-            result = CallGraphs(trace, outputs, **driver.cached(name, divided, check))
+            result = CallGraphs(self.trace, outputs, **builder.build(self.key, wanted))
         self.division = None
-        result.manifest["example"] = trace.sizes_of(example)
+        result.manifest["example"] = self.trace.sizes_of(example)
         return result
+
+
+class _CallBuilder(driver.GraphBuilder):
+    """Builds the graphs for some outputs of a computation, and compares them with its trace."""
+
+    differentiator = PassThrough
+
+    def __init__(
+        self,
+        computation: Computation,
+        outputs: list[Value],
+        seeded: Collection[Value],
+        example: Sequence[Tensor],
+        tensors: Mapping[str, Tensor],
+        splits_sequence: bool,
+    ) -> None:
+        super().__init__(replace(computation.trace, tensors=dict(tensors)), splits_sequence)
+        self._computation, self._outputs, self._seeded = computation, outputs, seeded
+        self._example, self._tensors = example, tensors
+        self._division = computation.division or shares.OutputShares(computation.trace)
+
+    def _name_of(self, path: str) -> str:
+        return "the model"
+
+    def _program(self, why_undivided: str) -> shares.MicrobatchProgram:
+        return self._division.program(self._outputs, why_undivided or self._computation.why_undivided)
+
+    def _write(self, program: shares.MicrobatchProgram, layers: Sequence[Layer]) -> driver.CacheEntry:
+        own = self._computation
+        built = build(own.trace, own.header, own.trained, self._outputs, self._seeded, program, layers)
+        return {"manifest": built.manifest, "joins": built.joins, "may_reorder": built.may_reorder}
+
+    def _check(self, entry: driver.CacheEntry) -> None:
+        graphs = CallGraphs(self._computation.trace, self._outputs, **entry)
+        checks.check_graphs(graphs, self._example, self._tensors, self._computation.trained, self._seeded)

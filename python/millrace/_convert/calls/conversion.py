@@ -15,8 +15,7 @@ from .. import cache, driver
 from ..capture import effects
 from ..capture.changes import applied_settings
 from ..check.check import Mismatch
-from ..check.device_check import only_device
-from ..check.for_devices import Attempt, exactly
+from ..check.for_devices import Attempt, exactly, only_device
 from ..check.repeats import Repeats
 from ..ir import sizes
 from ..ir.graph import torch_name

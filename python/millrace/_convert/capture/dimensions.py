@@ -13,7 +13,6 @@ from ..ir.sizes import Expr, Shape
 from ..ir.trace import Trace, symbol_values
 from ..rejection import unsupported
 from .integers import without_reads
-from .task import Task
 from .tracer import Traceable, TraceError
 
 Shapes = list[Shape]
@@ -24,7 +23,7 @@ _PER_TOKEN = {"input_ids", "attention_mask", "token_type_ids", "position_ids"}
 def _has_images(task: Traceable) -> bool:
     """Whether an input is an image. A call's mask also has four dimensions, but a sequence's length."""
     lengths = set()
-    if not isinstance(task, Task) and task.main_input.dim() < 4:
+    if task.is_called_by_python and task.main_input.dim() < 4:
         lengths = {t.shape[1] for t in task.example if t.dim() == 2 + t.is_floating_point()} - {1}
     return any(
         t.dim() > 3 and t.is_floating_point() and lengths.isdisjoint(t.shape[1:]) for t in task.example
@@ -132,7 +131,7 @@ def _distinct(hints: Mapping[str, int], symbols: list[str]) -> dict[str, int]:
 
 def _identifies_run(task: Traceable) -> bool:
     """Whether this is Trainer's first conversion. Checkpoints hash it, so its fixed sizes must stay."""
-    return isinstance(task, Task) and not task.earlier_shapes
+    return not task.is_called_by_python and not task.earlier_shapes
 
 
 def _trace_open(task: Traceable, shapes: Shapes) -> tuple[Trace, dict[str, Expr]]:

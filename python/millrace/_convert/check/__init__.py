@@ -1,4 +1,4 @@
-"""Compares a conversion with PyTorch.
+"""The parts of the comparisons with PyTorch, which ``calls.checks`` and ``steps.checks`` make.
 
 The checks hold about one layer. ``layer_runner.py`` runs the graphs a layer at a time, and ``outcome.py``
 reduces each large gradient to a linear summary as soon as it exists. ``module/stand_ins.py`` loads a weight

@@ -74,6 +74,15 @@ def first_that_converts(
         failures.clear()  # the frame and the error would keep each other and the model's tensors alive
 
 
+def only_device(model: Module) -> torch.device | None:
+    """Returns the GPU that holds all parameters as plain tensors, if there is one."""
+    parameters = list(model.parameters())
+    if any(type(each) is not torch.nn.Parameter or each.is_cpu or each.is_meta for each in parameters):
+        return None
+    devices = {each.device for each in parameters}
+    return devices.pop() if len(devices) == 1 else None
+
+
 def exactly(compare: Callable[[], None]) -> None:
     """Calls ``compare`` without TF32. The model's code may read and set PyTorch's older switches for that."""
     with contextlib.ExitStack() as stack:

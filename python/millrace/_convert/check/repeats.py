@@ -13,6 +13,7 @@ from ..ir.graph import Value, dependents, flops
 from ..ir.trace import Trace
 from ..passes.shares import mixes_samples
 from . import check
+from .trials import trial_sizes
 
 FIRST_CALL = 100
 # Of the calls' FLOPs, for one kind of comparison. A call of `parallelize` has two kinds.
@@ -42,7 +43,7 @@ class Repeats:
         if self._calls < self._next:
             return None
         self._next, share = 2 * self._next, cpu_share()
-        trials = check.trials(self._trace, symbols, any(map(mixes_samples, self._trace.nodes)))
+        trials = trial_sizes(self._trace, symbols, any(map(mixes_samples, self._trace.nodes)))
         options = sorted(trials, key=self._cost, reverse=True)[0 if share else -1 :]
         for option in options:
             cost = _SIDES * self._cost(option) / (1 if option is options[-1] else share)

@@ -8,9 +8,8 @@ import torch
 
 from ..._quantized import encoding_of
 from ..analysis.exactness import with_exact_convolutions
-from ..capture.task import Task
+from ..capture.tracer import Traceable
 from ..ir import half, sizes
-from ..ir.custom_gradient import nonlinear_gradient
 from ..ir.graph import Value, carries_gradient, dependents, flops, needed, to_json, torch_name
 from ..ir.model_format import (
     GraphEntry,
@@ -62,19 +61,6 @@ def _entry(
         ],
         "forward": with_exact_convolutions(forward, layer.nodes),
     }
-
-
-def training_layers(
-    task: Task, trace: Trace, program: MicrobatchProgram, layers: Sequence[Layer]
-) -> list[LayerEntry]:
-    if node := nonlinear_gradient(trace.nodes):
-        reason = f"the backward pass of {node.op} is not linear in the gradient, which Trainer scales"
-        raise unsupported(node.path, reason, "train it with millrace.parallelize")
-    entries = differentiate(trace, program, layers, task.trained, [True], Differentiator(trace.hints))
-    if not any(entry["parameters"] for entry in entries):
-        reason = "the loss depends on no trainable parameter"
-        raise unsupported("", reason, "check requires_grad and the optimizer's parameters")
-    return entries
 
 
 def differentiate(
@@ -199,8 +185,11 @@ def complete(
     return result
 
 
-def assemble(task: Task, trace: Trace, program: MicrobatchProgram, layers: list[LayerEntry]) -> Manifest:
+def assemble(
+    task: Traceable, purpose: str, trace: Trace, program: MicrobatchProgram, layers: list[LayerEntry]
+) -> Manifest:
+    """Writes a manifest that lists all of the model's tensors, with their keys in its state dict."""
     dtype = half.master_dtype(trace.tensors[name] for layer in layers for name in layer["parameters"])
     name = type(state.uncompiled(task.model)).__name__
-    start = header(name, torch_name(dtype), task.purpose, task.names, trace)
+    start = header(name, torch_name(dtype), purpose, task.names, trace)
     return complete(start, program, layers, trace.tensors, state_names(task.model, trace.tensors))

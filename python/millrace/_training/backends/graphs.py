@@ -11,12 +11,12 @@ from ... import _native
 from ..._convert import Conversion, convert_evaluation, convert_prediction, convert_training, write_folder
 from ..._convert.capture.extensions import reject_in_other_processes
 from ..._convert.check.repeats import find_mismatch
-from ..._convert.conversion import repeat_check, split_like
 from ..._convert.conversion_cache import OTHER_ARGUMENTS, OTHER_SIZE
 from ..._convert.ir.model_format import Manifest
 from ..._convert.masks import with_full_masks_on_host
 from ..._convert.module.batch import copy_batch, without_targets
 from ..._convert.rejection import unsupported
+from ..._convert.steps.conversion import repeat_check, split_like
 from ..._convert.weights.weights import Weights
 from ..._errors import Error, warn
 from ..._reports.plan import Plan

@@ -1,4 +1,4 @@
-"""Traces a model with its loss, for ``Trainer`` and ``convert``, as one call that returns a scalar."""
+"""Traces a model with its loss as one call that returns a scalar."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -6,6 +6,10 @@ from dataclasses import dataclass, replace
 from torch import Tensor
 
 from ... import _torch
+from ..capture import capture
+from ..capture.float32_regions import traced
+from ..capture.integers import UnreadInteger, stand_ins_for
+from ..capture.tracer import Traceable, Tracer
 from ..ir.graph import ModuleCall, Value, dependents, leaves, map_leaves, needed
 from ..ir.sizes import Shape
 from ..ir.trace import Trace
@@ -13,16 +17,12 @@ from ..module import state
 from ..module.batch import Loss, Signature
 from ..module.guards import Guards
 from ..rejection import is_installed_module, unsupported
-from . import capture
-from .float32_regions import traced
-from .integers import UnreadInteger, stand_ins_for
-from .tracer import Traceable, Tracer
 
 _ADVICE = "keep state in a buffer, or pass it in the batch"
 
 
 @dataclass(kw_only=True)
-class Task(Traceable):
+class StepTask(Traceable):
     """A model with its loss. ``purpose`` is ``train``, ``evaluate`` or ``predict``."""
 
     loss: Loss | None

@@ -1,4 +1,4 @@
-"""Converts a model with its loss into a checked manifest, for ``Trainer`` and ``convert``."""
+"""Converts a step for training, evaluation or prediction, and runs the module again for later checks."""
 
 import contextlib
 import functools
@@ -11,32 +11,28 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from .. import _native, _torch
-from .._errors import invalid, warn
-from .._tensors.mapped import copies_in_file
-from . import cache, driver
-from .capture import dimensions, effects
-from .capture.task import Task
-from .capture.tracer import TraceError
-from .check import eager
-from .check.check import Checker, Mismatch
-from .check.device_check import DeviceChecker, only_device
-from .check.for_devices import Attempt
-from .check.half_check import HalfChecker
-from .check.layer_runner import LayerRunner, runner_of
-from .check.repeats import Repeats
-from .ir import half, sizes
-from .ir.model_format import LayerEntry, Manifest, changing_tensors, parameter_layers
-from .ir.trace import Trace
-from .module import host, lazy, stand_ins, state
-from .module.batch import Loss, Signature
-from .module.device_view import DeviceView
-from .module.guards import Guards
-from .passes import manifest, pipeline, shares
-from .passes.rows.known import bias_tables
-from .passes.sequence import add_sequence_graphs
-from .rejection import reporting_bad_batch
-from .weights.weights import Weights
+from ... import _native, _torch
+from ..._errors import invalid, warn
+from ..._tensors.mapped import copies_in_file
+from .. import driver
+from ..capture import dimensions, effects
+from ..capture.tracer import TraceError
+from ..check.check import Mismatch
+from ..check.for_devices import Attempt, only_device
+from ..check.layer_runner import LayerRunner
+from ..check.repeats import Repeats
+from ..ir.model_format import Manifest, changing_tensors, parameter_layers
+from ..ir.trace import Trace
+from ..module import host, lazy, stand_ins, state
+from ..module.batch import Loss, Signature
+from ..module.device_view import DeviceView
+from ..module.guards import Guards
+from ..rejection import reporting_bad_batch
+from ..weights.weights import Weights
+from .checks import DeviceChecker, checker_for
+from .eager_run import run_eagerly
+from .graphs import checked_manifest
+from .task import StepTask
 
 
 @dataclass
@@ -223,17 +219,11 @@ def repeat_check(
         task.trained = set(parameter_layers(training.manifest))
         held = state.named_tensors(model)
         tensors = {n: held.get(n, t) for n, t in conversion._trace.tensors.items()}
-        checker = _checker(task, replace(conversion._trace, tensors=tensors), own)
+        checker = checker_for(task, replace(conversion._trace, tensors=tensors), own)
         weights.checking(lambda: checker.repeat(wanted))
 
 
-def _checker(task: Task, trace: Trace, result: Manifest) -> Checker:
-    if half.compute_dtype(trace):
-        return HalfChecker(task, trace, result)
-    return Checker(task, trace, result, runner_of(result, trace.tensors, task.weights))
-
-
-def _check_on_device(task: Task, conversion: Conversion, batch: object) -> None:
+def _check_on_device(task: StepTask, conversion: Conversion, batch: object) -> None:
     """Compares one step with a module that holds its own tensors again, if they are all on one device."""
     if (device := only_device(task.model)) is None:
         return
@@ -263,7 +253,7 @@ def eager_step(
     weights, and stays unchanged. ``jitter`` is the sign of an ``eager.Jitter``.
     """
     inputs = host.to_host(conversion.flatten(batch))
-    task = Task(
+    task = StepTask(
         model=model,
         loss=loss,
         purpose="train",
@@ -275,7 +265,7 @@ def eager_step(
         conversion._attempt.on_host(model) if conversion._attempt else contextlib.nullcontext(),
         effects.undone(task.roots),
     ):
-        result = eager.run(
+        result = run_eagerly(
             task, inputs, conversion._trace.batch_dims, part_sizes, seed, step, jitter, in_full=True
         )
     return float(result.outputs[0]), result.gradients
@@ -290,7 +280,7 @@ def _task(
     weights: Weights,
     attempt: Attempt | None,
     training: Conversion | None = None,
-) -> Iterator[Task]:
+) -> Iterator[StepTask]:
     with weights.attached(model), contextlib.ExitStack() as stack:
         signature = Signature(state.uncompiled(model), batch, has_target=loss is not None)
         example = signature.flatten(batch)
@@ -301,7 +291,7 @@ def _task(
         if from_device or attempt:
             earlier = training.tensors if training else None
             stack.enter_context((attempt or Attempt(DeviceView())).on_host(model, earlier))
-        yield Task(
+        yield StepTask(
             model=model,
             loss=loss,
             purpose=purpose,
@@ -314,7 +304,7 @@ def _task(
 
 
 def _convert(
-    task: Task,
+    task: StepTask,
     training: Conversion | None,
     earlier_shapes: Sequence[Sequence[int]],
     split_from: float,
@@ -330,7 +320,7 @@ def _convert(
             return
         if isinstance(error, TraceError):
             with reporting_bad_batch(), effects.undone(task.roots):
-                eager.run(task, task.example, [], [len(task.example[0])])
+                run_eagerly(task, task.example, [], [len(task.example[0])])
         raise error.rejection from error.__cause__
 
     with driver.converting():
@@ -341,21 +331,8 @@ def _convert(
     return conversion
 
 
-def _from_trace(task: Task, training: Conversion | None, split_from: float, trace: Trace) -> Conversion:
-    like = training and [training.manifest["layers"], training.manifest["tensors"]]
-    splits = any(size >= split_from for symbol, size in trace.hints.items() if symbol != "B")
-    names = manifest.state_names(task.model, trace.tensors)
-    key = cache.key(task, trace, [task.purpose, names, like, splits, bias_tables(trace)])
-
-    def build() -> Manifest:
-        layers = training.manifest["layers"] if training else []
-        return task.weights.checking(lambda: _build(task, trace, layers, splits))
-
-    def check(stored: Manifest) -> None:
-        task.weights.checking(lambda: _check_stored(task, trace, stored))
-
-    result = driver.cached(key, build, check)
-    result = task.weights.with_formats(result)
+def _from_trace(task: StepTask, training: Conversion | None, split_from: float, trace: Trace) -> Conversion:
+    key, result = checked_manifest(task, trace, training.manifest if training else None, split_from)
     result["example"] = trace.sizes_of(task.example)
     tensors = task.weights.sources(trace.tensors)
     copies = _host_copies({name: each for name, each in tensors.items() if stand_ins.is_stand_in(each)})
@@ -371,42 +348,3 @@ def _host_copies(weights: dict[str, Tensor]) -> dict[str, Tensor]:
     """Loads the stand-ins of a GPU's weights: into a temporary file, or else into memory."""
     copies = copies_in_file(list(weights.values()), stand_ins.load)
     return dict(zip(weights, copies or map(stand_ins.load, weights.values()), strict=True))
-
-
-def _build(task: Task, trace: Trace, like: Sequence[LayerEntry], splits_sequence: bool) -> Manifest:
-    def checked(program: shares.MicrobatchProgram) -> Manifest:
-        # A buffer that training changes belongs to one layer, as a weight does, also in evaluation.
-        with_buffers = replace(trace, weights={*trace.weights, *task.trained})
-        layers = pipeline.layers_of(with_buffers, program, like)
-        if task.training:
-            entries = manifest.training_layers(task, trace, program, layers)
-        else:
-            entries = manifest.forward_layers(program, layers, like)
-        result = manifest.assemble(task, trace, program, entries)
-        checker = _checker(task, trace, result)
-        checker.check(program, layers)
-        result["guards"] = manifest.guards(trace.guards, set(_needless_guards(trace, checker)))
-        if splits_sequence:
-            add_sequence_graphs(result, with_buffers, program, like)
-        as_stored: Manifest = json.loads(json.dumps(result))
-        return as_stored
-
-    if task.training:
-        return driver.divided_if_correct(functools.partial(shares.for_training, trace), checked)
-    return checked((shares.for_evaluation if task.purpose == "evaluate" else shares.for_prediction)(trace))
-
-
-def _check_stored(task: Task, trace: Trace, stored: Manifest) -> None:
-    """Compares an earlier run's graphs with the module. Branches that no trace has taken may differ now."""
-    stored["guards"] = []
-    checker = _checker(task, trace, stored)
-    checker.check_whole()
-    stored["guards"] = manifest.guards(trace.guards, set(_needless_guards(trace, checker)))
-
-
-def _needless_guards(trace: Trace, checker: Checker) -> Iterator[sizes.Expr]:
-    """Yields the branches that single out a size of 1, although both sides compute the same."""
-    for symbol in trace.hints:
-        special = trace.guards.keys() & {("ne", symbol, 1), ("lt", 1, symbol), ("le", 2, symbol)}
-        if special and checker.agrees_at_one(symbol):
-            yield from special
