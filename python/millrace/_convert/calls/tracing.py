@@ -18,8 +18,9 @@ from ..capture import capture, library_scans
 from ..capture.changes import Setting, restoring_settings
 from ..capture.checkpoints import CheckpointedUpdates
 from ..capture.fake_results import SYMBOLIC
+from ..capture.functional_graph import Slot
 from ..capture.integers import stand_ins_for
-from ..capture.recorder import Recorder, Slot
+from ..capture.recorder import Recorder
 from ..capture.tracer import Traceable, Tracer
 from ..capture.watcher import Watcher
 from ..ir.graph import Value, aten

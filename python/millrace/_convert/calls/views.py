@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from ..capture.recorder import Recorder, Slot
+from ..capture.functional_graph import Slot
+from ..capture.recorder import Recorder
 from ..ir import sizes
 from ..ir.graph import Node, Size, Value, aten, invoke, map_leaves
 from ..ir.sizes import Expr

@@ -24,8 +24,9 @@ from ..ir.graph import ModuleCall, Node, Value, needed
 from ..module import device_view, state, threads
 from ..module.guards import CONTAINERS, MISSING, items_of
 from .fake_results import SYMBOLIC, argument_key
+from .functional_graph import Slot
 from .integers import UnreadInteger
-from .recorder import Recorder, Slot
+from .recorder import Recorder
 from .watcher import Read, Watcher, distinct
 
 _CONSTANTS = {type(None), bool, int, float, str, torch.dtype, torch.device}
