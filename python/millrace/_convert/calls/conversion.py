@@ -58,8 +58,8 @@ class CallConversion:
         self.shapes = [tensor.shape for tensor in own]
         self._places: dict[str, tuple[dict[str, Any], str]] = {}
         for path, module in model.named_modules():
-            for holder in (_torch.parameters(module), _torch.buffers(module)):
-                self._places |= {f"{path}.{name}".lstrip("."): (holder, name) for name in holder}
+            for namespace in (_torch.parameters(module), _torch.buffers(module)):
+                self._places |= {f"{path}.{name}".lstrip("."): (namespace, name) for name in namespace}
         self._constants = {name: each for name, each in trace.tensors.items() if name not in self._places}
         self._decided: dict[str, Tensor] = {}
         dtypes = [t.dtype for t in (*model.parameters(), *task.tensors) if t.is_floating_point()]
@@ -149,8 +149,8 @@ class CallConversion:
         self.trace.watched.freeze()
 
     def tensor(self, name: str) -> Tensor:
-        holder, key = self._places[name]
-        return holder[key]  # type: ignore[no-any-return]
+        namespace, key = self._places[name]
+        return namespace[key]  # type: ignore[no-any-return]
 
     def store(self, buffers: dict[str, Tensor]) -> None:
         """Updates buffers as the module does."""
@@ -160,8 +160,8 @@ class CallConversion:
 
     def assign(self, buffers: dict[str, Tensor]) -> None:
         for name, tensor in buffers.items():
-            holder, key = self._places[name]
-            holder[key] = tensor
+            namespace, key = self._places[name]
+            namespace[key] = tensor
 
     def forget_module(self) -> None:
         """Drops all references to the module, whose outputs' graphs may lead here in a cycle."""

@@ -12,7 +12,7 @@ from ..._errors import Error
 from .. import cache
 from ..capture.budget import OverBudget
 from ..capture.changes import Setting, applied_settings
-from ..capture.holders import Computed
+from ..capture.namespaces import Computed
 from ..capture.tracer import TraceError
 from ..ir.graph import Node, Value
 from ..ir.trace import Trace
@@ -30,8 +30,8 @@ def extend_to_later_calls(task: CallTask, first: Trace, trace_again: Callable[[]
         if not later.structure.settings and _are_equal(task, first, later):
             first.structure.serves_later_calls = True
             first.watched.include(later.watched)
-            for holder, name, _ in settings:
-                first.watched.discard(holder, name)
+            for namespace, name, _ in settings:
+                first.watched.discard(namespace, name)
             names = ", ".join(name for _, name, _ in settings)
             first.watched.add(f"the setting {names}", Computed(lambda *_: _were_traced(settings)), names)
     task.watched = first.watched
@@ -39,7 +39,7 @@ def extend_to_later_calls(task: CallTask, first: Trace, trace_again: Callable[[]
 
 def _were_traced(settings: Sequence[Setting]) -> bool:
     """Whether all settings are still undecided, or all are as the first call decides them."""
-    pairs = [(holder.get(name, ...), value) for holder, name, value in settings]
+    pairs = [(namespace.get(name, ...), value) for namespace, name, value in settings]
     return all(now is None for now, _ in pairs) or all(
         type(now) is type(value) and now == value for now, value in pairs
     )

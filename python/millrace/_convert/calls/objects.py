@@ -17,7 +17,7 @@ from .arguments import CONSTANTS, is_object
 _ADVICE = "pass tensors, and return the results"
 
 
-def _holder(thing: object) -> Any:
+def _container_of(thing: object) -> Any:
     return thing if isinstance(thing, CONTAINERS) else vars(thing)
 
 
@@ -41,8 +41,8 @@ class Reachable:
             if isinstance(thing, Tensor):
                 self.tensors.add(id(thing))
             elif id(thing) not in self._contents and (isinstance(thing, CONTAINERS) or is_object(thing)):
-                self._contents[id(thing)] = (thing, _copy(_holder(thing)))
-                pending += items_of(_holder(thing))
+                self._contents[id(thing)] = (thing, _copy(_container_of(thing)))
+                pending += items_of(_container_of(thing))
 
     def objects(self) -> list[object]:
         return [thing for thing, _ in self._contents.values() if is_object(thing)]
@@ -54,10 +54,10 @@ class Reachable:
         """Restores the contents, and returns those that it has replaced, by the id of their owner."""
         replaced = {}
         for key, (thing, before) in self._contents.items():
-            old, new = items_of(before), items_of(_holder(thing))
+            old, new = items_of(before), items_of(_container_of(thing))
             if len(old) != len(new) or any(map(operator.is_not, old, new)):
-                replaced[key] = _copy(_holder(thing))
-                refill(_holder(thing), before)
+                replaced[key] = _copy(_container_of(thing))
+                refill(_container_of(thing), before)
         return replaced
 
 
@@ -132,7 +132,7 @@ def find_use(
     )
     places: list[tuple[int, str | None]] = []
     for number, thing in enumerate(things):
-        old, new, kind = _holder(thing), changes.get(id(thing)), type(thing).__name__
+        old, new, kind = _container_of(thing), changes.get(id(thing)), type(thing).__name__
         for name in reads.get(id(thing), ()):
             if not _is_described(old.get(name)):
                 raise unsupported("", f"it reads '{name}' of a {kind} among its arguments", _ADVICE)
@@ -152,5 +152,5 @@ def settings_in(value: Any, depth: int = 6) -> object:
     if is_array(value):
         return value.tobytes()
     if depth and (isinstance(value, CONTAINERS) or is_object(value)):
-        return list(filter(None, (settings_in(item, depth - 1) for item in items_of(_holder(value)))))
+        return list(filter(None, (settings_in(item, depth - 1) for item in items_of(_container_of(value)))))
     return None

@@ -10,7 +10,7 @@ from typing import Any
 
 from ..module import state
 from ..module.guards import MISSING, is_array, items_of, refill
-from .holders import Cell, Memory, Namespace
+from .namespaces import Cell, Memory, Namespace
 
 Setting = tuple[dict[str, object], str, object]
 """An object's attribute that was None, and the number or text that the model gave it on first use."""
@@ -18,19 +18,19 @@ Setting = tuple[dict[str, object], str, object]
 
 @contextlib.contextmanager
 def restoring_settings(settings: Sequence[Setting]) -> Iterator[None]:
-    before = [(holder, name, holder[name]) for holder, name, _ in settings]
+    before = [(namespace, name, namespace[name]) for namespace, name, _ in settings]
     try:
         yield
     finally:
-        for holder, name, value in before:
-            holder[name] = value
+        for namespace, name, value in before:
+            namespace[name] = value
 
 
 @contextlib.contextmanager
 def applied_settings(settings: Sequence[Setting]) -> Iterator[None]:
     with restoring_settings(settings):
-        for holder, name, value in settings:
-            holder[name] = value
+        for namespace, name, value in settings:
+            namespace[name] = value
         yield
 
 
@@ -49,10 +49,10 @@ class Changes:
         self._empty: list[object] = []  # most are the hooks of modules
         self._shared: list[Callable[[], object]] = []  # each reads a variable, or an object's attributes
 
-    def keep_variable(self, label: str, holder: Namespace | Cell, name: str, value: object) -> None:
-        if (id(holder), name) not in self._variables:
-            self._variables[id(holder), name] = (label, holder, name, value)
-            self._shared.append(lambda: holder.get(name, MISSING))
+    def keep_variable(self, label: str, namespace: Namespace | Cell, name: str, value: object) -> None:
+        if (id(namespace), name) not in self._variables:
+            self._variables[id(namespace), name] = (label, namespace, name, value)
+            self._shared.append(lambda: namespace.get(name, MISSING))
 
     def keep_object(self, label: str, attributes: dict[str, object]) -> None:
         self._objects.append((label, attributes, dict(attributes)))
@@ -78,52 +78,55 @@ class Changes:
     def is_unchanged(self) -> bool:
         """Whether the variables, objects and containers are as they were when they were kept."""
         return (
-            all(holder.get(name, MISSING) is value for _, holder, name, value in self._variables.values())
-            and all(_has_items(holder, items_of(before)) for _, holder, before in self._objects)
+            all(
+                namespace.get(name, MISSING) is value
+                for _, namespace, name, value in self._variables.values()
+            )
+            and all(_has_items(namespace, items_of(before)) for _, namespace, before in self._objects)
             and all(itertools.starmap(_has_items, self._filled))
             and not any(self._empty)
         )
 
-    def keep_names(self, label: str, holder: Namespace) -> None:
+    def keep_names(self, label: str, namespace: Namespace) -> None:
         """Notes the names in a namespace, so that new ones can be removed."""
         self._names.append(
-            (label, holder, {n for n in list(holder) if holder.get(n, MISSING) is not MISSING})
+            (label, namespace, {n for n in list(namespace) if namespace.get(n, MISSING) is not MISSING})
         )
 
     def undo_variables(self) -> list[str]:
         """Restores global, closure and class variables. Returns the labels of those that had changed."""
         changed = []
-        for label, holder, name, value in reversed(self._variables.values()):
-            if holder.get(name, MISSING) is not value:
+        for label, namespace, name, value in reversed(self._variables.values()):
+            if namespace.get(name, MISSING) is not value:
                 changed.append(label)
-                holder[name] = value
-        for label, holder, before in self._names:
-            for name in data_names(holder) - before:
+                namespace[name] = value
+        for label, namespace, before in self._names:
+            for name in data_names(namespace) - before:
                 changed.append(f"{label}.{name}")
-                del holder[name]
+                del namespace[name]
         return changed
 
     def undo(self) -> tuple[list[str], list[Setting]]:
         """Restores everything. Returns the labels of what had changed, and the settings made on first use."""
         changed, settings = [], list[Setting]()
-        for holder, name, value in reversed(self.flags):
-            holder[name] = value
+        for namespace, name, value in reversed(self.flags):
+            namespace[name] = value
             if value is MISSING:
-                del holder[name]
+                del namespace[name]
         for label, snapshot in reversed(self.modules):
             changed.append(label)
             snapshot.restore()
-        for label, holder, before in self._objects:
-            for name in holder.keys() | before.keys():
-                old, new = before.get(name, MISSING), holder.get(name, MISSING)
+        for label, namespace, before in self._objects:
+            for name in namespace.keys() | before.keys():
+                old, new = before.get(name, MISSING), namespace.get(name, MISSING)
                 if old is None and isinstance(new, int | float | str):
-                    settings.append((holder, name, new))
+                    settings.append((namespace, name, new))
                 elif old is not new:
                     changed.append(f"{label}.{name}")
                 if old is MISSING:
-                    del holder[name]
+                    del namespace[name]
                 elif old is not new:
-                    holder[name] = old
+                    namespace[name] = old
         changed += self.undo_variables()
         for label, memory, content in self.memories:
             if memory.get() != content:
@@ -145,9 +148,9 @@ def _has_items(container: Any, items: list[object]) -> bool:
     return len(now := items_of(container)) == len(items) and all(map(operator.is_, now, items))
 
 
-def data_names(holder: Namespace) -> set[str]:
+def data_names(namespace: Namespace) -> set[str]:
     """Returns the names in a namespace, without those of functions, classes and imported modules."""
-    values = {name: holder.get(name, MISSING) for name in list(holder) if not name.startswith("__")}
+    values = {name: namespace.get(name, MISSING) for name in list(namespace) if not name.startswith("__")}
     return {
         name
         for name, value in values.items()

@@ -73,8 +73,8 @@ class CheckpointFinder:
     def _buffers(self) -> dict[str, tuple[int, int]]:
         """Identifies each buffer, and its value if the pass has computed that."""
         found = {}
-        for name, (holder, key) in self._places.items():
-            buffer = holder.get(key)
+        for name, (namespace, key) in self._places.items():
+            buffer = namespace.get(key)
             value = (
                 self._recorder.value(buffer) if buffer is not None and self._recorder.knows(buffer) else None
             )

@@ -44,15 +44,15 @@ class DataSizes:
             if operation not in ("add", "max", "mul") or not all(map(_is_natural, operands)):
                 raise NotImplementedError("a size that depends on the data can only be added and multiplied")
             if operation == "mul":
-                holder = self._empty(operands)
+                empty = self._empty(operands)
             else:
-                holder, like = self._empty(operands[:1]), Value(torch.bool, (0, size))
+                empty, like = self._empty(operands[:1]), Value(torch.bool, (0, size))
                 for operand in operands[1:]:
                     term = self._empty([operand])
                     if operation == "max":  # add only the excess
-                        term = self._emit(aten.slice.Tensor, like, term, 1, SizeOf(holder, 1, 2))
-                    holder = self._emit(aten.cat.default, like, [holder, term], 1)
-            self._known[size] = SizeOf(holder, 1, len(holder.shape))
+                        term = self._emit(aten.slice.Tensor, like, term, 1, SizeOf(empty, 1, 2))
+                    empty = self._emit(aten.cat.default, like, [empty, term], 1)
+            self._known[size] = SizeOf(empty, 1, len(empty.shape))
         return self._known[size]
 
     def _empty(self, shape: Sequence[Expr]) -> Value:

@@ -81,7 +81,7 @@ class Leftovers:
                         varying.append(fake)
                     else:
                         _become(fake, real)
-            held = _leave_holders(varying)
+            held = _leave_referrers(varying)
             for fake in held:
                 _become(fake, torch.zeros(_shape(fake), dtype=fake.dtype))
         return bool(held)
@@ -91,15 +91,15 @@ def _shape(fake: Tensor) -> list[int]:
     return [size if isinstance(size, int) else size.node.hint or 0 for size in fake.shape]
 
 
-def _leave_holders(fakes: list[Tensor]) -> list[Tensor]:
+def _leave_referrers(fakes: list[Tensor]) -> list[Tensor]:
     """Removes the fakes from lists, and returns those that any Python object, not just autograd, held."""
     by_id, held = {id(fake): fake for fake in fakes}, set[int]()
-    for holder in gc.get_referrers(*fakes) if fakes else ():
-        is_own = holder is fakes or holder is by_id
-        if not is_own and not isinstance(holder, types.FrameType | _torch.FakeTensor):
-            held.update(map(id, gc.get_referents(holder)))
-            if type(holder) is list:
-                holder[:] = [item for item in holder if id(item) not in by_id]
+    for referrer in gc.get_referrers(*fakes) if fakes else ():
+        is_own = referrer is fakes or referrer is by_id
+        if not is_own and not isinstance(referrer, types.FrameType | _torch.FakeTensor):
+            held.update(map(id, gc.get_referents(referrer)))
+            if type(referrer) is list:
+                referrer[:] = [item for item in referrer if id(item) not in by_id]
     return [fake for key, fake in by_id.items() if key in held]
 
 

@@ -15,7 +15,7 @@ from torch.nn import Module
 
 from ..module.guards import CONTAINERS, IMMUTABLE_TYPE, MISSING, Guards, is_array
 from .bytecode import names_in
-from .holders import Computed
+from .namespaces import Computed
 from .packages import WRAPPERS, absolute_name, is_users
 from .watcher import Watcher
 

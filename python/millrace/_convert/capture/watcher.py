@@ -20,10 +20,10 @@ from torch.nn import Module
 
 from ... import _native, _torch
 from ..module import state
-from ..module.guards import CONTAINERS, IMMUTABLE_TYPE, MISSING, Guards, Holder, is_array, items_of
+from ..module.guards import CONTAINERS, IMMUTABLE_TYPE, MISSING, Guards, NamespaceLike, is_array, items_of
 from .bytecode import Names, names_in, nested_code
 from .changes import Changes, data_names
-from .holders import Attributes, Cell, Computed, Memory, Namespace
+from .namespaces import Attributes, Cell, Computed, Memory, Namespace
 from .packages import (
     WRAPPED,
     WRAPPERS,
@@ -35,7 +35,7 @@ from .packages import (
     package_of,
 )
 
-# The standard library's holders of settings. Its other objects are constant, or change only their caches.
+# The standard library's classes for settings. Its other objects are constant, or change only their caches.
 _NAMESPACES = {
     "argparse",
     "collections",
@@ -112,7 +112,7 @@ class Watcher:
         # Reads of these cannot be intercepted, so every attribute name in the user's code is guarded.
         self._namespaces: list[tuple[str, Namespace, bool]] = []
         self._names: set[str] = set()
-        self._holders: dict[int, Attributes] = {}
+        self._class_attributes: dict[int, Attributes] = {}
         self._user_classes: set[tuple[type, bool]] = set()
         self._classes: set[type] = set()
         self._patches = contextlib.ExitStack()
@@ -147,9 +147,9 @@ class Watcher:
         """Watches a value that the model reaches through a library or through PyTorch's dispatcher."""
         self._unobserved(self._watch, label, root)
 
-    def add_variable(self, label: str, holder: Namespace, name: str) -> None:
+    def add_variable(self, label: str, namespace: Namespace, name: str) -> None:
         """Guards and watches a library's variable that the user's code names."""
-        self._unobserved(self._read_names, [name], [(label, holder, True)])
+        self._unobserved(self._read_names, [name], [(label, namespace, True)])
 
     def add_running(self, frame: types.FrameType) -> bool:
         """Watches a function that is about to run. Returns False if its closure cannot be found."""
@@ -237,22 +237,23 @@ class Watcher:
         for base in kind.__mro__:
             if name in vars(base):
                 if base is not Module and not base.__flags__ & IMMUTABLE_TYPE:
-                    self._read_variable(label, self._holders.setdefault(id(base), Attributes(base)), name)
+                    attributes = self._class_attributes.setdefault(id(base), Attributes(base))
+                    self._read_variable(label, attributes, name)
                 if not callable(vars(base)[name]):  # a method may call the one that it overrides
                     return
 
-    def _read_variable(self, label: str, holder: Namespace | Cell, name: str) -> None:
-        value = holder.get(name, MISSING)
+    def _read_variable(self, label: str, namespace: Namespace | Cell, name: str) -> None:
+        value = namespace.get(name, MISSING)
         if value is not MISSING:
             is_cache = self._in_package and type(value) not in (int, float)
             if not (callable(value) or is_cache):  # tracing replaces some functions
-                self.changes.keep_variable(label, holder, name, value)
+                self.changes.keep_variable(label, namespace, name, value)
             if not (is_cache and isinstance(value, CONTAINERS) and len(value) > _MAX_PACKAGE_ITEMS):
-                self._read(label, holder, name)
+                self._read(label, namespace, name)
 
-    def _read(self, label: str, holder: Holder, name: str) -> None:
-        self._guards.add(label, holder, name)
-        self._watch(label, holder.get(name, None))
+    def _read(self, label: str, namespace: NamespaceLike, name: str) -> None:
+        self._guards.add(label, namespace, name)
+        self._watch(label, namespace.get(name, None))
 
     def _watch(self, label: str, value: Any) -> None:
         if id(value) in self._watched or isinstance(value, int | float | str | Watcher | None):
@@ -334,19 +335,19 @@ class Watcher:
                 for name in ("__init__", "__call__", "forward", "backward") if methods else ():
                     self._read_class(f"{base.__name__}.{name}", base, name)
 
-    def _add_namespace(self, label: str, holder: Namespace, of_package: bool = False) -> None:
+    def _add_namespace(self, label: str, namespace: Namespace, of_package: bool = False) -> None:
         of_package |= self._in_package
-        self._namespaces.append((label, holder, of_package))
+        self._namespaces.append((label, namespace, of_package))
         if not of_package:
-            self.changes.keep_names(label, holder)
-        everything = data_names(holder) if self._is_reading_all and not of_package else set()
+            self.changes.keep_names(label, namespace)
+        everything = data_names(namespace) if self._is_reading_all and not of_package else set()
         self._read_names(sorted(self._names | everything), self._namespaces[-1:])
 
     def _read_names(self, names: list[str], namespaces: list[tuple[str, Namespace, bool]]) -> None:
-        for label, holder, of_package in namespaces if names else ():
+        for label, namespace, of_package in namespaces if names else ():
             with state.patched(self, "_in_package", of_package and not self._is_block):
                 for name in names:
-                    self._read_variable(f"{label}.{name}", holder, name)
+                    self._read_variable(f"{label}.{name}", namespace, name)
 
     def _watch_function(self, function: types.FunctionType) -> None:
         self._watch("", getattr(function, "__wrapped__", None))
@@ -416,8 +417,8 @@ class Watcher:
 
     def _note_name(self, owner: object, name: str) -> None:
         self.reads.append(Read(owner, name, is_by_name=True))
-        holder = getattr(owner, "__dict__", None)
-        if isinstance(owner, types.SimpleNamespace | types.ModuleType) and holder is not None:
-            self._guards.add(f"{self.label_of(owner)}.{name}", holder, name)  # it may be missing now
+        namespace = getattr(owner, "__dict__", None)
+        if isinstance(owner, types.SimpleNamespace | types.ModuleType) and namespace is not None:
+            self._guards.add(f"{self.label_of(owner)}.{name}", namespace, name)  # it may be missing now
         self._names.add(name)
         self._read_names([name], list(self._namespaces))

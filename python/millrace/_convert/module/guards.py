@@ -25,13 +25,14 @@ CONTAINERS = (list, tuple, dict, set, frozenset, deque)
 _VALUES = (bool, int, float, complex, str, bytes, range, slice, torch.device, types.MethodType)
 
 
-class Holder(Protocol):
+class NamespaceLike(Protocol):
     """A dict of variables, or something that is read like one."""
 
     def get(self, name: str, default: object, /) -> object: ...
 
 
-_Entry = tuple[str, Holder, str, object, _Test]  # a label, a place, a value that passes at once, and the test
+# A label, a place, a value that passes at once, and the test.
+_Entry = tuple[str, NamespaceLike, str, object, _Test]
 
 
 class _QuickTests:
@@ -41,18 +42,18 @@ class _QuickTests:
     """
 
     def __init__(self) -> None:
-        self._holders, self._names, self._values = list[dict[str, object]](), list[str](), list[object]()
+        self._namespaces, self._names, self._values = list[dict[str, object]](), list[str](), list[object]()
         self._modules, self._classes = list[object](), list[type]()
         self._empty: list[Any] = []
         self._registries, self._keys = list[Mapping[str, object]](), list[list[str]]()
 
-    def add(self, holder: Holder, name: str, value: object, is_module: bool = False) -> bool:
+    def add(self, namespace: NamespaceLike, name: str, value: object, is_module: bool = False) -> bool:
         """Returns False for a value that may change while it stays the same object."""
         is_empty = isinstance(value, CONTAINERS) and not value
         is_mutable = isinstance(value, (*CONTAINERS, Tensor)) or is_array(value)
-        if type(holder) not in (dict, OrderedDict) or (is_mutable and not is_empty):
+        if type(namespace) not in (dict, OrderedDict) or (is_mutable and not is_empty):
             return False
-        self._holders.append(holder)  # type: ignore[arg-type]
+        self._namespaces.append(namespace)  # type: ignore[arg-type]
         self._names.append(name)
         self._values.append(value)
         if is_empty:
@@ -70,7 +71,7 @@ class _QuickTests:
             self._keys.append(list(registry))
 
     def hold(self) -> bool:
-        present = map(dict.get, self._holders, self._names, itertools.repeat(MISSING))
+        present = map(dict.get, self._namespaces, self._names, itertools.repeat(MISSING))
         return (
             all(map(operator.is_, present, self._values))
             and not any(self._empty)
@@ -84,24 +85,24 @@ class _WeightTests:
 
     def __init__(self) -> None:
         self._entries = list[_Entry]()
-        self._holders, self._names = list[dict[str, object]](), list[str]()
+        self._namespaces, self._names = list[dict[str, object]](), list[str]()
         self._objects: object = None  # these two are from the last time that all tests passed
         self._types: object = None
 
     def add(self, entry: _Entry, value: object) -> bool:
         """Returns False for a value whose test reads more than ``changes`` compares."""
-        _, holder, name, *_ = entry
-        if type(holder) not in (dict, OrderedDict) or not isinstance(value, Tensor):
+        _, namespace, name, *_ = entry
+        if type(namespace) not in (dict, OrderedDict) or not isinstance(value, Tensor):
             return False
         if isinstance(value, QuantizedTensor) or torch.nn.parameter.is_lazy(value):
             return False
         self._entries.append(entry)
-        self._holders.append(holder)  # type: ignore[arg-type]
+        self._namespaces.append(namespace)  # type: ignore[arg-type]
         self._names.append(name)
         return True
 
     def changes(self) -> list[str]:
-        weights = list(map(dict.get, self._holders, self._names))
+        weights = list(map(dict.get, self._namespaces, self._names))
         objects = list(map(id, weights)), list(map(type, weights))
         if objects == self._objects and _types_of(weights) == self._types:
             return []
@@ -117,8 +118,8 @@ def _types_of(weights: list[Any]) -> object:
 
 
 def _failing(entries: Iterable[_Entry]) -> Iterator[str]:
-    for label, holder, name, value, test in entries:
-        now = holder.get(name, MISSING)
+    for label, namespace, name, value, test in entries:
+        now = namespace.get(name, MISSING)
         if now is not value and not test(now):
             yield label
 
@@ -132,13 +133,13 @@ class Guards:
 
     def __init__(self, versions: bool = True) -> None:
         self._versions = versions
-        self._places: dict[tuple[int, str], tuple[str, Holder, str]] = {}
+        self._places: dict[tuple[int, str], tuple[str, NamespaceLike, str]] = {}
         self._registries: dict[int, tuple[str, Mapping[str, object]]] = {}
         self._tests: list[_Entry] = []
         self._quick, self._weights, self._other_tests = _QuickTests(), _WeightTests(), list[_Entry]()
 
-    def add(self, label: str, holder: Holder, name: str) -> None:
-        self._places.setdefault((id(holder), name), (label, holder, name))
+    def add(self, label: str, namespace: NamespaceLike, name: str) -> None:
+        self._places.setdefault((id(namespace), name), (label, namespace, name))
 
     def add_registry(self, label: str, registry: Mapping[str, object]) -> None:
         self._registries.setdefault(id(registry), (label, registry))
@@ -147,24 +148,24 @@ class Guards:
         self._places = other._places | self._places
         self._registries = other._registries | self._registries
 
-    def discard(self, holder: Holder, name: str) -> bool:
+    def discard(self, namespace: NamespaceLike, name: str) -> bool:
         """Stops guarding a name, and returns whether it was read."""
-        return self._places.pop((id(holder), name), None) is not None
+        return self._places.pop((id(namespace), name), None) is not None
 
-    def discard_all(self, holder: Holder) -> list[str]:
-        """Stops guarding a holder, and returns the names that were read in it."""
-        return [self._places.pop(key)[2] for key in list(self._places) if key[0] == id(holder)]
+    def discard_all(self, namespace: NamespaceLike) -> list[str]:
+        """Stops guarding a namespace, and returns the names that were read in it."""
+        return [self._places.pop(key)[2] for key in list(self._places) if key[0] == id(namespace)]
 
     def freeze(self) -> None:
         """Takes the present values as those that later ones are compared with."""
         self._tests, self._quick, self._weights, self._other_tests = [], _QuickTests(), _WeightTests(), []
-        for label, holder, name in self._places.values():
-            value: Any = holder.get(name, MISSING)
+        for label, namespace, name in self._places.values():
+            value: Any = namespace.get(name, MISSING)
             is_mutable = isinstance(value, (*CONTAINERS, Tensor)) or is_array(value)
             are_hooks = name == _torch.FORWARD_HOOKS and is_mutable
             test = self._test_hooks(value) if are_hooks else self._test(value)
-            self._tests.append((label, holder, name, object() if is_mutable else value, test))
-            if not self._quick.add(holder, name, value):
+            self._tests.append((label, namespace, name, object() if is_mutable else value, test))
+            if not self._quick.add(namespace, name, value):
                 self._other_tests.append(self._tests[-1])
         first: dict[int, tuple[Mapping[str, object], str]] = {}
         for label, registry in self._registries.values():

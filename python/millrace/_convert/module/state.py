@@ -116,8 +116,8 @@ def substituted(model: torch.nn.Module, values: Mapping[str, Tensor]) -> Iterato
     before = ModuleSnapshot(model)
     try:
         for module in model.modules():
-            for holder in (_torch.parameters(module), _torch.buffers(module)):
-                holder.update({name: replacements.get(id(old), old) for name, old in holder.items()})
+            for namespace in (_torch.parameters(module), _torch.buffers(module)):
+                namespace.update({name: replacements.get(id(old), old) for name, old in namespace.items()})
         yield
     finally:
         before.restore()

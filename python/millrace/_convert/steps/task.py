@@ -70,8 +70,8 @@ class StepTask(Traceable):
             return self.signature.loss(output, self.loss, fakes, integers)
 
         done = capture.run(tracer, forward)
-        for holder, name, setting in done.settings:
-            holder[name] = setting
+        for namespace, name, setting in done.settings:
+            namespace[name] = setting
         if self.training:
             tracer.reject_lost_gradients(_torch.tree_leaves(done.output))
         parts, tree = _torch.tree_flatten(done.output)
@@ -86,7 +86,7 @@ class StepTask(Traceable):
         """Shows by a second pass that each assigned attribute is only a cache, as workers assign none."""
         recorder, between, second = first.recorder, state.ModuleSnapshot(*self.modules), first.again()
         own = set(self.model.modules())
-        holders = {
+        attributes = {
             id(leaf): (path, name)
             for path, module in state.named_modules(*self.modules)
             for name, value in (*vars(module).items(), *_torch.buffers(module).items())
@@ -105,7 +105,7 @@ class StepTask(Traceable):
         read = {value for node in needed(second.recorder.nodes, outputs) for value in node.inputs}
         for value, tensor in second.leftovers.items():
             if value in read and id(tensor) not in buffers and recorder.value(tensor) in varying:
-                path, name = holders.get(id(tensor), ("", "an attribute"))
+                path, name = attributes.get(id(tensor), ("", "an attribute"))
                 raise unsupported(
                     path, f"'{name}' carries a tensor from one forward pass to the next", _ADVICE
                 )

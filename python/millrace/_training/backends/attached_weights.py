@@ -133,8 +133,8 @@ class AttachedWeights:
             if name in fitting:
                 own[name].data.copy_(value)
             else:  # the forward pass has created or resized it
-                holder, key = buffers[name]
-                holder[key] = value.clone()
+                namespace, key = buffers[name]
+                namespace[key] = value.clone()
         self.continue_from(weights)
         for name in values.keys() - weights.keys():
             self._optimizer.set_state(name, values[name])

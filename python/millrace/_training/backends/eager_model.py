@@ -207,21 +207,21 @@ def _restore_attributes(model: torch.nn.Module, before: state.ModuleSnapshot) ->
             vars(module)[_torch.COMPILED_CALL] = interceptor
 
 
-def _restoring(holders: list[dict[str, Any]]) -> contextlib.ExitStack:
-    def restore(holder: dict[str, Any], name: str, tensor: Tensor, memory: Tensor, values: Tensor) -> None:
-        holder[name] = tensor
+def _restoring(namespaces: list[dict[str, Any]]) -> contextlib.ExitStack:
+    def restore(namespace: dict[str, Any], name: str, tensor: Tensor, memory: Tensor, values: Tensor) -> None:
+        namespace[name] = tensor
         if not torch.equal(tensor, values):
             tensor.data = memory.copy_(values)
 
     stack = contextlib.ExitStack()
-    for holder in holders:
-        for name, each in holder.items():
+    for namespace in namespaces:
+        for name, each in namespace.items():
             if (
                 type(each) in (Tensor, torch.nn.Parameter)
                 and each.layout == torch.strided
                 and not each.is_meta
             ):
-                stack.callback(restore, holder, name, each, each.data, each.data.clone())
+                stack.callback(restore, namespace, name, each, each.data, each.data.clone())
     return stack
 
 

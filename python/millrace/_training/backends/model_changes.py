@@ -14,10 +14,10 @@ class ModelChanges:
         self._model = model
         self._modules = dict(model.named_modules(prefix="model"))
         self._tensors = [
-            (f"{path}.{key}", holder, key, tensor)
+            (f"{path}.{key}", namespace, key, tensor)
             for path, module in self._modules.items()
-            for holder in (_torch.parameters(module), _torch.buffers(module))
-            for key, tensor in holder.items()
+            for namespace in (_torch.parameters(module), _torch.buffers(module))
+            for key, tensor in namespace.items()
         ]
         self._children = {path: dict(_torch.children(module)) for path, module in self._modules.items()}
         # A model whose top module is in eval() trains in training mode.
@@ -28,8 +28,8 @@ class ModelChanges:
 
     def replaced(self) -> str | None:
         """Names a parameter, buffer or submodule that is now another object."""
-        for name, holder, key, tensor in self._tensors:
-            if holder.get(key) is not tensor:
+        for name, namespace, key, tensor in self._tensors:
+            if namespace.get(key) is not tensor:
                 return name
         for path, module in self._modules.items():
             if _torch.children(module) != self._children[path]:
