@@ -6,31 +6,20 @@ they come. Needs root, ip, tc and tcmalloc; exits with status 77 without the rig
 """
 
 import argparse
-import json
-import signal
-import sys
-import tempfile
-from pathlib import Path
 
 from hosts import generation, memory, speed
-from hosts.network import Network
 from hosts.shapes import HALF_BILLION, SMOLLM2_135M, TINY
-from speed.link import linked_namespaces
-from speed.processes import RunError
-
-
-def positive(text: str) -> int:
-    if int(text) < 1:
-        raise argparse.ArgumentTypeError("must be at least 1")
-    return int(text)
+from runner.command import Parser, at_least, run_main
+from runner.hosts import linked_hosts
+from runner.results import save_results
 
 
 def parse_arguments() -> argparse.Namespace:
-    common = argparse.ArgumentParser(add_help=False)
+    common = Parser(add_help=False)
     common.add_argument("--size", choices=["full", "tiny"], default="full")
-    common.add_argument("--rate", default="1gbit", help="as tc(8) writes it")
-    common.add_argument("--json", type=Path, metavar="FILE", help="also write every measurement to this file")
-    parser = argparse.ArgumentParser(description=__doc__)
+    common.add_rate()
+    common.add_json()
+    parser = Parser(__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
 
     steps = commands.add_parser("speed", parents=[common], help="SmolLM2-135M's shape on two hosts")
@@ -43,9 +32,9 @@ def parse_arguments() -> argparse.Namespace:
         default=["millrace", "millrace-one", "torch-one"],
         help="the first is compared with the others; each needs up to 8 GB",
     )
-    steps.add_argument("--rounds", type=positive, default=5, help="of one step per side")
-    steps.add_argument("--warmup", type=positive, default=2, help="untimed steps")
-    steps.add_argument("--round-trip-ms", type=positive)
+    steps.add_count("--rounds", 5, "of one step per side")
+    steps.add_count("--warmup", 2, "untimed steps")
+    steps.add_argument("--round-trip-ms", type=at_least(1))
     steps.add_argument("--half-speed", action="store_true", help="keep another process busy on host 1's core")
     steps.add_argument(
         "--assumed-speeds",
@@ -62,8 +51,8 @@ def parse_arguments() -> argparse.Namespace:
     peaks.set_defaults(run=memory.run, shape=HALF_BILLION)
     tokens = commands.add_parser("generate", parents=[common], help="the same model, with and without LoRA")
     tokens.set_defaults(run=generation.run, shape=HALF_BILLION)
-    tokens.add_argument("--rounds", type=positive, default=5)
-    tokens.add_argument("--tokens", type=positive, default=16, help="per round")
+    tokens.add_count("--rounds", 5)
+    tokens.add_count("--tokens", 16, "per round")
     for command in (peaks, tokens):
         command.add_argument("--hosts", type=int, choices=range(2, 9), default=4)
         command.add_argument(
@@ -81,17 +70,9 @@ def parse_arguments() -> argparse.Namespace:
 
 def main() -> None:
     args = parse_arguments()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the namespaces are removed
-    with linked_namespaces(args.rate, args.hosts) as spaces, tempfile.TemporaryDirectory() as folder:
-        try:
-            results = args.run(
-                args, Network(spaces, Path(folder)), TINY if args.size == "tiny" else args.shape
-            )
-        except RunError as error:
-            sys.exit(str(error))
-    if args.json:
-        args.json.write_text(json.dumps(results, indent=1) + "\n")
+    with linked_hosts(args.rate, args.hosts) as network:
+        save_results(args.json, args.run(args, network, TINY if args.size == "tiny" else args.shape))
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

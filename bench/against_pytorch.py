@@ -4,21 +4,23 @@
 A short screening finds each workload's two fastest set-ups, all with tcmalloc. It is saved with all raw
 results, and later invocations reuse it. Rounds then alternate between Millrace and those set-ups. Each side
 starts once, and is paused while the others run. The exit status is 1 if a comparison is incomplete.
+
+--program trains the builtin models. Converted models use the package that this Python imports.
 """
 
 import argparse
 import os
 import re
-import shutil
 import signal
 import sys
 from dataclasses import fields
 from pathlib import Path
 
-from speed.allocator import ForkServer
-from speed.machine import describe_machine
+from runner.allocator import ForkServer
+from runner.command import Parser, run_main
+from runner.program import ROOT
+from runner.results import describe_machine
 from speed.page import file_for, publish
-from speed.processes import RunError
 from speed.report import SIDES, render
 from speed.results import Results
 from speed.setups import SETUPS
@@ -27,8 +29,8 @@ from speed.workloads import SWEEP, WORKLOADS
 COMPARISONS = ["best", "pipeline"]
 
 
-def make_parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(description=__doc__)
+def make_parser() -> Parser:
+    parser = Parser(__doc__)
     add = parser.add_argument
     add(
         "--workloads",
@@ -41,7 +43,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("--rivals", type=int, choices=[1, 2], default=2, help="set-ups in the rounds; default: %(default)s")
     add("--setups", nargs="+", choices=SETUPS, metavar="NAME", help="use only these of: %(choices)s")
     add("--comparisons", nargs="+", choices=COMPARISONS, default=COMPARISONS, help="default: both")
-    add("--rounds", type=int, default=5, help="paired rounds; 0 only screens; default: %(default)s")
+    parser.add_count("--rounds", 5, "paired rounds; 0 only screens", least=0)
     add("--add-rounds", action="store_true", help="extend saved comparisons, with their sides and settings")
     add(
         "--sides",
@@ -50,30 +52,23 @@ def make_parser() -> argparse.ArgumentParser:
         default=list(SIDES),
         help="of a converted model; millrace is Trainer; default: both",
     )
-    add("--steps", type=int, default=20, help="least timed per run of a round; default: %(default)s")
+    parser.add_count("--steps", 20, "least timed per run of a round")
     add("--seconds", type=float, default=3, help="least timed per run of a round; default: %(default)s")
-    add(
-        "--screenings", type=int, default=1, help="runs per set-up, saved ones included; default: %(default)s"
-    )
+    parser.add_count("--screenings", 1, "runs per set-up, saved ones included")
     add("--screening-seconds", type=float, default=1.5, help="timed per such run; default: %(default)s")
     add("--rescreen", action="store_true", help="discard the saved screening of the chosen set-ups")
     add("--report", action="store_true", help="print the saved results and run nothing")
     add("--publish", action="store_true", help="copy the results to bench/speed and docs/performance.md")
     add("--set", action="append", default=[], dest="settings", metavar="TABLE.KEY=VALUE", help="for Millrace")
-    add(
-        "--program",
-        default=os.environ.get("MILLRACE", str(Path(sys.executable).with_name("millrace"))),
-        help="trains the builtin models; default: $MILLRACE, or the one beside this Python. Converted "
-        "models use the package that this Python imports",
-    )
+    parser.add_program()
     add("--fresh", action="store_true", help="start with an empty Millrace cache: convert and profile again")
     add("--cores", type=int, default=2, help="that each system may use; default: %(default)s")
-    add("--microbatches", type=int, default=4, help="of both pipelines; default: %(default)s")
+    parser.add_count("--microbatches", 4, "of both pipelines", least=2)
     add("--timeout", type=float, default=600, help="seconds for a run's start-up; default: %(default)s")
     add(
         "--folder",
         type=Path,
-        default=Path(__file__).parents[1] / "build/against-pytorch",
+        default=ROOT / "build/against-pytorch",
         help="for caches and logs; default: build/against-pytorch",
     )
     add("--results", type=Path, help="default: results.json or sweep.json in that folder")
@@ -88,17 +83,10 @@ def parse_arguments() -> argparse.Namespace:
     args.workloads = [name for name in WORKLOADS if name in wanted]
     args.folder = args.folder.absolute()
     args.results = args.results or args.folder / ("sweep.json" if args.sweep else "results.json")
-    if (
-        args.rounds < 0
-        or min(args.steps, args.screenings, args.seconds, args.screening_seconds, args.timeout) <= 0
-    ):
-        parser.error(
-            "--rounds must be at least 0; --steps, --screenings, --timeout and the seconds must be positive"
-        )
+    if min(args.seconds, args.screening_seconds, args.timeout) <= 0:
+        parser.error("--timeout and the seconds must be positive")
     if not 1 <= args.cores <= len(os.sched_getaffinity(0)):
         parser.error(f"--cores must be from 1 to the {len(os.sched_getaffinity(0))} that are available")
-    if args.microbatches < 2:
-        parser.error("--microbatches must be at least 2")
     for workload in map(WORKLOADS.__getitem__, args.workloads):
         is_uneven = workload.batch > 1 and workload.batch % args.cores
         if is_uneven or (workload.has_pipeline and workload.batch % args.microbatches):
@@ -109,13 +97,11 @@ def parse_arguments() -> argparse.Namespace:
                 f"--set {setting}: expected parallel.KEY=VALUE, rule.* or train.*, but no batch size"
             )
     if not args.report:
-        if (program := shutil.which(args.program)) is None:
-            parser.error(f"there is no program {args.program}; name it with --program or $MILLRACE")
-        args.program = str(Path(program).absolute())
+        args.program = parser.find_program(args.program)
     return args
 
 
-def load_results(args: argparse.Namespace) -> Results:
+def saved_results(args: argparse.Namespace) -> Results:
     machine = describe_machine(args.cores)
     if not args.results.exists() and not args.report:
         return Results(machine)
@@ -145,12 +131,10 @@ def measure(args: argparse.Namespace, results: Results) -> bool:
 
 def main() -> None:
     args = parse_arguments()
-    results = load_results(args)
+    results = saved_results(args)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         complete = args.report or measure(args, results)
-    except RunError as error:
-        sys.exit(f"cannot measure: {error}")
     except KeyboardInterrupt:
         sys.exit(f"interrupted; --report prints the results that {args.results} holds")
     print(render(results, args.workloads))
@@ -160,4 +144,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

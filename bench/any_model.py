@@ -5,7 +5,6 @@ The models have random weights and inputs. Fresh processes alternate. Prints Mil
 the median of the pairs, and their range. Needs requirements/full.txt.
 """
 
-import argparse
 import importlib
 import itertools
 import statistics
@@ -17,9 +16,11 @@ from typing import Any, NamedTuple
 from unittest import mock
 
 import torch
-from own_loop import summary
-from speed.processes import Channel
-from speed.timing import alternate, time_training
+from runner.command import Parser, run_main
+from runner.pairs import alternate, paired_ratios
+from runner.processes import Channel
+from runner.tables import spread
+from runner.timing import time_training
 
 import millrace
 
@@ -115,11 +116,11 @@ def train(name: str, side: str, channel: Channel) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = Parser(__doc__)
     sides = ["parallelize", "trainer"]
     parser.add_argument("--models", nargs="+", choices=TASKS, default=list(TASKS))
     parser.add_argument("--sides", nargs="+", choices=sides, default=sides)
-    parser.add_argument("--pairs", type=int, default=3)
+    parser.add_count("--pairs", 3)
     parser.add_argument("--seconds", type=float, default=8, help="timed per run")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
@@ -127,16 +128,12 @@ def main() -> None:
         for name in args.models:
             jobs = {side: partial(measure, [partial(train, name, side)]) for side in ["eager", *args.sides]}
             runs = alternate(jobs, args.pairs)
-            line = (
-                f"{name:16} eager {statistics.median(1 / run.samples_per_s for run in runs['eager']):.2f} s"
+            step_s = {side: [1 / run.samples_per_s for run in own] for side, own in runs.items()}
+            speeds = (f"{side} {spread(paired_ratios(step_s[side], step_s['eager']))}" for side in args.sides)
+            print(
+                f"{name:16} eager {statistics.median(step_s['eager']):.2f} s", *speeds, sep="  ", flush=True
             )
-            for side in args.sides:
-                pairs = zip(runs[side], runs["eager"], strict=True)
-                line += (
-                    f"  {side} {summary([ours.samples_per_s / peer.samples_per_s for ours, peer in pairs])}"
-                )
-            print(line, flush=True)
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

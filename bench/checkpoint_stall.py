@@ -1,6 +1,7 @@
+#!/usr/bin/env python3
 """Measures how long a checkpoint of 1 GB holds up training, for each given build of `millrace`.
 
-    python bench/checkpoint_stall.py OLD/bin/millrace NEW/bin/millrace
+    bench/checkpoint_stall.py OLD/bin/millrace NEW/bin/millrace
 
 The stall is how much longer than usual the step after a save takes. The cost also counts how the writing
 slows the later steps. Both are medians over the saves. The usual time is taken before the first save.
@@ -8,13 +9,14 @@ slows the later steps. Both are medians over the saves. The usual time is taken 
 
 import argparse
 import itertools
-import json
 import statistics
-import subprocess
 import tempfile
 import time
 from pathlib import Path
 from typing import NamedTuple
+
+from runner.command import Parser, run_main
+from runner.processes import Processes
 
 CONFIG = """
 [model]
@@ -47,23 +49,21 @@ class Result(NamedTuple):
     cost_s: float
 
 
-def step_ends_s(command: list[str], folder: str) -> list[float]:
-    with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, text=True) as process:
-        assert process.stdout is not None
-        lines = [(time.monotonic(), line) for line in process.stdout]
-    if process.returncode != 0:
-        raise SystemExit(f"{command[0]} failed\n" + "".join(line for _, line in lines[-5:]))
-    return [at_s for at_s, line in lines if json.loads(line).get("event") == "step"]
+def step_ends_s(program: Path, folder: Path, processes: int) -> list[float]:
+    command = [str(program.resolve()), "train", f"{folder}/run.toml", "--json", f"--run-dir={folder}/run"]
+    command += [f"--processes={processes}"] if processes > 1 else []
+    with Processes([lambda channel: channel.execute(command)], folder / "log", timeout_s=3600) as run:
+        events = itertools.takewhile(lambda event: event["event"] != "done", run.events())
+        ends_s = [time.monotonic() for event in events if event["event"] == "step"]
+        run.wait()
+    return ends_s
 
 
 def measure(program: Path, options: argparse.Namespace) -> Result:
     interval, steps = options.interval, options.interval * (options.saves + 1)
-    command = [str(program.resolve()), "train", "run.toml", "--json", "--run-dir", "run"]
-    if options.processes > 1:
-        command += ["--processes", str(options.processes)]
     with tempfile.TemporaryDirectory(dir=options.folder) as folder:
         Path(folder, "run.toml").write_text(CONFIG.format(samples=16 * steps, **vars(options)))
-        ends_s = step_ends_s(command, folder)
+        ends_s = step_ends_s(program, Path(folder), options.processes)
         size = sum(file.stat().st_size for file in Path(folder).glob("run/checkpoints/step-*/*"))
     step_s = statistics.median(after - before for before, after in itertools.pairwise(ends_s[:interval]))
 
@@ -77,16 +77,14 @@ def measure(program: Path, options: argparse.Namespace) -> Result:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser = Parser(__doc__)
     parser.add_argument("programs", nargs="+", type=Path)
-    parser.add_argument("--processes", type=int, default=1)
-    parser.add_argument("--width", type=int, default=2048, help="of the model; the default gives 1 GB")
-    parser.add_argument("--saves", type=int, default=5)
-    parser.add_argument("--interval", type=int, default=40, help="steps between saves, enough to finish one")
+    parser.add_count("--processes", 1)
+    parser.add_count("--width", 2048, "of the model; the default gives 1 GB")
+    parser.add_count("--saves", 5)
+    parser.add_count("--interval", 40, "steps between saves, enough to finish one", least=2)
     parser.add_argument("--folder", default=".", help="on the disk to measure")
     options = parser.parse_args()
-    if options.interval < 2 or options.saves < 1:
-        parser.error("--interval must be at least 2, and --saves at least 1")
     results = [measure(program, options) for program in options.programs]
     for program, result in zip(options.programs, results, strict=True):
         print(
@@ -97,4 +95,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

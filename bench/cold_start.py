@@ -7,7 +7,6 @@ exit status is recorded.
 """
 
 import argparse
-import json
 import os
 import subprocess
 import sys
@@ -15,8 +14,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from speed.machine import describe_machine
-from speed.program import ROOT
+from runner.command import Parser, run_main
+from runner.program import ROOT
+from runner.results import describe_machine, save_entry
 
 
 def commit_of(name: str) -> str:
@@ -43,15 +43,12 @@ def run_cold(script: str, commit: str) -> tuple[float, int]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = Parser(__doc__)
     parser.add_argument("script", choices=["quickstart", "check"])
     parser.add_argument("commits", nargs="+", type=commit_of, metavar="COMMIT")
-    parser.add_argument(
-        "--json", type=Path, help="a file of raw results, whose entry for the script is replaced"
-    )
+    parser.add_json("a file of raw results, whose entry for the script is replaced")
     options = parser.parse_args()
-    stored = json.loads(options.json.read_text()) if options.json and options.json.exists() else {}
-    machine = describe_machine(len(os.sched_getaffinity(0)))
+    machine = describe_machine()
     runs: list[dict[str, object]] = []
     for commit in options.commits:
         seconds, status = run_cold(options.script, commit)
@@ -59,10 +56,8 @@ def main() -> None:
         if status and not runs:
             sys.exit(status)
         runs.append({"commit": commit, "seconds": seconds, "exit_status": status})
-        stored[options.script] = {"machine": machine, "runs": runs}
-        if options.json:
-            options.json.write_text(json.dumps(stored, indent=1) + "\n")
+        save_entry(options.json, options.script, {"machine": machine, "runs": runs})
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

@@ -1,19 +1,16 @@
 #!/usr/bin/env python3
 """Times pipeline schedules on eight emulated devices, with 32 equal layers and 16 microbatches."""
 
-import argparse
-import json
-import os
-import sys
-import tempfile
 from functools import partial
-from pathlib import Path
 
-from experiments.harness import Context, RunError, Training
+from experiments.harness import Context, Training
+from experiments.harness.context import scratch_context
 from experiments.harness.profiles import Layer, profile
-from speed.program import Millrace
-from speed.summaries import schedule_table
-from speed.timing import alternate
+from runner.command import Parser, run_main
+from runner.pairs import alternate
+from runner.program import default_program
+from runner.results import save_results
+from summaries import schedule_table
 
 SCHEDULES = [
     "gpipe",
@@ -43,20 +40,13 @@ def train(context: Context, schedule: str) -> Training:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = Parser(__doc__)
     parser.add_argument("schedules", nargs="*", default=SCHEDULES)
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--json", type=Path, help="where to write the measurements")
+    parser.add_count("--rounds", 3)
+    parser.add_json()
     args = parser.parse_args()
-    program = os.environ.get("MILLRACE") or Path(sys.executable).with_name("millrace")
-    with tempfile.TemporaryDirectory() as folder:
-        context = Context(
-            Millrace(str(Path(program).absolute()), Path(folder), 120), Path(folder), short=False
-        )
-        try:
-            runs = alternate({name: partial(train, context, name) for name in args.schedules}, args.rounds)
-        except RunError as error:
-            sys.exit(str(error))
+    with scratch_context(default_program(), timeout_s=120) as context:
+        runs = alternate({name: partial(train, context, name) for name in args.schedules}, args.rounds)
         results = {
             name: {
                 "step_s": [run.step_s for run in each],
@@ -65,9 +55,8 @@ def main() -> None:
             for name, each in runs.items()
         }
     print(schedule_table(results))
-    if args.json:
-        args.json.write_text(json.dumps(results, indent=1) + "\n")
+    save_results(args.json, results)
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

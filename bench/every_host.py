@@ -7,8 +7,6 @@ resident and take turns. Needs root, ip, tc, tcmalloc and control groups of vers
 """
 
 import contextlib
-import math
-import os
 import re
 import statistics
 from collections.abc import Callable, Iterator, Mapping
@@ -17,19 +15,18 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from hosts.limits import cpu_quota
-from hosts.network import Network
 from hosts.settings import SETTINGS, USUAL_RATE, Setting, Side
 from hosts.shapes import TINY
-from speed.link import linked_namespaces, set_rates
-from speed.machine import describe_machine
-from speed.processes import RunError
-from speed.report import paired_ratios
-from speed.resident import ResidentJob
-from speed.settings_table import Benchmark
-from speed.timing import alternate
+from runner.command import run_main
+from runner.hosts import Network
+from runner.limits import cpu_quota
+from runner.links import linked_namespaces, set_rates
+from runner.pairs import alternate, check_losses, speedup
+from runner.resident import ResidentJob
+from runner.results import describe_machine
+from runner.settings_table import Benchmark
+from runner.tables import Row
 
-HEADER = "| Training | Hosts (cores each) | Step, s | Predicted, s | Speedup over |"
 WARM_STEPS = 6  # after which Millrace has corrected its plan
 PIPEDREAM_DDP_SPEEDUP = 1.4
 LOSS_TOLERANCE = 2e-3  # relative; DDP rounds its gradients to float16
@@ -65,12 +62,6 @@ def started(
 def mean_losses(replies: list[Any]) -> list[float]:
     known = [reply["losses"] for reply in replies if reply["losses"][0] is not None]
     return list(map(statistics.mean, zip(*known, strict=True)))
-
-
-def check_losses(sides: list[list[float]]) -> None:
-    for losses in zip(*sides, strict=False):
-        if not math.isclose(min(losses), max(losses), rel_tol=LOSS_TOLERANCE):
-            raise RunError(f"the losses differ: {sides}")
 
 
 def predicted_s(summary: str) -> float | None:
@@ -127,8 +118,8 @@ def measure(setting: Setting, rounds: int, folder: Path) -> dict[str, Any]:
         for name, job in placed.items():
             (found[name]["trace"],) = job.ask(None)
     exact = [found[name]["losses"] for name, side in setting.sides.items() if "schedule" not in side.parallel]
-    check_losses(exact)
-    return {"machine": describe_machine(len(os.sched_getaffinity(0))), "rate": rate, "sides": found}
+    check_losses(exact, LOSS_TOLERANCE)
+    return {"machine": describe_machine(), "rate": rate, "sides": found}
 
 
 def describe_hosts(cores: tuple[float, ...], rate: str | None, machine: str) -> str:
@@ -139,25 +130,27 @@ def describe_hosts(cores: tuple[float, ...], rate: str | None, machine: str) -> 
     return f"{hosts}, {str(rate).replace('gbit', ' Gbit/s').replace('mbit', ' Mbit/s')}"
 
 
-def row(setting: Setting, found: dict[str, Any]) -> str:
+def row(setting: Setting, found: dict[str, Any]) -> Row:
     (first, own), *others = found["sides"].items()
     cores = setting.sides[first].cores
     speedups = []
     for name, other in others:
-        ratios = paired_ratios(own["step_s"], other["step_s"])
         label = f"`{name.split()[0]}={len(cores)}`" if name.endswith("by hand") else name
-        speedups.append(f"{label} {statistics.median(ratios):.2f}")
-    predicted = f"{seconds:.3g}" if (seconds := predicted_s(own["layout"])) else ""
-    hosts = describe_hosts(cores, found.get("rate", setting.rate), found["machine"])
-    step = f"{statistics.median(own['step_s']):.3g}"
-    return f"| {' | '.join([setting.title, hosts, step, predicted, ', '.join(speedups)])} |"
+        speedups.append(f"{label} {speedup(own['step_s'], other['step_s']):.2f}")
+    return {
+        "Training": setting.title,
+        "Hosts (cores each)": describe_hosts(cores, found.get("rate", setting.rate), found["machine"]),
+        "Step, s": f"{statistics.median(own['step_s']):.3g}",
+        "Predicted, s": f"{seconds:.3g}" if (seconds := predicted_s(own["layout"])) else "",
+        "Speedup over": ", ".join(speedups),
+    }
 
 
 def tiny(setting: Setting) -> Setting:
     return replace(setting, shape=TINY)
 
 
-BENCHMARK = Benchmark("every_host", HEADER, SETTINGS, measure, row, tiny)
+BENCHMARK = Benchmark("every_host", SETTINGS, measure, row, tiny)
 
 if __name__ == "__main__":
-    BENCHMARK.main(__doc__)
+    run_main(lambda: BENCHMARK.main(__doc__))

@@ -1,7 +1,6 @@
 #!/usr/bin/env python3
 """Writes every published figure into the README and the manual, from the committed raw results."""
 
-import argparse
 import statistics
 from pathlib import Path
 
@@ -11,28 +10,30 @@ import lossy_codecs
 import predictions
 import recipes
 import scaling
+import summaries
 import whole_runs
 from experiments.harness import page as papers
 from hosts.settings import SETTINGS, USUAL_RATE
+from runner.command import Parser, run_main
+from runner.pages import Sections, update
+from runner.pairs import speedup
+from runner.program import ROOT
+from runner.results import raw_results
+from runner.tables import span
 from speed import page as against_pytorch
-from speed import summaries
-from speed.program import ROOT
-from speed.report import paired_ratios
 from speed.results import Results
-from speed.sections import Sections, update
-from speed.summaries import raw_results
-from speed.sweep_table import figures_of, span
+from speed.sweep_table import figures_of
 from until import published as time_to_accuracy
 
 
 def over_ddp() -> str:
     """The range of all settings in which DDP competes on the usual link."""
     medians = [
-        statistics.median(paired_ratios(sides["Millrace"]["step_s"], sides["DDP"]["step_s"]))
+        speedup(sides["Millrace"]["step_s"], sides["DDP"]["step_s"])
         for name, found in raw_results("every_host").items()
         if "DDP" in (sides := found["sides"]) and SETTINGS[name].rate == USUAL_RATE
     ]
-    return f"{min(medians):.1f}x to {max(medians):.1f}x"
+    return span(medians, ".1f", "x")
 
 
 def over_pytorch() -> str:
@@ -72,7 +73,7 @@ def sections() -> dict[Path, Sections]:
         docs / "benchmarks.md": {"emulated_schedules": summaries.emulated_schedules()},
         docs / "papers.md": papers.page_sections(papers.load_published()),
         docs / "scaling.md": {
-            "link": llama_link.table(raw_results("speed/link_results")),
+            "link": llama_link.render(raw_results("speed/link_results")),
             **scaling.sections(raw_results("scaling")),
         },
         docs / "splitting.md": {"long_sequence": summaries.long_sequence()},
@@ -81,15 +82,15 @@ def sections() -> dict[Path, Sections]:
             "integer_products": summaries.integer_products(),
         },
         docs / "methods/compression.md": {"codecs": lossy_codecs.render(raw_results("lossy_codecs"))},
-        **time_to_accuracy.sections(),
+        time_to_accuracy.PAGE: time_to_accuracy.sections(),
     }
 
 
 def main() -> None:
-    argparse.ArgumentParser(description=__doc__).parse_args()
+    Parser(__doc__).parse_args()
     for page, texts in sections().items():
         update(page, texts)
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

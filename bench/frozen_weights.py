@@ -7,39 +7,31 @@ loss: the loss of a pretrained model on a text.
 
 import argparse
 import json
-import multiprocessing
 import os
 import tempfile
 import time
 import warnings
-from concurrent.futures import ProcessPoolExecutor
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import peft
 import torch
 import transformers
+from hosts.scripts.common import llama_config
+from hosts.shapes import LLAMA_3B
 from huggingface_hub import snapshot_download
+from runner.command import Parser, run_main
+from runner.memory import peak_bytes
+from runner.processes import call
+from runner.results import save_results
 from safetensors.torch import save_file
 
 import millrace
 
 FORMATS = {"bfloat16": None, "int8": "int8", "nf4": "nf4"}
 LENGTH = 256
-
-
-def llama_config(layers: int) -> Any:
-    """With 28 layers, the shape of Llama 3.2 3B."""
-    return transformers.AutoConfig.for_model(
-        "llama",
-        vocab_size=128256,
-        hidden_size=3072,
-        intermediate_size=8192,
-        num_hidden_layers=layers,
-        num_attention_heads=24,
-        num_key_value_heads=8,
-        tie_word_embeddings=True,
-    )
 
 
 def meta_model(config: Any, dtype: str) -> Any:
@@ -83,14 +75,9 @@ def lora_trainer(config: Any, weights: Path, name: str, options: argparse.Namesp
     )
 
 
-def peak_gb() -> float:
-    """Unlike getrusage, this leaves out the process that started this one."""
-    return int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0]) * 1024 / 1e9
-
-
 def measure_steps(weights: Path, name: str, options: argparse.Namespace) -> None:
     os.environ["MILLRACE_CACHE"] = str(weights / f"cache-{name}")
-    config = llama_config(options.layers)
+    config = llama_config(replace(LLAMA_3B, blocks=options.layers))
     with lora_trainer(config, weights, name, options) as trainer:
         tokens = torch.randint(config.vocab_size, (1, LENGTH))
         batch = {"input_ids": tokens, "labels": tokens}
@@ -100,17 +87,16 @@ def measure_steps(weights: Path, name: str, options: argparse.Namespace) -> None
                 trainer.plan(batch)
             done = f"step {step}, loss {trainer.step(batch):.4f}" if step else "planned"
             print(
-                f"{name}: {done}, {time.process_time() - start:.0f} CPU s, peak {peak_gb():.2f} GB",
+                f"{name}: {done}, {time.process_time() - start:.0f} CPU s, peak {peak_bytes() / 1e9:.2f} GB",
                 flush=True,
             )
 
 
 def measure_memory(options: argparse.Namespace) -> None:
     with tempfile.TemporaryDirectory() as folder:
-        write_random_weights(llama_config(options.layers), Path(folder))
+        write_random_weights(llama_config(replace(LLAMA_3B, blocks=options.layers)), Path(folder))
         for name in options.formats:
-            with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
-                process.submit(measure_steps, Path(folder), name, options).result(timeout=3600)
+            call(partial(measure_steps, Path(folder), name, options), start_method="spawn")
 
 
 def measure_loss(options: argparse.Namespace) -> None:
@@ -125,27 +111,27 @@ def measure_loss(options: argparse.Namespace) -> None:
             trainer.plan(batches[0])
             losses.append(trainer.evaluate(batches)["loss"])
         print(f"{name}: loss {losses[-1]:.4f} ({losses[-1] - losses[0]:+.4f}) on {tokens.numel()} tokens")
-    if options.json:
-        results = {"model": options.model, "loss": dict(zip(options.formats, losses, strict=True))}
-        options.json.write_text(json.dumps(results, indent=1) + "\n")
+    save_results(
+        options.json, {"model": options.model, "loss": dict(zip(options.formats, losses, strict=True))}
+    )
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser = Parser(__doc__)
     parser.add_argument("measure", choices=["memory", "loss"])
     parser.add_argument("--formats", nargs="+", choices=FORMATS, default=list(FORMATS))
     parser.add_argument("--dtype", choices=["float32", "bfloat16"], default="float32", help="of the model")
     parser.add_argument("--targets", nargs="+", default=["q_proj", "v_proj"], help="modules with adapters")
     parser.add_argument("--parallel", type=json.loads, default={}, help="the [parallel] table as JSON")
-    parser.add_argument("--layers", type=int, default=28, help="for memory")
-    parser.add_argument("--steps", type=int, default=2, help="for memory")
+    parser.add_count("--layers", 28, "for memory")
+    parser.add_count("--steps", 2, "for memory", least=0)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="for loss")
     parser.add_argument("--text", type=Path, default="/usr/share/common-licenses/GPL-3", help="for loss")
-    parser.add_argument("--tokens", type=int, default=2048, help="for loss")
-    parser.add_argument("--json", type=Path, help="for loss: where to write the measurements")
+    parser.add_count("--tokens", 2048, "for loss")
+    parser.add_json("for loss: where to write the raw results")
     options = parser.parse_args()
     (measure_memory if options.measure == "memory" else measure_loss)(options)
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

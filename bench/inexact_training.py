@@ -4,13 +4,12 @@
 All use the same two stages, in two local processes. Nothing is timed. The results have each seed's test loss.
 """
 
-import argparse
-import json
-from pathlib import Path
 from typing import Any
 
 import peft
 import torch
+from runner.command import Parser, run_main
+from runner.results import published_file, save_results
 from until.tasks import DistilGpt2
 
 import millrace
@@ -43,11 +42,11 @@ def fine_tune(task: DistilGpt2, keys: dict[str, Any], seed: int, steps: int) -> 
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=200)
+    parser = Parser(__doc__)
+    parser.add_count("--seeds", 3)
+    parser.add_count("--steps", 200)
     parser.add_argument("--tiny", action="store_true", help="use a tiny model, to try the benchmark itself")
-    parser.add_argument("--json", type=Path, default=Path(__file__).with_suffix(".json"))
+    parser.add_json(default=published_file("inexact_training"))
     args = parser.parse_args()
     task, losses = DistilGpt2(args.tiny), {name: list[float]() for name in METHODS}
     results = {
@@ -59,8 +58,8 @@ def main() -> None:
         for name, keys in METHODS.items():
             losses[name].append(fine_tune(task, keys, seed, args.steps))
             print(f"{name}, seed {seed}: {losses[name][-1]:.4f}", flush=True)
-        args.json.write_text(json.dumps(results, indent=1) + "\n")
+        save_results(args.json, results)
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

@@ -6,8 +6,6 @@ loss: the test loss of a pretrained model after training on some software licenc
 """
 
 import argparse
-import json
-import os
 import tempfile
 import time
 from collections.abc import Callable
@@ -19,10 +17,12 @@ import peft
 import torch
 import transformers
 from frozen_weights import write_random_weights
+from hosts.scripts.common import llama_config
 from hosts.shapes import LLAMA_1B
-from speed.machine import describe_machine
-from speed.report import spread
-from speed.timing import alternate
+from runner.command import Parser, run_main
+from runner.pairs import alternate, paired_ratios
+from runner.results import describe_machine, save_entry
+from runner.tables import spread
 from torch import Tensor
 
 import millrace
@@ -55,23 +55,13 @@ def lora_model(name: str, kernels: str, seed: int = 0) -> tuple[Any, Callable[[T
 
 def measure_speed(options: argparse.Namespace) -> dict[str, Any]:
     shape = LLAMA_1B
-    config = transformers.AutoConfig.for_model(
-        "llama",
-        vocab_size=shape.vocabulary,
-        hidden_size=shape.width,
-        intermediate_size=shape.inner_width,
-        num_hidden_layers=shape.blocks,
-        num_attention_heads=shape.heads,
-        num_key_value_heads=shape.key_heads,
-        tie_word_embeddings=True,
-    )
     with tempfile.TemporaryDirectory() as folder:
-        write_random_weights(config, Path(folder))
+        write_random_weights(llama_config(shape), Path(folder))
         tokens = torch.randint(shape.vocabulary, (2, shape.length))
         steps = {kernels: partial(lora_model(folder, kernels)[1], tokens) for kernels in KERNELS}
         alternate(steps, 1)
         seconds = alternate(steps, options.pairs)
-    print("speedup:", spread((plain / own for plain, own in zip(*seconds.values(), strict=True)), ".2f"))
+    print("speedup:", spread(paired_ratios(seconds["int8"], seconds["auto"])))
     return {"step_s": seconds}
 
 
@@ -102,21 +92,18 @@ def measure_loss(options: argparse.Namespace) -> dict[str, Any]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser = Parser(__doc__)
     parser.add_argument("measure", choices=["speed", "loss"])
-    parser.add_argument("--pairs", type=int, default=5, help="for speed")
-    parser.add_argument("--steps", type=int, default=200, help="for loss")
+    parser.add_count("--pairs", 5, "for speed")
+    parser.add_count("--steps", 200, "for loss")
     parser.add_argument("--kernels", choices=KERNELS, default="int8", help="for loss")
     parser.add_argument("--seed", type=int, default=0, help="for loss: of the adapters and the order")
-    parser.add_argument("--results", type=Path, help="a JSON file to which the raw results are added")
+    parser.add_json("a file to which the raw results are added")
     options = parser.parse_args()
     found = (measure_speed if options.measure == "speed" else measure_loss)(options)
-    if options.results:
-        known = json.loads(options.results.read_text()) if options.results.exists() else {}
-        name = f"loss, {options.kernels}, seed {options.seed}" if options.measure == "loss" else "speed"
-        known[name] = {"machine": describe_machine(len(os.sched_getaffinity(0))), **found}
-        options.results.write_text(json.dumps(known, indent=1) + "\n")
+    name = f"loss, {options.kernels}, seed {options.seed}" if options.measure == "loss" else "speed"
+    save_entry(options.json, name, {"machine": describe_machine(), **found})
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

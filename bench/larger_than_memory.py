@@ -9,27 +9,23 @@ Control groups limit each host. Needs root; exits with status 77 without the rig
 
 import argparse
 import contextlib
-import json
-import os
 import re
 import shutil
-import signal
-import statistics
-import sys
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from frozen_weights import write_random_weights
-from hosts.limits import Limits, evict, limited
-from hosts.network import Network
 from hosts.scripts.common import llama_config
 from hosts.shapes import LLAMA_1B, LLAMA_8B, Shape
-from speed.link import linked_namespaces
-from speed.machine import describe_machine
-from speed.processes import RunError
-from speed.resident import Launch, ResidentJob, socket_in
+from runner.command import Parser, run_main
+from runner.hosts import linked_hosts, local_job
+from runner.limits import Limits, evict, limited
+from runner.memory import peak_bytes
+from runner.processes import RunError
+from runner.results import describe_machine, save_results
+from runner.tables import spread
 
 WARM_UP_STEPS = 2
 LOSS_TOLERANCE = 0.01  # in bfloat16
@@ -43,24 +39,13 @@ def model_folder(shape: Shape, folder: Path) -> Path:
     return folder
 
 
-def one_host(scratch: Path, limits: Limits | None) -> ResidentJob:
-    """Runs the script on all cores, with an empty cache."""
-    own = Path(tempfile.mkdtemp(dir=scratch))
-    command = [sys.executable, "-m", "hosts.scripts", socket_in(own)]
-    variables = {"MILLRACE_CACHE": str(own), "OMP_NUM_THREADS": str(len(os.sched_getaffinity(0)))}
-    return ResidentJob(
-        [Launch(limits.command(command) if limits else command, own, variables)], 1, own, False
-    )
-
-
 def setup_for(shape: Shape, folder: Path, steps: int, quantize: str | None = None) -> dict[str, Any]:
     return {"script": "fine-tune", "shape": shape, "folder": folder, "steps": steps, "quantize": quantize}
 
 
 def peak_gb(limits: Limits) -> float:
     """Adds the peaks of the host's processes. They include mapped files, and so PyTorch's libraries."""
-    statuses = (Path(f"/proc/{pid}/status") for pid in (limits.memory / "cgroup.procs").read_text().split())
-    return sum(int(each.read_text().split("VmHWM:")[1].split()[0]) for each in statuses) * 1024 / 1e9
+    return sum(map(peak_bytes, (limits.memory / "cgroup.procs").read_text().split())) / 1e9
 
 
 def report_memory(plan: str, hosts: Sequence[Limits]) -> dict[str, Any]:
@@ -77,20 +62,19 @@ def measure_memory(args: argparse.Namespace, scratch: Path) -> None:
     with contextlib.ExitStack() as stack:
         hosts = [stack.enter_context(limited(str(host), 1e9 * args.gb)) for host in range(args.hosts)]
         if args.hosts > 1:
-            network = Network(stack.enter_context(linked_namespaces("10gbit", args.hosts)), scratch)
+            network = stack.enter_context(linked_hosts("10gbit", args.hosts))
             job = stack.enter_context(network.job(args.hosts, is_millrace=True, limits=hosts))
         else:
-            job = stack.enter_context(one_host(scratch, hosts[0]))
+            job = stack.enter_context(local_job(scratch, {}, limits=hosts[0]))
         phases = job.ask(setup_for(LLAMA_8B, folder, 2, args.quantize))
         phases += [job.ask(None)[0] for _ in range(3)]
         for each in phases:
             loss = f", loss {each['loss']:.4f}" if "loss" in each else ""
             print(f"{each['phase']}: {each['seconds']:.1f} s, read {each['read_bytes'] / 1e9:.1f} GB{loss}")
         line, first, second, saved = phases
-        results = {"machine": describe_machine(len(os.sched_getaffinity(0))), "limit_gb": args.gb}
+        results = {"machine": describe_machine(), "limit_gb": args.gb}
         results |= {"losses": [first["loss"], second["loss"]], **report_memory(saved["plan"], hosts)}
-        if args.json:
-            args.json.write_text(json.dumps(results, indent=1) + "\n")
+        save_results(args.json, results)
         start_s = first["seconds"] - first["sending_s"] - second["seconds"]
         start_s += 0 if args.quantize else line["seconds"]
         print(
@@ -106,8 +90,8 @@ def measure_speed(args: argparse.Namespace, scratch: Path) -> None:
     steps = WARM_UP_STEPS + args.pairs
     with (
         limited("streaming", 1e9 * args.gb) as limits,
-        one_host(scratch, None) as in_memory,
-        one_host(scratch, limits) as streaming,
+        local_job(scratch, {}) as in_memory,
+        local_job(scratch, {}, limits=limits) as streaming,
     ):
         in_memory.ask(setup_for(LLAMA_1B, folder, steps))
         streaming.ask(setup_for(LLAMA_1B, copy, steps))
@@ -127,12 +111,11 @@ def measure_speed(args: argparse.Namespace, scratch: Path) -> None:
             ratios.append(fast["seconds"] / slow["seconds"])
         print(in_memory.ask(None)[0]["plan"])
         report_memory(streaming.ask(None)[0]["plan"], [limits])
-    ratios = ratios[WARM_UP_STEPS:]
-    print(f"share of the speed: {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
+    print(f"share of the speed: {spread(ratios[WARM_UP_STEPS:])}")
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser = Parser(__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     memory, speed = commands.add_parser("memory"), commands.add_parser("speed")
     for command, run, limit in ((memory, measure_memory, 4.0), (speed, measure_speed, 2.5)):
@@ -141,17 +124,13 @@ def main() -> None:
         command.add_argument("--files", type=Path, metavar="FOLDER", help="keep the model's files here")
     memory.add_argument("--hosts", type=int, choices=range(1, 9), default=1)
     memory.add_argument("--quantize", choices=["int8", "nf4"])
-    memory.add_argument("--json", type=Path, help="where to write the measurements")
-    speed.add_argument("--pairs", type=int, choices=range(1, 101), default=5, metavar="N")
+    memory.add_json()
+    speed.add_count("--pairs", 5)
     args = parser.parse_args()
     args.files = args.files and args.files.resolve()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that groups and namespaces are removed
     with tempfile.TemporaryDirectory() as scratch:
-        try:
-            args.run(args, Path(scratch))
-        except RunError as error:
-            sys.exit(str(error))
+        args.run(args, Path(scratch))
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

@@ -8,29 +8,28 @@ gradients: the signal lost of the weights' gradients, and a short training of tw
 Each part replaces its entry in the results. With the default results, the manual's tables are rewritten too.
 """
 
-import argparse
 import json
-import os
 import shutil
 import sys
-import tempfile
 from dataclasses import dataclass
 from itertools import pairwise
-from pathlib import Path
 from typing import Any
 
 import torch
 from experiments.harness import Context, Settings, Training
+from experiments.harness.context import scratch_context
 from experiments.harness.pretrained import Logits, next_token_loss, shifted, write_data, write_task
-from speed.program import ROOT, Millrace
-from speed.report import MISSING, Row, table
-from speed.sections import update
+from runner.command import Parser, run_main
+from runner.pages import update
+from runner.program import ROOT, default_program
+from runner.results import load_results, published_file, save_results
+from runner.tables import MISSING, Row, table
 from torch import Tensor
 from until.tasks import DistilGpt2
 
 from millrace import _native
 
-RESULTS = ROOT / "bench/lossy_codecs.json"
+RESULTS = published_file("lossy_codecs")
 PAGE = ROOT / "docs/methods/compression.md"
 BATCH, STEPS = 4, 12
 FOUR_STAGES = (3, 5, 7)  # the layers before each cut: the embedding, and two, four or all six blocks
@@ -208,28 +207,25 @@ def render(results: Results) -> str:
 
 def main() -> None:
     parts = ("cuts", "boundaries", "gradients")
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser = Parser(__doc__)
     parser.add_argument("--parts", nargs="*", choices=parts, default=parts, help="default: all")
-    parser.add_argument("--results", type=Path, default=RESULTS)
+    parser.add_json(default=RESULTS)
     parser.add_argument("--smoke", action="store_true", help="use a tiny model with random weights")
     options = parser.parse_args()
-    if options.smoke and options.results == RESULTS:
-        parser.error("--smoke needs --results, so that it does not replace the published ones")
-    results = json.loads(options.results.read_text()) if options.results.exists() else {}
+    if options.smoke and options.json == RESULTS:
+        parser.error("--smoke needs --json, so that it does not replace the published ones")
+    results = load_results(options.json)
     if options.parts:
-        program = os.environ.get("MILLRACE", str(Path(sys.executable).with_name("millrace")))
-        with tempfile.TemporaryDirectory() as scratch:
-            benchmark = CodecBenchmark(
-                Context(Millrace(program, Path(scratch), 900), Path(scratch), options.smoke)
-            )
+        with scratch_context(default_program(), timeout_s=900, short=options.smoke) as context:
+            benchmark = CodecBenchmark(context)
             for part in options.parts:
                 results[part] = getattr(benchmark, part)()
-                options.results.write_text(json.dumps(results, indent=1) + "\n")
+                save_results(options.json, results)
     if results.keys() >= set(parts):
         print(render(results), end="")
-        if options.results == RESULTS:
+        if options.json == RESULTS:
             update(PAGE, {"codecs": render(results)})
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

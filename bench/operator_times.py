@@ -5,9 +5,7 @@ Each model trains in a new process, with an empty cache. An operator's time incl
 that it calls. Times under the profiler are too long for small operators: against_pytorch.py measures speed.
 """
 
-import argparse
 import importlib
-import json
 import os
 import statistics
 import tempfile
@@ -19,10 +17,12 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from speed.processes import RunError, call
-from speed.report import table
+from runner.command import Parser, run_main
+from runner.pairs import alternate
+from runner.processes import RunError, call
+from runner.results import save_results
+from runner.tables import table
 from speed.tasks import Task, make_task, trained_parameters
-from speed.timing import alternate
 from speed.workloads import SWEEP, WORKLOADS
 
 import millrace
@@ -135,10 +135,10 @@ def render(results: dict[str, dict[str, Any]]) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = Parser(__doc__)
     converted = [name for name, each in WORKLOADS.items() if not each.builtin]
     parser.add_argument("--workloads", nargs="+", choices=converted, default=SWEEP, metavar="NAME")
-    parser.add_argument("--results", type=Path, help="a JSON file for the raw results")
+    parser.add_json()
     args = parser.parse_args()
     results = {}
     with tempfile.TemporaryDirectory() as folder:
@@ -149,11 +149,10 @@ def main() -> None:
                 results[name] = call(partial(measure, name), Path(folder, "log"), TIMEOUT_S)
             except RunError as error:
                 print(f"{name} failed: {error}\n{Path(folder, 'log').read_text()[-2000:]}", flush=True)
-            if args.results:
-                args.results.write_text(json.dumps(results) + "\n")
+            save_results(args.json, results)
     print(render(results) if results else "No model ran.")
     raise SystemExit(len(results) < len(args.workloads))
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

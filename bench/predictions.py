@@ -10,11 +10,12 @@ from typing import Any, NamedTuple
 
 import every_host
 from hosts.settings import Setting, drawn_settings
-from speed.report import paired_ratios
-from speed.settings_table import Benchmark
+from runner.command import run_main
+from runner.pairs import speedup
+from runner.settings_table import Benchmark
+from runner.tables import Row, span
 
 SEED = 0
-HEADER = "| Training | Hosts | Step, s | First prediction | Corrected | Speedup over the best by hand |"
 
 
 class Figures(NamedTuple):
@@ -32,14 +33,21 @@ def figures_of(found: dict[str, Any]) -> Figures:
     assert corrected_s is not None
     # The first prediction is for the first plan, whose second and third steps precede any move.
     first_s = min(own["first_steps_s"][1:3]) if own["first_moves"] else step_s
-    speedup = min(statistics.median(paired_ratios(own["step_s"], other["step_s"])) for other in others)
-    return Figures(step_s, own["first_predicted_s"] / first_s - 1, corrected_s / step_s - 1, speedup)
+    least = min(speedup(own["step_s"], other["step_s"]) for other in others)
+    return Figures(step_s, own["first_predicted_s"] / first_s - 1, corrected_s / step_s - 1, least)
 
 
-def row(setting: Setting, found: dict[str, Any]) -> str:
+def row(setting: Setting, found: dict[str, Any]) -> Row:
     hosts = every_host.describe_hosts(setting.sides["Millrace"].cores, setting.rate, found["machine"])
-    step_s, first, corrected, speedup = figures_of(found)
-    return f"| {setting.title} | {hosts} | {step_s:.3g} | {first:+.0%} | {corrected:+.0%} | {speedup:.2f} |"
+    figures = figures_of(found)
+    return {
+        "Training": setting.title,
+        "Hosts": hosts,
+        "Step, s": f"{figures.step_s:.3g}",
+        "First prediction": f"{figures.first_error:+.0%}",
+        "Corrected": f"{figures.corrected_error:+.0%}",
+        "Speedup over the best by hand": f"{figures.speedup:.2f}",
+    }
 
 
 class Predictions(Benchmark[Setting]):
@@ -49,11 +57,11 @@ class Predictions(Benchmark[Setting]):
             f"In {len(results)} random settings with unequal hosts, the median error is "
             f"{statistics.median(map(abs, first)):.0%} for the first prediction and "
             f"{statistics.median(map(abs, corrected)):.0%} for the corrected one. The plan is "
-            f"{min(speedups):.2f} to {max(speedups):.2f} times as fast as the best layout set by hand"
+            f"{span(speedups)} times as fast as the best layout set by hand"
         )
 
 
-BENCHMARK = Predictions("predictions", HEADER, drawn_settings(SEED), every_host.measure, row, every_host.tiny)
+BENCHMARK = Predictions("predictions", drawn_settings(SEED), every_host.measure, row, every_host.tiny)
 
 if __name__ == "__main__":
-    BENCHMARK.main(__doc__)
+    run_main(lambda: BENCHMARK.main(__doc__))

@@ -4,16 +4,19 @@
 Each side is a process on the same core. They take turns, one step at a time, and count their CPU time.
 """
 
-import argparse
+import contextlib
 import json
-import multiprocessing
 import os
 import tempfile
-import time
-from multiprocessing.connection import Connection
+from functools import partial
 from pathlib import Path
 
-from speed.report import paired_ratios, spread
+from runner.command import Parser, run_main
+from runner.hosts import local_job
+from runner.pairs import alternate, paired_ratios
+from runner.resident import ResidentJob
+from runner.results import save_results
+from runner.tables import spread
 
 SIZES = {"vocab_size": 8000, "hidden_size": 512, "intermediate_size": 1536, "num_hidden_layers": 3}
 SIZES |= {"num_attention_heads": 8, "num_key_value_heads": 4, "head_dim": 64}
@@ -23,61 +26,38 @@ CHOSEN = "chosen"
 WARM_UP_STEPS = 3
 
 
-def serve_steps(name: str, side: str, pipe: Connection) -> None:
-    os.environ["MILLRACE_PRODUCTS"] = "" if side == CHOSEN else side
-    import torch
-    import transformers
-
-    import millrace
-
-    torch.manual_seed(0)
-    sizes, shape = MODELS[name]
-    config = transformers.AutoConfig.for_model(name, **sizes)
-    model = transformers.AutoModelForCausalLM.from_config(config)  # type: ignore[no-untyped-call]
-    layout = {"workers": 1, "microbatches": 1}
-    millrace.parallelize(model, parallel=layout, train={"fallback": "error"}, verbose=False)
-    optimizer = torch.optim.AdamW(model.parameters(), 1e-5, fused=True)
-    while pipe.recv():
-        tokens, start = torch.randint(sizes["vocab_size"], shape), time.process_time()
-        model(tokens, labels=tokens, use_cache=False).loss.backward()
-        optimizer.step()
-        optimizer.zero_grad()
-        pipe.send(time.process_time() - start)
+def step_s(job: ResidentJob) -> float:
+    return float(job.ask(None)[0]["seconds"])
 
 
-def time_sides(name: str, sides: list[str], rounds: int) -> dict[str, list[float]]:
-    context, pipes = multiprocessing.get_context("spawn"), {}
-    for side in sides:
-        pipes[side], theirs = context.Pipe()
-        context.Process(target=serve_steps, args=(name, side, theirs), daemon=True).start()
-        theirs.close()
-    seconds: dict[str, list[float]] = {side: [] for side in sides}
-    for _ in range(WARM_UP_STEPS + rounds):
-        for side, pipe in pipes.items():
-            pipe.send(True)
-            seconds[side].append(pipe.recv())
-    for pipe in pipes.values():
-        pipe.send(False)
-    return {side: each[WARM_UP_STEPS:] for side, each in seconds.items()}
+def time_sides(name: str, sides: list[str], rounds: int, cache: Path) -> dict[str, list[float]]:
+    (sizes, shape), turns = MODELS[name], {}
+    with contextlib.ExitStack() as stack:
+        for side in sides:
+            variables = {"MILLRACE_CACHE": str(cache), "MILLRACE_PRODUCTS": "" if side == CHOSEN else side}
+            job = stack.enter_context(local_job(cache, variables))
+            job.ask({"script": "products", "model": name, "sizes": sizes, "batch_shape": shape})  # one step
+            turns[side] = partial(step_s, job)
+        alternate(turns, WARM_UP_STEPS - 1)
+        return alternate(turns, rounds)
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=15)
+    parser = Parser(__doc__)
+    parser.add_count("--rounds", 15)
     parser.add_argument("--against", nargs="+", default=["vector", "library"], help="also: amx")
-    parser.add_argument("--out", type=Path, help="a file for the raw results")
+    parser.add_json()
     options = parser.parse_args()
     os.sched_setaffinity(0, [max(os.sched_getaffinity(0))])
     with tempfile.TemporaryDirectory() as cache:
-        os.environ.update(MILLRACE_CACHE=cache, OMP_NUM_THREADS="1")
-        steps = {name: time_sides(name, [CHOSEN, *options.against], options.rounds) for name in MODELS}
+        sides = [CHOSEN, *options.against]
+        steps = {name: time_sides(name, sides, options.rounds, Path(cache)) for name in MODELS}
         choices = [json.loads(file.read_text()) for file in Path(cache).glob("products-*.json")]
     for name, seconds in steps.items():
         for side in options.against:
             print(f"{name} over {side}: {spread(paired_ratios(seconds[CHOSEN], seconds[side]), '.2f')}")
-    if options.out:
-        options.out.write_text(json.dumps({"choices": choices, "step_s": steps}, indent=1) + "\n")
+    save_results(options.json, {"choices": choices, "step_s": steps})
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

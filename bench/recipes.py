@@ -6,23 +6,19 @@ tcmalloc, and compiles block by block. Without a job, it only writes the table f
 """
 
 import contextlib
-import math
-import os
 import statistics
-import sys
-import tempfile
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from speed.machine import describe_machine
-from speed.processes import RunError
-from speed.report import paired_ratios
-from speed.resident import Launch, ResidentJob, socket_in
-from speed.settings_table import Benchmark
-from speed.timing import alternate
+from runner.command import run_main
+from runner.hosts import local_job
+from runner.pairs import alternate, check_losses, speedup
+from runner.resident import ResidentJob
+from runner.results import describe_machine
+from runner.settings_table import Benchmark
+from runner.tables import Row
 
-HEADER = "| Job | Step, s | Peak, GB | Speedup over |"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 WARM_STEPS = 4  # which convert the model, also for other lengths
 LOSS_TOLERANCE = 0.05  # relative, between bfloat16 and float32
@@ -69,7 +65,7 @@ def sides_of(job: Job) -> list[str]:
 
 
 def measure(job: Job, rounds: int, folder: Path) -> dict[str, Any]:
-    cores, replies = len(os.sched_getaffinity(0)), dict[str, list[Any]]()
+    replies: dict[str, list[Any]] = {}
 
     def turn(name: str, resident: ResidentJob, steps: int) -> float:
         replies.setdefault(name, []).extend(resident.ask(steps))
@@ -78,39 +74,35 @@ def measure(job: Job, rounds: int, folder: Path) -> dict[str, Any]:
     with contextlib.ExitStack() as stack:
         turns = {}
         for name in sides_of(job):
-            own = Path(tempfile.mkdtemp(dir=folder))
             setup = job._asdict() | {"script": "recipe", "model": MODEL, "keys": {}}
             setup |= {"is_millrace": False, "compiles": False}
-            variables = {"MILLRACE_CACHE": str(folder / "cache"), "OMP_NUM_THREADS": str(cores)}
-            launch = Launch([sys.executable, "-m", "hosts.scripts", socket_in(own)], own, variables)
-            resident = stack.enter_context(ResidentJob([launch], 1, own, tcmalloc=name != "Millrace"))
+            cache = {"MILLRACE_CACHE": str(folder / "cache")}
+            resident = stack.enter_context(local_job(folder, cache, tcmalloc=name != "Millrace"))
             resident.ask(setup | SIDES[name])
             turn(name, resident, WARM_STEPS)
             turns[name] = partial(turn, name, resident, 1)
         step_s = alternate(turns, rounds)
     losses = [[loss for reply in own for loss in reply["losses"]] for own in replies.values()]
-    if not all(
-        math.isclose(min(each), max(each), rel_tol=LOSS_TOLERANCE) for each in zip(*losses, strict=True)
-    ):
-        raise RunError(f"the losses differ: {losses}")
+    check_losses(losses, LOSS_TOLERANCE)
     sides = {
         name: {"step_s": step_s[name], "first_s": own[0]["seconds"], "peak_bytes": own[-1]["peak_bytes"]}
         for name, own in replies.items()
     }
-    return {"machine": describe_machine(cores), "sides": sides}
+    return {"machine": describe_machine(), "sides": sides}
 
 
-def row(job: Job, found: dict[str, Any]) -> str:
+def row(job: Job, found: dict[str, Any]) -> Row:
     (_, own), *others = found["sides"].items()
-    speedups = ", ".join(
-        f"{name} {statistics.median(paired_ratios(own['step_s'], other['step_s'])):.2f}"
-        for name, other in others
-    )
-    step_s = statistics.median(own["step_s"])
-    return f"| {job.title} | {step_s:.3g} | {own['peak_bytes'] / 1e9:.1f} | {speedups} |"
+    speedups = (f"{name} {speedup(own['step_s'], other['step_s']):.2f}" for name, other in others)
+    return {
+        "Job": job.title,
+        "Step, s": f"{statistics.median(own['step_s']):.3g}",
+        "Peak, GB": f"{own['peak_bytes'] / 1e9:.1f}",
+        "Speedup over": ", ".join(speedups),
+    }
 
 
-BENCHMARK = Benchmark("recipes", HEADER, JOBS, measure, row)
+BENCHMARK = Benchmark("recipes", JOBS, measure, row)
 
 if __name__ == "__main__":
-    BENCHMARK.main(__doc__)
+    run_main(lambda: BENCHMARK.main(__doc__))

@@ -1,9 +1,9 @@
+#!/usr/bin/env python3
 """Measures what a killed process costs a Python run: the time until the step after the kill has ended.
 
 That includes noticing the loss, recovering, and repeating the five steps since the last saved state.
 """
 
-import argparse
 import os
 import signal
 import statistics
@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 
 import torch
+from runner.command import Parser, run_main
 from torch import nn
 from torch.utils.data import TensorDataset
 
@@ -55,13 +56,11 @@ def measure(parallel: dict[str, int], processes: int, width: int) -> float:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--processes", type=int, default=2)
-    parser.add_argument("--width", type=int, default=1024, help="of the model's eight linear layers")
-    parser.add_argument("--repeats", type=int, default=3)
+    parser = Parser(__doc__)
+    parser.add_count("--processes", 2, least=2)
+    parser.add_count("--width", 1024, "of the model's eight linear layers")
+    parser.add_count("--repeats", 3)
     options = parser.parse_args()
-    if options.processes < 2 or min(options.width, options.repeats) < 1:
-        parser.error("expected at least 2 processes, and a positive width and number of repeats")
     print(f"{'method':12} {'median s':>9} {'worst s':>9}")
     for name, parallel in METHODS.items():
         seconds = [measure(parallel, options.processes, options.width) for _ in range(options.repeats)]
@@ -69,4 +68,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

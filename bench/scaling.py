@@ -2,7 +2,7 @@
 """Makes the tables of docs/scaling.md: what process 0 and the median process send, write and keep open.
 
 Real processes train under torchrun on this host, with a fixed batch per replica. 1,024 are simulated.
-Nothing is timed. MILLRACE names the program (default: build/release/bin/millrace).
+Nothing is timed.
 """
 
 import argparse
@@ -16,11 +16,15 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from speed.sections import Sections, update
+from runner.command import Parser, run_main
+from runner.pages import Sections, update
+from runner.processes import RunError
+from runner.program import ROOT, default_program
+from runner.results import published_file, save_results
+from runner.tables import Row, markdown
 
-ROOT = Path(__file__).absolute().parents[1]
 PAGE = ROOT / "docs/scaling.md"
-RESULTS = ROOT / "bench/scaling.json"
+RESULTS = published_file("scaling")
 STEPS, REPLICA_BATCH, DEPTH, WIDTH = 8, 32, 8, 512
 TIMEOUT_S = 900
 
@@ -62,7 +66,9 @@ def output_of(command: list[str], folder: Path) -> str:
         limited, cwd=folder, env=os.environ | variables, capture_output=True, text=True, check=False
     )
     if done.returncode != 0:
-        sys.exit(f"{' '.join(command)} ended with status {done.returncode}:\n{done.stdout}{done.stderr}")
+        raise RunError(
+            f"{' '.join(command)} ended with status {done.returncode}:\n{done.stdout}{done.stderr}"
+        )
     return done.stdout
 
 
@@ -88,7 +94,7 @@ def transfer_threads(actions: list[str]) -> int:
 
 def count_simulated(name: str, folder: Path) -> tuple[dict[str, str], Counts]:
     """The plan's description, and its counts."""
-    program = str(Path(os.environ.get("MILLRACE", ROOT / "build/release/bin/millrace")).absolute())
+    program = default_program()
     profile = output_of([sys.executable, str(ROOT / "examples/llama_profile.py")], folder)
     (folder / "llama.json").write_text(profile)
     common = [f"--cluster={ROOT}/examples/1024_devices.toml", "--batch=1024", "--optimizer-buffers=2"]
@@ -111,21 +117,18 @@ def count_simulated(name: str, folder: Path) -> tuple[dict[str, str], Counts]:
     }
 
 
-def table(rows: list[tuple[dict[str, str], Counts]]) -> str:
-    header = [*rows[0][0], *rows[0][1]]
-    lines = [header, ["---"] * len(header)]
-    for description, counts in rows:
-        pairs = [f"{values[0]:.3g} / {statistics.median(values):.3g}" for values in counts.values()]
-        lines.append([*description.values(), *pairs])
-    return "".join(f"| {' | '.join(cells)} |\n" for cells in lines)
+def row(description: Row, counts: Counts) -> Row:
+    return description | {
+        name: f"{each[0]:.3g} / {statistics.median(each):.3g}" for name, each in counts.items()
+    }
 
 
 def sections(results: dict[str, Any]) -> Sections:
-    return {name: table(rows) for name, rows in results.items()}
+    return {name: markdown([row(*each) for each in rows]) for name, rows in results.items()}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = Parser(__doc__)
     parser.add_argument("--processes", nargs="+", type=int, default=[4, 8, 16])
     parser.add_argument("--layouts", nargs="+", choices=LAYOUTS, default=list(LAYOUTS))
     parser.add_argument("--publish", action="store_true", help="write the tables into docs/scaling.md")
@@ -148,11 +151,11 @@ def main() -> None:
             for count in args.processes
         ]
     results = {"counted": counted, "simulated": simulated}
-    print(*sections(results).values(), sep="\n")
+    print(*sections(results).values(), sep="\n\n")
     if args.publish:
-        RESULTS.write_text(json.dumps(results) + "\n")
+        save_results(RESULTS, results, indent=None)
         update(PAGE, sections(results))
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

@@ -7,21 +7,19 @@ tcmalloc and 24 GB of memory, and downloads distilgpt2. Exits with status 77 if 
 control groups of version 1.
 """
 
-import argparse
-import signal
-import sys
 from pathlib import Path
 
-from speed.processes import RunError
-from speed.program import ROOT
+from runner.command import Parser, run_main
+from runner.processes import RunError
+from runner.program import ROOT
 from until.measure import Measurement
 from until.published import publish, steps_table, times_table
 from until.results import Results
-from until.studies import EARLIER_NAMES, STUDIES
+from until.studies import STUDIES
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = Parser(__doc__)
     parser.add_argument("studies", nargs="*", metavar="STUDY", help=f"{', '.join(STUDIES)}; default: all")
     parser.add_argument("--folder", type=Path, default=ROOT / "build/time-to-accuracy", help="for the runs")
     part = parser.add_mutually_exclusive_group()
@@ -31,7 +29,7 @@ def main() -> None:
     mode.add_argument("--smoke", action="store_true", help="a few steps of each side")
     mode.add_argument("--publish", action="store_true", help="also update the manual")
     args = parser.parse_args()
-    names = list(dict.fromkeys(EARLIER_NAMES.get(name, name) for name in args.studies or STUDIES))
+    names = list(dict.fromkeys(args.studies or STUDIES))
     for name in names:
         if name not in STUDIES:
             parser.error(f"unknown study {name}; choose from {', '.join(STUDIES)}")
@@ -39,7 +37,6 @@ def main() -> None:
             parser.error(f"{name} has no curve {unknown[0]}; choose from {', '.join(STUDIES[name].curves)}")
     if args.publish and (args.curves or args.times):
         parser.error("--publish needs the whole study; leave out --curves and --times")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that the namespaces are removed
     for name in names:
         study = STUDIES[name].as_smoke() if args.smoke else STUDIES[name]
         folder = args.folder.resolve() / ("smoke" if args.smoke else "full") / name
@@ -58,8 +55,8 @@ def main() -> None:
                 if args.publish:
                     publish(results)
         except RunError as error:
-            sys.exit(f"{name}: {error}")
+            raise RunError(f"{name}: {error}") from None
 
 
 if __name__ == "__main__":
-    main()
+    run_main(main)

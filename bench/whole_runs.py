@@ -7,7 +7,6 @@ caches, under their quotas. The sides take turns. Without a setting, it only wri
 
 import contextlib
 import itertools
-import os
 import statistics
 import tempfile
 import time
@@ -16,17 +15,17 @@ from pathlib import Path
 from typing import Any
 
 import every_host
-from hosts.limits import CpuQuota, cpu_quota
-from hosts.network import Network
 from hosts.settings import WHOLE_RUNS, Setting, Side
-from speed.link import linked_namespaces, set_rate_of_host
-from speed.machine import describe_machine
-from speed.report import paired_ratios
-from speed.resident import ResidentJob
-from speed.settings_table import Benchmark
-from speed.timing import alternate
+from runner.command import run_main
+from runner.hosts import Network
+from runner.limits import CpuQuota, cpu_quota
+from runner.links import linked_namespaces, set_rate_of_host
+from runner.pairs import alternate, check_losses, speedup
+from runner.resident import ResidentJob
+from runner.results import describe_machine
+from runner.settings_table import Benchmark
+from runner.tables import Row
 
-HEADER = "| Training | Hosts (cores each) | Runs | Third step, s | Last step, s | Late moves | Speedup over |"
 SLOWDOWN = 4
 SETTLED_STEP = 10  # a later move of weights is late
 
@@ -84,30 +83,33 @@ def measure(setting: Setting, rounds: int, folder: Path) -> dict[str, Any]:
             name: partial(run_once, spaces, setting, side, folder) for name, side in setting.sides.items()
         }
         runs = alternate(turns, rounds)
-    every_host.check_losses([run.pop("losses") for own in runs.values() for run in own])
-    return {"machine": describe_machine(len(os.sched_getaffinity(0))), "sides": runs}
+    check_losses([run.pop("losses") for own in runs.values() for run in own], every_host.LOSS_TOLERANCE)
+    return {"machine": describe_machine(), "sides": runs}
 
 
-def row(setting: Setting, found: dict[str, Any]) -> str:
+def row(setting: Setting, found: dict[str, Any]) -> Row:
     (first, own), *others = found["sides"].items()
 
     def ends_s(runs: list[dict[str, Any]], step: int) -> list[float]:
         return [run["ends_s"][step] for run in runs]
 
-    speedups = [
-        f"{name} {statistics.median(paired_ratios(ends_s(own, -1), ends_s(runs, -1))):.2f}"
-        for name, runs in others
-    ]
+    speedups = [f"{name} {speedup(ends_s(own, -1), ends_s(runs, -1)):.2f}" for name, runs in others]
     if setting.slows:
         named = [run["named_after"] for run in own if "named_after" in run]
         speedups.append(f"(named after {max(named)} steps)" if len(named) == len(own) else "(not named)")
-    times = [f"{statistics.median(ends_s(own, step)):.0f}" for step in (2, -1)]
-    times.append(str(sum(step > SETTLED_STEP for run in own for step in run["moves"])))
     hosts = every_host.describe_hosts(setting.sides[first].cores, setting.rate, found["machine"])
-    return f"| {' | '.join([setting.title, hosts, str(len(own)), *times, ', '.join(speedups)])} |"
+    return {
+        "Training": setting.title,
+        "Hosts (cores each)": hosts,
+        "Runs": str(len(own)),
+        "Third step, s": f"{statistics.median(ends_s(own, 2)):.0f}",
+        "Last step, s": f"{statistics.median(ends_s(own, -1)):.0f}",
+        "Late moves": str(sum(step > SETTLED_STEP for run in own for step in run["moves"])),
+        "Speedup over": ", ".join(speedups),
+    }
 
 
-BENCHMARK = Benchmark("whole_runs", HEADER, WHOLE_RUNS, measure, row, every_host.tiny)
+BENCHMARK = Benchmark("whole_runs", WHOLE_RUNS, measure, row, every_host.tiny)
 
 if __name__ == "__main__":
-    BENCHMARK.main(__doc__)
+    run_main(lambda: BENCHMARK.main(__doc__))

@@ -9,8 +9,8 @@ from statistics import median
 from tempfile import mkdtemp
 from typing import Any
 
-from speed.processes import Processes
-from speed.timing import Length, Training
+from runner.processes import Processes
+from runner.timing import Length, Training
 
 from .harness import Context, Criterion, Experiment, Outcome, Tables, times
 

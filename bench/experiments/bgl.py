@@ -3,8 +3,8 @@
 import re
 from functools import partial
 
-from speed.processes import RunError
-from speed.program import Tables
+from runner.processes import RunError
+from runner.program import Tables
 
 from .harness import Context, Criterion, Experiment, Outcome, Paired, Settings, Training
 from .harness.graphs import mean_accuracies, on_cora

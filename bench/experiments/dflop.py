@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from speed.timing import alternate
+from runner.pairs import alternate
 
 from .harness import Context, Criterion, Experiment, Outcome, Paired, Settings, Training
 

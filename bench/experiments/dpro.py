@@ -6,6 +6,8 @@ from collections import defaultdict
 from functools import partial
 from typing import Any
 
+from runner.pairs import turn_order
+
 from .harness import Context, Criterion, Experiment, Outcome, Settings, Tables, Training, times
 
 PER_LAYER: Settings = {"rule.threshold_kib": 0}
@@ -45,7 +47,8 @@ def fusions(context: Context, tables: Tables, rounds: int) -> dict[str, list[flo
             "bsp": {"parallel.rule": "bsp"},
             "buckets": {"parallel.rule": "bsp", "parallel.bucket_bytes": 256 << 10},
         }
-        step_s = {name: train(variants[name]).step_s for name in sorted(variants, reverse=number % 2 == 0)}
+        order = turn_order(sorted(variants, reverse=True), number)
+        step_s = {name: train(variants[name]).step_s for name in order}
         for name, seconds in (step_s | {"per layer": recorded.step_s}).items():
             ratios[name].append(seconds / step_s["both"])
         ratios["replay"].append(replay["averaged_step_s"] / recorded.step_s)

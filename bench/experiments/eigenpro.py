@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from statistics import mean
 
-from speed.timing import alternate
+from runner.pairs import alternate, paired_ratios
 
 from .harness import Context, Criterion, Experiment, Outcome, RunError, times
 from .harness.accuracy import FASHION_MNIST
@@ -65,11 +65,11 @@ def run(context: Context) -> Outcome:
     best = min(reached or batches, key=lambda batch: plain[batch].epochs_to(target) * plain[batch].train_s)
     epochs = plain[best].epochs_to(target)
     runs = alternate({"ours": ours, "plain": partial(measure, context, epochs, best)}, context.rounds)
-    pairs = list(zip(runs["ours"], runs["plain"], strict=True))
-    gains = [b.command_s / a.command_s for a, b in pairs]
+    gains = paired_ratios(runs["ours"], runs["plain"], lambda run: run.command_s)
+    training_gains = paired_ratios(runs["ours"], runs["plain"], lambda run: run.train_s)
     return Outcome(
         figure=f"{times(gains)} the speed of the plain kernel, or "
-        f"{times([b.train_s / a.train_s for a, b in pairs])} without set-up; {TARGET_EPOCH} epochs against "
+        f"{times(training_gains)} without set-up; {TARGET_EPOCH} epochs against "
         f"{'' if reached else 'more than '}{epochs} at batch {best}",
         setting=f"a Gaussian kernel on {samples:,} images of Fashion-MNIST, 2 ranks, no momentum; time to "
         "EigenPro's training loss",

@@ -8,9 +8,10 @@ from itertools import combinations
 from pathlib import Path
 from statistics import mean, median
 
-from speed.processes import Processes
-from speed.program import Tables
-from speed.timing import Length, Training, alternate
+from runner.pairs import alternate
+from runner.processes import Processes
+from runner.program import Tables
+from runner.timing import Length, Training
 
 from .harness import Context, Criterion, Experiment, Outcome
 

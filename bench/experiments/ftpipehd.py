@@ -7,10 +7,10 @@ from statistics import median
 from tempfile import mkdtemp
 from time import perf_counter
 
-from hosts.limits import CpuQuota, cpu_quota
-from speed.link import linked_namespaces
-from speed.processes import Channel, Job, Processes
-from speed.timing import alternate
+from runner.limits import CpuQuota, cpu_quota
+from runner.links import linked_namespaces
+from runner.pairs import alternate, paired_ratios
+from runner.processes import Channel, Job, Processes
 
 from .harness import Context, Criterion, Experiment, Outcome, Tables, times
 from .harness.network import Network
@@ -76,8 +76,7 @@ def measure(context: Context, side: Side) -> Timing:
 def run(context: Context) -> Outcome:
     runs = alternate({name: partial(measure, context, side) for name, side in SIDES.items()}, context.rounds)
     unaware, fast = (
-        [other.step_s / ours.step_s for ours, other in zip(runs["ours"], runs[name], strict=True)]
-        for name in ("unaware", "fast hosts")
+        paired_ratios(runs["ours"], runs[name], lambda run: run.step_s) for name in ("unaware", "fast hosts")
     )
     return Outcome(
         figure=f"{times(fast)} the throughput of the two fast hosts alone, and {times(unaware)} that of "

@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from speed.program import Tables
+from runner.program import Tables
 
 from .harness import Context, Criterion, Experiment, Outcome
 from .harness.profiles import profile, transformer

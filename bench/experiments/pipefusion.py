@@ -3,7 +3,7 @@
 from functools import partial
 from typing import Any
 
-from speed.timing import alternate
+from runner.pairs import alternate, paired_ratios
 
 from .harness import Context, Criterion, Experiment, Outcome, times
 
@@ -43,8 +43,7 @@ def run(context: Context) -> Outcome:
     sent = {method: sum(rank["sent_bytes"] for rank in runs[method][-1]["ranks"]) for method in FLAGS}
 
     def speedups(baseline: str) -> list[float]:
-        pairs = zip(runs["pipefusion"], runs[baseline], strict=True)
-        return [other["seconds"] / ours["seconds"] for ours, other in pairs]
+        return paired_ratios(runs["pipefusion"], runs[baseline], lambda run: run["seconds"])
 
     return Outcome(
         figure=f"{times(speedups('distrifusion'))} the speed of DistriFusion and "

@@ -4,6 +4,8 @@ from functools import partial
 from pathlib import Path
 from statistics import geometric_mean
 
+from runner.tables import span
+
 from .harness import Context, Criterion, Experiment, Outcome
 
 NETWORKS = ["resnet18", "resnet50", "squeezenet1_1", "mobilenet_v2", "mnasnet1_0"]
@@ -31,7 +33,7 @@ def run(context: Context) -> Outcome:
     speedups = [answer["speedup"] for answer in answers]
     over_layers = [answer["layer_by_layer"]["cycles"] / answer["pipeorgan"]["cycles"] for answer in answers]
     return Outcome(
-        figure=f"{geometric_mean(speedups):.2f}x ({min(speedups):.2f} to {max(speedups):.2f}) the speed of "
+        figure=f"{geometric_mean(speedups):.2f}x ({span(speedups)}) the speed of "
         f"blocked pairs, pipelined only where that helps, and "
         f"{geometric_mean(over_layers):.2f}x that of layer by layer",
         setting=f"{', '.join([f'vgg16 of width {width}', *converted])} at 224 x 224, on 32 x 32 PEs",

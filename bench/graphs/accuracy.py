@@ -6,9 +6,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from speed.processes import Processes
-from speed.program import Millrace, Tables
-from speed.report import table
+from runner.processes import Processes
+from runner.program import Millrace, Tables
+from runner.tables import span, table
 
 GCN = {"name": "gcn"}
 GCNII = {"name": "gcnii", "layers": 16}
@@ -39,7 +39,7 @@ def accuracy(millrace: Millrace, args: argparse.Namespace) -> str:
             "steps": str(steps),
             "mean": f"{statistics.mean(percents):.2f}",
             "standard deviation": f"{statistics.stdev(percents):.2f}" if len(percents) > 1 else "-",
-            "range": f"{min(percents):.1f} to {max(percents):.1f}",
+            "range": span(percents, ".1f"),
         }
     return table(
         f"Test accuracy on {args.path.name} after the last step, in %, over {args.seeds} seeds", rows, "case"

@@ -10,11 +10,11 @@ from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
-from speed.processes import Job, call
-from speed.program import Millrace, Tables
-from speed.report import Row, spread, table
-from speed.results import Run
-from speed.timing import alternate, time_training
+from runner.pairs import alternate, paired_ratios
+from runner.processes import Job, call
+from runner.program import Millrace, Tables
+from runner.tables import Row, spread, table
+from runner.timing import Run, time_training
 
 from . import pyg
 from .datasets import write_communities, write_wordnet
@@ -75,9 +75,7 @@ def wordnet(millrace: Millrace, args: argparse.Namespace) -> str:
     rows = {
         name: {
             "s per step": spread(map(step_s, runs), ".3f"),
-            "speed over PyG": spread(
-                (step_s(b) / step_s(a) for a, b in zip(runs, theirs, strict=True)), ".2f"
-            ),
+            "speed over PyG": spread(paired_ratios(runs, theirs, step_s)),
             "peak MB": megabytes(statistics.median(run.peak_bytes for run in runs)),
         }
         for name, runs in ({f"PyG {setup}": theirs} | ours).items()

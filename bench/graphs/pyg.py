@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from speed.processes import Channel
+from runner.processes import Channel
 
 _M_TRIM_THRESHOLD, _M_MMAP_MAX = -1, -4
 

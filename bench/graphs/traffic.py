@@ -3,18 +3,17 @@
 import argparse
 import json
 import re
-import subprocess
 import sys
 import tempfile
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from speed.link import DEVICE, linked_namespaces
-from speed.processes import Processes, RunError
-from speed.program import Millrace, Tables, payload_bytes
-from speed.report import Row, spread, table
-from speed.timing import alternate
+from runner.links import link_bytes, linked_namespaces
+from runner.pairs import alternate, paired_ratios
+from runner.processes import Processes, RunError
+from runner.program import Millrace, Tables, payload_bytes
+from runner.tables import Row, spread, table
 
 METHODS = ["partition", "pipegcn", "gnnpipe"]
 FLOAT_BYTES = 4
@@ -57,26 +56,20 @@ def halo_nodes(summary: str) -> int:
 
 
 def _row(method: str, runs: dict[str, list[LinkRun]], args: argparse.Namespace) -> Row:
-    pairs = list(zip(runs[method], runs["partition"], strict=True))
-    last, baseline = pairs[-1]
+    last, baseline = runs[method][-1], runs["partition"][-1]
     formula = formula_bytes(method, args.nodes, last.halo_nodes, args.layers, args.width)
     return {
         "s per step": spread((run.step_s for run in runs[method]), ".3f"),
         "predicted": f"{last.predicted_s:.3f}",
-        "speed over partition": spread((other.step_s / run.step_s for run, other in pairs), ".2f"),
+        "speed over partition": spread(
+            paired_ratios(runs[method], runs["partition"], lambda run: run.step_s)
+        ),
         "bytes sent": f"{last.payload_bytes:,.0f}",
         "formula": f"{formula:,}",
         "equal": "yes" if all(run.payload_bytes == formula for run in runs[method]) else "NO",
         "saving": f"{baseline.payload_bytes / last.payload_bytes:.2f}x",
         "bytes on the link": f"{last.link_bytes:,.0f}",
     }
-
-
-def _link_bytes(space: str) -> int:
-    """In both directions, so far."""
-    command = ["ip", "-n", space, "-statistics", "-json", "link", "show", DEVICE]
-    counters = json.loads(subprocess.check_output(command, timeout=30))[0]["stats64"]
-    return int(counters["rx"]["bytes"] + counters["tx"]["bytes"])
 
 
 def _measure(millrace: Millrace, method: str, spaces: list[str], args: argparse.Namespace) -> LinkRun:
@@ -92,7 +85,7 @@ def _measure(millrace: Millrace, method: str, spaces: list[str], args: argparse.
             counts = []
             for event in processes.events():
                 if event["event"] == "step":
-                    counts.append(_link_bytes(spaces[0]))
+                    counts.append(link_bytes(spaces[0], "rx", "tx"))
                 elif event["event"] == "done":
                     break
             processes.wait()

@@ -1,1 +1,1 @@
-"""The parts of across_hosts.py. Only ``scripts`` imports PyTorch, and it runs on the hosts."""
+"""The benchmarks across hosts. Only ``scripts`` imports PyTorch, and it runs on the hosts."""

@@ -4,13 +4,15 @@ import argparse
 import contextlib
 import statistics
 from functools import partial
+from operator import itemgetter
 from typing import Any
 
-from speed.processes import RunError
-from speed.resident import ResidentJob
-from speed.timing import alternate
+from runner.hosts import Network, plan_rows
+from runner.pairs import alternate, paired_ratios
+from runner.processes import RunError
+from runner.resident import ResidentJob
+from runner.tables import times
 
-from .network import Network, plan_rows
 from .shapes import Shape
 
 
@@ -38,11 +40,10 @@ def _compare(args: argparse.Namespace, network: Network, shape: Shape, lora: boo
     def per_token(name: str, key: str) -> float:
         return float(statistics.median(run[key] for run in runs[name]) / args.tokens)
 
-    ratios = [theirs["seconds"] / ours["seconds"] for ours, theirs in pairs]
+    ratios = paired_ratios(runs["millrace"], runs["torch-one"], itemgetter("seconds"))
     print(
         f"{'with' if lora else 'without'} LoRA: {1 / per_token('millrace', 'seconds'):.2f} tokens/s, and "
-        f"{1 / per_token('torch-one', 'seconds'):.2f} in eager PyTorch: {statistics.median(ratios):.2f}x "
-        f"({min(ratios):.2f} to {max(ratios):.2f})\n"
+        f"{1 / per_token('torch-one', 'seconds'):.2f} in eager PyTorch: {times(ratios)}\n"
         f"  per token: {per_token('millrace', 'waits') / (hosts - 1):.2f} waits per worker, "
         f"{per_token('millrace', 'sent_bytes') / 1e3:.0f} kB on the links, "
         f"{per_token('millrace', 'cpu_s') * 1e3:.0f} ms of CPU time in the script, and "

@@ -2,18 +2,17 @@
 
 import argparse
 import contextlib
-import math
-import re
 import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
-from pathlib import Path
 from typing import Any
 
-from speed.processes import RunError
-from speed.resident import ResidentJob
+from runner.hosts import Network, plan_rows
+from runner.memory import memory_bytes
+from runner.pairs import check_losses
+from runner.resident import ResidentJob
+from runner.tables import Row, table
 
-from .network import Network, plan_rows
 from .shapes import Shape
 from .speed import LOSS_TOLERANCE
 
@@ -23,12 +22,11 @@ SAMPLING_S = 0.01  # the kernel keeps no peak of anonymous memory
 
 def _held_bytes(processes: list[int]) -> int:
     """Sums their anonymous and shared memory."""
-    kilobytes = 0
+    total = 0
     for process in processes:
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            status = Path(f"/proc/{process}/status").read_text()
-            kilobytes += sum(map(int, re.findall(r"Rss(?:Anon|Shmem):\s*(\d+)", status)))
-    return 1024 * kilobytes
+            total += memory_bytes(process, "RssAnon|RssShmem")
+    return total
 
 
 def _phases(network: Network, job: ResidentJob, setup: object) -> Iterator[dict[str, Any]]:
@@ -51,6 +49,14 @@ def _phases(network: Network, job: ResidentJob, setup: object) -> Iterator[dict[
             yield reply | {"peak_bytes": above, "sent_bytes": network.sent_bytes() - sent}
 
 
+def _row(phase: dict[str, Any], state_bytes: int) -> Row:
+    return {
+        "peak MB by host": ", ".join(f"{each / 1e6:.0f}" for each in phase["peak_bytes"]),
+        "largest share of the state": f"{max(phase['peak_bytes']) / state_bytes:.3f}",
+        "sent MB": f"{phase['sent_bytes'] / 1e6:.2f}",
+    }
+
+
 def run(args: argparse.Namespace, network: Network, shape: Shape) -> dict[str, Any]:
     hosts, state_bytes = len(network.spaces), STATE_BYTES * shape.parameters
     boundary_bytes = 2 * hosts * shape.activation_bytes  # a ring, forward and backward
@@ -59,23 +65,16 @@ def run(args: argparse.Namespace, network: Network, shape: Shape) -> dict[str, A
     print(
         f"training state {state_bytes / 1e6:.0f} MB; boundary tensors {boundary_bytes / 1e6:.2f} MB per step"
     )
-    print(
-        "| script | phase | peak MB by host | largest share of the state | sent MB |\n" + "| --- " * 5 + "|"
-    )
     speeds = [1.0] * hosts if args.equal_speeds else None
     phases: dict[str, dict[str, Any]] = {}
     for script in ("train-and-save", "resume", "trainer-resume"):
         with network.job(hosts, is_millrace=True) as job:
             for phase in _phases(network, job, {"script": script, "shape": shape, "speeds": speeds}):
                 phases.setdefault(script, {})[phase["phase"]] = phase
-                peaks = ", ".join(f"{each / 1e6:.0f}" for each in phase["peak_bytes"])
-                share, sent_mb = max(phase["peak_bytes"]) / state_bytes, phase["sent_bytes"] / 1e6
-                print(f"| {script} | {phase['phase']} | {peaks} | {share:.3f} | {sent_mb:.2f} |", flush=True)
-            print(plan_rows(job), end="", flush=True)
+            rows = {name: _row(phase, state_bytes) for name, phase in phases[script].items()}
+            print(table(f"\n{script}", rows, "phase"), plan_rows(job), sep="\n", end="", flush=True)
         shutil.rmtree(network.folder_of(0) / "model", ignore_errors=True)
-    for name, phase in phases["resume"].items():
-        if "loss" in phase:
-            unbroken = phases["train-and-save"][name]["loss"]
-            if not math.isclose(phase["loss"], unbroken, rel_tol=LOSS_TOLERANCE):
-                raise RunError(f"{name} has loss {phase['loss']} after resuming, and {unbroken} without")
+    steps = [name for name, phase in phases["resume"].items() if "loss" in phase]
+    losses = [[phases[script][name]["loss"] for name in steps] for script in ("train-and-save", "resume")]
+    check_losses(losses, LOSS_TOLERANCE)
     return {"state_bytes": state_bytes, "boundary_bytes": boundary_bytes, "phases": phases}

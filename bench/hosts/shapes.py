@@ -34,6 +34,7 @@ class Shape:
 SMOLLM2_135M = Shape(30, 576, 1536, 9, 3, 49152, samples=16, length=128)
 HALF_BILLION = Shape(24, 1280, 3904, 20, 5, 32000, samples=4, length=32)
 LLAMA_1B = Shape(16, 2048, 8192, 32, 8, 128256, samples=4, length=256)
+LLAMA_3B = Shape(28, 3072, 8192, 24, 8, 128256, samples=1, length=256)
 LLAMA_8B = Shape(32, 4096, 14336, 32, 8, 128256, samples=1, length=256, is_tied=False)
 LLAMA_14M = Shape(16, 256, 704, 4, 2, 8192, samples=16, length=64)
 THIN = Shape(30, 16, 44, 4, 2, 64, samples=8, length=8)

@@ -2,19 +2,17 @@
 
 import argparse
 import contextlib
-import math
 import statistics
 import time
 from functools import partial
 from typing import Any, NamedTuple
 
-from speed.delay import delayed
-from speed.processes import RunError
-from speed.report import paired_ratios
-from speed.resident import ResidentJob
-from speed.timing import alternate
+from runner.delay import delayed
+from runner.hosts import Network, plan_rows
+from runner.pairs import alternate, check_losses, paired_ratios
+from runner.resident import ResidentJob
+from runner.tables import table, times
 
-from .network import Network, plan_rows
 from .shapes import Shape
 
 LOSS_TOLERANCE = 1e-4  # relative; the sides differ in the order of float32 sums
@@ -54,8 +52,7 @@ class _Turns:
         notes = "".join({f"; {reply['note']}" for reply in replies if "note" in reply})
         print(f"{name}, step {len(own)}: {seconds:.2f} s, loss {loss:.5f}{notes}", flush=True)
         first = next(each[len(own) - 1] for each in self.losses.values() if len(each) >= len(own))
-        if not math.isclose(loss, first, rel_tol=LOSS_TOLERANCE):
-            raise RunError(f"the losses differ: {self.losses}")
+        check_losses([[first], [loss]], LOSS_TOLERANCE)
         return seconds
 
 
@@ -90,9 +87,12 @@ def run(args: argparse.Namespace, network: Network, shape: Shape) -> dict[str, A
             {name: partial(turns.step_s, name, job) for name, job in jobs.items()}, args.rounds
         )
     first, *_ = seconds
-    print(f"\n| side | step, s | speed of {first} over it |\n| --- | --- | --- |")
-    for name, own in seconds.items():
-        ratios = paired_ratios(seconds[first], own)
-        ratio = f"{statistics.median(ratios):.2f}x ({min(ratios):.2f} to {max(ratios):.2f})"
-        print(f"| {name} | {statistics.median(own):.2f} | {ratio} |")
+    rows = {
+        name: {
+            "step, s": f"{statistics.median(own):.2f}",
+            f"speed of {first} over it": times(paired_ratios(seconds[first], own)),
+        }
+        for name, own in seconds.items()
+    }
+    print(table("", rows, "side"))
     return {"step_s": seconds, "losses": turns.losses}

@@ -1,1 +1,1 @@
-"""The parts of the speed benchmarks, and the process handling that all Python benchmarks share."""
+"""The parts of against_pytorch.py and llama_link.py, and the models that other benchmarks train too."""

@@ -10,14 +10,16 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from .allocator import ForkServer
+from runner.allocator import ForkServer
+from runner.pairs import turn_order
+from runner.processes import RunError, call
+from runner.timing import WARMUP_STEPS, Length, Measure, Run
+
 from .costs import describe_model, matmul_flops_per_s
 from .millrace_runs import MillraceRun
-from .processes import RunError, call
 from .pytorch_runs import PyTorchRun
-from .results import Comparison, ModelCosts, Results, Run, WorkloadResults, without_folders
+from .results import Comparison, ModelCosts, Results, WorkloadResults, without_folders
 from .setups import SETUPS, Setup
-from .timing import WARMUP_STEPS, Length, Measure
 from .workloads import WORKLOADS, Workload, two_stage_settings
 
 STARTED = time.strftime("%Y-%m-%d %H:%M")  # tells this invocation's results from saved ones
@@ -151,7 +153,7 @@ class WorkloadBenchmark:
             runs = {
                 side: failed.get(side)
                 or self._measure(f"{kind} {number + 1}", side, runners[side], length, warmup_steps)
-                for side in (reversed(runners) if number % 2 else runners)
+                for side in turn_order(runners, number)
             }
             for side, run in runs.items():
                 comparison.sides[side].append(run)

@@ -2,22 +2,21 @@
 
 import contextlib
 import itertools
-import re
 import sys
 import time
 from collections.abc import Callable, Iterator
 from multiprocessing.connection import Client, Connection
-from pathlib import Path
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from runner.allocator import check_tcmalloc
+from runner.memory import peak_bytes, reset_peak
+from runner.timing import WARMUP_STEPS
 
-from .allocator import check_tcmalloc
 from .link_systems import LAYOUTS, PEERS, link_llama
 from .millrace_runs import OUTLASTS_PAUSES, describe_layout, trainer_tables
 from .tasks import make_task, trained_parameters
-from .timing import WARMUP_STEPS
 
 DDP_BUCKETS_MB = [1, 4, 25]
 TUNING_STEPS = 2
@@ -102,10 +101,9 @@ def serve(connection: Connection) -> None:
         connection.send({"layout": layout, "loss": losses[-1]})
         with contextlib.suppress(EOFError):
             while steps := connection.recv():
-                Path("/proc/self/clear_refs").write_text("5")  # resets the peak of resident memory
+                reset_peak()
                 step_s = mean_step_s(step, steps)
-                peak_kb = re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0]
-                connection.send({"step_s": step_s, "peak_bytes": 1024 * int(peak_kb), "layout": layout})
+                connection.send({"step_s": step_s, "peak_bytes": peak_bytes(), "layout": layout})
 
 
 if __name__ == "__main__":

@@ -12,10 +12,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from .processes import Channel, Processes, RunError
-from .results import Run
+from runner.processes import Channel, Processes, RunError
+from runner.timing import Length, Measure, Run, Training
+
 from .tasks import Task, make_task, trained_parameters
-from .timing import Length, Measure, Training
 from .workloads import Workload, write_run_config
 
 OUTLASTS_PAUSES = "parallel.timeout_s=3600"

@@ -2,9 +2,10 @@
 
 from pathlib import Path
 
-from .program import ROOT
+from runner.pages import Sections, update
+from runner.program import ROOT
+
 from .results import Results
-from .sections import Sections, update
 from .sweep_table import sweep_table
 
 PAGE = ROOT / "docs/performance.md"

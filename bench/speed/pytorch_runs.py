@@ -12,13 +12,13 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from runner.allocator import check_tcmalloc
+from runner.processes import Channel, Processes
+from runner.timing import Measure, Training
 from torch import Tensor, nn
 
-from .allocator import check_tcmalloc
-from .processes import Channel, Processes
 from .setups import Setup
 from .tasks import Task, make_task, trained_parameters
-from .timing import Measure, Training
 from .workloads import Workload
 
 Backward = Callable[..., None]  # computes the gradients of a batch

@@ -1,28 +1,15 @@
-"""Turns raw results into Markdown tables."""
+"""Turns the raw results of against_pytorch.py into Markdown tables."""
 
 import statistics
 from collections.abc import Iterable, Iterator
 
-from .results import Comparison, Results, Run, WorkloadResults
+from runner.tables import MISSING, Row, listing, span, spread, table
+from runner.timing import Run
+
+from .results import Comparison, Results, WorkloadResults
 from .setups import SETUPS
 
-MISSING = "-"
 SIDES = {"millrace": "Millrace", "parallelize": "parallelize"}
-Row = dict[str, str]  # by column
-
-
-def spread(values: Iterable[float], style: str) -> str:
-    """The median, and the range of several values."""
-    ordered = sorted(values)
-    if not ordered:
-        return MISSING
-    median = format(statistics.median(ordered), style)
-    return f"{median} ({ordered[0]:{style}} to {ordered[-1]:{style}})" if len(ordered) > 1 else median
-
-
-def paired_ratios(ours_s: Iterable[float], theirs_s: Iterable[float]) -> list[float]:
-    """Our speed over theirs in each pair of runs. A published speedup is the median of these."""
-    return [theirs / ours for ours, theirs in zip(ours_s, theirs_s, strict=True)]
 
 
 def speed(values: Iterable[float]) -> str:
@@ -61,7 +48,7 @@ def means(comparisons: list[Comparison]) -> Iterator[str]:
         if medians := [statistics.median(ratios) for each in comparisons if (ratios := each.ratios(side))]:
             mean = statistics.geometric_mean(medians)
             count = f"{len(medians)} of {len(comparisons)} workloads"
-            yield f"{label}: {mean:.2f} ({min(medians):.2f} to {max(medians):.2f}), {count}"
+            yield f"{label}: {mean:.2f} ({span(medians)}), {count}"
 
 
 def limit_row(workload: WorkloadResults, flops_per_s: float) -> Row:
@@ -131,20 +118,6 @@ def sources(workloads: dict[str, WorkloadResults]) -> Iterator[str]:
         for each in workload.comparisons.values():
             groups.setdefault(f"{each.date}, {' '.join([each.program, *each.settings])}", []).append(name)
     return (f"{source}: {', '.join(names)}" for source, names in groups.items())
-
-
-def table(title: str, rows: dict[str, Row], label: str = "workload", pad: bool = True) -> str:
-    if not rows:
-        return ""
-    header = [label, *next(iter(rows.values()))]
-    lines = [header, ["---"] * len(header), *([name, *row.values()] for name, row in rows.items())]
-    widths = [max(map(len, column)) if pad else 0 for column in zip(*lines, strict=True)]
-    return f"{title}\n\n" + "\n".join(f"| {' | '.join(map(str.ljust, line, widths))} |" for line in lines)
-
-
-def listing(title: str, items: Iterable[str]) -> str:
-    lines = [f"- {item}" for item in items]
-    return "\n".join([title, "", *lines]) if lines else ""
 
 
 def render(results: Results, names: list[str]) -> str:

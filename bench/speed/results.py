@@ -7,24 +7,12 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from runner.results import write_whole
+from runner.timing import Run
+
 from .setups import SETUPS
 
 _SIDES = ("millrace", "pytorch", "second", "parallelize")
-
-
-@dataclass(frozen=True)
-class Run:
-    samples_per_s: float = 0
-    steps: int = 0  # that were timed
-    peak_bytes: int = 0  # since the processes started
-    first_loss_s: float = 0  # 0 if they had run before
-    layout: str = ""  # of a Millrace run
-    empty_cache: bool = False  # at the start of a Millrace run
-    error: str = ""  # why the run failed
-    process_peak_bytes: list[int] = field(default_factory=list)
-    training_peak_bytes: int = 0  # during the timed steps
-    predicted_step_s: float = 0  # by Trainer's plan
-    second_loss_s: float = 0  # as first_loss_s
 
 
 @dataclass(frozen=True)
@@ -97,9 +85,7 @@ class Results:
 
     def save(self, path: Path) -> None:
         """With one line per run."""
-        temporary = path.with_name(f".{path.name}")
-        temporary.write_text(_compact(asdict(self)) + "\n")
-        temporary.replace(path)
+        write_whole(path, _compact(asdict(self)) + "\n")
 
     @staticmethod
     def load(path: Path) -> "Results":

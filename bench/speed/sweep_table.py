@@ -3,7 +3,8 @@
 import statistics
 from dataclasses import dataclass
 
-from .report import MISSING, Row, spread, table
+from runner.tables import MISSING, Row, span, spread, table
+
 from .results import Results, WorkloadResults
 from .setups import SETUPS
 from .workloads import SWEEP, WORKLOADS
@@ -48,10 +49,6 @@ def figures_of(workload: WorkloadResults) -> SweepFigures:
         comparison.parallelize[0].second_loss_s,
         statistics.median(errors) if errors else None,
     )
-
-
-def span(values: list[float]) -> str:
-    return f"{min(values):.2f} to {max(values):.2f}"
 
 
 def summary(kind: str, figures: list[SweepFigures]) -> str:

@@ -2,14 +2,12 @@
 
 import contextlib
 import statistics
-import tempfile
-from pathlib import Path
 from typing import Any
 
-from hosts.limits import cpu_quota
-from hosts.network import Network
-from speed.link import linked_namespaces, set_rates
-from speed.resident import ResidentJob
+from runner.hosts import linked_hosts
+from runner.limits import cpu_quota
+from runner.links import set_rates
+from runner.resident import ResidentJob
 
 from .design import HOST_CORES, Setup, System, Testbed
 
@@ -25,9 +23,8 @@ class Hosts(contextlib.ExitStack):
         self._testbed = testbed
         self._jobs: dict[System, ResidentJob] = {}
         with contextlib.ExitStack() as stack:
-            spaces = stack.enter_context(linked_namespaces(_UNLIMITED_RATE, testbed.hosts))
+            self._network = stack.enter_context(linked_hosts(_UNLIMITED_RATE, testbed.hosts))
             self._quotas = [stack.enter_context(cpu_quota(f"host{host}")) for host in range(testbed.hosts)]
-            self._network = Network(spaces, Path(stack.enter_context(tempfile.TemporaryDirectory())))
             self.push(stack.pop_all())
 
     def limit(self) -> None:

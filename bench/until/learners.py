@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from speed.allocator import check_tcmalloc
+from runner.allocator import check_tcmalloc
 from speed.millrace_runs import OUTLASTS_PAUSES, describe_layout, trainer_tables
 from torch.nn import functional as F
 

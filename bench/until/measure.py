@@ -1,14 +1,13 @@
 """Measures a study: it tunes the rates, times the sides, and counts each seed's steps at their batches."""
 
 import json
-import os
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from speed.machine import describe_machine
+from runner.results import describe_machine, save_results
 
 from .cluster import Hosts
 from .counting import Run, count_steps, final_metrics, steps_to_target, tune
@@ -18,9 +17,7 @@ from .turns import Candidates, time_sides
 
 def _kept(path: Path, measure: Callable[[], object]) -> Any:
     if not path.exists():
-        draft = path.with_suffix(f".{os.getpid()}.tmp")
-        draft.write_text(json.dumps(measure()))
-        draft.replace(path)
+        save_results(path, measure())
     return json.loads(path.read_text())
 
 
@@ -43,7 +40,7 @@ class Measurement:
     def whole(self) -> dict[str, Any]:
         """Returns the raw results."""
         return {
-            "machine": describe_machine(len(os.sched_getaffinity(0))),
+            "machine": describe_machine(),
             "times": self.times(),
             "curves": {name: self.curve(curve) for name, curve in self.study.curves.items()},
         }

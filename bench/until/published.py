@@ -1,30 +1,25 @@
 """The published results, and the parts of the manual that are generated from them."""
 
-import json
 import math
 import statistics
-from pathlib import Path
-from typing import Any
 
-from speed.processes import RunError
-from speed.program import ROOT
-from speed.report import Row, spread, table
-from speed.sections import Sections, update
+from runner.pages import Sections, update
+from runner.processes import RunError
+from runner.program import ROOT
+from runner.results import load_results, published_file, save_entry
+from runner.tables import Row, spread, table
 
 from .counting import steps_to_target
 from .design import Side, Testbed
 from .results import Results
 from .studies import STUDIES
 
-RESULTS = "bench/until/results.json"
+RESULTS = published_file("until/results")
+PAGE = ROOT / "docs/time-to-accuracy.md"
 
 
-def _read(root: Path) -> dict[str, Any]:
-    return dict(json.loads((root / RESULTS).read_text())) if (root / RESULTS).exists() else {}
-
-
-def published(name: str, root: Path = ROOT) -> Results:
-    if name not in (raw := _read(root)):
+def published(name: str) -> Results:
+    if name not in (raw := load_results(RESULTS)):
         raise RunError(f"run `bench/time_to_accuracy.py {name} --publish` first")
     return Results(STUDIES[name], raw[name])
 
@@ -59,14 +54,11 @@ def steps_table(results: Results) -> str:
     return table(title, rows, "Curve, batch", pad=False)
 
 
-def sections(root: Path = ROOT) -> dict[Path, Sections]:
-    studies = {name: published(name, root) for name in STUDIES if name in _read(root)}
-    texts = {name: f"{times_table(each)}\n\n{steps_table(each)}" for name, each in studies.items()}
-    return {root / "docs/time-to-accuracy.md": texts}
+def sections() -> Sections:
+    studies = {name: published(name) for name in STUDIES if name in load_results(RESULTS)}
+    return {name: f"{times_table(each)}\n\n{steps_table(each)}" for name, each in studies.items()}
 
 
-def publish(results: Results, root: Path = ROOT) -> None:
-    raw = _read(root) | {results.study.task: results.raw}
-    (root / RESULTS).write_text(json.dumps(raw, indent=1) + "\n")
-    for page, texts in sections(root).items():
-        update(page, texts)
+def publish(results: Results) -> None:
+    save_entry(RESULTS, results.study.task, results.raw)
+    update(PAGE, sections())

@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from speed.processes import RunError
-from speed.report import paired_ratios
+from runner.pairs import paired_ratios
+from runner.processes import RunError
 
 from .counting import Run, steps_to_target
 from .design import Side, Study, Testbed

@@ -130,4 +130,3 @@ _DISTILGPT2 = Study(
     pretrained=DISTILGPT2,
 )
 STUDIES = {study.task: study for study in (_VGG16, _DISTILGPT2)}
-EARLIER_NAMES = {"pipedream": "vgg16", "theano-mpi": "vgg16"}

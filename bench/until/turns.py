@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
-from speed.timing import alternate
+from runner.pairs import alternate
 
 from .cluster import FIRST_STEPS, Hosts
 from .design import Setup, Side, System, Testbed

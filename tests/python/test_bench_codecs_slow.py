@@ -16,7 +16,7 @@ def run_benchmark(*flags):
 
 
 def test_8_bits_keep_the_first_loss_of_distilgpt2_within_1_percent_at_every_cut(tmp_path):
-    run_benchmark("--parts", "cuts", "--results", tmp_path / "results.json")
+    run_benchmark("--parts", "cuts", "--json", tmp_path / "results.json")
     cuts = json.loads((tmp_path / "results.json").read_text())["cuts"]
     assert len(cuts["before_layer"]) == 7
     for layer, losses in cuts["before_layer"].items():
@@ -26,5 +26,5 @@ def test_8_bits_keep_the_first_loss_of_distilgpt2_within_1_percent_at_every_cut(
 
 
 def test_the_smoke_run_gives_all_tables(tmp_path):
-    tables = run_benchmark("--smoke", "--results", tmp_path / "results.json")
+    tables = run_benchmark("--smoke", "--json", tmp_path / "results.json")
     assert tables.count("| `quantize8` |") == 3

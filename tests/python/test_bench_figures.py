@@ -10,8 +10,8 @@ ROOT = Path(__file__).parents[2]
 sys.path.insert(0, str(ROOT / "bench"))
 
 import figures  # noqa: E402
-from speed.processes import RunError  # noqa: E402
-from speed.sections import SECTION, fill  # noqa: E402
+from runner.pages import SECTION, fill  # noqa: E402
+from runner.processes import RunError  # noqa: E402
 
 RESULTS_PAGES = [
     "README.md",

@@ -2,7 +2,6 @@
 
 import json
 import math
-import os
 import shutil
 import subprocess
 import sys
@@ -10,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from runner.program import default_program
 
 BENCH = Path(__file__).parents[2] / "bench"
 sys.path.insert(0, str(BENCH))
@@ -26,10 +26,10 @@ from experiments.harness import (  # noqa: E402
 )
 from experiments.harness.rows import Result, experiment_names, load_experiment  # noqa: E402
 from experiments.harness.simulation import Cluster, Simulation  # noqa: E402
-from speed.program import Millrace  # noqa: E402
-from speed.timing import alternate  # noqa: E402
+from runner.pairs import alternate  # noqa: E402
+from runner.program import Millrace  # noqa: E402
 
-PROGRAM = os.environ.get("MILLRACE", str(Path(sys.executable).with_name("millrace")))
+PROGRAM = default_program()
 MODULE = """
 from .harness import Criterion, Experiment, Outcome
 run = lambda context: Outcome({}, "small", [1.5])
@@ -47,7 +47,7 @@ FIGURES = {
 @pytest.fixture
 def papers():
     """Runs a copy of the script whose only experiments are FIGURES."""
-    for folder in ["speed", "experiments/harness"]:
+    for folder in ["runner", "experiments/harness"]:
         shutil.copytree(BENCH / folder, Path("bench", folder))
     for file in ["papers", "experiments/__init__.py"]:
         shutil.copy(BENCH / file, Path("bench", file))

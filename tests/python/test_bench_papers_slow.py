@@ -1,21 +1,21 @@
 """The short form of every experiment of bench/papers, and the simulated figures of docs/papers.md."""
 
-import os
 import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from runner.program import default_program
 
 BENCH = Path(__file__).parents[2] / "bench"
 sys.path.insert(0, str(BENCH))
 
 from experiments.harness.page import load_published  # noqa: E402
 from experiments.harness.rows import NEEDS_ROOT, Result, experiment_names, load_experiment, run_experiment  # noqa: E402
-from speed.program import Millrace  # noqa: E402
+from runner.program import Millrace  # noqa: E402
 
-PROGRAM = os.environ.get("MILLRACE", str(Path(sys.executable).with_name("millrace")))
+PROGRAM = default_program()
 SIMULATED = [name for name in experiment_names() if load_experiment(name).kind == "simulated"]
 
 pytestmark = pytest.mark.usefixtures("measured_costs")

@@ -11,24 +11,26 @@ from unittest import mock
 
 import pytest
 import torch
+from runner.program import default_program
 from safetensors.torch import load_file, save_file
 from training import FULL
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "bench"))
 
-from speed.allocator import find_tcmalloc
+from runner.allocator import find_tcmalloc
+from runner.processes import Processes, RunError, call
+from runner.timing import Length, Run, Training
 from speed.costs import balanced_cut
 from speed.millrace_runs import check_parameters, describe_layout, trainer_tables
 from speed.page import RESULTS, store
-from speed.processes import Processes, RunError, call
 from speed.report import render
-from speed.results import Comparison, ModelCosts, Results, Run, WorkloadResults, without_folders
+from speed.results import Comparison, ModelCosts, Results, WorkloadResults, without_folders
 from speed.sweep_table import sweep_table
 from speed.tasks import make_task, trained_parameters
-from speed.timing import Length, Training
 from speed.workloads import WORKLOADS, write_run_config
 
-PROGRAM = os.environ.get("MILLRACE", Path(sys.executable).with_name("millrace"))
+PROGRAM = default_program()
+
 SMALL_OPTIONS = {
     "lenet": {},
     "mlp": {"depth": 3, "width": 16},
@@ -89,7 +91,7 @@ def test_the_cut_makes_the_slower_stage_fastest(seconds, cut):
 
 def test_whole_cycles_are_timed_without_the_warmup_and_the_pause(monkeypatch):
     ends = iter([1, 60, 70, 71, 74, 75, 78, 500, 502, 508])
-    monkeypatch.setattr("speed.timing.time", mock.Mock(perf_counter=ends.__next__))
+    monkeypatch.setattr("runner.timing.time", mock.Mock(perf_counter=ends.__next__))
     processes = mock.Mock(events=lambda: [{"event": "step"}], peak_bytes=lambda: [1])
     processes.total_peak_bytes.side_effect = [900, 400, 400, 500]
     training = Training(processes, batch=8)

@@ -14,7 +14,7 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "bench"))
 
 from experiments.harness.page import load_published
 from experiments.harness.rows import run_experiment
-from speed.processes import RunError
+from runner.processes import RunError
 from until import design
 from until.counting import steps_to_target, tune
 from until.design import Curve, Setup, Side, System

@@ -1,9 +1,10 @@
 """What an experiment imports."""
 
-from speed.processes import RunError
-from speed.program import ROOT, Tables
+from runner.processes import RunError
+from runner.program import ROOT, Tables
+from runner.tables import times
 
-from .context import Context, Paired, Settings, Training, times
+from .context import Context, Paired, Settings, Training
 from .experiment import Experiment, Outcome
 from .verdict import Criterion
 

@@ -8,7 +8,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from speed.processes import RunError
+from runner.pairs import paired_ratios
+from runner.processes import RunError
 
 from .context import Context, Settings
 
@@ -160,7 +161,7 @@ def speedups(ours_s: Sequence[float], baseline_s: Sequence[float]) -> list[float
     """Per seed, and 0 where the method missed the target."""
     if any(map(math.isinf, baseline_s)):
         raise RunError("the baseline missed the target accuracy")
-    return [baseline / ours for ours, baseline in zip(ours_s, baseline_s, strict=True)]
+    return paired_ratios(ours_s, baseline_s)
 
 
 def median_time(seconds: Sequence[float]) -> str:

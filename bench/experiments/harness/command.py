@@ -1,13 +1,12 @@
 """The command line of bench/papers."""
 
-import argparse
-import os
 import shutil
-import signal
 import sys
+import textwrap
 from pathlib import Path
 
-from speed.program import ROOT, Millrace
+from runner.command import Parser
+from runner.program import ROOT, Millrace
 
 from .page import PAGE, publish
 from .rows import Result, experiment_names, render, run_experiment
@@ -17,21 +16,20 @@ table.md. Each row's last result is kept, so the table can be completed over sev
 status is 1 if an experiment of this invocation failed."""
 
 
-def make_parser(names: list[str]) -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(description=DESCRIPTION, epilog=f"Names: {', '.join(names)}")
+def make_parser(names: list[str]) -> Parser:
+    parser = Parser(DESCRIPTION, epilog=textwrap.fill(f"Names: {', '.join(names)}"))
     add = parser.add_argument
     add("names", nargs="*", metavar="NAME", help="the experiments to run; default: all")
     add("--short", action="store_true", help="use tiny sizes, and keep these results apart")
     add("--missing", action="store_true", help="skip the experiments that already have a verdict")
     add("--publish", action="store_true", help="run nothing; write the kept results to docs/papers.md")
-    program = os.environ.get("MILLRACE") or shutil.which("millrace", path=Path(sys.executable).parent)
-    add("--program", default=program or "millrace", help="default: $MILLRACE, or the installed millrace")
+    parser.add_program()
     add("--folder", type=Path, default=ROOT / "build/papers", help="for the results; default: build/papers")
     add("--timeout", type=float, default=600, help="seconds per command; default: 600")
     return parser
 
 
-def load_results(files: dict[str, Path]) -> dict[str, Result]:
+def kept_results(files: dict[str, Path]) -> dict[str, Result]:
     """Leaves out the figures of earlier releases, which have no verdict."""
     results = {name: Result.load(file) for name, file in files.items() if file.exists()}
     return {name: result for name, result in results.items() if result.evidence or result.error}
@@ -48,19 +46,17 @@ def main() -> int:
     if args.publish:
         if args.short or args.missing or args.names:
             parser.error("--publish takes all kept results of the full form; run the experiments first")
-        publish(load_results(files))
+        publish(kept_results(files))
         print(PAGE)
         return 0
-    if (program := shutil.which(args.program)) is None:
-        parser.error(f"there is no program {args.program}; name it with --program or $MILLRACE")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that processes and files are removed
+    program = parser.find_program(args.program)
 
     folder.mkdir(parents=True, exist_ok=True)
     failed = False
     for name in args.names or names:
         if args.missing and files[name].exists() and Result.load(files[name]).evidence:
             continue
-        millrace = Millrace(str(Path(program).absolute()), folder / name, args.timeout)
+        millrace = Millrace(program, folder / name, args.timeout)
         shutil.rmtree(millrace.folder, ignore_errors=True)  # a cached profile may be of another build
         result = run_experiment(name, millrace, args.short)
         result.save(files[name])
@@ -68,6 +64,6 @@ def main() -> int:
         text = f"FAILED: {result.error}" if result.error else "{verdict}: {ours}".format(**result.cells)
         print(f"{name} ({result.seconds:.0f} s): {text}", file=sys.stderr, flush=True)
 
-    (folder / "table.md").write_text(render(load_results(files), names, args.short))
+    (folder / "table.md").write_text(render(kept_results(files), names, args.short))
     print(folder / "table.md")
     return int(failed)

@@ -3,28 +3,23 @@
 import json
 import statistics
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeVar
 
-from speed.link import linked_namespaces
-from speed.processes import Event, RunError, call
-from speed.program import Millrace, Tables, payload_bytes
-from speed.report import spread
-from speed.timing import alternate
+from runner.links import linked_namespaces
+from runner.pairs import alternate, paired_ratios
+from runner.processes import Event, RunError, call
+from runner.program import Millrace, Tables, payload_bytes
+from runner.tables import times
 
 from .network import Network
 
 T = TypeVar("T")
 Settings = Mapping[str, object]  # overrides, as for --set: {"train.max_steps": 8}
-
-
-def times(ratios: Sequence[float]) -> str:
-    """The median and range, such as "1.31x (1.28 to 1.40)"."""
-    median, _, extremes = spread(ratios, ".2f").partition(" ")
-    return f"{median}x {extremes}".strip()
 
 
 @dataclass(frozen=True)
@@ -93,7 +88,7 @@ class Paired:
 
     def ratios(self, seconds: Callable[[Training], float] = lambda run: run.step_s) -> list[float]:
         """The baseline's time over ours, in each round."""
-        return [seconds(b) / seconds(a) for a, b in zip(self.ours, self.baseline, strict=True)]
+        return paired_ratios(self.ours, self.baseline, seconds)
 
     def speedup(self, seconds: Callable[[Training], float] = lambda run: run.step_s) -> str:
         return times(self.ratios(seconds))
@@ -202,3 +197,10 @@ class Context:
     def call(self, function: Callable[[], Any]) -> Any:
         """The function's result, which JSON must be able to hold, from a process of its own."""
         return call(function, self.millrace.log, self.millrace.timeout_s)
+
+
+@contextmanager
+def scratch_context(program: str, timeout_s: float = 600, short: bool = False) -> Iterator[Context]:
+    """Yields a context with an empty cache, for a benchmark that is no experiment."""
+    with tempfile.TemporaryDirectory() as folder:
+        yield Context(Millrace(program, Path(folder), timeout_s), Path(folder), short)

@@ -4,9 +4,9 @@ from dataclasses import dataclass
 from functools import partial
 from statistics import median
 
-from speed.processes import RunError
-from speed.program import Tables
-from speed.timing import alternate
+from runner.pairs import alternate, paired_ratios
+from runner.processes import RunError
+from runner.program import Tables
 
 from .context import Context, Settings, Training
 
@@ -61,7 +61,7 @@ class StepTimes:
     baseline: list[float]
 
     def gains(self, without_s: float = 0) -> list[float]:
-        return [(b - without_s) / (a - without_s) for a, b in zip(self.ours, self.baseline, strict=True)]
+        return paired_ratios(self.ours, self.baseline, lambda seconds: seconds - without_s)
 
     def over(self, other_s: float) -> str:
         """The method's throughput over that of a third run."""

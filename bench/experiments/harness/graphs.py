@@ -6,8 +6,8 @@ from itertools import count
 from pathlib import Path
 from statistics import fmean
 
-from speed.processes import RunError
-from speed.program import Tables
+from runner.processes import RunError
+from runner.program import Tables
 
 from .context import Context, Paired, Settings, Training
 

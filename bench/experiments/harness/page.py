@@ -1,21 +1,21 @@
 """Keeps the published results in results.json, and writes them to the manual and the README."""
 
-import json
 import re
 from collections import Counter
 from collections.abc import Iterable
 from statistics import mode
 from typing import Any, get_args
 
-from speed.program import ROOT
-from speed.report import listing, table
-from speed.sections import Sections, update
+from runner.pages import Sections, update
+from runner.program import ROOT
+from runner.results import load_results, published_file, save_results
+from runner.tables import listing, table
 
 from .experiment import Experiment
 from .rows import Result, escaped, experiment_names, load_experiment
 from .verdict import Verdict
 
-RESULTS = ROOT / "bench/experiments/results.json"
+RESULTS = published_file("experiments/results")
 PAGE = ROOT / "docs/papers.md"
 INDEX = ROOT / "docs/methods.md"
 README = ROOT / "README.md"
@@ -25,8 +25,7 @@ Published = dict[str, dict[str, Any]]  # by experiment: the date, the machine an
 
 
 def load_published() -> Published:
-    published: Published = json.loads(RESULTS.read_text()) if RESULTS.exists() else {}
-    return published
+    return load_results(RESULTS)
 
 
 def _counts(published: Published, key: str, order: Iterable[str]) -> str:
@@ -108,7 +107,7 @@ def publish(results: dict[str, Result]) -> None:
             published[name] = {"date": result.date, "machine": result.machine, **result.evidence}
     for name, each in published.items():
         each["verdict"] = load_experiment(name).judge(each["gains"], each["condition_met"])
-    RESULTS.write_text(json.dumps(published, indent=1, sort_keys=True) + "\n")
+    save_results(RESULTS, published, sort_keys=True)
     INDEX.write_text(generate_index(INDEX.read_text(), published))
     update(PAGE, page_sections(published))
     update(README, readme_sections(published))

@@ -4,8 +4,8 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from runner.program import Tables
 from safetensors.torch import save_file
-from speed.program import Tables
 from torch import Tensor, nn
 from until.tasks import DistilGpt2
 

@@ -2,7 +2,6 @@
 
 import importlib
 import json
-import os
 import pkgutil
 import tempfile
 import time
@@ -11,11 +10,11 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from speed.link import SKIPPED
-from speed.machine import describe_machine
-from speed.processes import RunError
-from speed.program import Millrace
-from speed.report import Row, listing, table
+from runner.links import SKIPPED
+from runner.processes import RunError
+from runner.program import Millrace
+from runner.results import describe_machine, save_results
+from runner.tables import Row, listing, table
 
 import experiments
 
@@ -35,9 +34,7 @@ class Result:
     evidence: dict[str, Any] = field(default_factory=dict)  # what is published; empty after an error
 
     def save(self, path: Path) -> None:
-        temporary = path.with_name(f".{path.name}")
-        temporary.write_text(json.dumps(asdict(self), indent=1) + "\n")
-        temporary.replace(path)
+        save_results(path, asdict(self))
 
     @staticmethod
     def load(path: Path) -> "Result":
@@ -91,7 +88,7 @@ def run_experiment(name: str, millrace: Millrace, short: bool) -> Result:
     except Exception as failure:
         traceback.print_exc()
         error = f"{type(failure).__name__}: {failure}"
-    machine = describe_machine(len(os.sched_getaffinity(0)))
+    machine = describe_machine()
     return Result(time.strftime("%Y-%m-%d"), time.monotonic() - start_s, cells, error, machine, evidence)
 
 

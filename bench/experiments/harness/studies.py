@@ -5,12 +5,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 
-from speed.report import paired_ratios
+from runner.pairs import paired_ratios
+from runner.tables import times
 from until.design import HOST_CORES, Side, Testbed
 from until.published import published
 from until.studies import PLAIN
 
-from .context import Context, times
+from .context import Context
 from .experiment import Outcome
 
 CHOSEN_AFTER = "the target and the ranges of the tuning, from untimed trials"

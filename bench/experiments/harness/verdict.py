@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from speed.processes import RunError
+from runner.processes import RunError
 
 # docs/papers.md defines these.
 Verdict = Literal[

@@ -1,7 +1,7 @@
 import sys
 from multiprocessing.connection import Client
 
-from . import checkpoints, downloaded, generating, recipes, scaling, training
+from . import checkpoints, downloaded, generating, products, recipes, scaling, training
 from .common import Script
 
 SCRIPTS: dict[str, Script] = {
@@ -14,6 +14,7 @@ SCRIPTS: dict[str, Script] = {
     "fine-tune": downloaded.fine_tune,
     "scaling": scaling.train,
     "recipe": recipes.train,
+    "products": products.train,
     "generate": generating.generate,
 }
 

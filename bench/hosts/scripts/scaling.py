@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from speed.allocator import check_tcmalloc
+from runner.allocator import check_tcmalloc
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn import functional as F
 
@@ -110,7 +110,7 @@ def _layout(module: Any, setup: Setup) -> dict[str, str]:
     }
 
 
-def _sites(module: Any, setup: Setup) -> object:
+def _placement(module: Any, setup: Setup) -> object:
     """Returns a value that changes when Millrace moves weights."""
     if setup["kind"] != "millrace":
         return None
@@ -142,7 +142,7 @@ def train(setup: Setup, report: Report) -> None:
     rate = TASKS[setup["task"]].learning_rate if setup["task"] else LEARNING_RATE
     optimizer = torch.optim.AdamW(trained, rate, fused=True)
     numbers = itertools.count()
-    sites: object = None
+    placed: object = None
     while True:
         ends_s, losses, moves = [time.perf_counter()], [], list[int]()
         for number in itertools.islice(numbers, count):
@@ -150,8 +150,8 @@ def train(setup: Setup, report: Report) -> None:
             optimizer.step()
             optimizer.zero_grad()
             ends_s.append(time.perf_counter())
-            earlier, sites = sites, _sites(module, setup)
-            moves += [number + 1] if earlier and earlier != sites else []
+            earlier, placed = placed, _placement(module, setup)
+            moves += [number + 1] if earlier and earlier != placed else []
         seconds = [end_s - start_s for start_s, end_s in itertools.pairwise(ends_s)]
         count = report(
             start_s=ends_s[0], seconds=seconds, losses=losses, moves=moves, **_layout(module, setup)

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 import transformers
-from speed.allocator import check_tcmalloc
+from runner.allocator import check_tcmalloc
 from torch import Tensor
 
 from .common import LEARNING_RATE, Report, Setup, await_workers, llama, lora_config, parallelized, tokens

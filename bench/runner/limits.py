@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from .links import SKIPPED
+
 _ENTER = 'echo $$ > "$0/cgroup.procs" && exec "$@"'
 _CPU_PERIOD_US = 10_000  # the kernel's least quota is a tenth of this
 
@@ -55,7 +57,7 @@ def _group(controller: str, name: str) -> Iterator[Path]:
         (folder := Path(f"/sys/fs/cgroup/{controller}{own}") / f"millrace-{os.getpid()}-{name}").mkdir()
     except (StopIteration, OSError):
         print(f"skipped: cannot make a control group of version 1 for {controller}", file=sys.stderr)
-        sys.exit(77)
+        sys.exit(SKIPPED)
     try:
         yield folder
     finally:

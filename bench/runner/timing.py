@@ -1,19 +1,30 @@
 """Times training by wall clock. Every system reports its steps, and the same code times them all."""
 
 import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from .processes import Job, Processes
-from .results import Run
 
 WARMUP_STEPS = 2  # DDP rebuilds its buckets in the second step
 WARMUP_S = 0.5  # from the end of the first step
 MIN_TIMED_STEPS = 2
 
-T = TypeVar("T")
+
+@dataclass(frozen=True)
+class Run:
+    samples_per_s: float = 0
+    steps: int = 0  # that were timed
+    peak_bytes: int = 0  # since the processes started
+    first_loss_s: float = 0  # 0 if they had run before
+    layout: str = ""  # of a Millrace run
+    empty_cache: bool = False  # at the start of a Millrace run
+    error: str = ""  # why the run failed
+    process_peak_bytes: list[int] = field(default_factory=list)
+    training_peak_bytes: int = 0  # during the timed steps
+    predicted_step_s: float = 0  # by Trainer's plan
+    second_loss_s: float = 0  # as first_loss_s
 
 
 @dataclass(frozen=True)
@@ -84,16 +95,7 @@ class Training:
         return total
 
 
-def alternate(measures: Mapping[str, Callable[[], T]], rounds: int) -> dict[str, list[T]]:
-    """Calls each measure once per round. Every other round reverses the order, so that drift cancels."""
-    results: dict[str, list[T]] = {name: [] for name in measures}
-    for number in range(rounds):
-        for name in reversed(list(measures)) if number % 2 else list(measures):
-            results[name].append(measures[name]())
-    return results
-
-
-def time_training(jobs: Sequence[Job], seconds: float, log: Path, timeout_s: float) -> Run:
+def time_training(jobs: Sequence[Job], seconds: float, log: Path | None, timeout_s: float) -> Run:
     """Times jobs that train without end. One sends the `step` events, and a step counts as one sample."""
     with Processes(jobs, log, timeout_s) as processes:
         return Training(processes, batch=1).measure(Length(seconds))

@@ -2,19 +2,27 @@
 
 import json
 import os
-import secrets
-import socket
+import shutil
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from .link import ADDRESSES, DEVICE
+from .hosts import rank_launches
 from .processes import Channel, Job, Processes, RunError, error_text
+from .resident import Launch
 
 ROOT = Path(__file__).resolve().parents[2]  # of the repository
 Tables = dict[str, dict[str, Any]]
+
+
+def default_program() -> str:
+    """Returns $MILLRACE, or else the program that is installed beside this Python, or that of the build."""
+    installed = shutil.which("millrace", path=Path(sys.executable).parent)
+    program = os.environ.get("MILLRACE") or installed or str(ROOT / "build/release/bin/millrace")
+    return str(Path(shutil.which(program) or program).absolute())
 
 
 @dataclass(frozen=True)
@@ -34,15 +42,15 @@ class Millrace:
         """
         file = self.folder / "last.out"
 
-        def job(rank: int, command: list[str], variables: dict[str, str], _: Channel) -> None:
+        def job(rank: int, launch: Launch, _: Channel) -> None:
             os.chdir(ROOT)
-            os.environ.update(variables)
+            os.environ.update(launch.variables)
             if rank == 0:
                 os.dup2(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o644), 1)
-            os.execvp(command[0], command)
+            os.execvp(launch.command[0], launch.command)
 
         launches = self._launches(arguments, len(spaces) or 1, spaces)
-        jobs = [partial(job, rank, *launch) for rank, launch in enumerate(launches)]
+        jobs = [partial(job, rank, launch) for rank, launch in enumerate(launches)]
         try:
             with Processes(jobs, self.log, self.timeout_s) as process:
                 process.wait()
@@ -64,31 +72,12 @@ class Millrace:
         config = scratch / "run.json"
         config.write_text(json.dumps(tables))
         arguments = ["train", str(config), "--json", "--verbose", f"--run-dir={scratch / 'run'}"]
-        return [partial(_execute, *launch) for launch in self._launches(arguments, processes, spaces)]
+        return [partial(_execute, launch) for launch in self._launches(arguments, processes, spaces)]
 
-    def _launches(
-        self, arguments: Sequence[str], processes: int, spaces: Sequence[str]
-    ) -> list[tuple[list[str], dict[str, str]]]:
-        """Each process's command and environment variables."""
-        command = [self.program, *arguments]
-        shared = {"MILLRACE_CACHE": str(self.folder / "cache")}
-        if processes == 1:
-            return [(command, shared)]
-        shared |= {"WORLD_SIZE": str(processes), "MASTER_PORT": str(_free_port())}
-        shared["MILLRACE_SECRET"] = secrets.token_hex(32)
-        shared["MASTER_ADDR"] = ADDRESSES[0] if spaces else "127.0.0.1"
-        shared["GLOO_SOCKET_IFNAME"] = DEVICE if spaces else "lo"
-        return [
-            (
-                ["ip", "netns", "exec", spaces[rank], *command] if spaces else command,
-                shared
-                | {
-                    "RANK": str(rank),
-                    "LOCAL_RANK": str(spaces[:rank].count(spaces[rank]) if spaces else rank),
-                },
-            )
-            for rank in range(processes)
-        ]
+    def _launches(self, arguments: Sequence[str], processes: int, spaces: Sequence[str]) -> list[Launch]:
+        cache = {"MILLRACE_CACHE": str(self.folder / "cache")}
+        launches = rank_launches([self.program, *arguments], processes, spaces)
+        return [Launch(launch.command, {**cache, **launch.variables}) for launch in launches]
 
 
 def payload_bytes(trace: dict[str, Any]) -> float:
@@ -102,12 +91,6 @@ def payload_bytes(trace: dict[str, Any]) -> float:
     return float(total / trace["num_steps"])
 
 
-def _execute(command: list[str], variables: dict[str, str], channel: Channel) -> None:
-    os.environ.update(variables)
-    channel.execute(command)
-
-
-def _free_port() -> int:
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        return int(listener.getsockname()[1])
+def _execute(launch: Launch, channel: Channel) -> None:
+    os.environ.update(launch.variables)
+    channel.execute(launch.command)

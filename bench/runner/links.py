@@ -8,8 +8,9 @@ import sys
 from collections.abc import Iterator
 
 ADDRESSES = [f"10.77.0.{host}" for host in range(1, 255)]
+SUBNET = "10.77.0.0/24"
 DEVICE = "link0"
-SKIPPED = 77  # the exit status without the right to make namespaces
+SKIPPED = 77  # the exit status without the right to make namespaces or control groups
 
 
 def command(text: str) -> None:
@@ -17,11 +18,13 @@ def command(text: str) -> None:
 
 
 def throttle(space: str, device: str, rate: str) -> None:
+    """Keeps packets smaller than the token bucket, which would cut larger ones into pieces of 1500 bytes."""
     command(f"ip -n {space} link set {device} gso_max_size 16384 up")
     set_rate(space, device, rate)
 
 
 def set_rate(space: str, device: str, rate: str) -> None:
+    """The bucket holds only a fraction of a message, because its content passes at once."""
     command(f"tc -n {space} qdisc replace dev {device} root tbf rate {rate} burst 32kb latency 50ms")
 
 
@@ -42,14 +45,14 @@ def set_rate_of_host(spaces: list[str], host: int, rate: str) -> None:
 
 
 def route(space: str, device: str) -> None:
-    """Sends a host's traffic through this device."""
-    command(f"ip -n {space} route replace 10.77.0.0/24 dev {device} congctl reno")
+    """Sends a host's traffic through this device. Under BBR, a link full both ways carries a fifth less."""
+    command(f"ip -n {space} route replace {SUBNET} dev {device} congctl reno")
 
 
-def sent_bytes(space: str) -> int:
-    """Returns what a host has sent so far, headers included."""
+def link_bytes(space: str, *directions: str) -> int:
+    """Returns what a host has sent ("tx") or received ("rx") so far, headers included."""
     text = subprocess.check_output(["ip", "-n", space, "-json", "-stats", "link", "show", DEVICE], timeout=30)
-    return int(json.loads(text)[0]["stats64"]["tx"]["bytes"])
+    return sum(json.loads(text)[0]["stats64"][direction]["bytes"] for direction in directions)
 
 
 def _connect_to_switch(spaces: list[str], switch: str, rate: str) -> None:
@@ -62,7 +65,7 @@ def _connect_to_switch(spaces: list[str], switch: str, rate: str) -> None:
 
 @contextlib.contextmanager
 def linked_namespaces(rate: str, hosts: int = 2) -> Iterator[list[str]]:
-    """Each host sends and receives at `rate`; more than two share a switch. See two_hosts.sh for the link."""
+    """Each host sends and receives at `rate`; more than two share a switch."""
     with contextlib.ExitStack() as stack:
 
         def add_namespace(name: object) -> str:

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from .link import DEVICE, command, route, throttle
+from .links import DEVICE, command, route, throttle
 
 _TUN = "delay0"
 _MTU = 16000  # about the size of the link's segments; packets of 1500 bytes would keep the relay too busy

@@ -8,14 +8,16 @@ import contextlib
 import json
 import multiprocessing
 import os
-import re
 import select
 import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any, NoReturn
+
+from .memory import memory_bytes, reset_peak
 
 Event = dict[str, Any]
 
@@ -53,12 +55,13 @@ class Channel:
 Job = Callable[[Channel], None]
 
 
-def _run_child(job: Job, reader: Connection, writer: Connection, log: Path) -> None:
+def _run_child(job: Job, reader: Connection, writer: Connection, log: Path | None) -> None:
     os.setpgid(0, 0)  # so that its own children, such as compilers, end with it
     reader.close()
-    with log.open("a") as file:
-        os.dup2(file.fileno(), 1)
-        os.dup2(file.fileno(), 2)
+    if log:
+        with log.open("a") as file:
+            os.dup2(file.fileno(), 1)
+            os.dup2(file.fileno(), 2)
     channel = Channel(writer.fileno())
     try:
         job(channel)
@@ -68,17 +71,20 @@ def _run_child(job: Job, reader: Connection, writer: Connection, log: Path) -> N
 
 
 class Processes:
-    """One process per job, with their output in `log`. Leaving the `with` block kills them."""
+    """One process per job. Their output goes to `log`, if given. Leaving the `with` block kills them."""
 
-    def __init__(self, jobs: Sequence[Job], log: Path, timeout_s: float, start_method: str = "fork") -> None:
+    def __init__(
+        self, jobs: Sequence[Job], log: Path | None, timeout_s: float, start_method: str = "fork"
+    ) -> None:
         self._jobs, self._log, self._timeout_s = jobs, log, timeout_s
         self._children: list[Any] = []
         self._context: Any = multiprocessing.get_context(start_method)
         self._unread = b""
 
     def __enter__(self) -> "Processes":
-        self._log.parent.mkdir(parents=True, exist_ok=True)
-        self._log.write_text("")
+        if self._log:
+            self._log.parent.mkdir(parents=True, exist_ok=True)
+            self._log.write_text("")
         self._deadline = time.monotonic() + self._timeout_s
         self._reader, writer = multiprocessing.Pipe(duplex=False)
         for job in self._jobs:
@@ -148,14 +154,14 @@ class Processes:
     def reset_peaks(self) -> None:
         for child in self._children:
             try:
-                Path(f"/proc/{child.pid}/clear_refs").write_text("5")
+                reset_peak(child.pid)
             except OSError as error:
                 raise self._failure(f"cannot reset a process's peak memory: {error.strerror}") from None
 
     def _memory_bytes(self, child: Any, file: str, key: str) -> int:
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            if found := re.findall(rf"{key}:\s*(\d+) kB", Path(f"/proc/{child.pid}/{file}").read_text()):
-                return 1024 * sum(map(int, found))
+            if found := memory_bytes(child.pid, key, file):
+                return found
         raise self._failure("a process ended early")
 
     def _read(self) -> bytes:
@@ -167,7 +173,7 @@ class Processes:
         for child in self._children:
             child.join(5)
         statuses = ", ".join(str(child.exitcode) for child in self._children)
-        last_lines = self._log.read_text(errors="replace").strip().splitlines()[-2:]
+        last_lines = self._log.read_text(errors="replace").strip().splitlines()[-2:] if self._log else []
         raise self._failure(f"ended with status {statuses}: {' '.join(last_lines)}")
 
     def _late(self) -> RunError:
@@ -177,10 +183,16 @@ class Processes:
         for number, child in enumerate(self._children):
             if (child.exitcode or 0) < 0:
                 reason = f"process {number} died of {signal.Signals(-child.exitcode).name}; {reason}"
-        return RunError(f"{reason} (see {self._log})")
+        return RunError(f"{reason} (see {self._log})" if self._log else reason)
 
 
-def call(function: Callable[[], Any], log: Path, timeout_s: float) -> Any:
-    """The function's result, computed in a process of its own."""
-    with Processes([lambda channel: channel.send("result", value=function())], log, timeout_s) as process:
+def _send_result(function: Callable[[], Any], channel: Channel) -> None:
+    channel.send("result", value=function())
+
+
+def call(
+    function: Callable[[], Any], log: Path | None = None, timeout_s: float = 3600, start_method: str = "fork"
+) -> Any:
+    """Returns the function's result, which JSON must be able to hold, from a process of its own."""
+    with Processes([partial(_send_result, function)], log, timeout_s, start_method) as process:
         return next(process.events())["value"]

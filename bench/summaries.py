@@ -1,18 +1,13 @@
 """Turns the raw results of the smaller benchmarks into the sentences and tables of the manual."""
 
-import json
 import statistics
 from collections.abc import Mapping
 from typing import Any
 
-from .program import ROOT
-from .report import paired_ratios, spread, table
-from .workloads import WORKLOADS
-
-
-def raw_results(benchmark: str) -> Any:
-    """Reads what bench/BENCHMARK.py has measured."""
-    return json.loads((ROOT / f"bench/{benchmark}.json").read_text())
+from runner.pairs import paired_ratios
+from runner.results import raw_results
+from runner.tables import span, spread, table
+from speed.workloads import WORKLOADS
 
 
 def start_up() -> str:
@@ -43,7 +38,7 @@ def quickstart_run() -> str:
 
 def planned_memory() -> str:
     ratios = [row["planned_bytes"] / row["peak_bytes"] for row in raw_results("planned_memory")]
-    return f"{min(ratios):.2f}x to {max(ratios):.2f}x"
+    return span(ratios, unit="x")
 
 
 def inexact_training() -> str:

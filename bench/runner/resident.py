@@ -1,4 +1,4 @@
-"""Runs a module of bench/ in network namespaces, and exchanges messages with it.
+"""Runs a module of bench/ in processes that stay, and exchanges messages with it.
 
 The module's argument is the path of a Unix socket. It answers each message, and ends when the socket closes.
 """
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from .allocator import find_tcmalloc
-from .link import DEVICE
+from .links import DEVICE
 from .processes import RunError
 
 TIMEOUT_S = 600
@@ -24,8 +24,8 @@ _J = TypeVar("_J", bound="ResidentJob")
 
 class Launch(NamedTuple):
     command: list[str]
-    folder: Path
     variables: Mapping[str, str]
+    folder: Path | None = None  # its working directory
 
 
 def socket_in(folder: Path) -> str:
