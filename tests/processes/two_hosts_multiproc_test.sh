@@ -13,7 +13,7 @@ for rule in bsp server-sync; do
     complain "threads, $rule: $(cat "$work/out")"
   for engine in $([[ $rule == bsp ]] && engines || echo gloo); do
     name=$rule-$engine
-    ENGINE=$engine bash bench/two_hosts.sh 1gbit "$config" "${run[@]}" --run-dir "$work/$name" > "$work/out" 2>&1
+    bench/two_hosts.py 1gbit "$config" --engine "$engine" "${run[@]}" --run-dir "$work/$name" > "$work/out" 2>&1
     status=$?
     if ((status == 77)); then
       echo "skipped: no right to make network namespaces"

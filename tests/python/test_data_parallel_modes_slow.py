@@ -10,7 +10,7 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "bench"))
 
 from experiments import ovi
 from experiments.harness import Context, Training
-from speed.program import Millrace
+from runner.program import Millrace
 
 PROGRAM = os.environ.get("MILLRACE", str(Path(sys.executable).with_name("millrace")))
 

@@ -14,7 +14,7 @@ sys.path.insert(0, str(ROOT / "bench"))
 
 from graphs.datasets import write_communities, write_wordnet  # noqa: E402
 from graphs.traffic import formula_bytes, halo_nodes  # noqa: E402
-from speed.program import payload_bytes  # noqa: E402
+from runner.program import payload_bytes  # noqa: E402
 
 SYNSETS = 40  # per file
 

@@ -10,8 +10,8 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parents[3] / "bench"))
 
-from speed.link import linked_namespaces
-from speed.program import Millrace
+from runner.links import linked_namespaces
+from runner.program import Millrace
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root")
