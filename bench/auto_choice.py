@@ -11,10 +11,12 @@ import itertools
 import json
 import shutil
 import statistics
+import sys
 import tempfile
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from experiments.harness.context import Context, Settings, scratch_context
 from runner.command import Parser, run_main
@@ -22,7 +24,7 @@ from runner.links import linked_namespaces
 from runner.pairs import alternate, paired_ratios
 from runner.processes import RunError
 from runner.program import ROOT, Tables
-from runner.tables import Row, listing, spread, table, times
+from runner.tables import Row, spread, table, times
 from two_hosts import add_engine, run_on
 
 IMAGES: Tables = {"data": {"name": "synthetic", "samples": 8192}, "train": {"batch": 64}}
@@ -41,11 +43,32 @@ REDUCING = ["model.depth=3", "model.width=256", "train.batch=8", "parallel.plan=
 REDUCING += ["parallel.stages=1", "parallel.microbatches=1"]
 
 
+T = TypeVar("T")
+
+
 class Timing(NamedTuple):
     predicted_s: float
     measured_s: float
     undisturbed_s: float
     plan: str
+
+
+def take_turns(sides: Mapping[str, Callable[[], T]], rounds: int) -> dict[str, list[T]]:
+    """Leaves out the alternatives that fail. The first side is the automatic choice, which must run."""
+    failed = set()
+
+    def attempt(name: str) -> list[T]:
+        try:
+            return [] if name in failed else [sides[name]()]
+        except RunError as error:
+            if name == next(iter(sides)):
+                raise
+            print(f"{name} is left out: {error}", file=sys.stderr, flush=True)
+            failed.add(name)
+            return []
+
+    runs = alternate({name: partial(attempt, name) for name in sides}, rounds)
+    return {name: [run for (run,) in own] for name, own in runs.items() if name not in failed}
 
 
 def layouts_of(model: str) -> dict[str, Settings]:
@@ -63,13 +86,10 @@ def layouts_of(model: str) -> dict[str, Settings]:
     return layouts
 
 
-def time_layout(context: Context, args: argparse.Namespace, model: str, layout: str) -> Timing | RunError:
+def time_layout(context: Context, args: argparse.Namespace, model: str, layout: str) -> Timing:
     tables = MODELS[model] | {"parallel": {"workers": 2, **layouts_of(model)[layout]}}
     flags = ["--fresh"] * args.fresh + ["--processes=2"] * (layout == IN_PROCESSES)
-    try:
-        run = context.train(tables, {"train.epochs": 100, "train.max_steps": args.steps}, *flags)
-    except RunError as refusal:
-        return refusal
+    run = context.train(tables, {"train.epochs": 100, "train.max_steps": args.steps}, *flags)
     plan = run.read("plan.json")
     timing = Timing(
         run.read("prediction.json")["step_s"],
@@ -95,18 +115,14 @@ def layout_row(runs: list[Timing], auto: list[Timing]) -> Row:
 def compare_layouts(context: Context, args: argparse.Namespace) -> None:
     for model in args.models:
         sides = {layout: partial(time_layout, context, args, model, layout) for layout in layouts_of(model)}
-        timings, failures = {}, {}
-        for layout, runs in alternate(sides, args.rounds).items():
-            if errors := [run for run in runs if isinstance(run, RunError)]:
-                failures[layout] = errors[0]
-            else:
-                timings[layout] = [run for run in runs if isinstance(run, Timing)]
-        if "auto" in failures:
-            raise failures["auto"]
+        timings = take_turns(sides, args.rounds)
         order = sorted(timings, key=lambda layout: min(run.undisturbed_s for run in timings[layout]))
         rows = {layout: layout_row(timings[layout], timings["auto"]) for layout in order}
-        print(table(f"{model}, in ms per step; auto chose {timings['auto'][-1].plan}", rows, "layout"))
-        print(listing("\nFailed", (f"{layout}: {error}" for layout, error in failures.items())), flush=True)
+        print(
+            table(f"{model}, in ms per step; auto chose {timings['auto'][-1].plan}", rows, "layout"),
+            end="\n\n",
+            flush=True,
+        )
 
 
 def compare_collectives(context: Context, args: argparse.Namespace) -> None:
@@ -116,18 +132,18 @@ def compare_collectives(context: Context, args: argparse.Namespace) -> None:
             command = [context.millrace.program, "train", str(ROOT / "examples/slow_link.toml")]
             command += [f"--run-dir={folder}/run", *(f"--set={setting}" for setting in settings)]
             if run_on(spaces, command, args.engine, quiet=True):
-                raise RunError(f"the run with collective {name} failed")
+                raise RunError("its run failed")
             return float(json.loads(Path(folder, "run/trace.json").read_text())["step_s"])
 
     names = ["fastest", *(each["name"] for each in context.json("list", "collectives")["collectives"])]
     with linked_namespaces(args.rate) as spaces:
-        seconds = alternate({name: partial(step_s, spaces, name) for name in names}, args.rounds)
+        seconds = take_turns({name: partial(step_s, spaces, name) for name in names}, args.rounds)
     rows = {
         name: {
             "ms per step": spread(1e3 * each for each in seconds[name]),
             "speed of fastest": times(paired_ratios(seconds["fastest"], seconds[name])),
         }
-        for name in sorted(names, key=lambda name: statistics.median(seconds[name]))
+        for name in sorted(seconds, key=lambda name: statistics.median(seconds[name]))
     }
     print(table(f"Two hosts at {args.rate}", rows, "collective"))
 
