@@ -16,14 +16,14 @@ def generate(setup: Setup, report: Report) -> None:
     model: Any = transformers.LlamaForCausalLM.from_pretrained("model")
     waits = 0
     if setup["is_millrace"]:
-        from millrace._remote.fleet import Fleet
+        from millrace._remote.cluster import Cluster
 
-        def counted(*args: Any, reply: Any = Fleet.reply) -> Any:
+        def counted(*args: Any, reply: Any = Cluster.reply) -> Any:
             nonlocal waits
             waits += 1
             return reply(*args)
 
-        mock.patch.object(Fleet, "reply", counted).start()
+        mock.patch.object(Cluster, "reply", counted).start()
         model = parallelized(model, setup)
     if setup["lora"]:
         import peft

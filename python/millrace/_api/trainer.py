@@ -17,7 +17,7 @@ from .._convert.module.batch import Loss
 from .._convert.module.state import check_module
 from .._convert.weights.weights import InitialWeights, open_weights
 from .._errors import Error, invalid
-from .._remote.moves import bring_home
+from .._remote.moves import return_to_script
 from .._reports.events import Event, Listener
 from .._reports.plan import Plan
 from .._reports.verification import Verification
@@ -139,7 +139,7 @@ class Trainer:
             raise invalid(f"the backend {backend} needs a launcher; local processes use gloo or nccl")
         if resume == "auto" and not run_dir:
             raise invalid('resume="auto" needs run_dir: it resumes or starts the run in that folder')
-        bring_home(model)
+        return_to_script(model)
         reader = OptimizerReader(model, optimizer)
         updates = Updates(reader, Schedulers(lr_scheduler, lr_interval, reader.optimizers))
         train, forbids_fallback = split_fallback(train)

@@ -85,8 +85,8 @@ def parallelize(
     layout, trained_weights = setup.requested_layout(hardware, parallel, rule, train)
     release(model)
     may_stream = setup.prepare_weights(model, hardware, layout, quantize)
-    fleet = setup.start_workers(model, hardware, layout, trained_weights, may_stream, verbose)
-    setup.attach(model, layout, fleet, verbose)
+    cluster = setup.start_workers(model, hardware, layout, trained_weights, may_stream, verbose)
+    setup.attach(model, layout, cluster, verbose)
     return model
 
 

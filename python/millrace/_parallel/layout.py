@@ -15,7 +15,7 @@ from .._convert.calls.graphs import CallGraphs
 from .._convert.ir.model_format import whole_sequences
 from .._errors import Error, invalid
 from .._formats.documents import PlanFile
-from .._remote.fleet import Site
+from .._remote.cluster import ClusterDevice
 from .._reports.plan import stage_replicas
 from .._script.config import DELAYED_SCHEDULE, Table, normalizes_parts
 from .._script.memory import OptimizerNeeds, process_memory
@@ -141,11 +141,16 @@ class Layout:
         return is_free and plan.fields["recompute"] == "layer" and not plan.streamed
 
     def placed_keys(
-        self, graphs: CallGraphs, order: str | None, checkpoints: bool, samples: int, sites: Collection[Site]
+        self,
+        graphs: CallGraphs,
+        order: str | None,
+        checkpoints: bool,
+        samples: int,
+        devices: Collection[ClusterDevice],
     ) -> tuple[dict[str, Any], str]:
-        """Returns the keys that are fixed for a call on these sites, and a note if its batch stays whole."""
-        request = _native.LayoutRequest(_native.ExecutionPath.PLACED, self._parallel, len(sites), [], 0)
-        on_gpu = not any(site.link for site in sites)
+        """Returns the fixed keys of a call on these devices, and a note if its batch stays whole."""
+        request = _native.LayoutRequest(_native.ExecutionPath.PLACED, self._parallel, len(devices), [], 0)
+        on_gpu = not any(device.link for device in devices)
         keys, _, note = _native.choose_layout(request, _limits(graphs, order, checkpoints, samples, on_gpu))
         return json.loads(keys), note
 

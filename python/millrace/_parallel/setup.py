@@ -13,8 +13,8 @@ from .._errors import invalid
 from .._launch.hosts import is_launched
 from .._native import ExecutionPath, cache_limit_bytes
 from .._remote import moves, streaming
-from .._remote.fleet import Fleet
-from .._remote.start import Hosts, device_names, fleet_for
+from .._remote.cluster import Cluster
+from .._remote.start import Hosts, cluster_for, device_names
 from .._script.config import Config, Table, split_fallback, split_key
 from .._script.devices import gpus_of
 from . import world
@@ -138,26 +138,26 @@ def start_workers(
     trained_weights: str,
     may_stream: bool,
     verbose: bool,
-) -> Fleet | None:
+) -> Cluster | None:
     """Starts or reuses the workers that will hold the weights. Returns None if nothing is placed."""
     held = list(map(str, gpus_of(model))) if hardware.processes == 1 else []
     # Unless it asks for a pipeline, a script that has divided its model decides where the results are.
     held = held if hardware.keeps_map or hardware.has_hosts else held[:1]
-    needs_fleet = may_stream or layout.delays
-    fleet = fleet_for(
-        hardware.hosts, hardware.devices, held, layout.runner_config, layout.timeout_s, needs_fleet, verbose
+    needs_cluster = may_stream or layout.delays
+    cluster = cluster_for(
+        hardware.hosts, hardware.devices, held, layout.runner_config, layout.timeout_s, needs_cluster, verbose
     )
-    if fleet is not None:
+    if cluster is not None:
         remove_device_map(uncompiled(model))
-        layout.place(trained_weights, fleet.gpus, keeps_devices=hardware.keeps_map)
+        layout.place(trained_weights, cluster.gpus, keeps_devices=hardware.keeps_map)
     else:
-        moves.bring_home(model)
-    return fleet
+        moves.return_to_script(model)
+    return cluster
 
 
-def attach(model: Module, layout: Layout, fleet: Fleet | None, verbose: bool) -> None:
+def attach(model: Module, layout: Layout, cluster: Cluster | None, verbose: bool) -> None:
     """Intercepts the model's calls, also those through ``torch.compile``'s wrapper."""
-    attachment = Attachment(uncompiled(model), layout, verbose, fleet)
+    attachment = Attachment(uncompiled(model), layout, verbose, cluster)
     if model is not uncompiled(model):
         attachment.compiler = vars(model)["dynamo_ctx"]
         vars(model)["forward"] = Bypass(uncompiled(model), model.forward)

@@ -15,9 +15,9 @@ from torch.overrides import TorchFunctionMode
 from .. import _torch
 from .._convert.ir.graph import leaves
 from .._convert.module import state
+from .device_choice import COMPARABLE, is_parameter_or_view, size_of
 from .handle import Handle
 from .results import tensors_in
-from .sites import COMPARABLE, is_parameter_or_view, size_of
 
 # Functions are known by their names, which their forms in `torch`, `Tensor` and `torch.ops` share.
 _TAKE_ANY_DEVICES = {"to", "copy_", "new_tensor", "is_same_size", "backward", "grad", "__set__"}

@@ -1,4 +1,4 @@
-"""Makes plans that fit in memory beside the fleet's other models, which free theirs if they must."""
+"""Makes plans that fit in memory beside the cluster's other models, which free theirs if they must."""
 
 from collections.abc import Callable, Mapping
 
@@ -7,14 +7,14 @@ from torch.nn import Module
 from .._formats.documents import PlanFile
 from .._native import StageChanges
 from .assignment import Assignment
-from .fleet import Site
-from .planning import SitePlan
+from .cluster import ClusterDevice
+from .planning import DevicePlan
 from .structure import LayerCosts, estimated_costs, weights_of
 
-ChooseSites = Callable[[LayerCosts, list[Site]], list[Site]]
+ChooseDevices = Callable[[LayerCosts, list[ClusterDevice]], list[ClusterDevice]]
 
 
-def _fitting(assignment: Assignment, make_plan: Callable[[], SitePlan], what: str) -> SitePlan:
+def _fitting(assignment: Assignment, make_plan: Callable[[], DevicePlan], what: str) -> DevicePlan:
     """Raises if the plan does not fit even after the other models have freed their memory."""
     plan, planner = make_plan(), assignment.planner
     if planner.shortage(plan) and assignment.others():
@@ -27,26 +27,29 @@ def _fitting(assignment: Assignment, make_plan: Callable[[], SitePlan], what: st
 
 
 def plan_by_structure(
-    assignment: Assignment, model: Module, trains: bool, overrule: ChooseSites | None
-) -> tuple[LayerCosts, SitePlan] | None:
+    assignment: Assignment, model: Module, trains: bool, overrule: ChooseDevices | None
+) -> tuple[LayerCosts, DevicePlan] | None:
     """Plans without a profile. Returns None for a model without weights.
 
     Until a call ``trains``, only the weights must fit, since the script may yet freeze them.
     """
-    fleet, planner, weights = assignment.fleet, assignment.planner, assignment.weights
-    sizes, taken = (len(fleet.live_sites), fleet.home.flops_per_s), assignment.budget.taken_by_others
+    cluster, planner, weights = assignment.cluster, assignment.planner, assignment.weights
+    sizes, taken = (
+        (len(cluster.live_devices), cluster.script_device.flops_per_s),
+        assignment.budget.taken_by_others,
+    )
     if (estimate := estimated_costs(model, *sizes)) is None:
         return None
     keys = {"microbatches": estimate.batch, "recompute": "none"}
-    sites = [site for (site,) in planner.plan(estimate, taken(), keys).groups]
+    devices = [device for (device,) in planner.plan(estimate, taken(), keys).groups]
     if overrule is not None:  # it may be a collective, and only some processes lack memory
-        earlier = [weights.site_of_weight(own[0]) or fleet.home for own in estimate.weights]
-        sites = earlier if trains else overrule(estimate, sites)
+        earlier = [weights.device_of_weight(own[0]) or cluster.script_device for own in estimate.weights]
+        devices = earlier if trains else overrule(estimate, devices)
     costs = estimated_costs(model, *sizes, trains) or estimate
-    stages = planner.stages(costs.names, [(site,) for site in sites])
+    stages = planner.stages(costs.names, [(device,) for device in devices])
     if not planner.shortage(plan := planner.plan(costs, taken(), keys, stages=stages)):
         return costs, plan
-    fixed, able = stages if overrule else None, weights.streamed.able_sites(weights_of(model))
+    fixed, able = stages if overrule else None, weights.streamed.able_devices(weights_of(model))
     return costs, _fitting(  # no layer stays resident, because the activations are unknown
         assignment,
         lambda: planner.plan(costs, taken(), keys, stages=fixed, can_stream=able, keeps_layers=False),
@@ -60,13 +63,13 @@ def plan_by_profile(
     keys: Mapping[str, object],
     stages: PlanFile | None = None,
     changes: StageChanges = StageChanges.NEVER,
-    present: tuple[SitePlan, int] | None = None,
-) -> SitePlan:
-    """The arguments are those of ``SitePlanner.plan``."""
+    present: tuple[DevicePlan, int] | None = None,
+) -> DevicePlan:
+    """The arguments are those of ``DevicePlanner.plan``."""
     weights = costs.all_weights()
-    able = assignment.weights.streamed.able_sites([each for each in weights if not each.requires_grad])
+    able = assignment.weights.streamed.able_devices([each for each in weights if not each.requires_grad])
 
-    def make_plan() -> SitePlan:
+    def make_plan() -> DevicePlan:
         taken = assignment.budget.taken_beside(weights)
         return assignment.planner.plan(
             costs, taken, keys, stages=stages, changes=changes, can_stream=able, present=present

@@ -10,7 +10,7 @@ from torch import Tensor
 from .. import _native
 from .._convert.module.elsewhere import HeldElsewhere
 from .._tensors import mapped
-from .fleet import Fleet, Site
+from .cluster import Cluster, ClusterDevice
 from .storage import RemoteStorage
 
 DTYPE_NAMES = {getattr(torch, name): name for name in _native.dtype_names()}  # those that messages can hold
@@ -79,7 +79,7 @@ class Handle(HeldElsewhere):
             view.strides,
             view.offset,
             dtype=view.dtype,
-            device=held.fleet.home.device,
+            device=held.cluster.script_device.torch_device,
             storage_size=held.size,
         )
         handle.held, handle.held_view = held, view
@@ -91,10 +91,10 @@ class Handle(HeldElsewhere):
         self.held, self.held_view, self._alias = held, view, None
 
     @classmethod
-    def from_worker(cls: type[_H], fleet: Fleet, site: Site, ref: Sequence[Any]) -> _H:
+    def from_worker(cls: type[_H], cluster: Cluster, device: ClusterDevice, ref: Sequence[Any]) -> _H:
         """Returns the handle of a tensor that the worker has stored by itself."""
         view = View.in_ref(ref)
-        held = RemoteStorage(fleet, site, view.end)
+        held = RemoteStorage(cluster, device, view.end)
         held.number = ref[0]
         return cls.create(held, view)
 
@@ -131,9 +131,12 @@ def bytes_of(tensor: Tensor) -> Tensor:
         return torch.empty(0, dtype=torch.uint8, device=tensor.device).set_(tensor.untyped_storage())
 
 
-def site_of(tensor: Tensor, fleet: Fleet) -> Site:
+def location_of(tensor: Tensor, cluster: Cluster) -> ClusterDevice:
     if isinstance(tensor, Handle):
-        return tensor.held.location() if tensor.held.fleet is fleet else fleet.home
-    if tensor.device == fleet.home.device:
-        return fleet.home
-    return next((site for site in fleet.sites if not site.link and site.device == tensor.device), fleet.home)
+        return tensor.held.location() if tensor.held.cluster is cluster else cluster.script_device
+    if tensor.device == cluster.script_device.torch_device:
+        return cluster.script_device
+    return next(
+        (device for device in cluster.devices if not device.link and device.torch_device == tensor.device),
+        cluster.script_device,
+    )

@@ -1,4 +1,4 @@
-"""The changes to PyTorch that placed weights need. They last while the script has a fleet."""
+"""The changes to PyTorch that placed weights need. They last while the script has a cluster."""
 
 import contextlib
 import functools
@@ -16,11 +16,11 @@ from .. import _torch
 from .._convert.module.state import patched
 from .._tensors.indirect import adapt_pytorch
 from . import optimizers
-from .fleet import Fleet
+from .cluster import Cluster
 from .handle import Handle
 from .storage import fetch
 
-_fleets = weakref.WeakSet[Fleet]()
+_clusters = weakref.WeakSet[Cluster]()
 _installed = contextlib.ExitStack()
 _module_apply = getattr(Module, _torch.APPLY)
 _get_device_states = torch.utils.checkpoint.get_device_states
@@ -29,19 +29,19 @@ _get_device_states = torch.utils.checkpoint.get_device_states
 models_on_gpus = weakref.WeakKeyDictionary[Module, Callable[[], None]]()
 
 
-def install_for(fleet: Fleet) -> None:
-    adapt_pytorch(fleet)
-    if not _fleets:
+def install_for(cluster: Cluster) -> None:
+    adapt_pytorch(cluster)
+    if not _clusters:
         _installed.enter_context(patched(Module, _torch.APPLY, _apply_in_place))
         _installed.enter_context(patched(torch.utils.checkpoint, "get_device_states", _states_of_all_gpus))
         _installed.enter_context(patched(torch, "save", _fetching_first(torch.save)))
         _installed.enter_context(optimizers.following_weights(lambda: bool(models_on_gpus)))
-    _fleets.add(fleet)
-    weakref.finalize(fleet, _remove_if_unused)
+    _clusters.add(cluster)
+    weakref.finalize(cluster, _remove_if_unused)
 
 
 def _remove_if_unused() -> None:
-    if not list(_fleets):
+    if not list(_clusters):
         _installed.close()
 
 
@@ -53,7 +53,7 @@ def _fetching_first(save: Callable[..., None]) -> Callable[..., None]:
         if isinstance(f, str | os.PathLike):
             for handle in _handles_in(obj, set()):
                 if handle.held.is_training_state:
-                    with handle.held.fleet.lock:
+                    with handle.held.cluster.lock:
                         fetch([handle.held])
         save(obj, f, *args, **kwargs)
 
@@ -72,7 +72,9 @@ def _handles_in(value: object, seen: set[int]) -> Iterator[Handle]:
 
 def _states_of_all_gpus(*args: object) -> tuple[list[int], list[Tensor]]:
     """A checkpoint would save only the generators of its arguments' GPUs, and repeat no other draws."""
-    return _get_device_states(*args, *(torch.empty(0, device=gpu) for fleet in _fleets for gpu in fleet.gpus))
+    return _get_device_states(
+        *args, *(torch.empty(0, device=gpu) for cluster in _clusters for gpu in cluster.gpus)
+    )
 
 
 def _apply_in_place(module: Module, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> object:

@@ -1,21 +1,21 @@
-"""Notices when a placement no longer suits the fleet's hosts."""
+"""Notices when a placement no longer suits the cluster's hosts."""
 
 import contextlib
 from collections.abc import Iterator
 
-from .fleet import Fleet, Regrouped
+from .cluster import Cluster, Regrouped
 
 
 class HostChanges:
-    """``sites`` and ``regroupings`` are those that the placement has last followed."""
+    """``devices`` and ``regroupings`` are those that the placement has last followed."""
 
-    def __init__(self, fleet: Fleet) -> None:
-        self._fleet, self.sites, self.regroupings = fleet, fleet.live_sites, fleet.regroupings
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster, self.devices, self.regroupings = cluster, cluster.live_devices, cluster.regroupings
 
     @property
     def is_stale(self) -> bool:
         """Whether the workers have regrouped since then. Any wait for one may do that."""
-        return self.regroupings != self._fleet.regroupings
+        return self.regroupings != self._cluster.regroupings
 
     def check_current(self) -> None:
         if self.is_stale:
@@ -23,7 +23,7 @@ class HostChanges:
 
     @contextlib.contextmanager
     def staying_current(self) -> Iterator[None]:
-        """Surrounds work that numbers the sites. If it becomes stale, its result or failure means nothing."""
+        """Surrounds work that numbers the devices. Once stale, its result or failure means nothing."""
         self.check_current()
         try:
             yield

@@ -1,4 +1,4 @@
-"""Moves tensors between sites. Each keeps its Python object, and its aliases stay aliases."""
+"""Moves tensors between devices. Each keeps its Python object, and its aliases stay aliases."""
 
 import gc
 from collections import defaultdict
@@ -13,8 +13,8 @@ from .._quantized import codes_of
 from .._tensors.exports import all_tensors, has_aliases, plain_tensors
 from .._tensors.indirect import assign_data, swap_contents, with_role_of
 from .._tensors.mapped import in_file, shared_storages
-from .fleet import Fleet, Site
-from .handle import DTYPE_NAMES, Handle, View, bytes_of, site_of
+from .cluster import Cluster, ClusterDevice
+from .handle import DTYPE_NAMES, Handle, View, bytes_of, location_of
 from .handover import hand_over
 from .operators import accumulators
 from .storage import RemoteStorage, fetch, upload
@@ -23,7 +23,7 @@ from .tensor import RemoteTensor, fetched
 
 class Move(NamedTuple):
     tensor: Tensor
-    site: Site
+    device: ClusterDevice
 
 
 def can_move(tensor: Tensor) -> bool:
@@ -35,7 +35,7 @@ def can_move(tensor: Tensor) -> bool:
     return is_direct and tensor.is_leaf and tensor.numel() > 0
 
 
-def move(fleet: Fleet, moves: Sequence[Move]) -> list[Tensor]:
+def move(cluster: Cluster, moves: Sequence[Move]) -> list[Tensor]:
     """Returns the tensors that cannot leave the script, because something else shares their memory.
 
     Nothing is sent yet. A handle that comes to the script becomes an ordinary tensor.
@@ -43,22 +43,30 @@ def move(fleet: Fleet, moves: Sequence[Move]) -> list[Tensor]:
     with torch.inference_mode(False), torch.no_grad():
         leaving, local = list[Move](), list[Move]()
         held = [
-            (each.held, site) for each, site in moves if isinstance(each, Handle) and each.held.fleet is fleet
+            (each.held, device)
+            for each, device in moves
+            if isinstance(each, Handle) and each.held.cluster is cluster
         ]
-        hand_over(fleet, {each: site for own, site in held for each in (own, *own.followers())})
-        for tensor, site in moves:
+        hand_over(cluster, {each: device for own, device in held for each in (own, *own.followers())})
+        for tensor, device in moves:
             if isinstance(tensor, Handle):
-                own = tensor.held.fleet
-                _move_handle(tensor, site if own is fleet else own.home)
+                own = tensor.held.cluster
+                _move_handle(tensor, device if own is cluster else own.script_device)
             if not isinstance(tensor, Handle):
-                (local if site.link is None else leaving).append(Move(tensor, site))
-        move_to_devices([(tensor, site.device) for tensor, site in local if tensor.device != site.device])
+                (local if device.link is None else leaving).append(Move(tensor, device))
+        move_to_devices(
+            [
+                (tensor, device.torch_device)
+                for tensor, device in local
+                if tensor.device != device.torch_device
+            ]
+        )
         tensors = [tensor for tensor, _ in leaving]
         exported, aliases = shared_storages(tensors), aliases_by_storage(tensors)
         return [
             tensor
-            for tensor, site in leaving
-            if _torch.storage_id(tensor) in exported or not _leave(fleet, tensor, site, aliases)
+            for tensor, device in leaving
+            if _torch.storage_id(tensor) in exported or not _leave(cluster, tensor, device, aliases)
         ]
 
 
@@ -79,15 +87,15 @@ def move_to_devices(pairs: Sequence[tuple[Tensor, torch.device]]) -> None:
                     become(each, each.detach().to(device))
 
 
-def _move_handle(handle: Handle, site: Site) -> None:
+def _move_handle(handle: Handle, device: ClusterDevice) -> None:
     held = handle.held
-    site = site if site.link else held.fleet.home  # the device that handles report
-    if held.site.link is not None or site.link is None:
+    device = device if device.link else held.cluster.script_device  # the device that handles report
+    if held.device.link is not None or device.link is None:
         group = [held, *(each for each in held.followers() if not each.is_lost)]
-        fetch(each for each in group if each.site is not site)
+        fetch(each for each in group if each.device is not device)
         for each in group:
-            each.move(site)
-    if held.site.link is None:  # the script's memory may have other aliases, which must leave with it
+            each.move(device)
+    if held.device.link is None:  # the script's memory may have other aliases, which must leave with it
         become(handle, handle.current())
 
 
@@ -101,7 +109,7 @@ def aliases_by_storage(tensors: Sequence[Tensor]) -> dict[int, list[Tensor]]:
     return found
 
 
-def _leave(fleet: Fleet, tensor: Tensor, site: Site, aliases: dict[int, list[Tensor]]) -> bool:
+def _leave(cluster: Cluster, tensor: Tensor, device: ClusterDevice, aliases: dict[int, list[Tensor]]) -> bool:
     if isinstance(tensor, Handle):  # as an alias of an earlier one
         return True
     own, values = View.of(tensor), bytes_of(tensor)
@@ -112,7 +120,7 @@ def _leave(fleet: Fleet, tensor: Tensor, site: Site, aliases: dict[int, list[Ten
         is_inside = own.begin <= view.begin and view.end <= own.end
         if not is_inside or not can_move(each) or own.begin % view.dtype.itemsize:
             return False
-    held = RemoteStorage(fleet, site, own.end - own.begin)
+    held = RemoteStorage(cluster, device, own.end - own.begin)
     # A storage of exactly its size, as savers of state dicts expect.
     is_whole = held.size == len(values)
     held.copy = (
@@ -153,13 +161,13 @@ def _assign_handle(values: Handle, target: Tensor) -> None:
         _torch.set_data(target, fetched(values.detach()))
 
 
-def bring_home(model: torch.nn.Module) -> None:
+def return_to_script(model: torch.nn.Module) -> None:
     """Makes the model's handles ordinary tensors. A copy of a placed model has handles, but no placement."""
     for weight in map(codes_of, (*model.parameters(), *model.buffers())):
         for each in (weight, weight.grad) if isinstance(weight, Handle) else ():
             if isinstance(each, Handle):
-                with (fleet := each.held.fleet).lock:
-                    move(fleet, [Move(each, fleet.home)])
+                with (cluster := each.held.cluster).lock:
+                    move(cluster, [Move(each, cluster.script_device)])
 
 
 def _forwarder(tensor: Tensor) -> Callable[[Tensor], None]:
@@ -173,36 +181,38 @@ def _forwarder(tensor: Tensor) -> Callable[[Tensor], None]:
     return forward
 
 
-def move_beside(fleet: Fleet, pairs: Iterable[tuple[Tensor, Tensor | RemoteStorage]]) -> None:
-    """Moves each first tensor to the site of the second, which it then follows.
+def move_beside(cluster: Cluster, pairs: Iterable[tuple[Tensor, Tensor | RemoteStorage]]) -> None:
+    """Moves each first tensor to the device of the second, which it then follows.
 
     It leaves the script's memory at once: for its worker, or for a file if its leader has not been sent yet.
     """
     leaders = [(each, leader.held if isinstance(leader, Handle) else leader) for each, leader in pairs]
     moves = [
-        (Move(each, site), leader)
+        (Move(each, device), leader)
         for each, leader in leaders
-        for site in [leader.location() if isinstance(leader, RemoteStorage) else site_of(leader, fleet)]
+        for device in [
+            leader.location() if isinstance(leader, RemoteStorage) else location_of(leader, cluster)
+        ]
         if can_move(each)
-        and (site_of(each, fleet) is not site or (isinstance(each, Handle) and not site.link))
+        and (location_of(each, cluster) is not device or (isinstance(each, Handle) and not device.link))
     ]
     fetch(each.tensor.held for each, _ in moves if isinstance(each.tensor, Handle))
-    move(fleet, [each for each, _ in moves])
+    move(cluster, [each for each, _ in moves])
     for (tensor, _), leader in moves:
         if isinstance(tensor, Handle) and isinstance(leader, RemoteStorage):
             tensor.held.follow(leader)
             if leader.number:
                 upload([tensor.held])
-            else:  # the first plan may choose another site
+            else:  # the first plan may choose another device
                 tensor.held.copy = in_file(tensor.held.values(), may_share=False)
 
 
-def move_accumulators(fleet: Fleet) -> None:
+def move_accumulators(cluster: Cluster) -> None:
     """Moves the script's tensors that have accumulated a worker's weight twice to that worker."""
     leaders = {
         _torch.storage_address(memory): held
         for memory, (count, reference) in list(accumulators.items())
-        if count > 1 and (held := reference()) is not None and held.fleet is fleet
+        if count > 1 and (held := reference()) is not None and held.cluster is cluster
     }
     if leaders:
         found = (each for each in plain_tensors() if _torch.has_storage(each))
@@ -211,5 +221,5 @@ def move_accumulators(fleet: Fleet) -> None:
         ]
         accumulators.clear()
         move_beside(
-            fleet, [(each, held) for each, held in pairs if each.numel() * each.element_size() == held.size]
+            cluster, [(each, held) for each, held in pairs if each.numel() * each.element_size() == held.size]
         )

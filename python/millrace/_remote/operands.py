@@ -1,4 +1,4 @@
-"""Brings tensors to a worker's site, for an operator or a call."""
+"""Brings tensors to a worker's device, for an operator or a call."""
 
 import weakref
 from collections import deque
@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 
 from .. import _native
-from .fleet import Fleet, Site
+from .cluster import Cluster, ClusterDevice
+from .device_choice import copied_weights, size_of
 from .handle import DTYPE_NAMES, Handle, Ref, View, bytes_of
 from .history import Contents
-from .sites import copied_weights, size_of
 from .storage import RemoteStorage, fetch, upload
 
 _LEAST_KEPT_BYTES = 1 << 10  # a smaller tensor is sent each time
@@ -30,29 +30,29 @@ class StoredView(NamedTuple):
 
 # The workers' copies of the script's tensors, with the checksum of each. Writes through `.data` or NumPy
 # leave no other trace.
-_copies = weakref.WeakKeyDictionary[torch.UntypedStorage, dict[Site, tuple[str, RemoteStorage]]]()
-_recent = deque[tuple["weakref.ref[torch.UntypedStorage]", Site, int]]()
+_copies = weakref.WeakKeyDictionary[torch.UntypedStorage, dict[ClusterDevice, tuple[str, RemoteStorage]]]()
+_recent = deque[tuple["weakref.ref[torch.UntypedStorage]", ClusterDevice, int]]()
 
 
 def operands_at(
-    fleet: Fleet,
-    site: Site,
+    cluster: Cluster,
+    device: ClusterDevice,
     tensors: Sequence[Tensor],
     keeps: bool = True,
     on_host: bool = False,
     records: bool = False,
 ) -> list[StoredView]:
-    """Returns where the site has these values. With ``keeps``, a copy stays until its tensor changes.
+    """Returns where the device has these values. With ``keeps``, a copy stays until its tensor changes.
 
     Copies ``on_host`` stay in the worker's host memory. With ``records``, each copy gets an origin.
     """
-    is_there = [isinstance(each, Handle) and each.held.location() is site for each in tensors]
+    is_there = [isinstance(each, Handle) and each.held.location() is device for each in tensors]
     if all(is_there):
         operands = [StoredView(each.held, View.of(each)) for each in tensors]  # type: ignore[attr-defined]
     else:
         away = {id(each): each for each, there in zip(tensors, is_there, strict=True) if not there}
         values = current_values(list(away.values()))
-        copies = dict(zip(away, _copies_at(fleet, site, values, keeps, on_host, records), strict=True))
+        copies = dict(zip(away, _copies_at(cluster, device, values, keeps, on_host, records), strict=True))
         operands = [
             StoredView(each.held, View.of(each)) if there else copies[id(each)]  # type: ignore[attr-defined]
             for each, there in zip(tensors, is_there, strict=True)
@@ -84,7 +84,7 @@ def _is_small_part(tensor: Tensor) -> bool:
 
 
 def _copies_at(
-    fleet: Fleet, site: Site, tensors: list[Tensor], keeps: bool, on_host: bool, records: bool
+    cluster: Cluster, device: ClusterDevice, tensors: list[Tensor], keeps: bool, on_host: bool, records: bool
 ) -> list[StoredView]:
     """Tensors on a GPU share one wait for their download."""
     compact = list(map(_compact, tensors))
@@ -94,7 +94,7 @@ def _copies_at(
     copies = []
     for given, own, values in zip(tensors, compact, contents, strict=True):
         on_cpu = values if values.is_cpu else next(downloads)
-        copies.append(copy := _copy_at(fleet, site, own, on_cpu, keeps and own is given, on_host))
+        copies.append(copy := _copy_at(cluster, device, own, on_cpu, keeps and own is given, on_host))
         if records and copy.held.origin is None:
             copy.held.origin = Contents(on_cpu.clone())
     return copies
@@ -108,32 +108,32 @@ def _compact(tensor: Tensor) -> Tensor:
 
 
 def _copy_at(
-    fleet: Fleet, site: Site, tensor: Tensor, values: Tensor, keeps: bool, on_host: bool
+    cluster: Cluster, device: ClusterDevice, tensor: Tensor, values: Tensor, keeps: bool, on_host: bool
 ) -> StoredView:
     """``values`` are the bytes of the tensor's storage, on the CPU."""
     memory = tensor.untyped_storage()
     checksum = _native.checksum(values) if keeps and size_of(tensor) >= _LEAST_KEPT_BYTES else ""
-    known, held = _copies.get(memory, {}).get(site, ("", None)) if checksum else ("", None)
+    known, held = _copies.get(memory, {}).get(device, ("", None)) if checksum else ("", None)
     if held is None or known != checksum:
-        held = RemoteStorage(fleet, site, values.numel())
+        held = RemoteStorage(cluster, device, values.numel())
         held.copy, held.is_in_host_memory, held.is_mirror = values, on_host, True
         upload([held])
         if checksum:
-            _copies.setdefault(memory, {})[site] = checksum, held
+            _copies.setdefault(memory, {})[device] = checksum, held
             if memory not in copied_weights:
-                _limit_copies(memory, site, held.size)
+                _limit_copies(memory, device, held.size)
     return StoredView(held, View.of(tensor))
 
 
-def _limit_copies(memory: torch.UntypedStorage, site: Site, size: int) -> None:
-    _recent.append((weakref.ref(memory), site, size))
+def _limit_copies(memory: torch.UntypedStorage, device: ClusterDevice, size: int) -> None:
+    _recent.append((weakref.ref(memory), device, size))
     while len(_recent) > _RECENT_COPIES or sum(size for *_, size in _recent) > _RECENT_BYTES:
-        reference, site, _ = _recent.popleft()
+        reference, device, _ = _recent.popleft()
         if (oldest := reference()) is not None:
-            _copies[oldest].pop(site, None)
+            _copies[oldest].pop(device, None)
 
 
-def forget_copies(fleet: Fleet) -> None:
+def forget_copies(cluster: Cluster) -> None:
     for copies in list(_copies.values()):
-        for site in fleet.sites:
-            copies.pop(site, None)
+        for device in cluster.devices:
+            copies.pop(device, None)

@@ -14,13 +14,13 @@ from .._convert.ir.graph import aten, encode_argument, invoke, map_leaves
 from .._tensors import mapped
 from .._tensors.indirect import ordinary
 from . import fused_updates, slices
-from .fleet import Fleet, Regrouped, Site
-from .handle import DTYPE_NAMES, Handle, View, bytes_of, site_of
+from .cluster import Cluster, ClusterDevice, Regrouped
+from .device_choice import choose_device, size_of
+from .handle import DTYPE_NAMES, Handle, View, bytes_of, location_of
 from .link import WorkerLink
 from .operands import StoredView, current_values, operands_at
 from .recording import record
 from .results import OperatorInfo, Predicted, Prediction, info_of, on_meta, predict, tensors_in
-from .sites import choose_site, size_of
 from .storage import RemoteStorage, shorten_histories, upload
 
 # A handle has no flags for these views, so they become read-only copies.
@@ -61,27 +61,27 @@ def _alias(handle: Handle, view: View) -> Handle:
 
 
 def _run_listwise(info: OperatorInfo, values: list[Any]) -> object:
-    """Divides an operator on lists of tensors among the sites of their items."""
+    """Divides an operator on lists of tensors among the devices of their items."""
     count = len(values[0]) if isinstance(values[0], list | tuple) else len(values[1])
     lists = [i for i, value in enumerate(values) if isinstance(value, list | tuple) and len(value) == count]
     if (first := next((each for each in tensors_in(values) if isinstance(each, Handle)), None)) is None:
         return invoke(info.op, values)  # the rest of a fused update
-    fleet = first.held.fleet
+    cluster = first.held.cluster
     groups, results = defaultdict(list), dict[int, Tensor]()
 
     def of_items(items: list[int]) -> list[Any]:
         return [[value[item] for item in items] if i in lists else value for i, value in enumerate(values)]
 
     for item in range(count):
-        if fleet.joins_of_slices and (sliced := slices.run(info, of_items([item]))) is not NotImplemented:
+        if cluster.joins_of_slices and (sliced := slices.run(info, of_items([item]))) is not NotImplemented:
             results |= zip([item], sliced or (), strict=False)
             continue
         written = [values[i][item] for i in info.written if i in lists]
-        groups[choose_site(fleet, tensors_in([values[i][item] for i in lists]), written)].append(item)
-    for site, items in sorted(groups.items(), key=lambda group: group[0].link is None):  # workers first
+        groups[choose_device(cluster, tensors_in([values[i][item] for i in lists]), written)].append(item)
+    for device, items in sorted(groups.items(), key=lambda group: group[0].link is None):  # workers first
         own = of_items(items)
         has_handles = any(isinstance(each, Handle) for each in tensors_in(own))
-        found: Any = _Operation(info, own).run(site) if has_handles else invoke(info.op, own)
+        found: Any = _Operation(info, own).run(device) if has_handles else invoke(info.op, own)
         results |= zip(items, found or (), strict=False)
     return [results[item] for item in range(count)] if info.returned else None
 
@@ -90,19 +90,19 @@ class _Operation:
     def __init__(self, info: OperatorInfo, values: list[Any]) -> None:
         self._info, self._values, self._tensors = info, values, tensors_in(values)
         self._first = next(each for each in self._tensors if isinstance(each, Handle))
-        self._fleet: Fleet = self._first.held.fleet
+        self._cluster: Cluster = self._first.held.cluster
         self._written = tensors_in([values[index] for index in info.written]) if info.written else []
 
-    def run(self, site: Site | None = None) -> object:
+    def run(self, device: ClusterDevice | None = None) -> object:
         info, tensors = self._info, self._tensors
-        with self._fleet.lock:
+        with self._cluster.lock:
             if info.changes_view:
                 return self._change_view()
             if any(each.layout != torch.strided or each.is_nested or each.is_meta for each in tensors):
                 return self._run_here()
-            device = self._values[info.names.index("device")] if "device" in info.names else None
-            if device is not None and not _is_same_device(device, self._first.device):
-                return self._run_on_meta() if device.type == "meta" else self._run_here()
+            torch_device = self._values[info.names.index("device")] if "device" in info.names else None
+            if torch_device is not None and not _is_same_device(torch_device, self._first.device):
+                return self._run_on_meta() if torch_device.type == "meta" else self._run_here()
             prediction = predict(info, self._values, tensors)
             if prediction is not None and prediction.needs_no_values:
                 return self._returned(prediction, itertools.repeat(None))
@@ -110,27 +110,31 @@ class _Operation:
                 if isinstance(each, Handle):
                     each.held.tell_watchers()
             while True:
-                regroupings = self._fleet.regroupings
+                regroupings = self._cluster.regroupings
                 try:
-                    shorten_histories(self._fleet)
-                    return self._compute(prediction, site)
+                    shorten_histories(self._cluster)
+                    return self._compute(prediction, device)
                 except Regrouped:  # its worker was lost, so it has not run
-                    if self._fleet.regroupings == regroupings:
+                    if self._cluster.regroupings == regroupings:
                         raise
 
-    def _compute(self, prediction: Prediction | None, site: Site | None) -> object:
+    def _compute(self, prediction: Prediction | None, device: ClusterDevice | None) -> object:
         info, tensors = self._info, self._tensors
         if info.draws(self._values):
             return self._draw()
-        site = site if site and not site.is_lost else choose_site(self._fleet, tensors, self._written)
+        device = (
+            device if device and not device.is_lost else choose_device(self._cluster, tensors, self._written)
+        )
         can_go = info.runs_on_workers and all(each.dtype in DTYPE_NAMES for each in tensors)
         if torch.get_default_dtype() is not torch.float32:  # the workers', which integers are divided in
             can_go = can_go and any(each.is_floating_point() or each.is_complex() for each in tensors)
-        if site.device.type == "cpu" and self._fleet.gpus:  # a GPU's worker finds this out by itself
+        if (
+            device.torch_device.type == "cpu" and self._cluster.gpus
+        ):  # a GPU's worker finds this out by itself
             can_go = (
                 can_go and _torch.has_computed_kernel(info.name, "CPU") and "overrideable" not in info.name
             )
-        if site.link is None or not can_go:
+        if device.link is None or not can_go:
             return self._run_here()
         is_loading = info.op is aten.copy_.default and not isinstance(tensors[-1], Handle)
         if is_loading and _fills_storage(self._first):
@@ -139,7 +143,7 @@ class _Operation:
             return self._copy_unsent()
         if prediction is None and (self._written or not _may_depend_on_values(info)):
             return self._run_here()
-        return self._run_on_worker(site, site.link, prediction)
+        return self._run_on_worker(device, device.link, prediction)
 
     def _draw(self) -> object:
         """Runs a random operator in the script, so that it uses the script's generator as PyTorch does."""
@@ -177,31 +181,33 @@ class _Operation:
         results = [next(found) if index is None else self._values[index] for index in self._info.returned]
         return results[0] if len(results) == 1 else tuple(results) or None
 
-    def _run_on_worker(self, site: Site, link: WorkerLink, prediction: Prediction | None) -> object:
-        info, fleet, tensors = self._info, self._fleet, self._tensors
+    def _run_on_worker(
+        self, device: ClusterDevice, link: WorkerLink, prediction: Prediction | None
+    ) -> object:
+        info, cluster, tensors = self._info, self._cluster, self._tensors
         written = self._written + self._statistics()
-        away = [each for each in written if site_of(each, fleet) is not site]
+        away = [each for each in written if location_of(each, cluster) is not device]
         reads, records = not info.ignores_values, not link.has_only_copies
-        operands = operands_at(fleet, site, tensors, keeps=not away, records=records) if reads else []
-        if site.is_lost:
-            raise Regrouped(f"{site.name} was lost", code="peer-lost")
+        operands = operands_at(cluster, device, tensors, keeps=not away, records=records) if reads else []
+        if device.is_lost:
+            raise Regrouped(f"{device.name} was lost", code="peer-lost")
         refs = [each.ref for each in operands] if reads else [View.of(each).ref(0) for each in tensors]
         step = record(info, self._values, tensors, operands, self._first.device) if records else None
         ids = set(map(id, written))
         targets = {held for each, (held, _) in zip(tensors, operands, strict=False) if id(each) in ids}
         for held in targets:
             held.before_write(is_recorded=step is not None)
-        command = {"do": "op", "op": info.name, "in": refs, "device": site.index} | self._arguments()
+        command = {"do": "op", "op": info.name, "in": refs, "device": device.index} | self._arguments()
         made: list[Any]
-        if prediction is not None and self._is_confirmed(site, prediction):
-            made = [self._new_handle(site, each) for each in prediction.tensors]
+        if prediction is not None and self._is_confirmed(device, prediction):
+            made = [self._new_handle(device, each) for each in prediction.tensors]
             outputs = [None if each is None else View.of(each).ref(each.held.number) for each in made]
             link.may_have_failed = True
-            fleet.send(link, command | {"out": outputs})
+            cluster.send(link, command | {"out": outputs})
         else:
-            (found,) = fleet.ask(link, command).answers
-            made = [ref and self._first.from_worker(fleet, site, ref) for ref in found]
-            prediction = self._confirm(site, prediction, made)
+            (found,) = cluster.ask(link, command).answers
+            made = [ref and self._first.from_worker(cluster, device, ref) for ref in found]
+            prediction = self._confirm(device, prediction, made)
         if step is not None:
             step.note_results(operands, targets, made)
         if (info.ignores_values or info.is_copy) and made[0] is not None:
@@ -235,31 +241,31 @@ class _Operation:
 
         return {"args": map_leaves(values, encode)}
 
-    def _new_handle(self, site: Site, predicted: Predicted | None) -> Handle | None:
+    def _new_handle(self, device: ClusterDevice, predicted: Predicted | None) -> Handle | None:
         if predicted is None or predicted.operand is not None:
             return None
-        held = RemoteStorage(self._fleet, site, predicted.view.end)
-        held.number = next(self._fleet.numbers)
+        held = RemoteStorage(self._cluster, device, predicted.view.end)
+        held.number = next(self._cluster.numbers)
         return self._first.create(held, predicted.view)
 
     # The meta device does not know the shapes and dtypes of a kernel's side results, such as a workspace. So
     # the first call of an operator with several results waits for them.
-    def _kind_of_call(self, site: Site) -> tuple[object, ...]:
+    def _kind_of_call(self, device: ClusterDevice) -> tuple[object, ...]:
         flags = (each for each in self._values if each is None or isinstance(each, bool))
-        return (site.device.type, *(each.dtype for each in self._tensors), *flags)
+        return (device.torch_device.type, *(each.dtype for each in self._tensors), *flags)
 
-    def _is_confirmed(self, site: Site, prediction: Prediction) -> bool:
-        return len(prediction.results) <= 1 or self._info.checked.get(self._kind_of_call(site), False)
+    def _is_confirmed(self, device: ClusterDevice, prediction: Prediction) -> bool:
+        return len(prediction.results) <= 1 or self._info.checked.get(self._kind_of_call(device), False)
 
     def _confirm(
-        self, site: Site, prediction: Prediction | None, made: list[Handle | None]
+        self, device: ClusterDevice, prediction: Prediction | None, made: list[Handle | None]
     ) -> Prediction | None:
         """Returns the prediction if the results have its dtypes and shapes."""
         if prediction is None:
             return None
         found = [None if each is None else View.of(each)[:2] for each in made]
         is_right = found == [each and each.view[:2] for each in prediction.tensors]
-        self._info.checked.setdefault(self._kind_of_call(site), is_right)
+        self._info.checked.setdefault(self._kind_of_call(device), is_right)
         return prediction if is_right else None
 
     def _run_here(self) -> object:
@@ -280,7 +286,7 @@ class _Operation:
         values = map_leaves(self._values, argument)
         found = invoke(self._info.op, values)
         for held, target in targets.items():
-            if held.site.link is not None:
+            if held.device.link is not None:
                 held.replace(target)
         for each in written:
             if plain[id(each)].shape != each.shape:  # an `out` argument was resized
@@ -304,7 +310,7 @@ class _Operation:
     @staticmethod
     def _writable(held: RemoteStorage) -> Tensor:
         if held.location().link is not None:
-            return held.values().to(held.fleet.home.device, copy=True)
+            return held.values().to(held.cluster.script_device.torch_device, copy=True)
         held.before_write()
         return held.values()
 
@@ -352,7 +358,7 @@ class _Operation:
         ):
             return source.create(source.held.clone(), View.of(source))
         result: Tensor = invoke(self._info.op, [source.current(), *self._values[1:]])
-        held = RemoteStorage(self._fleet, source.held.site, size_of(result))
+        held = RemoteStorage(self._cluster, source.held.device, size_of(result))
         held.copy = held.example = mapped.in_file(bytes_of(result), may_share=True)
         held.follow(source.held)
         return source.create(held, View.of(result))
@@ -386,7 +392,7 @@ def adopt_values(handle: Handle, values: Tensor) -> None:
         held = values.held
     else:
         values = ordinary(values).to(handle.device)
-        held = RemoteStorage(old.fleet, old.fleet.home, values.untyped_storage().nbytes())
+        held = RemoteStorage(old.cluster, old.cluster.script_device, values.untyped_storage().nbytes())
         held.copy = bytes_of(values)
     with torch.inference_mode(handle.is_inference()):
         _torch.set_data(handle, handle.create(held, View.of(values)))

@@ -21,7 +21,7 @@ from .._convert.module.state import patched
 from .._errors import warn
 from .._tensors.mapped import in_files
 from .._wording import byte_count
-from .fleet import Fleet
+from .cluster import Cluster
 from .fused_adam import fusing_adam
 from .handle import Handle
 from .moves import move_beside, move_to_devices
@@ -115,15 +115,15 @@ def _settle(optimizer: Optimizer, has_gpus: bool, is_loaded: bool) -> None:
         # A step count belongs on the CPU, except that of a fused optimizer on a GPU.
         if each is not None and (each is weight.grad or each.dim() or not each.is_cpu)
     ]
-    by_fleet = defaultdict(list)
-    for each, weight in pairs:  # the weight decides, because state may be from an earlier fleet
+    by_cluster = defaultdict(list)
+    for each, weight in pairs:  # the weight decides, because state may be from an earlier cluster
         if isinstance(owner := weight if isinstance(weight, Handle) else each, Handle):
-            by_fleet[owner.held.fleet].append((each, weight))
-    for fleet, own in by_fleet.items():
-        with fleet.lock:
-            move_beside(fleet, own)
+            by_cluster[owner.held.cluster].append((each, weight))
+    for cluster, own in by_cluster.items():
+        with cluster.lock:
+            move_beside(cluster, own)
             if is_loaded and optimizer.state:
-                _send_now(fleet, own)
+                _send_now(cluster, own)
     if has_gpus:  # Lightning puts all state on the first GPU
         on_gpus = ((each, leader.device) for each, leader in pairs if not (each.is_cpu or leader.is_cpu))
         move_to_devices([(each, device) for each, device in on_gpus if each.device != device])
@@ -142,26 +142,26 @@ def _has_handles(optimizer: Optimizer) -> bool:
 def _is_settled(optimizer: Optimizer) -> bool:
     """Whether all gradients and state are at their weights' workers, or are ordinary beside ordinary ones."""
     for weight in _weights(optimizer):
-        site = weight.held.site if isinstance(weight, Handle) else None
-        if site is not None and (site.link is None or site.link.is_lost):
+        device = weight.held.device if isinstance(weight, Handle) else None
+        if device is not None and (device.link is None or device.link.is_lost):
             return False
         gradient = weight.grad
         for each in (gradient, *_state_of(optimizer, weight)):
             if isinstance(each, Handle):
-                if each.held.site is not site:
+                if each.held.device is not device:
                     return False
-            elif site is not None and each is not None and (each is gradient or each.dim()):
+            elif device is not None and each is not None and (each is gradient or each.dim()):
                 return False
     return True
 
 
-def _send_now(fleet: Fleet, pairs: list[tuple[Tensor, Tensor]]) -> None:
+def _send_now(cluster: Cluster, pairs: list[tuple[Tensor, Tensor]]) -> None:
     """Sends the state of the weights that are on workers. A link keeps its messages until a reply."""
     handles = (each for each, weight in pairs if isinstance(weight, Handle) and weight.held.number)
     storages = [each.held for each in handles if isinstance(each, Handle)]
     upload(storages)
-    for link in {each.site.link for each in storages if each.site.link}:
-        fleet.ask(link)
+    for link in {each.device.link for each in storages if each.device.link}:
+        cluster.ask(link)
 
 
 def _copy_mapped_state(optimizer: Optimizer) -> None:
@@ -184,4 +184,4 @@ def _state_of(optimizer: Optimizer, weight: Tensor) -> list[Tensor]:
 
 def _weights_on_workers(optimizer: Optimizer) -> set[RemoteStorage]:
     handles = (each for each in _weights(optimizer) if isinstance(each, Handle))
-    return {each.held for each in handles if each.held.site.link and each.requires_grad}
+    return {each.held for each in handles if each.held.device.link and each.requires_grad}

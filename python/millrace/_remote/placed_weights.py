@@ -1,4 +1,4 @@
-"""Records the site of each weight of a model, and which of them are trained or streamed."""
+"""Records the device of each weight of a model, and which of them are trained or streamed."""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -9,33 +9,33 @@ from torch.nn import Module
 
 from .. import _torch
 from .._quantized import codes_of
-from .fleet import Fleet, Group, Site
+from .cluster import Cluster, ClusterDevice, Group
+from .device_choice import size_of
 from .moves import Move
-from .planning import SitePlan
-from .sites import size_of
+from .planning import DevicePlan
 from .slices import Slicing, slicing_of
 from .streaming import StreamedWeights
 from .structure import LayerCosts, own_weights
 
 
-def _holder_among(group: Group, owner: Site, is_trained: bool) -> Site:
+def _device_among_replicas(group: Group, owner: ClusterDevice, is_trained: bool) -> ClusterDevice:
     """Returns the replica that holds a weight. A frozen one stays an ordinary tensor if it can."""
-    own = [site for site in group if site.link is None]
+    own = [device for device in group if device.link is None]
     if owner in group and (is_trained or not own or owner in own):
         return owner
     return (own or group)[0]
 
 
 class PlacedWeights:
-    """Iterates over the weights with their sites. It moves none of them.
+    """Iterates over the weights with their devices. It moves none of them.
 
-    A weight's site holds it, and ``replicas`` has all sites that read it, if those are several.
+    A weight's device holds it, and ``replicas`` has all devices that read it, if those are several.
     ``slicings`` has the owners of those weights that have several.
-    ``layer_names`` are those of the last plan, each with its sites.
+    ``layer_names`` are those of the last plan, each with its devices.
     """
 
-    def __init__(self, fleet: Fleet) -> None:
-        self.fleet, self.streamed = fleet, StreamedWeights(fleet)
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster, self.streamed = cluster, StreamedWeights(cluster)
         self.by_id: dict[int, Move] = {}
         self.replicas: dict[int, Group] = {}
         self.slicings: dict[int, Slicing] = {}
@@ -50,32 +50,36 @@ class PlacedWeights:
     def tensors(self) -> list[Tensor]:
         return [each.tensor for each in self]
 
-    def site_of_weight(self, tensor: Tensor) -> Site | None:
-        """Returns the site of the layers that read it, or None if it is not one of the model's weights."""
+    def device_of_weight(self, tensor: Tensor) -> ClusterDevice | None:
+        """Returns the device of the layers that read it, or None if it is not one of the model's weights."""
         known = self.by_id.get(id(codes_of(tensor)))
-        return None if known is None else known.site
+        return None if known is None else known.device
 
     def group_of_weight(self, tensor: Tensor) -> Group:
-        """Returns the sites of its layers' stage. Empty if it is not one of the model's weights."""
+        """Returns the devices of its layers' stage. Empty if it is not one of the model's weights."""
         key = id(codes_of(tensor))
-        return self.replicas.get(key) or ((self.by_id[key].site,) if key in self.by_id else ())
+        return self.replicas.get(key) or ((self.by_id[key].device,) if key in self.by_id else ())
 
-    def holder_of(self, tensor: Tensor) -> Site:
-        """Returns the site whose memory one of the model's weights belongs in."""
-        site = self.by_id[id(tensor)].site
-        return self.fleet.home if site.link and self.keeps_trained and self.is_trained(tensor) else site
+    def device_holding(self, tensor: Tensor) -> ClusterDevice:
+        """Returns the device whose memory one of the model's weights belongs in."""
+        device = self.by_id[id(tensor)].device
+        return (
+            self.cluster.script_device
+            if device.link and self.keeps_trained and self.is_trained(tensor)
+            else device
+        )
 
-    def site_of_module(self, module: Module) -> Site | None:
-        return next(filter(None, map(self.site_of_weight, module.parameters())), None)
+    def device_of_module(self, module: Module) -> ClusterDevice | None:
+        return next(filter(None, map(self.device_of_weight, module.parameters())), None)
 
-    def assign(self, costs: LayerCosts, plan: SitePlan, awaits_adapters: bool = False) -> None:
-        """Records a plan's sites. A tied weight goes to its first layer, or to the script if that has one."""
+    def assign(self, costs: LayerCosts, plan: DevicePlan, awaits_adapters: bool = False) -> None:
+        """Records a plan's devices. A tied weight goes to its first layer, or to the script if it has one."""
         chosen: dict[int, Move] = {}
         for weights, group, owner in zip(costs.weights, plan.groups, plan.owners, strict=True):
             for each in weights:
-                site = _holder_among(group, owner, self.is_trained(each))
-                if id(each) not in chosen or (site is self.fleet.home and len(group) == 1):
-                    chosen[id(each)] = Move(each, site)
+                device = _device_among_replicas(group, owner, self.is_trained(each))
+                if id(each) not in chosen or (device is self.cluster.script_device and len(group) == 1):
+                    chosen[id(each)] = Move(each, device)
                     self.replicas[id(each)] = group
         self.slicings = {}
         for weights in costs.weights if plan.slice_shares else ():
@@ -85,10 +89,12 @@ class PlacedWeights:
                 and weight.is_contiguous()
                 and size_of(weight) >= plan.fields["sliced_bytes"]
             ):
-                shares = [(site, plan.slice_shares[site]) for site in self.replicas[id(weight)]]
+                shares = [(device, plan.slice_shares[device]) for device in self.replicas[id(weight)]]
                 if slicing := slicing_of(weight.numel(), shares):
                     self.slicings[id(weight)] = slicing
-                    chosen[id(weight)] = Move(weight, next(each.site for each in slicing if each.site.link))
+                    chosen[id(weight)] = Move(
+                        weight, next(each.device for each in slicing if each.device.link)
+                    )
         self.by_id |= chosen
         self.replicas = {key: group for key, group in self.replicas.items() if len(group) > 1}
         self.layer_names = list(zip(plan.groups, costs.names, strict=True))
@@ -106,11 +112,11 @@ class PlacedWeights:
 
     def follow(self, model: Module) -> None:
         """Adds the model's new weights, and forgets those that have left it."""
-        sites: dict[int, Move] = {}
+        devices: dict[int, Move] = {}
         replicas: dict[int, Group] = {}
-        self._inherit(model, (self.fleet.home, None), sites, replicas)
-        self.fleet.epoch += replicas.keys() != self.replicas.keys()  # programs know copies by these ids
-        self.by_id, self.replicas = sites, replicas
+        self._inherit(model, (self.cluster.script_device, None), devices, replicas)
+        self.cluster.epoch += replicas.keys() != self.replicas.keys()  # programs know copies by these ids
+        self.by_id, self.replicas = devices, replicas
         self.slicings = {key: each for key, each in self.slicings.items() if key in replicas}
         self.streamed.keep(self.tensors())
         self._note_training()
@@ -118,23 +124,23 @@ class PlacedWeights:
     def _inherit(
         self,
         module: Module,
-        outer: tuple[Site, Group | None],
-        sites: dict[int, Move],
+        outer: tuple[ClusterDevice, Group | None],
+        devices: dict[int, Move],
         replicas: dict[int, Group],
     ) -> None:
-        """Collects the weights' sites. A new weight, such as an adapter, joins the nearest known one."""
+        """Collects the weights' devices. A new weight, such as an adapter, joins the nearest known one."""
         own = own_weights(module)
         children = list(module.children())
         near = [*own, *(each for child in children for each in own_weights(child))] if children else own
         known = next((key for key in map(id, near) if key in self.by_id), None)
-        site, group = outer if known is None else (self.by_id[known].site, self.replicas.get(known))
+        device, group = outer if known is None else (self.by_id[known].device, self.replicas.get(known))
         for each in own:
             key = id(each)
-            sites.setdefault(key, self.by_id.get(key) or Move(each, site))
+            devices.setdefault(key, self.by_id.get(key) or Move(each, device))
             if found := self.replicas.get(key) if key in self.by_id else group:
                 replicas.setdefault(key, found)
         for child in children:
-            self._inherit(child, (site, group), sites, replicas)
+            self._inherit(child, (device, group), devices, replicas)
 
     def is_trained(self, weight: Tensor) -> bool:
         return weight.requires_grad or id(weight) in self._known_trained
@@ -171,15 +177,15 @@ class PlacedWeights:
 
     def are_few_trained(self) -> bool:
         """Whether the workers' layers have frozen weights, and no more trained ones than those."""
-        remote = [tensor for tensor, site in self if site.link or id(tensor) in self.replicas]
+        remote = [tensor for tensor, device in self if device.link or id(tensor) in self.replicas]
         trained = sum(size_of(each) for each in remote if self.is_trained(each))
         frozen = sum(map(size_of, remote)) - trained
         return frozen > 0 and trained <= frozen
 
-    def trained_bytes(self) -> Counter[Site]:
-        """Returns the bytes of the trained weights by the site that holds them."""
-        found = Counter[Site]()
-        for tensor, site in self:
+    def trained_bytes(self) -> Counter[ClusterDevice]:
+        """Returns the bytes of the trained weights by the device that holds them."""
+        found = Counter[ClusterDevice]()
+        for tensor, device in self:
             if tensor.requires_grad:
-                found[self.fleet.home if self.keeps_trained else site] += size_of(tensor)
+                found[self.cluster.script_device if self.keeps_trained else device] += size_of(tensor)
         return found

@@ -1,9 +1,9 @@
-"""Decides when a model's weights get new sites.
+"""Decides when a model's weights get new devices.
 
 The first placement comes from the model's structure, so that a copy or a cast of the model never fills the
 script's memory. The first training call replaces it from a profile, usually before anything has been sent.
 With several GPUs in the script's process it does so only if memory is short, because the script may have made
-tensors beside the weights. Frozen weights that their site has no room for are streamed.
+tensors beside the weights. Frozen weights that their device has no room for are streamed.
 """
 
 from collections import Counter, deque
@@ -20,37 +20,37 @@ from .._quantized import codes_of
 from .._system.cache_folder import check_room_to_save
 from . import hooks, moves
 from .assignment import Assignment, ProfiledPlan
-from .fitting import ChooseSites, plan_by_profile, plan_by_structure
-from .fleet import Fleet
+from .cluster import Cluster
+from .device_choice import size_of
+from .fitting import ChooseDevices, plan_by_profile, plan_by_structure
 from .handle import Handle
 from .host_changes import HostChanges
-from .planning import SitePlan, SitePlanner, names_layout, without_layout
-from .sites import size_of
+from .planning import DevicePlan, DevicePlanner, names_layout, without_layout
 from .structure import LayerCosts, estimated_costs, registered_tensors
 
 _STEPS_WITH_JOINS = 4  # in a row; a moving average takes three to reach the workers
 
 
 class Placement:
-    """``overrule`` gets the first plan's layers and their sites, and returns their final sites."""
+    """``overrule`` gets the first plan's layers and their devices, and returns their final devices."""
 
     def __init__(
         self,
         model: Module,
-        fleet: Fleet,
-        planner: SitePlanner,
-        overrule: ChooseSites | None = None,
+        cluster: Cluster,
+        planner: DevicePlanner,
+        overrule: ChooseDevices | None = None,
     ) -> None:
-        self.fleet, self.planner, self._overrule = fleet, planner, overrule
-        self.assignment, self.hosts = Assignment(model, fleet, planner), HostChanges(fleet)
+        self.cluster, self.planner, self._overrule = cluster, planner, overrule
+        self.assignment, self.hosts = Assignment(model, cluster, planner), HostChanges(cluster)
         self.weights, self.budget = self.assignment.weights, self.assignment.budget
         self.copies = self.assignment.copies
         self._has_layout = self._has_checked_room = False
         self._settled: object = None  # the model's state when its weights were last placed
-        self._joins = deque[int](maxlen=_STEPS_WITH_JOINS + 1)  # the fleet's count after each step
+        self._joins = deque[int](maxlen=_STEPS_WITH_JOINS + 1)  # the cluster's count after each step
         self._can_train = False  # whether training was then found to fit
-        self._guessed_speeds = self._relative_speeds() if fleet.guesses_speeds else None
-        hooks.install_for(fleet)
+        self._guessed_speeds = self._relative_speeds() if cluster.guesses_speeds else None
+        hooks.install_for(cluster)
         self._place_by_structure(model)
         self.assignment.open()
 
@@ -59,12 +59,15 @@ class Placement:
         return self.assignment.profiled
 
     def _relative_speeds(self) -> list[float]:
-        return [site.flops_per_s / self.fleet.home.flops_per_s for site in self.fleet.live_sites]
+        return [
+            device.flops_per_s / self.cluster.script_device.flops_per_s
+            for device in self.cluster.live_devices
+        ]
 
     def follow_speeds(self) -> None:
         """Places the weights again if the hosts' speeds were guessed wrongly. Call it before sending them."""
         if self._guessed_speeds is not None and (model := self.assignment.model()) is not None:
-            self.fleet.settle_speeds()
+            self.cluster.settle_speeds()
             guessed, self._guessed_speeds = self._guessed_speeds, None
             if guessed != self._relative_speeds():
                 self._place_by_structure(model)
@@ -79,15 +82,17 @@ class Placement:
         Only the first call that reads most of the weights does so. The first training call plans again.
         """
         named = {key: keys[key] for key in ("plan", "workers", "stages", "replicas") if key in keys}
-        model, sites = self.assignment.model(), len(self.fleet.live_sites)
+        model, devices = self.assignment.model(), len(self.cluster.live_devices)
         is_due = names_layout(named) and not (self.assignment.is_profiled or self._has_layout)
         if model is None or not is_due or not self.may_replan(weights):
             return
         self._has_layout = True
-        if (costs := estimated_costs(model, sites, self.fleet.home.flops_per_s, trains=False)) is not None:
+        if (
+            costs := estimated_costs(model, devices, self.cluster.script_device.flops_per_s, trains=False)
+        ) is not None:
             named |= {"recompute": "none"}
             plan = self.planner.plan(
-                replace(costs, most_replicas=sites), self.budget.taken_by_others(), named
+                replace(costs, most_replicas=devices), self.budget.taken_by_others(), named
             )
             if error := self.planner.shortage(plan, "the weights"):
                 raise error
@@ -96,16 +101,16 @@ class Placement:
     def refresh(self, trains: bool = False) -> None:
         """Places new weights, and those that the script has replaced or that a lost worker held."""
         if (model := self.assignment.model()) is not None:
-            self.fleet.notice_losses()
+            self.cluster.notice_losses()
             self._refresh(model, trains)
             while self.hosts.is_stale:  # moving the weights has shown another loss
                 self._refresh(model, trains)
 
     def _refresh(self, model: Module, trains: bool) -> None:
-        fleet, weights, regroupings = self.fleet, self.weights, self.fleet.regroupings
-        if self.hosts.sites != fleet.live_sites:
+        cluster, weights, regroupings = self.cluster, self.weights, self.cluster.regroupings
+        if self.hosts.devices != cluster.live_devices:
             self._follow_hosts(model)
-        moves.move_accumulators(fleet)
+        moves.move_accumulators(cluster)
         if (
             self._state_of(model) != self._settled
             or weights.has_new_training()
@@ -120,12 +125,12 @@ class Placement:
         """Returns a value that stays equal while no weight needs another place."""
         tensors = list(map(codes_of, registered_tensors(model)))
         memory = [
-            (each.held.serial, each.held.site)
+            (each.held.serial, each.held.device)
             if isinstance(each, Handle)
             else _torch.has_storage(each) and _torch.storage_id(each)
             for each in tensors
         ]
-        counts = self.fleet.epoch, self.assignment.moves
+        counts = self.cluster.epoch, self.assignment.moves
         return counts, list(map(id, tensors)), [each.requires_grad for each in tensors], memory
 
     def _follow(self, model: Module, trains: bool) -> None:
@@ -136,27 +141,27 @@ class Placement:
             self._check_room_to_save()
 
     def _check_room_to_save(self) -> None:
-        if trained := sum(size for site, size in self.weights.trained_bytes().items() if site.link):
+        if trained := sum(size for device, size in self.weights.trained_bytes().items() if device.link):
             self._has_checked_room = True
             check_room_to_save((1 + self.planner.optimizer.buffers) * trained)
 
     def _cannot_train(self) -> bool:
-        """Whether a streamed weight is trained, or the sites lack even the room for the gradients."""
+        """Whether a streamed weight is trained, or the devices lack even the room for the gradients."""
         trained = [tensor for tensor, _ in self.weights if tensor.requires_grad]
-        memory = sum(map(self.planner.cluster.memory_bytes, self.fleet.live_sites))
+        memory = sum(map(self.planner.cluster_model.memory_bytes, self.cluster.live_devices))
         return 2 * sum(map(size_of, trained)) > memory or any(
             each in self.weights.streamed for each in trained
         )
 
     def _follow_hosts(self, model: Module) -> None:
         """Places the weights again after a loss. For a new host, the next training call decides."""
-        self.planner.cluster.add_new_sites()
-        live = self.fleet.live_sites
-        if self.profiled is None or any(site.is_lost for site in self.hosts.sites):
+        self.planner.cluster_model.add_new_devices()
+        live = self.cluster.live_devices
+        if self.profiled is None or any(device.is_lost for device in self.hosts.devices):
             self._place_again(model)
-        if not set(self.hosts.sites) >= set(live):
+        if not set(self.hosts.devices) >= set(live):
             self.assignment.request_replan()
-        self.hosts.sites = live
+        self.hosts.devices = live
 
     def _place_again(self, model: Module) -> None:
         for tensor, _ in self.weights:
@@ -167,23 +172,23 @@ class Placement:
         if profiled is None or not before.keys() >= set(map(id, profiled.costs.all_weights())):
             self._place_by_structure(model)
         else:
-            self.weights.by_id = {key: each for key, each in before.items() if not each.site.is_lost}
+            self.weights.by_id = {key: each for key, each in before.items() if not each.device.is_lost}
             self.weights.replicas = {}
-            # The user's layout may need more sites than are left.
+            # The user's layout may need more devices than are left.
             keys = without_layout(profiled.keys)
             plan = plan_by_profile(self.assignment, profiled.costs, keys)
             self.assignment.adopt(profiled.costs, keys, plan, has_new_hosts=True)
 
     def end_step(self) -> None:
         """Gives each weight one owner again if the script's steps keep needing whole tensors."""
-        self._joins.append(self.fleet.joins_of_slices)
+        self._joins.append(self.cluster.joins_of_slices)
         if self.weights.slicings and len(set(self._joins)) == self._joins.maxlen:
             self.planner.may_slice = False
             self.assignment.request_replan()
 
     @property
     def may_move_for_speed(self) -> bool:
-        return len(self.fleet.gpus) <= 1
+        return len(self.cluster.gpus) <= 1
 
     def may_replan(self, weights: Iterable[Tensor]) -> bool:
         """Whether a training call that reads these weights may decide the placement: they are most."""
@@ -224,7 +229,9 @@ class Placement:
             )
         self.move_to(costs, keys, plan)
 
-    def move_to(self, costs: LayerCosts, keys: Mapping[str, object], plan: SitePlan) -> None:
+    def move_to(self, costs: LayerCosts, keys: Mapping[str, object], plan: DevicePlan) -> None:
         """Moves the weights to where a plan of a profiled call says."""
-        self.assignment.adopt(costs, keys, plan, has_new_hosts=self.hosts.sites != self.fleet.live_sites)
+        self.assignment.adopt(
+            costs, keys, plan, has_new_hosts=self.hosts.devices != self.cluster.live_devices
+        )
         self.assignment.apply()

@@ -1,4 +1,4 @@
-"""Asks the native planner how to divide layers among sites, and reads its answer."""
+"""Asks the native planner how to divide layers among devices, and reads its answer."""
 
 import json
 import statistics
@@ -12,12 +12,12 @@ from .._formats.documents import PlanFile
 from .._native import StageChanges
 from .._script.memory import OptimizerNeeds
 from .._wording import byte_count
-from .cluster import FleetCluster
-from .fleet import Fleet, Group, Site
+from .cluster import Cluster, ClusterDevice, Group
+from .cluster_model import ClusterModel
 from .structure import LayerCosts
 
 _UNCOUNTED = ("temporary_bytes", "process_bytes")  # a plan makes room for them, but they cause no error
-# What the script's Python takes on the reference core (see ``cluster``), until steps have been measured.
+# What the script's Python takes on the reference core (see ``cluster_model``), until steps are measured.
 _CALL_S, _CALL_S_PER_TENSOR, _CALL_S_PER_WORKER = 1e-3, 2e-5, 5e-4
 _STEP_S_PER_HANDLE, _FUSED_STEP_S_PER_HANDLE = 8e-4, 2e-4
 
@@ -38,40 +38,40 @@ def without_layout(keys: Mapping[str, object]) -> dict[str, object]:
 
 
 @dataclass
-class SitePlan:
-    """``groups``, ``owners`` and ``streamed`` are by layer. The dicts have each site that is not lost.
+class DevicePlan:
+    """``groups``, ``owners`` and ``streamed`` are by layer. The dicts have each device that is not lost.
 
-    ``script_s`` is the script's own part of ``step_s``, and ``busy_s`` a site's computing in one call.
-    ``needed_bytes`` are those of all tensors at a site, without the optimizer's temporaries. Under an
+    ``script_s`` is the script's own part of ``step_s``, and ``busy_s`` a device's computing in one call.
+    ``needed_bytes`` are those of all tensors at a device, without the optimizer's temporaries. Under an
     adaptive codec, ``link_ratios`` has the compression of the link that leads to each layer. ``move_s`` is
-    the time of bringing the weights there from a present plan, and ``alone_s`` the step of the fastest site
+    the time of bringing the weights there from a present plan, and ``alone_s`` the step of the fastest device
     alone, once a summary has needed it.
     """
 
     fields: PlanFile
     groups: list[Group]
-    owners: list[Site]  # of the trained weights
+    owners: list[ClusterDevice]  # of the trained weights
     streamed: list[bool]
     step_s: float
     script_s: float
-    busy_s: dict[Site, float]
-    needed_bytes: dict[Site, float]
-    temporary_bytes: dict[Site, int]
-    sent_bytes: dict[Site, float]
+    busy_s: dict[ClusterDevice, float]
+    needed_bytes: dict[ClusterDevice, float]
+    temporary_bytes: dict[ClusterDevice, int]
+    sent_bytes: dict[ClusterDevice, float]
     link_ratios: list[int]
-    slice_shares: dict[Site, int]
+    slice_shares: dict[ClusterDevice, int]
     move_s: float = 0
     alone_s: float | None = None
 
     @property
-    def used_sites(self) -> set[Site]:
-        return {site for group in self.groups for site in group}
+    def used_devices(self) -> set[ClusterDevice]:
+        return {device for group in self.groups for device in group}
 
     @property
     def keeps_trained(self) -> bool:
         """Whether the script's process owns the trained weights, although workers run layers."""
-        has_all = not self.slice_shares and not any(site.link for site in self.owners)
-        return has_all and any(site.link for site in self.used_sites)
+        has_all = not self.slice_shares and not any(device.link for device in self.owners)
+        return has_all and any(device.link for device in self.used_devices)
 
 
 def stages_of(plan: PlanFile) -> PlanFile:
@@ -82,7 +82,7 @@ def stages_of(plan: PlanFile) -> PlanFile:
     return fields
 
 
-class SitePlanner:
+class DevicePlanner:
     """``config`` has the runners' tables, and ``codec`` is the user's ``boundary_codec``.
 
     ``trained_weights`` is the user's key. With ``delays``, gradients are applied one step late. Measured
@@ -93,31 +93,31 @@ class SitePlanner:
 
     def __init__(
         self,
-        fleet: Fleet,
-        cluster: FleetCluster,
+        cluster: Cluster,
+        cluster_model: ClusterModel,
         config: str,
         codec: str,
         trained_weights: str = "auto",
         delays: bool = False,
     ) -> None:
-        self.cluster, self.optimizer, self.extra_call_s = cluster, OptimizerNeeds(), 0.0
+        self.cluster_model, self.optimizer, self.extra_call_s = cluster_model, OptimizerNeeds(), 0.0
         self.trained_weights, self.delays = trained_weights, delays
-        self._fleet, self._config, self._codec = fleet, config, codec
+        self._cluster, self._config, self._codec = cluster, config, codec
 
     def stages(
         self, names: list[str], groups: Sequence[Group], streamed: Sequence[bool] = (), schedule: str = "1f1b"
     ) -> PlanFile:
-        """Returns the plan in which the layers have these sites. Its ranks number the live sites."""
-        rank_of = {site: rank for rank, site in enumerate(self._fleet.live_sites)}
-        ranks = [[rank_of[site] for site in group] for group in groups]
+        """Returns the plan in which the layers have these devices. Its ranks number the live devices."""
+        rank_of = {device: rank for rank, device in enumerate(self._cluster.live_devices)}
+        ranks = [[rank_of[device] for device in group] for group in groups]
         plan: PlanFile = json.loads(
             _native.placed_stages(names, ranks, len(rank_of), list(streamed), schedule)
         )
         return plan
 
     def groups_of(self, stages: PlanFile) -> list[Group]:
-        """Returns each layer's sites."""
-        live = self._fleet.live_sites
+        """Returns each layer's devices."""
+        live = self._cluster.live_devices
         return [
             tuple(live[rank] for rank in stage["ranks"])
             for stage in stages["stages"]
@@ -127,18 +127,18 @@ class SitePlanner:
     def plan(
         self,
         costs: LayerCosts,
-        taken: Mapping[Site, float],
+        taken: Mapping[ClusterDevice, float],
         keys: Mapping[str, object],
         *,
         stages: PlanFile | None = None,
         changes: StageChanges = StageChanges.NEVER,
-        can_stream: Collection[Site] = (),
+        can_stream: Collection[ClusterDevice] = (),
         keeps_layers: bool = True,
-        present: tuple[SitePlan, int] | None = None,
-    ) -> SitePlan:
+        present: tuple[DevicePlan, int] | None = None,
+    ) -> DevicePlan:
         """Plans with the ``keys`` of ``parallel``, beside the memory that others have ``taken``.
 
-        The ``stages`` stay, as far as ``changes`` says. Either they name the streamed layers, or the sites
+        The ``stages`` stay, as far as ``changes`` says. Either they name the streamed layers, or the devices
         that ``can_stream`` do so if they must. Unless it ``keeps_layers``, they then stream all their layers.
         The time of moving from a ``present`` plan counts against a candidate, spread over so many steps.
         """
@@ -149,62 +149,64 @@ class SitePlanner:
             request |= {"present": stages_of(present[0].fields), "horizon_steps": present[1]}
         return self._read(_native.plan_placed_calls(json.dumps(request), costs.ties, changes), costs, taken)
 
-    def predict(self, costs: LayerCosts, taken: Mapping[Site, float], fields: PlanFile) -> SitePlan:
+    def predict(
+        self, costs: LayerCosts, taken: Mapping[ClusterDevice, float], fields: PlanFile
+    ) -> DevicePlan:
         """Returns the prediction for a whole plan."""
         request = self._request(costs, taken, {}, fields)
         return self._read(_native.predict_placed_calls(json.dumps(request), costs.ties), costs, taken)
 
-    def one_site_s(
-        self, costs: LayerCosts, taken: Mapping[Site, float], keys: Mapping[str, object]
+    def one_device_s(
+        self, costs: LayerCosts, taken: Mapping[ClusterDevice, float], keys: Mapping[str, object]
     ) -> float | None:
-        """Returns the step of the fastest site alone, or None if the model fits none."""
+        """Returns the step of the fastest device alone, or None if the model fits none."""
         return _native.predict_one_device(json.dumps(self._request(costs, taken, keys, None)), costs.ties)
 
     def sums_calls(self, costs: LayerCosts) -> bool:
         """Whether the workers sum the gradients of a step's calls."""
-        accumulates = self.optimizer.calls > 1 and bool(self._fleet.links)
+        accumulates = self.optimizer.calls > 1 and bool(self._cluster.links)
         return costs.can_sum_calls and (accumulates or self.delays)
 
     def _request(
         self,
         costs: LayerCosts,
-        taken: Mapping[Site, float],
+        taken: Mapping[ClusterDevice, float],
         keys: Mapping[str, Any],
         stages: PlanFile | None,
-        can_stream: Collection[Site] = (),
+        can_stream: Collection[ClusterDevice] = (),
     ) -> dict[str, object]:
-        live, config = self._fleet.live_sites, json.loads(self._config)
+        live, config = self._cluster.live_devices, json.loads(self._config)
         config["parallel"] |= {"plan": "placement", **keys, "workers": len(live)}
         is_searched = keys.get("plan") == "auto"
         automatic = "workers" if costs.hides_training else "faster" if is_searched else "few"
-        most_sites = min(len(live), keys.get("workers", len(live)))
+        most_devices = min(len(live), keys.get("workers", len(live)))
         request = {
             "profile": costs.profile,
             "batch": costs.batch,
-            "cluster": self.cluster.document(costs.dtype),
+            "cluster": self.cluster_model.document(costs.dtype),
             "config": json.dumps(config),
             "boundary_codec": self._codec,
             "optimizer_buffers": self.optimizer.buffers,
-            "devices": [self._device(site, taken.get(site, 0), site in can_stream) for site in live],
+            "devices": [self._device(device, taken.get(device, 0), device in can_stream) for device in live],
             "script": self._script_costs(costs),
             "placement": {
                 "first_layers": costs.first_layers,
                 "last_layers": costs.last_layers,
-                "orders_by_links": self.cluster.has_all_links,
+                "orders_by_links": self.cluster_model.has_all_links,
                 "trained_weights": automatic if self.trained_weights == "auto" else self.trained_weights,
                 "may_split_backward": is_searched,
-                "least_devices": most_sites if "workers" in keys else 1,
-                "most_devices": most_sites,
+                "least_devices": most_devices if "workers" in keys else 1,
+                "most_devices": most_devices,
                 "most_replicas": costs.most_replicas,
                 "needs_equal_replicas": costs.mixes_samples,
             },
-            "is_memory_measured": self.cluster.is_memory_measured,
+            "is_memory_measured": self.cluster_model.is_memory_measured,
             "keeps_layers_resident": True,
         }
         return request if stages is None else request | {"stages": stages}
 
     def _script_costs(self, costs: LayerCosts) -> dict[str, object]:
-        slowness, optimizer = self.cluster.slowness(self._fleet.home), self.optimizer
+        slowness, optimizer = self.cluster_model.slowness(self._cluster.script_device), self.optimizer
         trained = [count for layer in costs.weights if (count := sum(each.requires_grad for each in layer))]
         per_handle = (
             _FUSED_STEP_S_PER_HANDLE
@@ -212,9 +214,11 @@ class SitePlanner:
             else _STEP_S_PER_HANDLE
         )
         call_s = slowness * (_CALL_S + _CALL_S_PER_TENSOR * sum(map(len, costs.weights)))
-        is_on_cpus = all(site.device.type == "cpu" for site in self._fleet.sites)
+        is_on_cpus = all(device.torch_device.type == "cpu" for device in self._cluster.devices)
         # See millrace/runtime/call/accumulator.h.
-        can_overlap = bool(self._fleet.links) and all(site.index == 0 for site in self._fleet.live_sites)
+        can_overlap = bool(self._cluster.links) and all(
+            device.index == 0 for device in self._cluster.live_devices
+        )
         return {
             "call_s": max(0.0, call_s + self.extra_call_s),
             "call_s_per_worker": slowness * _CALL_S_PER_WORKER,
@@ -234,16 +238,16 @@ class SitePlanner:
             "inputs": costs.inputs,
             "output_bytes": costs.output_bytes,
             "machines": [
-                {"ranks": list(map(self._fleet.live_sites.index, sites)), "share": share}
-                for sites, share in self._fleet.shared_machines()
+                {"ranks": list(map(self._cluster.live_devices.index, devices)), "share": share}
+                for devices, share in self._cluster.shared_machines()
             ],
         }
 
-    def _read(self, answer: str, costs: LayerCosts, taken: Mapping[Site, float]) -> SitePlan:
-        found, live = json.loads(answer), self._fleet.live_sites
+    def _read(self, answer: str, costs: LayerCosts, taken: Mapping[ClusterDevice, float]) -> DevicePlan:
+        found, live = json.loads(answer), self._cluster.live_devices
         fields: PlanFile = found["plan"]
         memory = dict(zip(live, fields["memory"], strict=True))
-        return SitePlan(
+        return DevicePlan(
             fields,
             groups=self.groups_of(fields),
             owners=[live[rank] for rank in fields["weight_owners"]],
@@ -252,47 +256,50 @@ class SitePlanner:
             script_s=found["script_s"],
             busy_s=dict(zip(live, found["busy_s"], strict=True)),
             needed_bytes={
-                site: taken.get(site, 0) + sum(size for part, size in parts.items() if part not in _UNCOUNTED)
-                for site, parts in memory.items()
+                device: taken.get(device, 0)
+                + sum(size for part, size in parts.items() if part not in _UNCOUNTED)
+                for device, parts in memory.items()
             },
-            temporary_bytes={site: parts.get("temporary_bytes", 0) for site, parts in memory.items()},
+            temporary_bytes={device: parts.get("temporary_bytes", 0) for device, parts in memory.items()},
             sent_bytes=dict(zip(live, found["sent_bytes"], strict=True)),
             link_ratios=found["link_ratios"],
             slice_shares=dict(zip(live, fields.get("slice_shares", ()), strict=False)),
             move_s=found["move_s"],
         )
 
-    def _device(self, site: Site, taken: float, can_stream: bool) -> dict[str, object]:
-        is_gpu = site.device.type != "cpu"
-        of_largest, of_all = self.optimizer.temporaries(on_gpu=is_gpu and site.link is None)
-        return self.cluster.message_costs(site) | {
-            "process": site.link.member if site.link else 0,
+    def _device(self, device: ClusterDevice, taken: float, can_stream: bool) -> dict[str, object]:
+        is_gpu = device.torch_device.type != "cpu"
+        of_largest, of_all = self.optimizer.temporaries(on_gpu=is_gpu and device.link is None)
+        return self.cluster_model.message_costs(device) | {
+            "process": device.link.member if device.link else 0,
             "taken_bytes": taken,
             "is_gpu": is_gpu,
             "can_stream": can_stream,
-            "anonymous_bytes": site.process.anonymous_bytes,
-            "library_bytes": site.process.library_bytes,
+            "anonymous_bytes": device.process.anonymous_bytes,
+            "library_bytes": device.process.library_bytes,
             "largest_weight_copies": of_largest,
             "weight_copies": of_all,
         }
 
-    def largest_share(self, plan: SitePlan) -> float:
-        """Returns how full the fullest site is."""
-        return max(needed / self.cluster.memory_bytes(site) for site, needed in plan.needed_bytes.items())
+    def largest_share(self, plan: DevicePlan) -> float:
+        """Returns how full the fullest device is."""
+        return max(
+            needed / self.cluster_model.memory_bytes(device) for device, needed in plan.needed_bytes.items()
+        )
 
-    def shortage(self, plan: SitePlan, what: str = "training") -> Error | None:
-        """Returns the error that says which site lacks the most memory, if any does."""
-        needed, memory = plan.needed_bytes, self.cluster.memory_bytes
-        site = max(needed, key=lambda site: needed[site] - memory(site))
-        if needed[site] <= memory(site):
+    def shortage(self, plan: DevicePlan, what: str = "training") -> Error | None:
+        """Returns the error that says which device lacks the most memory, if any does."""
+        needed, memory = plan.needed_bytes, self.cluster_model.memory_bytes
+        device = max(needed, key=lambda device: needed[device] - memory(device))
+        if needed[device] <= memory(device):
             return None
         together = ""
         if len(needed) > 1:
             available = sum(map(memory, needed))
             together = f" (all together: {byte_count(sum(needed.values()))} of {byte_count(available)})"
         return Error(
-            f"{site.name} would need {byte_count(needed[site])} for {what}, and has "
-            f"{byte_count(memory(site))} free{together}; add a host, train fewer weights or use a smaller "
+            f"{device.name} would need {byte_count(needed[device])} for {what}, and has "
+            f"{byte_count(memory(device))} free{together}; add a host, train fewer weights or use a smaller "
             'batch, or set parallel["memory_bytes"] if there is more',
             code="out-of-memory",
         )

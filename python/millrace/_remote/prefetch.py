@@ -10,11 +10,11 @@ import torch
 from torch import Tensor
 
 from .._tensors.exports import has_own_memory
-from .fleet import Fleet, Site
+from .cluster import Cluster, ClusterDevice
+from .device_choice import size_of
 from .handle import Handle
 from .placed_weights import PlacedWeights
-from .planning import SitePlan
-from .sites import size_of
+from .planning import DevicePlan
 from .storage import LEAST_CACHED_BYTES
 from .structure import LayerCosts
 
@@ -24,21 +24,23 @@ def prefetch_likely(weights: PlacedWeights) -> None:
     frozen = [each for each in weights if not weights.is_trained(each.tensor)]
     frozen_bytes = sum(size_of(each.tensor) for each in frozen)
     wanted = {}
-    for site in (site for site in weights.fleet.live_sites if site.link):
-        wanted[site] = [each.tensor for each in frozen if each.site is site and not _is_sent(each.tensor)]
-        if weights.are_few_trained() and 2 * frozen_bytes < site.memory_bytes:
-            wanted[site] += [each.tensor for each in frozen if each.site is not site]
-    _start(weights.fleet, wanted)
+    for device in (device for device in weights.cluster.live_devices if device.link):
+        wanted[device] = [
+            each.tensor for each in frozen if each.device is device and not _is_sent(each.tensor)
+        ]
+        if weights.are_few_trained() and 2 * frozen_bytes < device.memory_bytes:
+            wanted[device] += [each.tensor for each in frozen if each.device is not device]
+    _start(weights.cluster, wanted)
 
 
-def prefetch_for(weights: PlacedWeights, costs: LayerCosts, plan: SitePlan) -> bool:
+def prefetch_for(weights: PlacedWeights, costs: LayerCosts, plan: DevicePlan) -> bool:
     """Sends the weights that a plan would bring to new workers. Returns whether there are any."""
-    wanted = defaultdict[Site, list[Tensor]](list)
+    wanted = defaultdict[ClusterDevice, list[Tensor]](list)
     for layer, group in zip(costs.weights, plan.groups, strict=True):
         for each in (each for each in layer if not weights.is_trained(each)):
-            for site in set(group).difference(weights.group_of_weight(each)):
-                wanted[site].append(each)
-    return _start(weights.fleet, wanted)
+            for device in set(group).difference(weights.group_of_weight(each)):
+                wanted[device].append(each)
+    return _start(weights.cluster, wanted)
 
 
 def _is_sent(weight: Tensor) -> bool:
@@ -52,16 +54,16 @@ def _bytes_in_script(weight: Tensor) -> Tensor | None:
     return weight.detach().reshape(-1).view(torch.uint8) if is_plain else None
 
 
-def _start(fleet: Fleet, wanted: Mapping[Site, Iterable[Tensor]]) -> bool:
+def _start(cluster: Cluster, wanted: Mapping[ClusterDevice, Iterable[Tensor]]) -> bool:
     orders: dict[int, tuple[int, float, list[Tensor]]] = {}
-    for site, tensors in wanted.items():
+    for device, tensors in wanted.items():
         found = (_bytes_in_script(each) for each in tensors if size_of(each) >= LEAST_CACHED_BYTES)
-        if site.link is not None and (own := [each for each in found if each is not None]):
-            rank, rate = site.link.rank, fleet.best_link_of(site)["bandwidth_bytes_per_s"]
+        if device.link is not None and (own := [each for each in found if each is not None]):
+            rank, rate = device.link.rank, cluster.best_link_of(device)["bandwidth_bytes_per_s"]
             orders.setdefault(rank, (rank, rate, []))[2].extend(own)
-            fleet.send(site.link, {"do": "prefetch"})
-            site.link.flush()
+            cluster.send(device.link, {"do": "prefetch"})
+            device.link.flush()
     if orders:
-        fleet.stop_prefetch()
-        fleet.job.start_prefetch(list(orders.values()))
+        cluster.stop_prefetch()
+        cluster.job.start_prefetch(list(orders.values()))
     return bool(orders)

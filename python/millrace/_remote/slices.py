@@ -1,4 +1,4 @@
-"""Divides a tensor among sites, and runs elementwise operators and norms on its slices.
+"""Divides a tensor among devices, and runs elementwise operators and norms on its slices.
 
 That lets several replicas update one large weight. Any other operator reads the joined values.
 """
@@ -12,7 +12,7 @@ from torch import Tensor
 
 from .. import _torch
 from .._convert.ir.graph import aten, invoke, map_leaves
-from .fleet import Fleet, Site
+from .cluster import Cluster, ClusterDevice
 from .handle import Handle, View
 from .results import OperatorInfo, predict, tensors_in
 from .storage import RemoteStorage
@@ -24,27 +24,27 @@ _KEPT_FORMATS = (None, torch.preserve_format, torch.contiguous_format)
 
 
 class Slice(NamedTuple):
-    site: Site
+    device: ClusterDevice
     elements: range
 
 
 Slicing = tuple[Slice, ...]
 
 
-def slicing_of(elements: int, shares: Sequence[tuple[Site, int]]) -> Slicing:
+def slicing_of(elements: int, shares: Sequence[tuple[ClusterDevice, int]]) -> Slicing:
     """Returns slices in proportion to the shares, or none if there would not be two."""
     slices, total, before, begin = [], sum(share for _, share in shares), 0, 0
-    for site, share in shares:
+    for device, share in shares:
         before += share
         end = elements if before == total else elements * before // total // _ALIGNMENT * _ALIGNMENT
-        slices += [Slice(site, range(begin, end))] if end > begin else []
+        slices += [Slice(device, range(begin, end))] if end > begin else []
         begin = end
     return tuple(slices) if len(slices) > 1 else ()
 
 
 def can_slice(tensor: Tensor) -> bool:
     """Whether it is a worker's tensor whose elements are its storage, in order."""
-    if not isinstance(tensor, Handle) or tensor.held.site.link is None or not tensor.dim():
+    if not isinstance(tensor, Handle) or tensor.held.device.link is None or not tensor.dim():
         return False
     return tensor.is_contiguous() and tensor.nbytes == tensor.held.size > 0
 
@@ -56,23 +56,23 @@ def slices_of(tensor: Tensor, slicing: Slicing) -> list[Tensor]:
     held, width = tensor.held, tensor.element_size()
     held.take_back()
     if [each.size for each in held.slices] != [width * len(each.elements) for each in slicing]:
-        held.divide([(each.site, width * len(each.elements)) for each in slicing])
+        held.divide([(each.device, width * len(each.elements)) for each in slicing])
     with torch.inference_mode(False):
         return [
             tensor.create(each, View(tensor.dtype, (each.size // width,), (1,), 0)) for each in held.slices
         ]
 
 
-def from_slices(fleet: Fleet, site: Site, vectors: Sequence[Tensor]) -> RemoteStorage:
+def from_slices(cluster: Cluster, device: ClusterDevice, vectors: Sequence[Tensor]) -> RemoteStorage:
     """Returns a storage that takes over the memory of new vectors."""
     slices = []
     for each in vectors:
         if isinstance(each, Handle):
             slices.append(each.held)
         else:
-            slices.append(RemoteStorage(fleet, fleet.home, each.nbytes))
+            slices.append(RemoteStorage(cluster, cluster.script_device, each.nbytes))
             slices[-1].copy = each.view(torch.uint8)
-    held = RemoteStorage(fleet, site, sum(each.size for each in slices))
+    held = RemoteStorage(cluster, device, sum(each.size for each in slices))
     held.slices = slices
     return held
 
@@ -109,7 +109,7 @@ def run(info: OperatorInfo, values: list[Any]) -> Any:
     if (prediction := predict(info, values, tensors)) is not None and prediction.needs_no_values:
         return NotImplemented  # it returns its operand
     written = tensors_in([values[index] for index in info.written])
-    with first.held.fleet.lock:
+    with first.held.cluster.lock:
         for each in (each for each in tensors if isinstance(each, Handle)):
             each.held.take_back()
             if any(each is other for other in written):  # a watcher may run a call, which may move weights
@@ -117,9 +117,9 @@ def run(info: OperatorInfo, values: list[Any]) -> Any:
         large: list[Any] = [each for each in tensors if each.dim() or _first_sliced([each]) is not None]
         if (first := _first_sliced(large)) is None or not all(each.dim() for each in written):
             return NotImplemented
-        fleet = first.held.fleet
+        cluster = first.held.cluster
         if not all(
-            can_slice(each) and each.shape == first.shape and each.held.fleet is fleet for each in large
+            can_slice(each) and each.shape == first.shape and each.held.cluster is cluster for each in large
         ):
             return NotImplemented
         found = _run_on_slices(info, values, first, large, written)
@@ -131,7 +131,7 @@ def run(info: OperatorInfo, values: list[Any]) -> Any:
     elif info.op in _NORMS:
         result = torch.linalg.vector_norm(torch.stack(results), values[1])
     else:
-        held = from_slices(fleet, first.held.site, results)
+        held = from_slices(cluster, first.held.device, results)
         result = first.create(held, View.of(first)._replace(dtype=results[0].dtype))
         if info.ignores_values or info.is_copy:
             held.follow(first.held)
@@ -143,7 +143,7 @@ def _run_on_slices(
 ) -> list[Any]:
     slicing, begin = [], 0
     for each in first.held.slices:
-        slicing.append(Slice(each.site, range(begin, begin := begin + each.size // first.element_size())))
+        slicing.append(Slice(each.device, range(begin, begin := begin + each.size // first.element_size())))
     vectors = {id(each): slices_of(each, tuple(slicing)) for each in large}
     for each in written:
         each.held.before_write_of_slices()
@@ -152,7 +152,7 @@ def _run_on_slices(
         own = map_leaves(values, lambda leaf: vectors[id(leaf)][index] if id(leaf) in vectors else leaf)
         return invoke(info.op, own)
 
-    workers_first = sorted(range(len(slicing)), key=lambda index: slicing[index].site.link is None)
+    workers_first = sorted(range(len(slicing)), key=lambda index: slicing[index].device.link is None)
     with torch.inference_mode(False), torch.no_grad():
         found = {index: run_on(index) for index in workers_first}
     return [found[index] for index in sorted(found)]

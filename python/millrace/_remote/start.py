@@ -1,4 +1,4 @@
-"""Finds the fleet for ``parallelize``'s arguments. Models with equal arguments share one."""
+"""Finds the cluster for ``parallelize``'s arguments. Models with equal arguments share one."""
 
 import functools
 import os
@@ -12,13 +12,13 @@ from .. import _native
 from .._errors import Error, invalid, warn
 from .._launch import hosts as host_launch
 from .._wording import counted
-from .fleet import Fleet
+from .cluster import Cluster
 
 Hosts = Sequence[str] | str | os.PathLike[str]
 Devices = Sequence[str | int | torch.device] | str
 
-_fleets = weakref.WeakValueDictionary[Hashable, Fleet]()
-_launched: list[Fleet] = []  # the workers of `millrace run` cannot be started again, so it is never dropped
+_clusters = weakref.WeakValueDictionary[Hashable, Cluster]()
+_launched: list[Cluster] = []  # the workers of `millrace run` cannot be started again, so it is never dropped
 
 
 def device_names(devices: Devices | None) -> list[str]:
@@ -57,7 +57,7 @@ def _usable_gpus(*names: str) -> list[str]:
     return usable
 
 
-def fleet_for(
+def cluster_for(
     hosts: Hosts | None,
     devices: list[str],
     held: list[str],
@@ -65,24 +65,24 @@ def fleet_for(
     timeout_s: float | None,
     may_stream: bool = False,
     is_verbose: bool = False,
-) -> Fleet | None:
+) -> Cluster | None:
     """Returns None if there is nothing to place. The workers of ``millrace run`` take the place of ``hosts``.
 
     The script uses ``devices``, else those of the host file, else the GPUs that have ``held`` the model so
     far. Beside workers it otherwise takes its share of its host's GPUs, as they do. If it ``may_stream``, one
-    CPU is a fleet too.
+    CPU is a cluster too.
     """
     wants_gpus = devices not in ([], ["cpu"])
 
-    def if_useful(fleet: Fleet) -> Fleet | None:
-        may_grow = fleet.hosts is not None and fleet.hosts.expects_more
-        return fleet if len(fleet.sites) > 1 or may_grow or wants_gpus or may_stream else None
+    def if_useful(cluster: Cluster) -> Cluster | None:
+        may_grow = cluster.hosts is not None and cluster.hosts.expects_more
+        return cluster if len(cluster.devices) > 1 or may_grow or wants_gpus or may_stream else None
 
     if (launched := host_launch.launched(timeout_s)) is not None:
         launched.is_verbose |= is_verbose
         if not _launched:
-            _launched.append(Fleet(launched, devices or launched.devices or held, config, timeout_s))
-        own = [str(site.device) for site in _launched[0].sites if not site.link]
+            _launched.append(Cluster(launched, devices or launched.devices or held, config, timeout_s))
+        own = [str(device.torch_device) for device in _launched[0].devices if not device.link]
         if devices not in ([], own):
             raise invalid(f"under `millrace run` all models share the devices of the first, which are {own}")
         return if_useful(_launched[0])
@@ -91,20 +91,20 @@ def fleet_for(
             return None
         devices = ["cpu"] if may_stream else devices
         key: Hashable = tuple(devices or held)
-        if (fleet := _fleets.get(key)) is None or not fleet.close.alive:
-            fleet = _fleets[key] = Fleet(None, devices or held, config, timeout_s)
-        return fleet
+        if (cluster := _clusters.get(key)) is None or not cluster.close.alive:
+            cluster = _clusters[key] = Cluster(None, devices or held, config, timeout_s)
+        return cluster
     if not isinstance(hosts, str | os.PathLike | Sequence):
         raise invalid(f"hosts must be a list of names or a host file, not {hosts!r}")
     names = Path(hosts).resolve() if isinstance(hosts, str | os.PathLike) else tuple(map(str, hosts))
     key = (names, *devices)
-    fleet = _fleets.get(key)
-    if fleet is None or not fleet.close.alive or len(fleet.live_sites) < len(fleet.sites):
+    cluster = _clusters.get(key)
+    if cluster is None or not cluster.close.alive or len(cluster.live_devices) < len(cluster.devices):
         started = host_launch.start(hosts, timeout_s)
         started.is_verbose = is_verbose
-        fleet = _fleets[key] = Fleet(started, devices or started.devices or held, config, timeout_s)
-    return if_useful(fleet)
+        cluster = _clusters[key] = Cluster(started, devices or started.devices or held, config, timeout_s)
+    return if_useful(cluster)
 
 
-def is_permanent(fleet: Fleet) -> bool:
-    return fleet in _launched
+def is_permanent(cluster: Cluster) -> bool:
+    return cluster in _launched

@@ -15,7 +15,7 @@ from .. import _native
 from .._errors import is_process_loss
 from .._launch.hosts import in_phase
 from .._tensors import mapped
-from .fleet import Fleet, Regrouped, Site
+from .cluster import Cluster, ClusterDevice, Regrouped
 from .history import Contents, restore
 from .interrupted_save import set_aside_interrupted_save
 from .link import WorkerLink
@@ -24,7 +24,7 @@ _CHUNK_BYTES = 4 << 20
 _FETCHED_BYTES = 16 << 20  # in one reply
 LEAST_CACHED_BYTES = 16 << 10
 
-Progress = Callable[[Site, int, int, int], None]  # the bytes sent, those that were cached, and all
+Progress = Callable[[ClusterDevice, int, int, int], None]  # the bytes sent, those that were cached, and all
 
 
 class WriteWatcher(Protocol):
@@ -32,14 +32,14 @@ class WriteWatcher(Protocol):
 
 
 class RemoteStorage:
-    """Bytes at a site. They are valid on its worker if ``number`` is not 0, and in ``copy`` if that is set.
+    """Bytes at a device. They are valid on its worker if ``number`` is not 0, and in ``copy`` if that is set.
 
-    They are sent only when the worker first needs them. At the script's own site, ``copy`` is the memory
+    They are sent only when the worker first needs them. At the script's own device, ``copy`` is the memory
     itself. ``example`` has the values of some earlier time, on which conversions are checked. A storage that
     was made like a weight, as an optimizer's state is, has that weight as its ``leader`` and moves with it.
     Without a copy, its ``origin`` tells how to restore it if its worker is lost.
 
-    It is valid in its ``slices`` too, if it has any: consecutive parts at several sites.
+    It is valid in its ``slices`` too, if it has any: consecutive parts at several devices.
     """
 
     copy: Tensor | None = None
@@ -52,15 +52,15 @@ class RemoteStorage:
     is_copy_shared = False  # with a clone
     is_mirror = False  # of memory that the script has elsewhere
     was_cloned = is_read_only = False
-    is_in_host_memory = False  # of its worker, although its site is a GPU
+    is_in_host_memory = False  # of its worker, although its device is a GPU
     known_checksum = ""  # of a copy that is never written
     lent_checksum = ""  # of the copy when the script got its address
     _followers: "weakref.WeakSet[RemoteStorage] | None" = None
     _of_copy: "weakref.ref[Contents] | None" = None
     _watchers: "tuple[weakref.ref[WriteWatcher], ...]" = ()
 
-    def __init__(self, fleet: Fleet, site: Site, size: int) -> None:
-        self.fleet, self.site, self.size = fleet, site, size
+    def __init__(self, cluster: Cluster, device: ClusterDevice, size: int) -> None:
+        self.cluster, self.device, self.size = cluster, device, size
         self.serial = next(_serials)  # never used again, unlike its id
         _storages.add(self)
 
@@ -68,21 +68,21 @@ class RemoteStorage:
         self._free()
 
     def _free(self) -> None:
-        if self.number and self.site.link is not None:
-            self.site.link.forgotten.append(self.number)
+        if self.number and self.device.link is not None:
+            self.device.link.forgotten.append(self.number)
         self.number = 0
 
     @property
     def is_lost(self) -> bool:
         if self.slices:
             return self.copy is None and any(each.is_lost for each in self.slices)
-        return self.copy is None and self.origin is None and self.site.is_lost and self.size > 0
+        return self.copy is None and self.origin is None and self.device.is_lost and self.size > 0
 
-    def location(self) -> Site:
-        """Returns its site, which is the script's if its worker was lost and there is a copy."""
-        if self.site.is_lost:
-            self.move(self.fleet.home)
-        return self.site
+    def location(self) -> ClusterDevice:
+        """Returns its device, which is the script's if its worker was lost and there is a copy."""
+        if self.device.is_lost:
+            self.move(self.cluster.script_device)
+        return self.device
 
     @property
     def is_training_state(self) -> bool:
@@ -96,7 +96,7 @@ class RemoteStorage:
 
     def contents(self) -> Contents | None:
         """Returns its present bytes for a history. Nothing is recorded for a worker whose loss is fatal."""
-        if self.site.link is not None and self.site.link.has_only_copies:
+        if self.device.link is not None and self.device.link.has_only_copies:
             return None
         if self.copy is None:
             return self.origin
@@ -118,7 +118,7 @@ class RemoteStorage:
             each.check()
         if self.is_lost:
             raise Regrouped(
-                f"the only copy of a tensor was on {self.site.name}, which was lost; "
+                f"the only copy of a tensor was on {self.device.name}, which was lost; "
                 f"{set_aside_interrupted_save() if self.is_training_state else ''}start again from a "
                 "checkpoint, as `millrace run --max-restarts` does. Training continues after such a loss if "
                 'the trained weights stay with the script, as with train={"trained_weights": "script"}',
@@ -126,8 +126,8 @@ class RemoteStorage:
             )
 
     def _note_only_copy(self) -> None:
-        if (link := self.site.link) is not None and not link.has_only_copies and self.is_training_state:
-            self.fleet.note_only_copies(link, True)
+        if (link := self.device.link) is not None and not link.has_only_copies and self.is_training_state:
+            self.cluster.note_only_copies(link, True)
 
     def follow(self, other: "RemoteStorage") -> None:
         leader = other if other.is_weight else other.leader
@@ -160,13 +160,13 @@ class RemoteStorage:
             self.tell_watchers()
 
     def before_write(self, is_recorded: bool = False) -> None:
-        """Call it before the memory at its site is written. A worker must have the values.
+        """Call it before the memory at its device is written. A worker must have the values.
 
         If the write ``is_recorded``, the old values remain its origin until the caller sets the new one.
         """
         self._count_write()
         self.slices = ()
-        if self.site.link is not None:
+        if self.device.link is not None:
             self.copy, self.origin = None, self.contents() if is_recorded else None
             if self.is_irreplaceable:
                 self._note_only_copy()
@@ -174,22 +174,26 @@ class RemoteStorage:
             self.copy = self.copy.clone()
         self.is_copy_shared = False
 
-    def divide(self, parts: Sequence[tuple[Site, int]]) -> None:
-        """Gives a worker's storage slices of so many bytes at these sites, through the script."""
+    def divide(self, parts: Sequence[tuple[ClusterDevice, int]]) -> None:
+        """Gives a worker's storage slices of so many bytes at these devices, through the script."""
         values, slices = self.values(), []
         if self.is_weight:
             values = self.copy = self.example = mapped.in_file(values, may_share=True)
-        for (site, size), part in zip(
+        for (device, size), part in zip(
             parts, values.split_with_sizes([size for _, size in parts]), strict=True
         ):
-            slices.append(each := RemoteStorage(self.fleet, self.fleet.home if site.is_lost else site, size))
-            each.copy = mapped.in_file(part, may_share=False) if each.site.link else part.clone()
+            slices.append(
+                each := RemoteStorage(
+                    self.cluster, self.cluster.script_device if device.is_lost else device, size
+                )
+            )
+            each.copy = mapped.in_file(part, may_share=False) if each.device.link else part.clone()
             each.is_weight = self.is_weight  # following it would be a cycle, and delay freeing both
             if self.leader is not None:
                 each.follow(self.leader)
         self._free()
         self.slices = slices
-        self.fleet.joins_of_slices += 1
+        self.cluster.joins_of_slices += 1
 
     def join(self) -> None:
         """Replaces its slices by a copy in the script."""
@@ -203,7 +207,7 @@ class RemoteStorage:
         self.copy, self.origin, self.is_copy_shared = None, None, False
 
     def replace(self, values: Tensor) -> None:
-        """Takes these bytes as its new values. Its site must be a worker's."""
+        """Takes these bytes as its new values. Its device must be a worker's."""
         self._count_write()
         self._free()
         self.copy, self.origin, self.is_copy_shared, self.slices = values, None, False, ()
@@ -232,15 +236,15 @@ class RemoteStorage:
             self.replace(self.copy)
 
     def clone(self, in_script: bool = False) -> "RemoteStorage":
-        """Returns a storage at the same site, which shares the script's copy if the worker lacks this one.
+        """Returns a storage at the same device, which shares the script's copy if the worker lacks this one.
 
         With ``in_script`` it always does, and so takes none of the worker's memory until it is used.
         """
         self.take_back()
         if in_script:
             self.values()
-        site = self.site if in_script else self.location()
-        clone, link = RemoteStorage(self.fleet, site, self.size), site.link
+        device = self.device if in_script else self.location()
+        clone, link = RemoteStorage(self.cluster, device, self.size), device.link
         clone.follow(self)
         clone.example = self.example
         if link is None and self.copy is not None:
@@ -250,10 +254,10 @@ class RemoteStorage:
         elif link is None or not self.number or in_script:
             clone.copy, clone.is_copy_shared, self.is_copy_shared = self.copy, True, True
         else:
-            clone.number, clone.origin = next(self.fleet.numbers), self.contents()
+            clone.number, clone.origin = next(self.cluster.numbers), self.contents()
             source, target = ([each.number, "uint8", 0, [self.size], [1]] for each in (self, clone))
             command = {"do": "op", "op": "aten::clone", "args": [{"value": "0"}, None]}
-            self.fleet.send(link, command | {"in": [source], "out": [target], "device": self.site.index})
+            self.cluster.send(link, command | {"in": [source], "out": [target], "device": self.device.index})
         return clone
 
     def values(self) -> Tensor:
@@ -263,27 +267,27 @@ class RemoteStorage:
         assert self.copy is not None
         return self.copy
 
-    def note_handover(self, site: Site, number: int) -> None:
+    def note_handover(self, device: ClusterDevice, number: int) -> None:
         """Call it when another worker has received the bytes under this number."""
         self._free()
-        self.site, self.number = site, number
+        self.device, self.number = device, number
         if self.is_irreplaceable:
             self._note_only_copy()
 
-    def move(self, site: Site) -> None:
-        """Gives it another site, through the script."""
-        if site is self.site:
+    def move(self, device: ClusterDevice) -> None:
+        """Gives it another device, through the script."""
+        if device is self.device:
             return
         values = self.values()
-        if site.link is None:  # where an ordinary tensor may write it unnoticed
+        if device.link is None:  # where an ordinary tensor may write it unnoticed
             self.tell_watchers()
-        if site is self.site:
+        if device is self.device:
             return
         self._free()
-        self.site, self.slices = site, ()
-        if site.link is None:
-            if self.is_copy_shared or values.device != site.device:
-                self.copy = mapped.in_file(values, may_share=False).to(site.device)
+        self.device, self.slices = device, ()
+        if device.link is None:
+            if self.is_copy_shared or values.device != device.torch_device:
+                self.copy = mapped.in_file(values, may_share=False).to(device.torch_device)
             self._before_copy_is_written()
             self.example, self.is_copy_shared = None, False
 
@@ -292,29 +296,29 @@ _serials = itertools.count()
 _storages = weakref.WeakSet[RemoteStorage]()
 
 
-def storages_of(fleet: Fleet) -> list[RemoteStorage]:
-    return [each for each in _storages if each.fleet is fleet]
+def storages_of(cluster: Cluster) -> list[RemoteStorage]:
+    return [each for each in _storages if each.cluster is cluster]
 
 
-def review_only_copies(fleet: Fleet) -> None:
+def review_only_copies(cluster: Cluster) -> None:
     """Notes which workers no longer have the only copy of a trained tensor, as after a move."""
-    if links := [link for link in fleet.links if link.has_only_copies and not link.is_lost]:
-        holders = {each.site.link for each in storages_of(fleet) if each.is_irreplaceable}
+    if links := [link for link in cluster.links if link.has_only_copies and not link.is_lost]:
+        owners = {each.device.link for each in storages_of(cluster) if each.is_irreplaceable}
         for link in links:
-            fleet.note_only_copies(link, link in holders)
+            cluster.note_only_copies(link, link in owners)
 
 
-def shorten_histories(fleet: Fleet) -> None:
+def shorten_histories(cluster: Cluster) -> None:
     """Fetches the storages that operators have computed, unless that takes more memory than it frees.
 
     Weights are always fetched, because their copies are in files. Call it before each operator.
     """
     if not Contents.begin_review():
         return
-    computed = [each for each in storages_of(fleet) if each.origin and each.origin.step]
+    computed = [each for each in storages_of(cluster) if each.origin and each.origin.step]
     if sum(each.size for each in computed) > Contents.kept_bytes:
         computed = [each for each in computed if each.is_weight or each.leader is not None]
-    fleet.notice_losses()  # which raises the error of a queued operator
+    cluster.notice_losses()  # which raises the error of a queued operator
     for group in (computed, *([each] for each in computed)):
         try:
             fetch(group)
@@ -327,36 +331,36 @@ def _by_worker(storages: Iterable[RemoteStorage]) -> dict[WorkerLink, list[Remot
     groups = defaultdict(list)
     for storage in dict.fromkeys(storages):
         storage.check()
-        if storage.site.link is not None:
-            groups[storage.site.link].append(storage)
+        if storage.device.link is not None:
+            groups[storage.device.link].append(storage)
     return groups
 
 
 def upload(storages: Iterable[RemoteStorage], progress: Progress | None = None) -> None:
     """Sends those that are neither on their workers nor in their caches. May raise ``Regrouped``."""
     for link, group in _by_worker(each for each in storages if not each.number).items():
-        fleet, total = group[0].fleet, sum(each.size for each in group)
+        cluster, total = group[0].cluster, sum(each.size for each in group)
         frozen = (each for each in group if each.is_frozen and each.size >= LEAST_CACHED_BYTES)
         checksums = {each: _checksum(each) for each in frozen}
         _open_cached(link, checksums)
-        sent = sum(each.size for each in checksums if each.number and checksums[each] in fleet.prefetched)
+        sent = sum(each.size for each in checksums if each.number and checksums[each] in cluster.prefetched)
         cached = sum(each.size for each in group if each.number) - sent
         for storage in (each for each in group if not each.number):
-            number = next(fleet.numbers)
+            number = next(cluster.numbers)
             for count in _write(link, storage, number, range(storage.size)):
                 sent += count
                 if progress is not None and count >= LEAST_CACHED_BYTES and sent + cached < total:
-                    progress(storage.site, sent, cached, total)
+                    progress(storage.device, sent, cached, total)
             if storage in checksums:
                 command = {"do": "cache", "storage": number, "checksum": checksums[storage]}
-                fleet.send(link, command | {"required": storage.is_streamed})
+                cluster.send(link, command | {"required": storage.is_streamed})
             storage.number = number
             _release_copy(storage)
         for storage in checksums:
             _release_copy(storage)
         if progress is not None:
-            fleet.ask(link)
-            progress(group[0].site, sent, cached, total)
+            cluster.ask(link)
+            progress(group[0].device, sent, cached, total)
 
 
 def _checksum(storage: RemoteStorage) -> str:
@@ -370,37 +374,39 @@ def _checksum(storage: RemoteStorage) -> str:
 def _open_cached(link: WorkerLink, checksums: dict[RemoteStorage, str]) -> None:
     if not checksums:
         return
-    fleet = next(iter(checksums)).fleet
-    fleet.stop_prefetch()
-    numbers = {each: next(fleet.numbers) for each in checksums}
+    cluster = next(iter(checksums)).cluster
+    cluster.stop_prefetch()
+    numbers = {each: next(cluster.numbers) for each in checksums}
     commands = (
-        {"do": "open", "storage": number, "device": each.site.index, "size": each.size}
+        {"do": "open", "storage": number, "device": each.device.index, "size": each.size}
         | {"checksum": checksums[each]}
         for each, number in numbers.items()
     )
-    for (storage, number), is_cached in zip(numbers.items(), fleet.ask(link, *commands).answers, strict=True):
+    for (storage, number), is_cached in zip(
+        numbers.items(), cluster.ask(link, *commands).answers, strict=True
+    ):
         storage.number = number if is_cached else 0
 
 
 def allocate(storage: RemoteStorage) -> None:
     """Creates a storage on its worker, with undefined bytes."""
-    assert storage.site.link is not None
+    assert storage.device.link is not None
     storage.check()
-    number = next(storage.fleet.numbers)
-    deque(_write(storage.site.link, storage, number, range(0)), maxlen=0)
+    number = next(storage.cluster.numbers)
+    deque(_write(storage.device.link, storage, number, range(0)), maxlen=0)
     storage.number = number
 
 
 def _write(link: WorkerLink, storage: RemoteStorage, number: int, part: range) -> Iterator[int]:
     """Sends the bytes in chunks, and yields the size of each."""
-    command = {"do": "write", "storage": number, "device": storage.site.index, "size": storage.size}
+    command = {"do": "write", "storage": number, "device": storage.device.index, "size": storage.size}
     command |= {"host": True} if storage.is_in_host_memory else {}
     for offset in part[::_CHUNK_BYTES] or [0]:
         payload = b""
         if part:
             chunk = storage.values()[offset : min(offset + _CHUNK_BYTES, part.stop)].cpu()
             payload = ctypes.string_at(chunk.const_data_ptr(), chunk.numel())
-        storage.fleet.send(link, command | {"offset": offset}, payload)
+        storage.cluster.send(link, command | {"offset": offset}, payload)
         yield len(payload)
 
 
@@ -430,10 +436,10 @@ def fetch(storages: Iterable[RemoteStorage]) -> None:
         if sliced := next((each for each in wanted if each.slices), None):
             _join_slices(sliced)
             continue
-        if lost := next((each for each in wanted if each.origin and each.site.is_lost), None):
+        if lost := next((each for each in wanted if each.origin and each.device.is_lost), None):
             _restore_lost(lost)
             continue
-        hosts = next((each.fleet.hosts for each in wanted if each.is_training_state), None)
+        hosts = next((each.cluster.hosts for each in wanted if each.is_training_state), None)
         with contextlib.suppress(Regrouped), in_phase(hosts, "fetching weights from the workers"):
             _fetch(wanted)
 
@@ -444,13 +450,13 @@ def _join_slices(storage: RemoteStorage) -> None:
     with torch.inference_mode(False):
         torch.cat([each.values() for each in storage.slices], out=values)
     storage.copy, storage.origin = values, None
-    storage.fleet.joins_of_slices += 1
+    storage.cluster.joins_of_slices += 1
 
 
 def _restore_lost(wanted: RemoteStorage) -> None:
-    """Restores the fleet's other lost storages too, because their histories overlap."""
-    lost = {each: each.origin for each in storages_of(wanted.fleet) if each.origin and each.site.is_lost}
-    with in_phase(wanted.fleet.hosts, "computing a lost worker's tensors again"):
+    """Restores the cluster's other lost storages too, because their histories overlap."""
+    lost = {each: each.origin for each in storages_of(wanted.cluster) if each.origin and each.device.is_lost}
+    with in_phase(wanted.cluster.hosts, "computing a lost worker's tensors again"):
         with contextlib.suppress(Exception):  # the result of a failed operator concerns only its readers
             restore(lost.values())
         restore([lost[wanted]])
@@ -465,12 +471,12 @@ def _fetch(storages: list[RemoteStorage]) -> None:
     rounds = {link: _read_rounds(group) for link, group in _by_worker(s for s in storages if s.size).items()}
     targets: dict[RemoteStorage, Tensor] = {}
     while asked := {link: parts for link, each in rounds.items() if (parts := next(each, None))}:
-        fleet = storages[0].fleet
+        cluster = storages[0].cluster
         for link, parts in asked.items():
             reads = ({"do": "read", "storage": s.number, "offset": at, "count": n} for s, at, n in parts)
-            fleet.start_asking(link, *reads)
+            cluster.start_asking(link, *reads)
         for link, parts in asked.items():
-            pieces = fleet.reply(link).payload.split_with_sizes([count for *_, count in parts])
+            pieces = cluster.reply(link).payload.split_with_sizes([count for *_, count in parts])
             for (storage, offset, count), piece in zip(parts, pieces, strict=True):
                 if offset == 0:
                     targets[storage] = _empty_copy(storage)

@@ -1,4 +1,4 @@
-"""Frozen weights that exceed a site's memory, and that calls load one layer at a time.
+"""Frozen weights that exceed a device's memory, and that calls load one layer at a time.
 
 On a CPU they stay in their files, whose pages are read and dropped. For a GPU of the script's process they
 stay in host memory, and are copied. Streaming adds no executor, so one CPU gets a placement too:
@@ -22,9 +22,9 @@ from .._convert.weights.unread import UnreadTensor
 from .._errors import Error
 from .._tensors.mapped import in_files
 from .._wording import byte_count
-from .fleet import Fleet, Site
+from .cluster import Cluster, ClusterDevice
+from .device_choice import size_of
 from .handle import Handle
-from .sites import size_of
 from .structure import estimated_costs, own_weights, weights_of
 
 _BITS = {"int8": 8.5, "nf4": 4.5}
@@ -82,8 +82,8 @@ def needs_placement(
 class StreamedWeights:
     """The weights that are streamed, in all of a model's calls."""
 
-    def __init__(self, fleet: Fleet) -> None:
-        self._fleet = fleet
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
         self._weights: dict[int, Tensor] = {}
         self._last_read: list[Tensor] | None = None  # by code that runs in Python
 
@@ -101,15 +101,15 @@ class StreamedWeights:
         """Forgets all others, which have left the model."""
         self._weights = {id(each): each for each in weights if each in self}
 
-    def able_sites(self, weights: Sequence[Tensor]) -> list[Site]:
-        """Returns the sites that could stream these weights. A worker process can only for its CPU."""
+    def able_devices(self, weights: Sequence[Tensor]) -> list[ClusterDevice]:
+        """Returns the devices that could stream these weights. A worker process can only for its CPU."""
 
-        def is_able(site: Site) -> bool:
-            if site.link is not None:
-                return site.device.type == "cpu"
-            return not _has_host_memory(site.device) or _are_in_files(weights)
+        def is_able(device: ClusterDevice) -> bool:
+            if device.link is not None:
+                return device.torch_device.type == "cpu"
+            return not _has_host_memory(device.torch_device) or _are_in_files(weights)
 
-        return list(filter(is_able, self._fleet.sites))
+        return list(filter(is_able, self._cluster.devices))
 
     def choose(self, layers: Sequence[Sequence[Tensor]], streamed: Sequence[bool], frozen: set[int]) -> None:
         """Streams the ``frozen`` weights of these layers, unless a layer that is not streamed reads them."""
@@ -121,7 +121,7 @@ class StreamedWeights:
                 else:
                     self._weights.pop(id(each), None)
         _release(each for key, each in self._weights.items() if key not in before)
-        self._fleet.epoch += before != set(self._weights)
+        self._cluster.epoch += before != set(self._weights)
 
     def of_layers(self, layers: Sequence[Sequence[Tensor]]) -> list[bool]:
         return [any(each in self for each in own) for own in layers]

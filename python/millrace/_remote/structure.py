@@ -14,8 +14,8 @@ from torch.nn import Module
 from .. import _torch
 from .._convert.weights.unread import UnreadTensor
 from .._quantized import codes_of
+from .device_choice import size_of
 from .moves import can_move
-from .sites import size_of
 
 _LEAST_BUFFER_BYTES = 1 << 20  # a smaller buffer stays with the script
 _TOKENS, _SAMPLES = 128, 64  # of the assumed batch
@@ -117,14 +117,14 @@ def _own_elements(module: Module) -> int:
 
 
 def estimated_costs(
-    model: Module, num_sites: int, flops_per_s: float, trains: bool = True
+    model: Module, num_devices: int, flops_per_s: float, trains: bool = True
 ) -> LayerCosts | None:
     """Assumes that a layer's work follows the size of its matrices. Returns None without weights.
 
     Unless it ``trains``, all weights count as frozen.
     """
     total = sum(map(size_of, weights_of(model)))
-    units = list(_units(model, "", total / (2 * num_sites)))
+    units = list(_units(model, "", total / (2 * num_devices)))
     if not units:
         return None
     layers, weights, seen = [], [], set[int]()

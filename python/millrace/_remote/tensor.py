@@ -31,22 +31,22 @@ class RemoteTensor(Handle):
         data = property(_torch.get_data, operators.adopt_values)
 
     def local_tensor(self) -> Tensor:
-        with self.held.fleet.lock, torch.inference_mode(False):
+        with self.held.cluster.lock, torch.inference_mode(False):
             return View.of(self).on(self.held.own_values())
 
     def lend(self) -> Tensor:
         """The memory is the tensor's until the next operator or call that reads it on its worker."""
-        with self.held.fleet.lock, torch.inference_mode(False):
+        with self.held.cluster.lock, torch.inference_mode(False):
             return View.of(self).on(self.held.lend())
 
     def read_values(self) -> Tensor:
-        with self.held.fleet.lock:
+        with self.held.cluster.lock:
             return current_values([self.detach()])[0]
 
     def copy_values(self, memo: dict[Any, Any]) -> Tensor:
         """Copies it on its worker. Aliases stay aliases, except of parameters, as in PyTorch."""
         clones = {} if isinstance(self, torch.nn.Parameter) else memo.setdefault(RemoteStorage, {})
-        with self.held.fleet.lock:
+        with self.held.cluster.lock:
             held = clones[self.held] = clones.get(self.held) or self.held.clone()
         return self.create(held, View.of(self))
 
@@ -58,7 +58,7 @@ class RemoteTensor(Handle):
 
     def describe_values(self) -> str:
         if self.held.is_lost:
-            return f"tensor(<lost with {self.held.site.name}>, size={tuple(self.shape)})"
+            return f"tensor(<lost with {self.held.device.name}>, size={tuple(self.shape)})"
         return super().describe_values()
 
 
@@ -77,7 +77,7 @@ def fetched(tensor: Tensor) -> Tensor:
     """Returns an ordinary tensor in place of a handle. Gradients flow through it."""
     if not isinstance(tensor, Handle):
         return tensor
-    with tensor.held.fleet.lock:
+    with tensor.held.cluster.lock:
         return _Fetch.apply(tensor)  # type: ignore[no-any-return]
 
 

@@ -75,9 +75,7 @@ class Engine:
         assert self._model is not None
         settings, training, example = self._model
         manifest, rest = json.dumps(training.manifest), (example, state, run_dir, resume, self.backend)
-        place = (
-            self.world if self._others is None else self._others.place(self.backend, self.restarts, cause)
-        )
+        place = self.world if self._others is None else self._others.place(self.backend, self.restarts, cause)
         self._native = _native.Trainer(settings, manifest, self._tensors, *rest, place, self._listener)
         if self._others is not None:
             tensors = training.weights.portable(self._tensors)

@@ -85,7 +85,9 @@ class LocalWorkers:
         self._tolerates_losses = True
         for _, ours in self._children.values():
             if ours.fileno() >= 0:
-                ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", math.ceil(timeout_s), 0))
+                ours.setsockopt(
+                    socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", math.ceil(timeout_s), 0)
+                )
 
     def send(self, call: str, *arguments: object) -> None:
         """Has every worker make a call. There is no reply."""

@@ -309,7 +309,7 @@ class Variant:
                     tensors |= {  # these weights are ordinary again, and no handle would see a write to them
                         name: each.current()
                         for name, each in tensors.items()
-                        if isinstance(each, Handle) and each.held.site.link is None
+                        if isinstance(each, Handle) and each.held.device.link is None
                     }
                     _native.return_freed_memory()  # of converting and profiling
                     loaded = runtime.workers.load(graphs, tensors, plan, weights)

@@ -17,7 +17,7 @@ from torch.nn import Module
 from ... import _torch
 from ..._convert.module import state, threads
 from ..._remote import alignment
-from ..._remote.fleet import Fleet
+from ..._remote.cluster import Cluster
 from .. import world
 from ..calls.invocation import Args, Kwargs
 from ..calls.variant import Runtime
@@ -43,12 +43,12 @@ class _ModelThread(threading.local):
     is_direct = False  # whether that call is a small one, which has skipped the dispatcher
 
 
-def _workers_for(model: Module, layout: Layout, fleet: Fleet | None, report: Report) -> Workers:
+def _workers_for(model: Module, layout: Layout, cluster: Cluster | None, report: Report) -> Workers:
     """Imports only the kind that the run uses."""
-    if fleet is not None:
+    if cluster is not None:
         from ..workers.placed import PlacedWorkers
 
-        return PlacedWorkers(layout, model, fleet, report)
+        return PlacedWorkers(layout, model, cluster, report)
     if layout.processes > 1:
         from ..workers.processes import ProcessWorkers
 
@@ -63,7 +63,7 @@ class Attachment:
     Deeper ones are intercepted once a call has to run in Python around them.
     """
 
-    def __init__(self, model: Module, layout: Layout, verbose: bool, fleet: Fleet | None = None) -> None:
+    def __init__(self, model: Module, layout: Layout, verbose: bool, cluster: Cluster | None = None) -> None:
         self.model = weakref.ref(model)
         self.thread, self.draws = _ModelThread(), DrawHistory(layout.gpus)
         self.compiler: Callable[[compilation.Compiled], compilation.Compiled] | None = None  # the script's
@@ -75,7 +75,7 @@ class Attachment:
         self.report.say_copies()
         if rule := layout.rule_keys.get("rule"):
             self.report.note(_RULE_NOTE.format(rule))
-        self._workers = _workers_for(model, layout, fleet, self.report)
+        self._workers = _workers_for(model, layout, cluster, self.report)
         self._close = weakref.finalize(
             model, _end, self._workers, weakref.ref(self), self.report, os.getpid()
         )

@@ -17,8 +17,8 @@ from torch import Tensor
 from ... import _torch
 from ..._convert.module.state import patched
 from ..._errors import Error
+from ..._remote.cluster import Cluster, Regrouped
 from ..._remote.copies import Stamp
-from ..._remote.fleet import Fleet, Regrouped
 from ..._script.scalers import has_scaler
 from ..._tensors.indirect import IndirectTensor
 from ..ddp.distributed import is_in_backward
@@ -82,11 +82,11 @@ class _Step:
     While it is ``as_current``, calls use its version of the trained weights.
     """
 
-    def __init__(self, fleet: Fleet, as_current: Callable[[], AbstractContextManager[None]]) -> None:
+    def __init__(self, cluster: Cluster, as_current: Callable[[], AbstractContextManager[None]]) -> None:
         self.weights: dict[int, Tensor] = {}
         self.pending = weakref.WeakValueDictionary[int, "PendingGradient"]()
         self.calls = 0
-        self._fleet, self._as_current = fleet, as_current
+        self._cluster, self._as_current = cluster, as_current
         self._sums: dict[PlacedProgram, _ProgramSum] = {}
         self._values: dict[int, Tensor] | None = None
         self._failure: BaseException | None = None
@@ -128,7 +128,7 @@ class _Step:
 
     def values(self) -> dict[int, Tensor]:
         """Waits for the gradients. After a failure they are lost, and it raises that again."""
-        with self._fleet.lock, torch.inference_mode(False), torch.no_grad():
+        with self._cluster.lock, torch.inference_mode(False), torch.no_grad():
             if self._failure is not None:
                 raise self._failure
             if self._values is None:
@@ -178,9 +178,9 @@ class _Step:
 class Accumulation:
     """One model's pending gradients. ``steps`` counts the delayed steps that have ended."""
 
-    def __init__(self, fleet: Fleet, delays: bool) -> None:
+    def __init__(self, cluster: Cluster, delays: bool) -> None:
         self.delays, self.steps = delays, 0
-        self._fleet = fleet
+        self._cluster = cluster
         self._current: _Step | None = None
         self._previous: _Step | None = None  # with a delay: the step whose gradients the script gets next
         self._shown: _Step | None = None  # and that whose gradients it has
@@ -212,7 +212,7 @@ class Accumulation:
     ) -> None:
         """The arguments are those of ``GradientSum.add``, with the weights that get gradients."""
         as_current = functools.partial(patched, self, "steps", self.steps)
-        step = self._current = self._current or _Step(self._fleet, as_current)
+        step = self._current = self._current or _Step(self._cluster, as_current)
         known = len(step.weights)
         step.add(call, weights, gradients, scale, summed)
         if self.delays:
@@ -242,7 +242,7 @@ class Accumulation:
         """With a delay, starts the exchange of the step's gradients, which the next step will get."""
         if self.delays and self._current is not None:
             self._previous, self._current, self.steps = self._current, None, self.steps + 1
-            with self._fleet.lock:
+            with self._cluster.lock:
                 self._previous.exchange()
 
     def await_delayed(self) -> None:

@@ -19,7 +19,7 @@ _HOOK, _UNHOOKED = "_hf_hook", "_old_forward"  # Accelerate's
 
 
 class DeviceMap(dict[str, str]):
-    """Names the site of each part of a model. It is pickled as a plain dict.
+    """Names the device of each part of a model. It is pickled as a plain dict.
 
     A deep copy of the model has its weights on the same GPUs, but is not parallelized. Copying this attribute
     therefore lets the copy's calls move their operands.
@@ -41,10 +41,10 @@ class DeviceMap(dict[str, str]):
                 del vars(module)[name]
         return installed
 
-    def describe(self, site_of: Callable[[Tensor], str | None]) -> None:
+    def describe(self, location_of: Callable[[Tensor], str | None]) -> None:
         if (model := self._model()) is not None:
             self.clear()
-            self.update(_parts(model, "", site_of))
+            self.update(_parts(model, "", location_of))
 
     def __reduce__(self) -> tuple[Any, ...]:
         return dict, (dict(self),)
@@ -83,17 +83,19 @@ def _only_moves_inputs(module: Module) -> bool:
     return is_hooked and getattr(wrapped, "__func__", None) is type(module).forward
 
 
-def _parts(module: Module, path: str, site_of: Callable[[Tensor], str | None]) -> Iterator[tuple[str, str]]:
-    """Yields the largest submodules whose parameters have one site, and the parameters beside them."""
-    sites = set(filter(None, map(site_of, module.parameters())))
-    if len(sites) <= 1:
-        yield from ((path, site) for site in sites)
+def _parts(
+    module: Module, path: str, location_of: Callable[[Tensor], str | None]
+) -> Iterator[tuple[str, str]]:
+    """Yields the largest submodules whose parameters have one device, and the parameters beside them."""
+    devices = set(filter(None, map(location_of, module.parameters())))
+    if len(devices) <= 1:
+        yield from ((path, device) for device in devices)
         return
     for name, parameter in module.named_parameters(path, recurse=False):
-        if site := site_of(parameter):
-            yield name, site
+        if device := location_of(parameter):
+            yield name, device
     for name, child in module.named_children():
-        yield from _parts(child, f"{path}.{name}".lstrip("."), site_of)
+        yield from _parts(child, f"{path}.{name}".lstrip("."), location_of)
 
 
 class _AlignedCall:

@@ -54,6 +54,6 @@ class KeptWeights:
                     code="peer-lost",
                 )
         for name, (storage, view) in self._memory.items():
-            if isinstance(moved := found[name], Handle) and (moved.held.writes or not moved.held.site.link):
+            if isinstance(moved := found[name], Handle) and (moved.held.writes or not moved.held.device.link):
                 found[name] = view.on(torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage))
         return found | self._snapshot.copies()

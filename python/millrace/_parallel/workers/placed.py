@@ -21,12 +21,12 @@ from ..._convert.module.layouts import is_expanded
 from ..._errors import Error, is_process_loss
 from ..._launch.hosts import in_phase
 from ..._remote import alignment, hooks, optimizers, start
-from ..._remote.cluster import FleetCluster
-from ..._remote.fitting import ChooseSites
-from ..._remote.fleet import Fleet, Regrouped, Site
-from ..._remote.handle import Handle, site_of
+from ..._remote.cluster import Cluster, ClusterDevice, Regrouped
+from ..._remote.cluster_model import ClusterModel
+from ..._remote.fitting import ChooseDevices
+from ..._remote.handle import Handle, location_of
 from ..._remote.placement import Placement
-from ..._remote.planning import SitePlanner
+from ..._remote.planning import DevicePlanner
 from ..._remote.prefetch import prefetch_likely
 from ..._remote.structure import weights_of
 from ..._remote.tensor import fetched
@@ -64,55 +64,57 @@ _STREAMED_HEAD = (
 )
 
 
-def _overruling(layout: Layout, fleet: Fleet) -> ChooseSites | None:
+def _overruling(layout: Layout, cluster: Cluster) -> ChooseDevices | None:
     """Returns what takes the planner's place: the weights' present GPUs, or process 0's plan.
 
     Processes that average gradients need equal placements, because a bucket holds those of one GPU.
     """
     if layout.keeps_devices:
-        return lambda costs, _: [site_of(weights[0], fleet) for weights in costs.weights]
+        return lambda costs, _: [location_of(weights[0], cluster) for weights in costs.weights]
     if (agree := layout.agree) is not None:
-        return lambda _, sites: [fleet.sites[index] for index in agree([site.index for site in sites])]
+        return lambda _, devices: [
+            cluster.devices[index] for index in agree([device.index for device in devices])
+        ]
     return None
 
 
 class PlacedWorkers(Workers):
     """Each layer of a call runs where its weights are, so the placement decides the stages."""
 
-    def __init__(self, layout: Layout, model: Module, fleet: Fleet, report: Report) -> None:
+    def __init__(self, layout: Layout, model: Module, cluster: Cluster, report: Report) -> None:
         super().__init__(layout, model)
-        self.lock, self._fleet, self._report = fleet.lock, fleet, report
+        self.lock, self._cluster, self._report = cluster.lock, cluster, report
         self._console = Console(int(report.verbose))
-        self._supplied = set[Site]()  # those that have been sent weights
-        overrule = _overruling(layout, fleet)
-        self._keys = keys = LayoutKeys(layout, fleet, is_overruled=overrule is not None)
+        self._supplied = set[ClusterDevice]()  # those that have been sent weights
+        overrule = _overruling(layout, cluster)
+        self._keys = keys = LayoutKeys(layout, cluster, is_overruled=overrule is not None)
         self._model = weakref.ref(model)
         self._hub_kernels = SuspendedKernels(model)
         if self._hub_kernels and self.has_gpus:
             report.note(HUB_KERNELS_NOTE)
         with self.lock:
-            cluster, codec = (
-                FleetCluster(fleet, layout.parallel),
+            cluster_model, codec = (
+                ClusterModel(cluster, layout.parallel),
                 layout.parallel.get("boundary_codec", "none"),
             )
-            planner = SitePlanner(
-                fleet, cluster, layout.runner_config, codec, layout.trained_weights, layout.delays
+            planner = DevicePlanner(
+                cluster, cluster_model, layout.runner_config, codec, layout.trained_weights, layout.delays
             )
-            self.placement = Placement(model, fleet, planner, overrule)
+            self.placement = Placement(model, cluster, planner, overrule)
         self._plans = PlacedPlans(layout, self.placement, report, keys)
         self._replanner = Replanner(self.placement, self._plans, report)
         self._status = PlacedStatus(self.placement, self._plans, self._replanner)
         self._has_optimizer, self._has_prefetched, self._is_between_steps = False, False, True
-        if fleet.hosts is not None:
-            report.hosts, report.describe_hosts = fleet.hosts, self._describe_hosts
-        self.accumulation = Accumulation(fleet, layout.delays)
+        if cluster.hosts is not None:
+            report.hosts, report.describe_hosts = cluster.hosts, self._describe_hosts
+        self.accumulation = Accumulation(cluster, layout.delays)
         self._versions = WeightVersions(self.placement.copies)
         optimizers.step_listeners.add(self)
         if layout.delays:
             report.note(_DELAY_NOTE)
-        self._device_map = DeviceMap.install(model, fleet.gpus) if fleet.gpus else None
+        self._device_map = DeviceMap.install(model, cluster.gpus) if cluster.gpus else None
         self._update_device_map()
-        if fleet.gpus:
+        if cluster.gpus:
             hooks.models_on_gpus[model] = self._refresh
 
     def _describe_hosts(self) -> HostRows:
@@ -121,21 +123,21 @@ class PlacedWorkers(Workers):
             return HostRows(self._status.rows(), self._status.conclusion(), transfers)
 
     def _update_device_map(self) -> None:
-        def name_of_site(weight: Tensor) -> str | None:
-            site = self.placement.weights.site_of_weight(weight)
-            if site is None or site.link:
-                return None if site is None else site.name
+        def name_of_device(weight: Tensor) -> str | None:
+            device = self.placement.weights.device_of_weight(weight)
+            if device is None or device.link:
+                return None if device is None else device.name
             # Transformers' Trainer would wrap a model whose map names only that trainer's own device.
-            is_only_gpu = len(self._fleet.sites) == 1 and site.device == torch.device("cuda", 0)
+            is_only_gpu = len(self._cluster.devices) == 1 and device.torch_device == torch.device("cuda", 0)
             hides_index = is_only_gpu and torch.cuda.device_count() > 1 and world.size() <= 1
-            return site.device.type if hides_index else str(site.device)
+            return device.torch_device.type if hides_index else str(device.torch_device)
 
         if self._device_map is not None:
-            self._device_map.describe(name_of_site)
+            self._device_map.describe(name_of_device)
 
     @property
     def has_gpus(self) -> bool:
-        return any(site.device.type != "cpu" for site in self._fleet.sites)
+        return any(device.torch_device.type != "cpu" for device in self._cluster.devices)
 
     @property
     def streams(self) -> bool:
@@ -143,15 +145,19 @@ class PlacedWorkers(Workers):
 
     @property
     def script_share(self) -> float:
-        used = self.placement.profiled.plan.used_sites if self.placement.profiled else self._fleet.live_sites
-        return min(1.0, self._fleet.home.flops_per_s / sum(site.flops_per_s for site in used))
+        used = (
+            self.placement.profiled.plan.used_devices
+            if self.placement.profiled
+            else self._cluster.live_devices
+        )
+        return min(1.0, self._cluster.script_device.flops_per_s / sum(device.flops_per_s for device in used))
 
     @property
     def as_placed(self) -> AsPlaced | None:
         @contextlib.contextmanager
         def running() -> Iterator[None]:
             self._send_weights()
-            with alignment.aligned(self._fleet.gpus, in_checks=True):
+            with alignment.aligned(self._cluster.gpus, in_checks=True):
                 yield
             self.placement.weights.streamed.after_python()
 
@@ -174,10 +180,10 @@ class PlacedWorkers(Workers):
 
     def _admit_newcomers(self) -> None:
         """Takes in the hosts that have returned or are new, unless a step has begun."""
-        if self._is_between_steps and self._fleet.has_newcomers:
+        if self._is_between_steps and self._cluster.has_newcomers:
             self.accumulation.await_delayed()
             self._report.timeline.note_extra_work()
-            for name in self._fleet.admit_newcomers():
+            for name in self._cluster.admit_newcomers():
                 self._report.say(f"{name} has joined")
             self._refresh(trains=True)
         self._is_between_steps = not self._has_optimizer
@@ -222,20 +228,20 @@ class PlacedWorkers(Workers):
             self._plans.use_optimizer(needs)
 
     def before_conversion(self) -> None:
-        if self._fleet.links and not self._supplied and not self._has_prefetched:
+        if self._cluster.links and not self._supplied and not self._has_prefetched:
             self._has_prefetched = True
-            with self.lock, contextlib.suppress(Regrouped), self._fleet.regrouping():
+            with self.lock, contextlib.suppress(Regrouped), self._cluster.regrouping():
                 prefetch_likely(self.placement.weights)
 
     def before_kernels(self) -> None:
         with self.lock, self._status.preparing():
-            self.repeating(self._fleet.settle_speeds)
+            self.repeating(self._cluster.settle_speeds)
 
     def before_python(self) -> None:
         if self.accumulation.delays and torch.is_grad_enabled():
             raise Error(_DELAY_IN_PYTHON, code="unsupported", key="parallel.schedule")
         self._send_weights()
-        if (model := self._model()) is not None and self._fleet.gpus and self.streams:
+        if (model := self._model()) is not None and self._cluster.gpus and self.streams:
             last = weights_of(model)[-1]
             if last in self.placement.weights.streamed and last.dim() > 1:
                 self._report.warn_once("", _STREAMED_HEAD)
@@ -249,16 +255,16 @@ class PlacedWorkers(Workers):
 
     def enter(self, module: Module) -> None:
         self.placement.weights.streamed.enter(module)
-        site = self.placement.weights.site_of_module(module)
-        self._fleet.current = site if site is not None and not site.is_lost else self._fleet.current
+        device = self.placement.weights.device_of_module(module)
+        self._cluster.current = device if device is not None and not device.is_lost else self._cluster.current
 
     def may_open(self, path: str, module: Module) -> bool:
-        """False for a repeated block at one site, whose operators then run there one by one.
+        """False for a repeated block at one device, whose operators then run there one by one.
 
         An item of a list that holds most of the weights is no such block.
         """
-        sites = set(map(self.placement.weights.site_of_weight, module.parameters()))
-        return len(sites) > 1 or not path[-1:].isdigit() or self.placement.may_replan(module.parameters())
+        devices = set(map(self.placement.weights.device_of_weight, module.parameters()))
+        return len(devices) > 1 or not path[-1:].isdigit() or self.placement.may_replan(module.parameters())
 
     def ordinary(self, output: _R, given: Sequence[Tensor]) -> _R:
         handles = {id(each): each for each in _torch.tree_leaves(output) if isinstance(each, Handle)}
@@ -271,11 +277,11 @@ class PlacedWorkers(Workers):
         }
         if results:
             output = _torch.tree_map_only(Handle, lambda each: results.get(id(each), each), output)
-        return returned(output, device_among(given)) if self._fleet.gpus and given else output
+        return returned(output, device_among(given)) if self._cluster.gpus and given else output
 
     def repeating(self, work: Callable[[], _R]) -> _R:
         """Each attempt starts with a placement for the present hosts, whoever has noticed their change."""
-        repetitions = 2 * len(self._fleet.links)  # an outage may also end a call without a loss
+        repetitions = 2 * len(self._cluster.links)  # an outage may also end a call without a loss
         while True:
             if self.placement.hosts.is_stale and not self.why_unavailable():
                 self.placement.refresh()
@@ -300,7 +306,7 @@ class PlacedWorkers(Workers):
                 return self._plans.for_evaluation(graphs, len(inputs[0]), weights)
             self._optimizer.start()
             main = self._plans.main
-            with in_phase(self._fleet.hosts, "profiling and planning"):
+            with in_phase(self._cluster.hosts, "profiling and planning"):
                 plan = self._plans.for_training(graphs, order, computation.checkpoints, inputs, weights)
         if main is None or self._plans.main is None or main.placed.groups != self._plans.main.placed.groups:
             self._status.note_plan()
@@ -321,19 +327,19 @@ class PlacedWorkers(Workers):
     ) -> LoadedProgram:
         assert isinstance(plan, PlacedPlan)
         for layer, group in zip(graphs.manifest["layers"], plan.groups, strict=True):
-            site = max(group, key=lambda site: site.link is not None)
+            device = max(group, key=lambda device: device.link is not None)
             nodes = (node for graph in graphs_of(layer) for node in graph["nodes"])
-            if site.link is not None and any(node["op"] == row_kernels.OPERATOR for node in nodes):
+            if device.link is not None and any(node["op"] == row_kernels.OPERATOR for node in nodes):
                 raise Error(
-                    f"'{layer['name']}' calls a Triton kernel, which {site.name} cannot", code="unsupported"
+                    f"'{layer['name']}' calls a Triton kernel, which {device.name} cannot", code="unsupported"
                 )
         with (
             self.placement.hosts.staying_current(),
-            in_phase(self._fleet.hosts, "loading the layers on their hosts"),
+            in_phase(self._cluster.hosts, "loading the layers on their hosts"),
             self._status.preparing(),
         ):
             program = self._load(graphs, tensors, plan, weights)
-        if (hosts := self._fleet.hosts) is not None and hosts.present_phase:
+        if (hosts := self._cluster.hosts) is not None and hosts.present_phase:
             hosts.set_phase("running the first call")
         return program
 
@@ -346,19 +352,21 @@ class PlacedWorkers(Workers):
             operands = ProgramOperands(graphs, plan, weights, self.placement, version)
             operands.bind(tensors, self._show_progress)  # sends the replicas' frozen weights
             self.placement.hosts.check_current()  # or the workers would get a plan with the wrong ranks
-            programs.append(PlacedProgram(self._fleet, graphs, plan, operands, config, self.warn_of_codec))
+            programs.append(PlacedProgram(self._cluster, graphs, plan, operands, config, self.warn_of_codec))
         return (
             AlternatingProgram(programs, lambda: accumulation.steps) if accumulation.delays else programs[0]
         )
 
-    def _show_progress(self, site: Site, sent: int, cached: int, total: int) -> None:
-        line = f"millrace: sending weights to {site.name}: {byte_count(sent + cached)} of {byte_count(total)}"
+    def _show_progress(self, device: ClusterDevice, sent: int, cached: int, total: int) -> None:
+        line = (
+            f"millrace: sending weights to {device.name}: {byte_count(sent + cached)} of {byte_count(total)}"
+        )
         line += f" ({byte_count(cached)} from its cache)" if cached else ""
-        if total >= _LONG_TRANSFER_BYTES or (sent + cached == total and site not in self._supplied):
+        if total >= _LONG_TRANSFER_BYTES or (sent + cached == total and device not in self._supplied):
             self._console.step(line, line)
         if sent + cached == total:
             self._console.finish()
-            self._supplied.add(site)
+            self._supplied.add(device)
 
     def return_weights(self) -> None:
         with self.lock:
@@ -370,14 +378,14 @@ class PlacedWorkers(Workers):
                 hooks.models_on_gpus.pop(model, None)
                 remove_device_map(model)
             self._hub_kernels.restore()
-            if self.placement.assignment.close() and not start.is_permanent(self._fleet):
-                self._fleet.close()
+            if self.placement.assignment.close() and not start.is_permanent(self._cluster):
+                self._cluster.close()
 
     def stop(self) -> None:
-        """Leaves the fleet. Its worker processes end once no handle needs them."""
+        """Leaves the cluster. Its worker processes end once no handle needs them."""
         optimizers.step_listeners.discard(self)
         self._report.forget_hosts()
-        if self._fleet.close.alive:  # at exit, the workers end before the model
+        if self._cluster.close.alive:  # at exit, the workers end before the model
             with contextlib.suppress(Error):  # nobody is left to read these gradients
                 self.accumulation.close()
         self._plans.forget_weights()

@@ -3,38 +3,38 @@
 import copy
 from collections.abc import Mapping
 
-from ..._remote.fleet import Site
-from ..._remote.planning import SitePlan, SitePlanner, names_layout, stages_of, without_layout
+from ..._remote.cluster import ClusterDevice
+from ..._remote.planning import DevicePlan, DevicePlanner, names_layout, stages_of, without_layout
 from ..._remote.structure import LayerCosts
 from ..._script.config import DELAYED_SCHEDULE
 
 _WORTH_SAYING = 1.2  # the least speedup that is reported
 
 
-def with_fast_links(planner: SitePlanner) -> SitePlanner:
+def with_fast_links(planner: DevicePlanner) -> DevicePlanner:
     """Returns a planner for which messages take almost no time."""
     changed = copy.copy(planner)
-    changed.cluster = copy.copy(planner.cluster)
-    changed.cluster.has_free_links = True
+    changed.cluster_model = copy.copy(planner.cluster_model)
+    changed.cluster_model.has_free_links = True
     return changed
 
 
-def _has_left_out_workers(plan: SitePlan, keys: Mapping[str, object]) -> bool:
+def _has_left_out_workers(plan: DevicePlan, keys: Mapping[str, object]) -> bool:
     """Whether the planner was free to use the worker processes, and has used none."""
-    workers = {site for site in plan.busy_s if site.link}
-    return bool(workers) and workers.isdisjoint(plan.used_sites) and not names_layout(keys)
+    workers = {device for device in plan.busy_s if device.link}
+    return bool(workers) and workers.isdisjoint(plan.used_devices) and not names_layout(keys)
 
 
-def _pays(planner: SitePlanner, plan: SitePlan, other: SitePlan) -> bool:
-    uses_workers = any(site.link for site in other.used_sites)
+def _pays(planner: DevicePlanner, plan: DevicePlan, other: DevicePlan) -> bool:
+    uses_workers = any(device.link for device in other.used_devices)
     return uses_workers and not planner.shortage(other) and plan.step_s >= _WORTH_SAYING * other.step_s
 
 
 def gain_of_fast_links(
-    planner: SitePlanner,
+    planner: DevicePlanner,
     costs: LayerCosts,
-    plan: SitePlan,
-    taken: Mapping[Site, float],
+    plan: DevicePlan,
+    taken: Mapping[ClusterDevice, float],
     keys: Mapping[str, object],
 ) -> list[str]:
     """Returns a note if only their links keep the other hosts out of the plan."""
@@ -48,14 +48,14 @@ def gain_of_fast_links(
 
 
 def gain_of_delay(
-    planner: SitePlanner,
+    planner: DevicePlanner,
     costs: LayerCosts,
-    plan: SitePlan,
-    taken: Mapping[Site, float],
+    plan: DevicePlan,
+    taken: Mapping[ClusterDevice, float],
     keys: Mapping[str, object],
 ) -> list[str]:
     """Returns a note if one step of delay would gain much. The planner never chooses that."""
-    uses_workers = any(site.link for site in plan.used_sites)
+    uses_workers = any(device.link for device in plan.used_devices)
     if planner.delays or not costs.can_sum_calls or not (uses_workers or _has_left_out_workers(plan, keys)):
         return []
     delaying = copy.copy(planner)

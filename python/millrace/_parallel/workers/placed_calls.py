@@ -1,4 +1,4 @@
-"""Runs a converted call on the sites of its layers."""
+"""Runs a converted call on the devices of its layers."""
 
 import itertools
 import time
@@ -10,9 +10,9 @@ from torch import Tensor
 
 from ... import _native
 from ..._convert.calls.graphs import CallGraphs
+from ..._remote.cluster import Cluster, ClusterDevice, Group, Regrouped, Reply
 from ..._remote.copies import Stamp
-from ..._remote.fleet import Fleet, Group, Regrouped, Reply, Site
-from ..._remote.handle import Handle, Ref, View, site_of
+from ..._remote.handle import Handle, Ref, View, location_of
 from ..._remote.link import Command, WorkerLink
 from ..._remote.operands import StoredView, current_values, operands_at
 from ..._remote.storage import fetch
@@ -22,48 +22,52 @@ from .base import Gradients
 from .placed_inputs import InputReaders
 from .placed_operands import Process, ProgramOperands
 from .placed_plans import PlacedPlan
-from .programs import FleetCall, FleetProgram, JoinedResult, forget_with
+from .programs import ClusterCall, ClusterProgram, JoinedResult, forget_with
 
 
-def _in_reach(tensor: Tensor, fleet: Fleet) -> Tensor:
+def _in_reach(tensor: Tensor, cluster: Cluster) -> Tensor:
     """Moves a tensor from a GPU on which the ranks have no stream."""
-    return tensor if tensor.is_cpu or tensor.device in fleet.gpus else tensor.to(fleet.home.device)
+    return (
+        tensor
+        if tensor.is_cpu or tensor.device in cluster.gpus
+        else tensor.to(cluster.script_device.torch_device)
+    )
 
 
-def _lanes_of(groups: Sequence[Group], fleet: Fleet) -> dict[int, Lane]:
+def _lanes_of(groups: Sequence[Group], cluster: Cluster) -> dict[int, Lane]:
     """Numbers ranks and stages as the plan does, in which streamed layers are no stages of their own."""
     lanes = {
-        site.rank: Lane(index, [], site.name, site.link is not None)
-        for index, site in enumerate(fleet.live_sites)
+        device.rank: Lane(index, [], device.name, device.link is not None)
+        for index, device in enumerate(cluster.live_devices)
     }
     for stage, (group, _) in enumerate(itertools.groupby(groups)):
-        for site in group:
-            lanes[site.rank].stages.append(stage)
+        for device in group:
+            lanes[device.rank].stages.append(stage)
     return lanes
 
 
-class PlacedProgram(FleetProgram):
+class PlacedProgram(ClusterProgram):
     """A program in the processes of its layers, and in those that own its weights."""
 
     def __init__(
         self,
-        fleet: Fleet,
+        cluster: Cluster,
         graphs: CallGraphs,
         plan: PlacedPlan,
         operands: ProgramOperands,
         config: str,
         warn_of_codec: Callable[[str], None],
     ) -> None:
-        self.plan, self.operands, self.lanes = plan, operands, _lanes_of(plan.groups, fleet)
-        self._regroupings = fleet.regroupings
+        self.plan, self.operands, self.lanes = plan, operands, _lanes_of(plan.groups, cluster)
+        self._regroupings = cluster.regroupings
         self.readers = InputReaders(graphs)
         self.inputs: dict[Process, set[int]] = defaultdict(self.readers.of_statistics.copy)  # that it reads
         for group, read in zip(plan.groups, self.readers.of_layers, strict=True):
-            for site in group:
-                self.inputs[site.link] |= read
-        ranks = [0 if site.is_lost else site.rank for site in plan.ranks]  # a lost one has no stage
+            for device in group:
+                self.inputs[device.link] |= read
+        ranks = [0 if device.is_lost else device.rank for device in plan.ranks]  # a lost one has no stage
         super().__init__(
-            fleet,
+            cluster,
             graphs,
             plan.fields,
             ranks,
@@ -76,8 +80,8 @@ class PlacedProgram(FleetProgram):
         )
         self.microbatches: dict[Process, set[int]] = defaultdict(set)  # those that a process runs
         by_rank = self.native.microbatches_by_rank()
-        for site in plan.ranks:
-            self.microbatches[site.link].update(by_rank.get(site.rank, ()))
+        for device in plan.ranks:
+            self.microbatches[device.link].update(by_rank.get(device.rank, ()))
 
     def check_usable(self) -> None:
         if not self.is_usable:
@@ -85,7 +89,7 @@ class PlacedProgram(FleetProgram):
 
     def check_loaded(self) -> None:
         """Raises if the workers have forgotten it. After a new placement they still have it."""
-        if self._regroupings != self.fleet.regroupings:
+        if self._regroupings != self.cluster.regroupings:
             raise Regrouped("the workers have regrouped", code="peer-lost")
 
     def start(
@@ -96,15 +100,15 @@ class PlacedProgram(FleetProgram):
     def await_passes(self, most_pending: int) -> None:
         """Waits until no more than so many of this process's additions to sums are unfinished."""
         start_s = time.monotonic()
-        self.fleet.job.await_passes(most_pending)
+        self.cluster.job.await_passes(most_pending)
         self.plan.meter.add_wait(time.monotonic() - start_s)
 
-    def handle(self, link: WorkerLink, ref: Ref, site: Site | None = None) -> Tensor:
-        return RemoteTensor.from_worker(self.fleet, site or self.operands.first_sites[link], ref)
+    def handle(self, link: WorkerLink, ref: Ref, device: ClusterDevice | None = None) -> Tensor:
+        return RemoteTensor.from_worker(self.cluster, device or self.operands.first_devices[link], ref)
 
     def gradient_handles(self, link: WorkerLink, refs: Mapping[str, Ref]) -> dict[str, Tensor]:
-        sites = self.operands.reads[link]
-        return {name: self.handle(link, ref, sites[name]) for name, ref in refs.items()}
+        devices = self.operands.reads[link]
+        return {name: self.handle(link, ref, devices[name]) for name, ref in refs.items()}
 
     def messages(self, commands: Mapping[WorkerLink, Command]) -> dict[int, bytes]:
         """Returns each worker's command as a batch without a reply."""
@@ -129,8 +133,8 @@ class AlternatingProgram:
         return self._programs[self._step() % 2].start(tensors, inputs, seed, max_filled)
 
 
-class PlacedCall(FleetCall):
-    """A ``PendingCall`` on the sites of a program's layers."""
+class PlacedCall(ClusterCall):
+    """A ``PendingCall`` on the devices of a program's layers."""
 
     def __init__(
         self,
@@ -140,10 +144,10 @@ class PlacedCall(FleetCall):
         seed: int,
         max_filled: int | None,
     ) -> None:
-        self.program, self.tensors, fleet = program, tensors, program.fleet
+        self.program, self.tensors, cluster = program, tensors, program.cluster
         self.lanes: Mapping[int, Lane] = program.lanes
         self._binding = binding = program.operands.bind(tensors)
-        inputs = [_in_reach(each, fleet) for each in inputs]
+        inputs = [_in_reach(each, cluster) for each in inputs]
         program.await_passes(self._most_pending(None))
         if binding.sends_weights:
             program.operands.copy_own_slices(tensors)
@@ -154,9 +158,9 @@ class PlacedCall(FleetCall):
         flags: dict[str, object] = {"sends_weights": binding.sends_weights, "is_timed": self._native.is_timed}
         streamed = program.readers.streamed(inputs)
         for link in program.links:
-            site, read = program.operands.first_sites[link], program.inputs[link]
+            device, read = program.operands.first_devices[link], program.inputs[link]
             whole = sorted(read - streamed)
-            sent = operands_at(fleet, site, [inputs[index] for index in whole], keeps=False, on_host=True)
+            sent = operands_at(cluster, device, [inputs[index] for index in whole], keeps=False, on_host=True)
             refs = [View.of(each).ref(0) for each in inputs]
             for index, each in zip(whole, sent, strict=True):
                 refs[index] = each.ref
@@ -175,7 +179,9 @@ class PlacedCall(FleetCall):
         program = self.program
         most = program.plan.fields.get("pending_calls", 0)
         if self._binding.has_changed:  # no earlier pass may still read this version
-            most = min(most, program.fleet.queued_work[process] - program.operands.version.last_work[process])
+            most = min(
+                most, program.cluster.queued_work[process] - program.operands.version.last_work[process]
+            )
         return most
 
     @property
@@ -189,23 +195,23 @@ class PlacedCall(FleetCall):
 
     def _divided(self, gradients: Gradients) -> tuple[Gradients, dict[WorkerLink, Command], object]:
         """Returns the script's output gradients, the workers' as arguments, and what keeps those alive."""
-        program, fleet, last = self.program, self.program.fleet, self.program.plan.groups[-1]
+        program, cluster, last = self.program, self.program.cluster, self.program.plan.groups[-1]
         gradients = [
-            [None if each is None else _in_reach(current_values([each])[0], fleet) for each in part]
+            [None if each is None else _in_reach(current_values([each])[0], cluster) for each in part]
             for part in gradients
         ]
         sent: dict[tuple[WorkerLink, int], StoredView] = {}
         arguments: dict[WorkerLink, Command] = {link: {"gradients": []} for link in program.links}
-        for link, site in {site.link: site for site in last if site.link and gradients}.items():
+        for link, device in {device.link: device for device in last if device.link and gradients}.items():
             refs: list[list[Ref | None]] = [[None] * len(part) for part in gradients]
             for microbatch in program.microbatches[link]:
                 for index, each in enumerate(gradients[microbatch]):
                     if each is not None:
                         if (link, id(each)) not in sent:
-                            (sent[link, id(each)],) = operands_at(fleet, site, [each], keeps=False)
+                            (sent[link, id(each)],) = operands_at(cluster, device, [each], keeps=False)
                         refs[microbatch][index] = sent[link, id(each)].ref
             arguments[link] = {"gradients": refs}
-        return gradients if any(site.link is None for site in last) else [], arguments, sent
+        return gradients if any(device.link is None for device in last) else [], arguments, sent
 
     def run(self, phase: _native.Phase, gradients: Gradients) -> JoinedResult:
         program = self.program
@@ -230,15 +236,15 @@ class PlacedCall(FleetCall):
         must_wait = bool(gradients) and not program.operands.allow_passes_behind(self._binding, self.tensors)
         messages = program.messages({link: {**command, **each} for link, each in arguments.items()})
         for process in (None, *program.links):
-            program.fleet.queued_work[process] += 1
-            program.operands.version.last_work[process] = program.fleet.queued_work[process]
-        program.fleet.job.accumulate(messages, number, self._native, own, scale)
+            program.cluster.queued_work[process] += 1
+            program.operands.version.last_work[process] = program.cluster.queued_work[process]
+        program.cluster.job.accumulate(messages, number, self._native, own, scale)
         if must_wait:
             program.await_passes(0)
 
     def _result_of(self, link: WorkerLink, reply: Reply) -> JoinedResult:
         program, (answer,) = self.program, reply.answers
-        last = next((site for site in program.plan.groups[-1] if site.link is link), None)
+        last = next((device for device in program.plan.groups[-1] if device.link is link), None)
         payload = reply.payload.clone() if answer["outputs"] else reply.payload  # which aligns it
 
         def output(ref: Ref) -> Tensor:
@@ -258,7 +264,7 @@ class GradientSum:
     def __init__(self, first: PlacedCall) -> None:
         self.program, self._tensors = first.program, first.tensors
         self.traces: list[tuple[object, ...]] = []
-        self._number, self._is_exchanged = next(self.program.fleet.numbers), False
+        self._number, self._is_exchanged = next(self.program.cluster.numbers), False
         forget_with(self, self.program.links, self._number)
 
     def add(self, call: PlacedCall, gradients: Gradients, scale: float) -> None:
@@ -266,7 +272,7 @@ class GradientSum:
 
         If it has only run forward, its backward passes run first, with the ``gradients`` of its outputs.
         """
-        with self.program.fleet.regrouping():
+        with self.program.cluster.regrouping():
             call.add_to(self._number, gradients, scale)
 
     def exchange(self) -> None:
@@ -278,20 +284,20 @@ class GradientSum:
                 {link: {"do": "exchange", "sum": self._number} for link in program.links}
             )
             self._is_exchanged = True
-            with program.fleet.regrouping():
-                program.fleet.job.exchange(messages, self._number)
+            with program.cluster.regrouping():
+                program.cluster.job.exchange(messages, self._number)
 
     def take(self) -> JoinedResult:
         """Waits for the sums. It may be called once."""
-        program, fleet, start_s = self.program, self.program.fleet, time.monotonic()
+        program, cluster, start_s = self.program, self.program.cluster, time.monotonic()
         self.exchange()
         parts, traces = [], []
-        with fleet.regrouping():
+        with cluster.regrouping():
             for link in program.links:
-                fleet.start_asking(link, {"do": "take", "sum": self._number})
-            gradients, own_traces = fleet.job.take(self._number)
+                cluster.start_asking(link, {"do": "take", "sum": self._number})
+            gradients, own_traces = cluster.job.take(self._number)
         for link in program.links:
-            answers = fleet.reply(link).answers
+            answers = cluster.reply(link).answers
             program.check_loaded()
             parts.append(JoinedResult({}, program.gradient_handles(link, answers[-1]["weights"]), {}))
             traces.append(answers[-1]["traces"])
@@ -308,12 +314,12 @@ def _joined(
 
     ``parts`` has the script's results, and then those of the program's links.
     """
-    fleet, home = program.fleet, program.fleet.home.device
+    cluster, script_device = program.cluster, program.cluster.script_device.torch_device
     gradients = (part.weight_gradients for part in parts)
     program.operands.join_slices(dict(zip((None, *program.links), gradients, strict=True)), weights)
 
     def stays(name: str, gradient: Tensor) -> bool:
-        return site_of(weights[name], fleet) is site_of(gradient, fleet)
+        return location_of(weights[name], cluster) is location_of(gradient, cluster)
 
     leaving = [each for part in parts for own in part.outputs.values() for each in own]
     leaving += [each for part in parts for each in part.input_gradients.values()]
@@ -323,7 +329,7 @@ def _joined(
     leaving += [term for _, term, is_staying in terms if not is_staying]
     fetch(each.held for each in leaving if isinstance(each, Handle))
 
-    def here(tensor: Tensor, device: torch.device = home) -> Tensor:
+    def here(tensor: Tensor, device: torch.device = script_device) -> Tensor:
         if not isinstance(tensor, Handle):
             return tensor.to(device)
         copy = torch.empty_like(values := tensor.current(), device=device)
@@ -339,7 +345,7 @@ def _joined(
     for name, found, is_staying in terms:
         weight, term = weights[name], found
         if not isinstance(weight, Handle):
-            is_there = not isinstance(term, Handle) and not fleet.gpus
+            is_there = not isinstance(term, Handle) and not cluster.gpus
             term = term if is_there else here(term, weight.device)
         elif not is_staying:
             term = weight.new_empty(weight.shape).copy_(here(term))

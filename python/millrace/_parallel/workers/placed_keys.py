@@ -6,7 +6,7 @@ from typing import Any
 from ... import _native
 from ..._errors import warn
 from ..._formats.documents import PlanFile
-from ..._remote.fleet import Fleet
+from ..._remote.cluster import Cluster
 from ..._remote.planning import names_layout, without_layout
 from ..layout import Layout
 
@@ -18,19 +18,19 @@ def _is_file(schedule: str) -> bool:
 class LayoutKeys:
     """``keys`` are those of ``parallel``. A plan is ``is_overruled`` if something else places the weights."""
 
-    def __init__(self, layout: Layout, fleet: Fleet, is_overruled: bool) -> None:
+    def __init__(self, layout: Layout, cluster: Cluster, is_overruled: bool) -> None:
         self.keys: dict[str, Any] = layout.stage_keys()
         self.file: PlanFile | None = None
-        self._fleet = fleet
+        self._cluster = cluster
         if _native.names_plan_file(path := self.keys.get("plan", "auto")):
             self._read(path)
         if is_overruled:
             self.drop("the device map or the launcher's first process places the weights")
-        elif _is_file(self.keys.get("schedule", "")) and fleet.links:
+        elif _is_file(self.keys.get("schedule", "")) and cluster.links:
             self.drop("worker processes run only the builtin schedules")
         if names_layout(self.keys) and self.keys.get("plan", "placement") == "placement":
             self.keys["plan"] = "auto"
-        # Fixed costs cannot show which layout pays, so they get the one pipeline through all sites.
+        # Fixed costs cannot show which layout pays, so they get the one pipeline through all devices.
         self.keys.setdefault("plan", "placement" if _native.uses_fixed_costs() else "auto")
         self._given = dict(self.keys) if self.file is None else None
 
@@ -41,21 +41,24 @@ class LayoutKeys:
 
     def _read(self, path: str) -> None:
         plan: dict[str, Any] = json.loads(_native.read_plan(path))
-        sites, used = len(self._fleet.sites), {rank for stage in plan["stages"] for rank in stage["ranks"]}
+        devices, used = (
+            len(self._cluster.devices),
+            {rank for stage in plan["stages"] for rank in stage["ranks"]},
+        )
         given, self.keys, self.file = self.keys, {}, {}
         if plan.get("split_parts", 1) > 1:
             self.drop("placed weights have no splits")
-        elif max(*used, *plan.get("weight_owners", ()), 0) >= sites:
-            self.drop(f"it has more ranks than the {sites} hosts or GPUs")
+        elif max(*used, *plan.get("weight_owners", ()), 0) >= devices:
+            self.drop(f"it has more ranks than the {devices} hosts or GPUs")
         else:
             kept: dict[str, object] = {
                 key: plan[key] for key in ("microbatch_sizes", "weight_owners", "bucket_bytes") if key in plan
             }
             if "sliced_bytes" in plan:
-                kept |= {"sliced_bytes": plan["sliced_bytes"], "slice_shares": plan["slice_shares"][:sites]}
-            idle = sorted(set(range(sites)) - used)
+                kept |= {"sliced_bytes": plan["sliced_bytes"], "slice_shares": plan["slice_shares"][:devices]}
+            idle = sorted(set(range(devices)) - used)
             header = {key: plan[key] for key in ("artifact", "version", "stages")}
-            self.file = header | kept | {"workers": sites, "idle_ranks": idle}  # type: ignore[assignment]
+            self.file = header | kept | {"workers": devices, "idle_ranks": idle}  # type: ignore[assignment]
             self.keys = {"plan": "placement", "microbatches": plan["microbatches"]}
             if plan["recompute"] != "none":
                 self.keys["recompute"] = plan["recompute"]
@@ -85,12 +88,12 @@ class LayoutKeys:
             and [name for stage in self.file["stages"] for name in stage["layers"]] != names
         ):
             self.drop(f"its layers are not those of the call: {', '.join(names)}")
-        if self.file is not None and any(link.is_lost for link in self._fleet.links):
+        if self.file is not None and any(link.is_lost for link in self._cluster.links):
             self.drop("a worker was lost")
         if self.file is not None:  # those that have joined since stay idle
-            sites = len(self._fleet.sites)
-            self.file["idle_ranks"] += range(self.file["workers"], sites)
-            self.file["workers"] = sites
+            devices = len(self._cluster.devices)
+            self.file["idle_ranks"] += range(self.file["workers"], devices)
+            self.file["workers"] = devices
         return self.file
 
     def beside(self, of_call: dict[str, Any]) -> dict[str, Any]:

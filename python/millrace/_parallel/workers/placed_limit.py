@@ -4,7 +4,7 @@ import statistics
 from collections import Counter
 
 from ..._errors import Error
-from ..._remote.fleet import Site
+from ..._remote.cluster import ClusterDevice
 from ..._remote.placement import Placement
 from ..._remote.planning import without_layout
 from .placed_alternatives import gain_of_fast_links, with_fast_links
@@ -25,7 +25,9 @@ def step_limit(placement: Placement, main: MainPlan, step_s: float) -> str:
         return notes[0]
     unlinked_s = with_fast_links(planner).predict(main.costs, taken, plan.fields).step_s
     busy = {
-        site: plan.busy_s[site] * planner.optimizer.calls for site in plan.busy_s if site in plan.used_sites
+        device: plan.busy_s[device] * planner.optimizer.calls
+        for device in plan.busy_s
+        if device in plan.used_devices
     }
     busiest = max(busy, key=busy.__getitem__)
     parts = {
@@ -53,24 +55,28 @@ def step_limit(placement: Placement, main: MainPlan, step_s: float) -> str:
     return text if without_s is None else f"{text}; without {slow.name}, {scale * without_s:.2g} s"
 
 
-def _behind_slow_link(placement: Placement, used: list[Site]) -> Site | None:
+def _behind_slow_link(placement: Placement, used: list[ClusterDevice]) -> ClusterDevice | None:
     """Returns the worker whose link is much slower than another worker's, or the only one in use."""
-    home, link = placement.fleet.home, placement.planner.cluster.link
-    rates = {site: link(home, site)["bandwidth_bytes_per_s"] for site in used if site.link}
+    script_device, link = placement.cluster.script_device, placement.planner.cluster_model.link
+    rates = {device: link(script_device, device)["bandwidth_bytes_per_s"] for device in used if device.link}
     slowest = min(rates, key=rates.__getitem__, default=None)
-    if slowest is None or len({site.link for site in rates}) == 1:
+    if slowest is None or len({device.link for device in rates}) == 1:
         return slowest
     return slowest if _SLOWER_LINK * rates[slowest] < max(rates.values()) else None
 
 
-def _step_without(placement: Placement, main: MainPlan, taken: Counter[Site], site: Site) -> float | None:
-    """Returns the step of the best plan that leaves the site's process out, or None if none fits."""
+def _step_without(
+    placement: Placement, main: MainPlan, taken: Counter[ClusterDevice], device: ClusterDevice
+) -> float | None:
+    """Returns the step of the best plan that leaves the device's process out, or None if none fits."""
     planner = placement.planner
     full = {
-        each: planner.cluster.memory_bytes(each) for each in main.prediction.busy_s if each.link is site.link
+        each: planner.cluster_model.memory_bytes(each)
+        for each in main.prediction.busy_s
+        if each.link is device.link
     }
     try:
         plan = planner.plan(main.costs, {**taken, **full}, without_layout(main.keys) | {"plan": "auto"})
     except Error:
         return None
-    return None if planner.shortage(plan) or plan.used_sites & full.keys() else plan.step_s
+    return None if planner.shortage(plan) or plan.used_devices & full.keys() else plan.step_s

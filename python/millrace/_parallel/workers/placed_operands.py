@@ -9,9 +9,9 @@ from torch import Tensor
 
 from ..._convert.calls.graphs import CallGraphs
 from ..._convert.ir.model_format import tensors_read
+from ..._remote.cluster import ClusterDevice
 from ..._remote.copies import Stamp, stamps_of
-from ..._remote.fleet import Site
-from ..._remote.handle import Handle, Ref, View, site_of
+from ..._remote.handle import Handle, Ref, View, location_of
 from ..._remote.link import WorkerLink
 from ..._remote.operands import StoredView, current_values, operands_at
 from ..._remote.placement import Placement
@@ -27,7 +27,7 @@ Process = WorkerLink | None  # None is the script's
 class Shared(NamedTuple):
     """A trained weight that its owner sends to the other ``readers``.
 
-    With a ``slicing``, each of its sites owns a slice, and reads a whole copy like any other.
+    With a ``slicing``, each of its devices owns a slice, and reads a whole copy like any other.
     """
 
     key: int  # see WeightCopies
@@ -52,7 +52,7 @@ class Binding(NamedTuple):
 
 
 class ProgramOperands:
-    """``reads`` has each process's tensors, and the sites of those.
+    """``reads`` has each process's tensors, and the devices of those.
 
     ``version`` numbers the copies of the trained ones. A call's work in Python grows with the tensors that
     have changed, and not with the number of workers.
@@ -66,17 +66,17 @@ class ProgramOperands:
         placement: Placement,
         version: int,
     ) -> None:
-        fleet = placement.fleet
-        self._fleet, self._plan, self._copies = fleet, plan, placement.copies
+        cluster = placement.cluster
+        self._cluster, self._plan, self._copies = cluster, plan, placement.copies
         self.version = placement.copies.trained[version]
-        self.reads: dict[Process, dict[str, Site]] = defaultdict(dict, {None: {}})
-        self.first_sites: dict[Process, Site] = {None: fleet.home}
+        self.reads: dict[Process, dict[str, ClusterDevice]] = defaultdict(dict, {None: {}})
+        self.first_devices: dict[Process, ClusterDevice] = {None: cluster.script_device}
         first_layers: dict[str, int] = {}
         for index, names in enumerate(tensors_of_layers(graphs.manifest)):
             first_layers = dict.fromkeys(names, index) | first_layers
-            for site in plan.groups[index]:
-                self.first_sites.setdefault(site.link, site)
-                self.reads[site.link] = dict.fromkeys(names, site) | self.reads[site.link]
+            for device in plan.groups[index]:
+                self.first_devices.setdefault(device.link, device)
+                self.reads[device.link] = dict.fromkeys(names, device) | self.reads[device.link]
         of_statistics = tensors_read(graphs.manifest["statistics"])
         self._keys = {
             name: id(each)
@@ -87,15 +87,15 @@ class ProgramOperands:
         candidates = {name: first_layers[name] for name in sorted(first_layers) if name not in of_statistics}
         self.shared = self._find_shared(graphs, candidates, weights, placement.weights.slicings)
         self.sliced = {name: each for name, each in self.shared.items() if each.slicing}
-        for process, site in self.first_sites.items():
-            self.reads[process] = dict.fromkeys(of_statistics, site) | self.reads[process]
+        for process, device in self.first_devices.items():
+            self.reads[process] = dict.fromkeys(of_statistics, device) | self.reads[process]
         self._names = sorted({name for names in self.reads.values() for name in names})
         self._shared_at = [
             (index, self.shared[name]) for index, name in enumerate(self._names) if name in self.shared
         ]
         self._stamps: list[Stamp] | None = None  # of the last call that all workers have been told of
         self._dropped_count = 0  # see WeightCopies; a repeated call replaces copies by older ones
-        self._held: dict[tuple[Site, str], StoredView] = {}  # copies that only this program knows
+        self._held: dict[tuple[ClusterDevice, str], StoredView] = {}  # copies that only this program knows
         self._received: dict[str, Tensor] = {}  # the script's copies of shared weights
 
     def _find_shared(
@@ -110,13 +110,15 @@ class ProgramOperands:
         shared = {}
         for name, first_layer in first_layers.items():
             if name in self.trained:
-                holder = site_of(tensors[name], self._fleet)
+                location = location_of(tensors[name], self._cluster)
                 readers = frozenset(process for process, names in self.reads.items() if name in names)
                 key, slicing = self._keys[name], slicings.get(self._keys[name], ())
-                if slicing or readers != {holder.link}:
-                    shared[name] = Shared(key, holder.link, readers, first_layer, name in parameters, slicing)
-                    for owner in [each.site for each in slicing] or [holder]:
-                        self.first_sites.setdefault(owner.link, owner)
+                if slicing or readers != {location.link}:
+                    shared[name] = Shared(
+                        key, location.link, readers, first_layer, name in parameters, slicing
+                    )
+                    for owner in [each.device for each in slicing] or [location]:
+                        self.first_devices.setdefault(owner.link, owner)
                         self.reads[owner.link].setdefault(name, owner)
         return shared
 
@@ -124,13 +126,13 @@ class ProgramOperands:
         """Returns the shared weights for the command "load"."""
 
         def rank(process: Process) -> int:
-            site = self.first_sites[process]
-            return site.rank - site.index
+            device = self.first_devices[process]
+            return device.rank - device.index
 
         rows: list[object] = []
         for name, each in self.shared.items():
             use = sorted(map(rank, each.readers)), each.first_layer, int(each.has_gradient)
-            slices = [[name, rank(site.link), *use, own.start, len(own)] for site, own in each.slicing]
+            slices = [[name, rank(device.link), *use, own.start, len(own)] for device, own in each.slicing]
             rows += slices or [[name, rank(each.owner), *use]]
         return rows
 
@@ -148,27 +150,27 @@ class ProgramOperands:
         for name, shared in self.sliced.items():
             weight = tensors[name]
             with torch.inference_mode(False), torch.no_grad():
-                for (site, own), values in zip(
+                for (device, own), values in zip(
                     shared.slicing, slices_of(weight, shared.slicing), strict=True
                 ):
-                    if site.link is None:
+                    if device.link is None:
                         self._received[name].view(-1)[own.start : own.stop].copy_(values)
                     else:
-                        held, _ = self.version.on_worker(shared.key, site, weight)
+                        held, _ = self.version.on_worker(shared.key, device, weight)
                         view = View(weight.dtype, (len(own),), (1,), own.start)
                         RemoteTensor.create(held, view).copy_(values)
 
     def join_slices(self, gradients: Mapping[Process, dict[str, Tensor]], like: Mapping[str, Tensor]) -> None:
         """Replaces the owners' sums of slices by one gradient for each weight, among the script's."""
         for name, shared in self.sliced.items():
-            sums = [gradients[site.link].pop(name, None) for site, _ in shared.slicing]
+            sums = [gradients[device.link].pop(name, None) for device, _ in shared.slicing]
             if any(each is not None for each in sums):
-                weight, worker = like[name], next(site for site, _ in shared.slicing if site.link)
+                weight, worker = like[name], next(device for device, _ in shared.slicing if device.link)
                 vectors = [
                     torch.zeros(len(own), dtype=weight.dtype) if each is None else each
                     for each, (_, own) in zip(sums, shared.slicing, strict=True)
                 ]
-                held = from_slices(self._fleet, worker, vectors)
+                held = from_slices(self._cluster, worker, vectors)
                 gradients[None][name] = RemoteTensor.create(held, View.of(weight)._replace(offset=0))
 
     def allow_passes_behind(self, binding: Binding, tensors: Mapping[str, Tensor]) -> bool:
@@ -217,50 +219,50 @@ class ProgramOperands:
         progress: Progress | None,
     ) -> dict[WorkerLink, dict[str, Ref]]:
         refs: dict[WorkerLink, dict[str, Ref]] = {link: {} for link in self.reads if link is not None}
-        frozen, others = [], defaultdict[Site, list[str]](list)
+        frozen, others = [], defaultdict[ClusterDevice, list[str]](list)
         for link, of_link in refs.items():
-            sites = self.reads[link]
-            for name in changed.keys() & sites.keys():
-                site, tensor = sites[name], tensors[name]
+            devices = self.reads[link]
+            for name in changed.keys() & devices.keys():
+                device, tensor = devices[name], tensors[name]
                 if name in self.shared and self.shared[name].is_copied_to(link):
                     if is_first:
-                        of_link[name] = self.version.on_worker(self._keys[name], site, tensor).ref
-                elif isinstance(tensor, Handle) and (holder := tensor.held.location()).link is link:
-                    others[holder].append(name)
-                    self._copies.drop_frozen(self._keys.get(name, 0), site)
+                        of_link[name] = self.version.on_worker(self._keys[name], device, tensor).ref
+                elif isinstance(tensor, Handle) and (location := tensor.held.location()).link is link:
+                    others[location].append(name)
+                    self._copies.drop_frozen(self._keys.get(name, 0), device)
                 elif name in self._keys and name not in self.trained:
-                    frozen.append((link, name, (self._keys[name], site, tensor, changed[name])))
+                    frozen.append((link, name, (self._keys[name], device, tensor, changed[name])))
                 else:
-                    others[site].append(name)
+                    others[device].append(name)
         copies = self._copies.of_frozen([wanted for *_, wanted in frozen], progress)
         for (link, name, _), copy in zip(frozen, copies, strict=True):
             refs[link][name] = copy.ref
-        for site, names in others.items():
-            assert site.link is not None
+        for device, names in others.items():
+            assert device.link is not None
             for name, operand in zip(
-                names, operands_at(self._fleet, site, [tensors[name] for name in names]), strict=True
+                names, operands_at(self._cluster, device, [tensors[name] for name in names]), strict=True
             ):
-                refs[site.link][name] = operand.ref
+                refs[device.link][name] = operand.ref
                 if operand.held is not getattr(tensors[name], "held", None):
-                    self._held[site, name] = operand
+                    self._held[device, name] = operand
         return refs
 
     def _own_tensors(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Returns the tensors where the script's ranks read them."""
-        sites, fleet = self.reads[None], self._fleet
+        devices, cluster = self.reads[None], self._cluster
         if not self._received:
             self._received = {
-                name: self.version.in_script(each.key, sites[name], tensors[name])
+                name: self.version.in_script(each.key, devices[name], tensors[name])
                 for name, each in self.shared.items()
-                if each.is_copied_to(None) and name in sites
+                if each.is_copied_to(None) and name in devices
             }
-        names = [name for name in sites if name not in self._received]
+        names = [name for name in devices if name not in self._received]
         own = dict(zip(names, current_values([tensors[name] for name in names]), strict=True))
-        for name, tensor in own.items() if fleet.gpus else ():
+        for name, tensor in own.items() if cluster.gpus else ():
             if name in self._plan.streamed:
                 own[name] = tensor.cpu()
-            elif tensor.device not in fleet.gpus:
-                own[name] = tensor.to(sites[name].device)
+            elif tensor.device not in cluster.gpus:
+                own[name] = tensor.to(devices[name].torch_device)
         return own | self._received
 
     def confirm(self, binding: Binding) -> None:

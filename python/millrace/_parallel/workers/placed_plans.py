@@ -13,10 +13,10 @@ from torch import Tensor
 
 from ..._convert.calls.graphs import CallGraphs
 from ..._errors import Error, warn
-from ..._remote.fleet import Group, Site
+from ..._remote.cluster import ClusterDevice, Group
+from ..._remote.device_choice import size_of
 from ..._remote.placement import Placement
-from ..._remote.planning import SitePlan, names_layout, stages_of, without_layout
-from ..._remote.sites import size_of
+from ..._remote.planning import DevicePlan, names_layout, stages_of, without_layout
 from ..._remote.structure import LayerCosts
 from ..._script.memory import OptimizerNeeds, process_memory
 from ..layout import CallPlan, Layout, elements
@@ -26,7 +26,7 @@ from .placed_profiles import CallProfile, costs_of, profile_of, tensors_of_layer
 from .placed_summary import spans_of, summary_rows
 from .step_meter import StepMeter
 
-_SHORT_OF_MEMORY = 0.75  # the share of a site's memory from which longer inputs are planned again
+_SHORT_OF_MEMORY = 0.75  # the share of a device's memory from which longer inputs are planned again
 _GROWTH_IN_SHORT_MEMORY = 1.2
 _WORTH_PLANNING = 0.95  # of the assumed memory, below which a plan that was short of it is made again
 _PLANNING_ERRORS = ("invalid-argument", "unsupported", "out-of-memory")
@@ -35,8 +35,8 @@ _PLANNING_ERRORS = ("invalid-argument", "unsupported", "out-of-memory")
 @dataclass(eq=False, kw_only=True)
 class PlacedPlan(CallPlan):
     groups: list[Group]  # by layer
-    ranks: list[Site]  # those that the plan numbers
-    link_ratios: list[int] = field(default_factory=list)  # see SitePlan
+    ranks: list[ClusterDevice]  # those that the plan numbers
+    link_ratios: list[int] = field(default_factory=list)  # see DevicePlan
     meter: StepMeter = field(default_factory=StepMeter)
 
     @property
@@ -55,7 +55,7 @@ class MainPlan:
     """The plan of the call that has decided the placement."""
 
     placed: PlacedPlan
-    prediction: SitePlan
+    prediction: DevicePlan
     costs: LayerCosts
     keys: Mapping[str, Any]
 
@@ -69,19 +69,19 @@ class PlacedPlans:
     def __init__(self, layout: Layout, placement: Placement, report: Report, keys: LayoutKeys) -> None:
         self.spare_bytes = self.replans = 0
         self._layout, self._placement, self._report = layout, placement, report
-        self._fleet, self._keys = placement.fleet, keys
-        self._threads: int = layout.parallel.get("threads", self._fleet.home.threads)
+        self._cluster, self._keys = placement.cluster, keys
+        self._threads: int = layout.parallel.get("threads", self._cluster.script_device.threads)
         # Each profile has the first plan that was made of it, which tells the inputs that it suits.
         self._profiles: dict[object, tuple[CallPlan, CallProfile]] = {}
         self._plans: dict[object, PlacedPlan] = {}
         self._main: MainPlan | None = None
         self._described, self._has_warned = list[object](), False
-        self._sites = self._fleet.live_sites  # those of the kept plans
+        self._devices = self._cluster.live_devices  # those of the kept plans
 
     @property
     def main(self) -> MainPlan | None:
         """None while there is none for the present hosts."""
-        return self._main if self._main and self._main.placed.ranks == self._fleet.live_sites else None
+        return self._main if self._main and self._main.placed.ranks == self._cluster.live_devices else None
 
     @property
     def may_change(self) -> bool:
@@ -101,7 +101,7 @@ class PlacedPlans:
             samples,
             "",
             groups=planner.groups_of(fields),
-            ranks=self._fleet.live_sites,
+            ranks=self._cluster.live_devices,
             streamed=self._streamed(weights),
         )
         if self._main and plan.has_equal_copies and set(plan.groups) == set(self._main.placed.groups):
@@ -117,14 +117,14 @@ class PlacedPlans:
         weights: Mapping[str, Tensor],
     ) -> PlacedPlan:
         """Finds or makes a plan. The first call that reads most of the weights may move them."""
-        if self._sites != self._fleet.live_sites:
-            self._sites, self._described = self._fleet.live_sites, []
+        if self._devices != self._cluster.live_devices:
+            self._devices, self._described = self._cluster.live_devices, []
             self._keys.restore()
             self.replace_plans()
             self.replans += 1
         placement, manifest, samples = self._placement, graphs.manifest, len(inputs[0])
         (names, layers), own = _layers_of(graphs, weights), list(weights.values())
-        of_call, note = self._layout.placed_keys(graphs, order, checkpoints, samples, self._fleet.sites)
+        of_call, note = self._layout.placed_keys(graphs, order, checkpoints, samples, self._cluster.devices)
         shapes = [(each["kind"], each["shape"]) for each in manifest["tensors"]]
         kind = json.dumps([names, shapes, manifest["whole_batch"], manifest["inputs"]])
         earlier, profile = self._profiles.get(kind, (None, ({}, [])))
@@ -134,14 +134,16 @@ class PlacedPlans:
                 graphs,
                 inputs,
                 weights,
-                self._fleet,
+                self._cluster,
                 config,
                 self._threads,
                 is_whole,
                 lambda: self._before_first_replan(own),
             )
-            if self._fleet.home.device.type == "cpu" and not self._profiles:  # before the optimizer's state
-                self._fleet.home.process = process_memory(placement.budget.all_placed())
+            if (
+                self._cluster.script_device.torch_device.type == "cpu" and not self._profiles
+            ):  # before the optimizer's state
+                self._cluster.script_device.process = process_memory(placement.budget.all_placed())
         costs = costs_of(graphs, profile, layers, inputs, of_call)
 
         def cache_key() -> object:
@@ -162,7 +164,7 @@ class PlacedPlans:
             samples,
             "" if plan.fields["microbatches"] == 1 and _divides(plan, costs) else note,
             groups=plan.groups,
-            ranks=self._fleet.live_sites,
+            ranks=self._cluster.live_devices,
             streamed=self._streamed(weights),
             link_ratios=plan.link_ratios,
             sums_calls=placement.planner.sums_calls(costs),
@@ -208,7 +210,7 @@ class PlacedPlans:
             )
         )
 
-    def _scheduled(self, costs: LayerCosts, of_call: dict[str, Any]) -> tuple[SitePlan, dict[str, Any]]:
+    def _scheduled(self, costs: LayerCosts, of_call: dict[str, Any]) -> tuple[DevicePlan, dict[str, Any]]:
         """Plans a call for weights that stay where they are. Returns its keys too."""
         placement, keys = self._placement, of_call | {"plan": without_layout(self._keys.keys)["plan"]}
         groups = self._groups_of(costs.weights)
@@ -216,7 +218,7 @@ class PlacedPlans:
         is_whole = costs.mixes_samples and of_call.get("microbatches") == 1
         if only_owners := is_whole and len(set(map(len, groups))) > 1:
             owners = map(self._owner_rank, costs.weights, groups)
-            groups = [(self._fleet.live_sites[rank],) for rank in owners]
+            groups = [(self._cluster.live_devices[rank],) for rank in owners]
         if placement.profiled is not None and self.is_planned_for(costs) and not only_owners:
             keys = (
                 self._keys.beside(of_call)
@@ -235,7 +237,7 @@ class PlacedPlans:
     def _owner_rank(self, layer: Sequence[Tensor], group: Group) -> int:
         weights = self._placement.weights
         trained = (each for each in layer if id(each) in weights.by_id and weights.is_trained(each))
-        return self._fleet.live_sites.index(next(map(weights.holder_of, trained), group[0]))
+        return self._cluster.live_devices.index(next(map(weights.device_holding, trained), group[0]))
 
     def use_optimizer(self, needs: OptimizerNeeds) -> None:
         """Replaces the assumed optimizer. If that matters for the memory or the calls, it plans again."""
@@ -288,11 +290,11 @@ class PlacedPlans:
                 if group := self._placement.weights.group_of_weight(each):
                     sizes[group] += size_of(each)
             found.append(max(sizes, key=sizes.__getitem__, default=()))
-        first = next(filter(None, found), (self._fleet.home,))
+        first = next(filter(None, found), (self._cluster.script_device,))
         return list(itertools.accumulate(found, lambda before, own: own or before, initial=first))[1:]
 
     def _describe(
-        self, costs: LayerCosts, plan: SitePlan, keys: Mapping[str, object], predicts: bool
+        self, costs: LayerCosts, plan: DevicePlan, keys: Mapping[str, object], predicts: bool
     ) -> list[tuple[str, str]]:
         """Returns the rows of the plan's summary. It prints them if the placement is new."""
         placement = self._placement
@@ -307,13 +309,15 @@ class PlacedPlans:
             warn(f"millrace: {error.message}")
         return rows
 
-    def _bytes_for_copies(self, plan: SitePlan) -> int:
-        """Returns the bytes of all trained weights if each site has room to copy its own, and else 0."""
+    def _bytes_for_copies(self, plan: DevicePlan) -> int:
+        """Returns the bytes of all trained weights if each device has room to copy its own, and else 0."""
         trained, memory = (
             self._placement.weights.trained_bytes(),
-            self._placement.planner.cluster.memory_bytes,
+            self._placement.planner.cluster_model.memory_bytes,
         )
-        has_room = all(needed + trained[site] <= memory(site) for site, needed in plan.needed_bytes.items())
+        has_room = all(
+            needed + trained[device] <= memory(device) for device, needed in plan.needed_bytes.items()
+        )
         return trained.total() if has_room else 0
 
 
@@ -323,10 +327,10 @@ def _layers_of(graphs: CallGraphs, weights: Mapping[str, Tensor]) -> tuple[list[
     return names, [[weights[name] for name in sorted(read)] for read in tensors_of_layers(graphs.manifest)]
 
 
-def _divides(plan: SitePlan, costs: LayerCosts) -> bool:
-    """Whether the plan's sites work at once, although it has one microbatch."""
+def _divides(plan: DevicePlan, costs: LayerCosts) -> bool:
+    """Whether the plan's devices work at once, although it has one microbatch."""
     is_replicated = all(len(group) > 1 for group in plan.groups) and costs.most_replicas > 1
-    return is_replicated or len(plan.used_sites) == 1
+    return is_replicated or len(plan.used_devices) == 1
 
 
 def _sizes_like(plan: PlacedPlan, microbatches: int) -> list[int]:

@@ -15,9 +15,9 @@ from ..._convert.ir import half
 from ..._convert.ir.model_format import Manifest, graphs_of, tensors_read
 from ..._convert.module.elsewhere import with_examples
 from ..._errors import Error, is_process_loss
-from ..._remote.fleet import Fleet, Site
+from ..._remote.cluster import Cluster, ClusterDevice
+from ..._remote.device_choice import size_of
 from ..._remote.operands import operands_at
-from ..._remote.sites import size_of
 from ..._remote.structure import LayerCosts
 from ..._script.devices import moved
 from .placed_inputs import InputReaders
@@ -35,7 +35,7 @@ def profile_of(
     graphs: CallGraphs,
     inputs: Sequence[Tensor],
     weights: Mapping[str, Tensor],
-    fleet: Fleet,
+    cluster: Cluster,
     runner_config: str,
     threads: int,
     is_whole: bool,
@@ -46,30 +46,34 @@ def profile_of(
     It calls ``meanwhile`` once, if possible while a worker measures them.
     """
     batch = len(inputs[0])
-    samples = batch if is_whole else min(batch, max(2, batch // (4 * len(fleet.sites))))
+    samples = batch if is_whole else min(batch, max(2, batch // (4 * len(cluster.devices))))
     tensors = {name: each.detach().contiguous() for name, each in with_examples(dict(weights)).items()}
     config, example = json.loads(runner_config), moved(list(inputs), "cpu")
-    home, key = fleet.home, None
-    config["train"]["device"] = str(home.device) if home.device.type == "cuda" else home.device.type
-    if home.device.type == "cpu" and not _native.uses_fixed_costs():
-        speed = round(math.log2(home.flops_per_s))  # which tells processors and quotas apart
+    script_device, key = cluster.script_device, None
+    config["train"]["device"] = (
+        str(script_device.torch_device)
+        if script_device.torch_device.type == "cuda"
+        else script_device.torch_device.type
+    )
+    if script_device.torch_device.type == "cpu" and not _native.uses_fixed_costs():
+        speed = round(math.log2(script_device.flops_per_s))  # which tells processors and quotas apart
         settings = [samples, threads, config, speed, sorted(_native.pass_switches()[0])]
         key = cache.digest(
             [cache.converter_digest(), graphs.native, [each.shape for each in example], settings]
         )
     profile = cache.load(key) if key else None
-    is_stored, worker = profile is not None, _profiling_worker(fleet, graphs, tensors) if key else None
+    is_stored, worker = profile is not None, _profiling_worker(cluster, graphs, tensors) if key else None
     if not is_stored and worker:
-        _start_profile(fleet, worker, graphs, tensors, example, samples, config)
+        _start_profile(cluster, worker, graphs, tensors, example, samples, config)
     try:
         ties = _native.tied_weights(graphs.native, tensors)
         meanwhile()
     finally:
         if not is_stored and worker:
-            profile = _finished_profile(fleet, worker)
+            profile = _finished_profile(cluster, worker)
     if profile is None:
         text = _native.profile_call(
-            graphs.native, tensors, example, samples, threads, home.flops_per_s, json.dumps(config)
+            graphs.native, tensors, example, samples, threads, script_device.flops_per_s, json.dumps(config)
         )
         profile = json.loads(text)
     if key and not is_stored:
@@ -77,23 +81,28 @@ def profile_of(
     return profile, ties
 
 
-def _profiling_worker(fleet: Fleet, graphs: CallGraphs, tensors: Mapping[str, Tensor]) -> Site | None:
+def _profiling_worker(
+    cluster: Cluster, graphs: CallGraphs, tensors: Mapping[str, Tensor]
+) -> ClusterDevice | None:
     """Returns the fastest CPU with room for any layer, unless the script's is faster."""
     largest = max(
         sum(size_of(tensors[name]) for name in names) for names in tensors_of_layers(graphs.manifest)
     )
     workers = (
-        site
-        for site in fleet.live_sites
-        if site.link and site.device.type == "cpu" and site.flops_per_s >= fleet.home.flops_per_s
-        if site.memory_bytes >= min(fleet.home.memory_bytes / 2, _LAYER_COPIES * largest + _ACTIVATION_BYTES)
+        device
+        for device in cluster.live_devices
+        if device.link
+        and device.torch_device.type == "cpu"
+        and device.flops_per_s >= cluster.script_device.flops_per_s
+        if device.memory_bytes
+        >= min(cluster.script_device.memory_bytes / 2, _LAYER_COPIES * largest + _ACTIVATION_BYTES)
     )
-    return max(workers, key=lambda site: site.flops_per_s, default=None)
+    return max(workers, key=lambda device: device.flops_per_s, default=None)
 
 
 def _start_profile(
-    fleet: Fleet,
-    site: Site,
+    cluster: Cluster,
+    device: ClusterDevice,
     graphs: CallGraphs,
     tensors: Mapping[str, Tensor],
     inputs: Sequence[Tensor],
@@ -101,7 +110,7 @@ def _start_profile(
     config: object,
 ) -> None:
     """Sends few bytes: no large weight, and of a large floating-point input only the first row."""
-    assert site.link is not None
+    assert device.link is not None
     sent = {  # large tensors of bytes are the codes of quantized weights
         name: each
         for name, each in tensors.items()
@@ -114,9 +123,9 @@ def _start_profile(
         else each
         for each in inputs
     ]
-    if site.link.may_have_failed:  # an operator's error must not pass for the profile's
-        fleet.ask(site.link)
-    operands = operands_at(fleet, site, [*sent.values(), *rows], keeps=False)
+    if device.link.may_have_failed:  # an operator's error must not pass for the profile's
+        cluster.ask(device.link)
+    operands = operands_at(cluster, device, [*sent.values(), *rows], keeps=False)
     refs, (text, differentiated) = [each.ref for each in operands], graphs.native
     command: dict[str, object] = {
         "do": "profile",
@@ -124,15 +133,15 @@ def _start_profile(
         "config": json.dumps(config),
     }
     command |= {"tensors": dict(zip(sent, refs, strict=False)), "inputs": refs[len(sent) :]}
-    site.link.queue(command | {"samples": samples, "flops_per_s": site.flops_per_s}, text.encode())
-    fleet.start_asking(site.link)
+    device.link.queue(command | {"samples": samples, "flops_per_s": device.flops_per_s}, text.encode())
+    cluster.start_asking(device.link)
 
 
-def _finished_profile(fleet: Fleet, site: Site) -> dict[str, Any] | None:
+def _finished_profile(cluster: Cluster, device: ClusterDevice) -> dict[str, Any] | None:
     """Returns None if the layers have failed there, as they may with made-up weights."""
-    assert site.link is not None
+    assert device.link is not None
     try:
-        (text,) = fleet.reply(site.link).answers
+        (text,) = cluster.reply(device.link).answers
     except Exception as error:
         if isinstance(error, Error) and is_process_loss(error):
             raise
@@ -140,7 +149,7 @@ def _finished_profile(fleet: Fleet, site: Site) -> dict[str, Any] | None:
     profile: dict[str, Any] = json.loads(text)
     for layer in profile["layers"]:
         for key in (key for key in layer if key.endswith("_s")):
-            layer[key] *= site.flops_per_s / fleet.home.flops_per_s
+            layer[key] *= device.flops_per_s / cluster.script_device.flops_per_s
     return profile
 
 

@@ -11,9 +11,9 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
 from typing import Any
 
-from ..._remote.fleet import Site
+from ..._remote.cluster import ClusterDevice
 from ..._remote.placement import Placement
-from ..._remote.planning import SitePlan
+from ..._remote.planning import DevicePlan
 from ..._wording import byte_count, counted
 from .placed_limit import step_limit
 from .placed_plans import MainPlan, PlacedPlans
@@ -28,14 +28,16 @@ _CHANGED_STEP = 1.2  # the factor from which the limit is described again
 
 
 class PlacedStatus:
-    """Hold the fleet's lock while using it."""
+    """Hold the cluster's lock while using it."""
 
     def __init__(self, placement: Placement, plans: PlacedPlans, replanner: Replanner) -> None:
-        self._placement, self._plans, self._fleet = placement, plans, placement.fleet
+        self._placement, self._plans, self._cluster = placement, plans, placement.cluster
         self._replanner, self._steps, self._due_s = replanner, 0, 0.0
-        self._start_s = self._fleet.joining_s  # with measuring, planning and sending weights
+        self._start_s = self._cluster.joining_s  # with measuring, planning and sending weights
         self._step_ends = deque[float](maxlen=_KEPT_STEPS + 1)  # under the present plan
-        self._limit: tuple[SitePlan, float, str] | None = None  # with the prediction and step that it is for
+        self._limit: tuple[DevicePlan, float, str] | None = (
+            None  # with the prediction and step that it is for
+        )
 
     @contextlib.contextmanager
     def preparing(self) -> Iterator[None]:
@@ -63,11 +65,11 @@ class PlacedStatus:
         times = [later - earlier for earlier, later in itertools.pairwise(self._step_ends)]
         return statistics.median_low(times) if times else None
 
-    def _peak_bytes(self, site: Site) -> int:
+    def _peak_bytes(self, device: ClusterDevice) -> int:
         """Returns the peak resident memory of a CPU's process. A worker reports it with each reply."""
-        if site.link is None:
+        if device.link is None:
             return 1024 * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        return site.link.peak_bytes or sum(site.process)
+        return device.link.peak_bytes or sum(device.process)
 
     def conclusion(self) -> str:
         """Returns what limits the step, or an empty text without a plan for the present hosts."""
@@ -87,18 +89,18 @@ class PlacedStatus:
 
     def rows(self) -> list[tuple[str, str]]:
         """Returns the measurements, and the hosts that were lost, for the table of ``explain``."""
-        fleet = self._fleet
+        cluster = self._cluster
         peaks = [
-            f"{site.name} {byte_count(self._peak_bytes(site))}"
-            for site in fleet.live_sites
-            if site.device.type == "cpu"
+            f"{device.name} {byte_count(self._peak_bytes(device))}"
+            for device in cluster.live_devices
+            if device.torch_device.type == "cpu"
         ]
         measured = [f"{self.step_s:.3g} s per step"] if self.step_s else []
         measured += [f"peak memory: {', '.join(peaks)}"] if peaks else []
         rows = [("measured", "; ".join(measured))] if measured else []
         rows += [*self._traffic_row(), *self._start_row()]
-        latest = {link.name: link for link in fleet.links}
-        for name in dict.fromkeys(link.name for link in fleet.links if link.is_lost):
+        latest = {link.name: link for link in cluster.links}
+        for name in dict.fromkeys(link.name for link in cluster.links if link.is_lost):
             rows.append(("lost", name if latest[name].is_lost else f"{name}, which has returned"))
         return rows
 
@@ -120,7 +122,7 @@ class PlacedStatus:
     def _start_row(self) -> Iterator[tuple[str, str]]:
         """Says after how many steps the hosts have made up for their start."""
         main, step_s = self._plans.main, self.step_s
-        if main is None or step_s is None or not self._fleet.links or len(main.prediction.used_sites) < 2:
+        if main is None or step_s is None or not self._cluster.links or len(main.prediction.used_devices) < 2:
             return
         if (alone_s := main.prediction.alone_s) is not None:
             text = f"{self._start_s:.2g} s for the hosts, which"
@@ -131,34 +133,36 @@ class PlacedStatus:
             yield "start", f"{text} if one host takes the predicted {alone_s:.3g} s per step"
 
     def _publish(self) -> None:
-        fleet, main, spans = self._fleet, self._plans.main, spans_of(self._placement)
-        if fleet.hosts is None:
+        cluster, main, spans = self._cluster, self._plans.main, spans_of(self._placement)
+        if cluster.hosts is None:
             return
-        sites, compute_s = defaultdict(list), _computing_per_step(main)
-        for site in fleet.live_sites:
-            row: dict[str, Any] = {"host": site.name, "layers": layers_at(spans, site)}
-            if site.device.type == "cpu":
-                row["peak_memory_bytes"] = self._peak_bytes(site)
-                row["memory_bytes"] = site.memory_bytes + sum(site.process)
-            if site.link is not None:
-                link = self._placement.planner.cluster.link(fleet.home, site)
+        devices, compute_s = defaultdict(list), _computing_per_step(main)
+        for device in cluster.live_devices:
+            row: dict[str, Any] = {"host": device.name, "layers": layers_at(spans, device)}
+            if device.torch_device.type == "cpu":
+                row["peak_memory_bytes"] = self._peak_bytes(device)
+                row["memory_bytes"] = device.memory_bytes + sum(device.process)
+            if device.link is not None:
+                link = self._placement.planner.cluster_model.link(cluster.script_device, device)
                 row |= {
                     "link_bytes_per_s": link["bandwidth_bytes_per_s"],
                     "link_latency_s": link["latency_s"],
                 }
-            row |= {"compute_s": compute_s[site]} if site in compute_s else {}
-            sites[fleet.ids[site.member]].append(row)
+            row |= {"compute_s": compute_s[device]} if device in compute_s else {}
+            devices[cluster.ids[device.member]].append(row)
         optional = {
             "step_s": self.step_s,
             "predicted_step_s": main.prediction.step_s if main else None,
             "conclusion": self.conclusion() if self.step_s else None,
         }
-        steps = {"steps": self._steps, "device_rows": sites} | {key: each for key, each in optional.items() if each}
-        fleet.hosts.tell({"do": "steps", "steps": steps})
+        steps = {"steps": self._steps, "device_rows": devices} | {
+            key: each for key, each in optional.items() if each
+        }
+        cluster.hosts.tell({"do": "steps", "steps": steps})
 
 
-def _computing_per_step(main: MainPlan | None) -> dict[Site, float]:
-    """Returns what each site has computed in the last typical step."""
+def _computing_per_step(main: MainPlan | None) -> dict[ClusterDevice, float]:
+    """Returns what each device has computed in the last typical step."""
     if main is None or not main.placed.meter.steps:
         return {}
     step = main.placed.meter.steps[-1]

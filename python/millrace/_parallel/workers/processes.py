@@ -14,25 +14,25 @@ from torch.nn import Module
 
 from ... import _native
 from ..._convert.calls.graphs import CallGraphs
-from ..._remote.fleet import LocalFleet, Reply
+from ..._remote.cluster import LocalCluster, Reply
 from ..._remote.handle import Ref, View
 from ..._remote.link import WorkerLink
 from ..layout import CallPlan, Layout
 from ..reporting.timeline import Lane
 from .base import Gradients, Workers
-from .programs import FleetCall, FleetProgram, JoinedResult
+from .programs import ClusterCall, ClusterProgram, JoinedResult
 from .shared_memory import Outbox, Segment, SharedWeights
 
 
 class _Connection:
-    """A fleet with its shared memory. Each worker process writes its results into an inbox of its own."""
+    """A cluster with its shared memory. Each worker process writes its results into an inbox of its own."""
 
     def __init__(self, layout: Layout, weights: SharedWeights) -> None:
         processes = max(layout.processes, math.ceil(layout.workers / _native.RANKS_PER_PROCESS))
-        self.fleet = fleet = LocalFleet(processes, layout.runner_config, layout.timeout_s)
-        self.outbox, self.inboxes = Outbox(weights), {link: Segment() for link in fleet.links}
+        self.cluster = cluster = LocalCluster(processes, layout.runner_config, layout.timeout_s)
+        self.outbox, self.inboxes = Outbox(weights), {link: Segment() for link in cluster.links}
         for segment in (weights.segment, self.outbox.segment, *self.inboxes.values()):
-            segment.number = next(fleet.numbers)
+            segment.number = next(cluster.numbers)
         for link, inbox in self.inboxes.items():
             link.queue(weights.segment.map_command())
             link.queue(inbox.map_command())
@@ -44,7 +44,7 @@ class _Connection:
         ]
 
     def map_outbox(self) -> None:
-        for link in self.fleet.links:
+        for link in self.cluster.links:
             link.queue(self.outbox.segment.map_command(copies=True))
 
 
@@ -68,8 +68,8 @@ class ProcessWorkers(Workers):
     def stop(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
-            connection.fleet.epoch += 1
-            connection.fleet.close()
+            connection.cluster.epoch += 1
+            connection.cluster.close()
         if self.is_closed:
             self._weights = None
 
@@ -78,7 +78,7 @@ class ProcessWorkers(Workers):
             self._weights.move_back()
 
 
-class ProcessProgram(FleetProgram):
+class ProcessProgram(ClusterProgram):
     def __init__(
         self,
         workers: ProcessWorkers,
@@ -88,15 +88,15 @@ class ProcessProgram(FleetProgram):
         config: str,
     ) -> None:
         self.workers, self.connection = workers, connection
-        fleet, fields, tables = connection.fleet, plan.fields, json.loads(config)
+        cluster, fields, tables = connection.cluster, plan.fields, json.loads(config)
         tables["parallel"]["threads"] = fields.get("threads", 1)
         ranks = connection.ranks[: fields["workers"]]
         used = {
             ranks[rank] // _native.RANKS_PER_PROCESS for stage in fields["stages"] for rank in stage["ranks"]
         }
-        links = [None, *(link for link in fleet.links if link.process in used)]
+        links = [None, *(link for link in cluster.links if link.process in used)]
         reads = dict.fromkeys(links, tuple(each["name"] for each in graphs.manifest["tensors"]))
-        super().__init__(fleet, graphs, fields, ranks, reads, json.dumps(tables), workers.warn_of_codec)
+        super().__init__(cluster, graphs, fields, ranks, reads, json.dumps(tables), workers.warn_of_codec)
         self.lanes = {
             own: Lane(
                 rank,
@@ -113,7 +113,7 @@ class ProcessProgram(FleetProgram):
         return ProcessCall(self, tensors, inputs, seed, max_filled)
 
 
-class ProcessCall(FleetCall):
+class ProcessCall(ClusterCall):
     """A ``PendingCall`` in local processes. They get its tensors with the first phase."""
 
     def __init__(

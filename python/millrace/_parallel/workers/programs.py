@@ -1,4 +1,4 @@
-"""Loads a converted call in the processes of a fleet, and runs its phases there."""
+"""Loads a converted call in the processes of a cluster, and runs its phases there."""
 
 import weakref
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -10,7 +10,7 @@ from ... import _native
 from ..._convert.calls.graphs import CallGraphs
 from ..._errors import Error, is_process_loss
 from ..._formats.documents import PlanFile
-from ..._remote.fleet import Fleet, Regrouped, Reply
+from ..._remote.cluster import Cluster, Regrouped, Reply
 from ..._remote.handle import Ref
 from ..._remote.link import Command, WorkerLink, encode_batch
 from .. import world
@@ -28,15 +28,15 @@ def forget_with(owner: object, links: Iterable[WorkerLink], number: int) -> None
         weakref.finalize(owner, link.forgotten.append, number)
 
 
-class FleetProgram:
+class ClusterProgram:
     """``ranks`` has the job's rank for each of the plan's. ``reads`` has the tensors of each process that
-    takes part, where None is the script's. ``streamed`` and ``link_ratios`` are as in a ``SitePlan``, and
+    takes part, where None is the script's. ``streamed`` and ``link_ratios`` are as in a ``DevicePlan``, and
     ``shared`` as in the command "load".
     """
 
     def __init__(
         self,
-        fleet: Fleet,
+        cluster: Cluster,
         graphs: CallGraphs,
         plan: PlanFile,
         ranks: list[int],
@@ -47,8 +47,8 @@ class FleetProgram:
         link_ratios: Sequence[int] = (),
         shared: Sequence[object] = (),
     ) -> None:
-        self.fleet, self.warn_of_codec = fleet, warn_of_codec
-        self.number, self._epoch = next(fleet.numbers), fleet.epoch
+        self.cluster, self.warn_of_codec = cluster, warn_of_codec
+        self.number, self._epoch = next(cluster.numbers), cluster.epoch
         self.links = [link for link in reads if link is not None]
         text, differentiated = graphs.native
         payload = text.encode()
@@ -70,30 +70,30 @@ class FleetProgram:
         forget_with(self, self.links, self.number)
         for link in self.links:
             link.queue(command(link), payload)
-            fleet.start_asking(link)
+            cluster.start_asking(link)
         own = encode_batch(1, 0, False, [{**command(None), "bytes": len(payload)}], [payload])
-        self.native = fleet.job.load(own)
+        self.native = cluster.job.load(own)
         for link in self.links:
-            fleet.reply(link)
+            cluster.reply(link)
 
     @property
     def is_usable(self) -> bool:
-        return self._epoch == self.fleet.epoch
+        return self._epoch == self.cluster.epoch
 
 
-class FleetCall:
+class ClusterCall:
     """The part of a ``PendingCall`` that does not depend on how tensors reach the worker processes."""
 
     def __init__(
         self,
-        program: FleetProgram,
+        program: ClusterProgram,
         tensors: dict[str, Tensor],
         inputs: list[Tensor],
         seed: int,
         max_filled: int | None,
         shares: Sequence[int] = (),
     ) -> None:
-        self._loaded, self._seed, self._number = program, seed, next(program.fleet.numbers)
+        self._loaded, self._seed, self._number = program, seed, next(program.cluster.numbers)
         self._native = _native.Call(program.native, tensors, inputs, list(shares), seed, max_filled)
         self.sizes, self.runs_on_caller = self._native.sizes, program.native.runs_on_caller()
         self.traces: list[object] = []
@@ -102,7 +102,7 @@ class FleetCall:
 
     def claim_spare_memory(self, growth: float) -> None:
         self._claim = {"growth": growth, "jobs": (jobs := world.processes_on_host())}
-        self._native.claim_spare_memory(growth, jobs * self._loaded.fleet.job.processes_on_host())
+        self._native.claim_spare_memory(growth, jobs * self._loaded.cluster.job.processes_on_host())
 
     def live_shares(self) -> tuple[float, float]:
         return self._native.live_shares()
@@ -121,7 +121,7 @@ class FleetCall:
         result_of: Callable[[WorkerLink, Reply], JoinedResult],
     ) -> list[JoinedResult]:
         """Returns each process's result, the script's first. ``arguments`` complete the command "run"."""
-        program, fleet = self._loaded, self._loaded.fleet
+        program, cluster = self._loaded, self._loaded.cluster
         for link in program.links:
             link.flush()
         command = {"do": "run", "call": self._number, "phase": int(phase), **self._claim}
@@ -131,15 +131,15 @@ class FleetCall:
             requests = {
                 link.process: link.single_request({**command, **arguments[link]}) for link in program.links
             }
-            own = fleet.job.run(requests, self._native, phase, gradients)
+            own = cluster.job.run(requests, self._native, phase, gradients)
         except Error as error:
             if is_process_loss(error):
-                raise fleet.regroup(error) from None
+                raise cluster.regroup(error) from None
             failures.append(error)
         parts, codec_warnings = [], []
         for link in program.links:
             try:
-                reply = fleet.reply(link)
+                reply = cluster.reply(link)
                 (answer,) = reply.answers
                 parts.append(result_of(link, reply))
                 self.traces.append(answer["trace"])

@@ -18,7 +18,7 @@ from ..._errors import Error
 from ..._formats.documents import PlanFile
 from ..._remote.fitting import plan_by_profile
 from ..._remote.placement import Placement
-from ..._remote.planning import SitePlan, stages_of
+from ..._remote.planning import DevicePlan, stages_of
 from ..._remote.prefetch import prefetch_for
 from ..reporting.report import Report
 from .placed_plans import MainPlan, PlacedPlans
@@ -40,7 +40,7 @@ class Replanner:
         self._extra_work, self._replans = report.timeline.extra_work, plans.replans
         self._steps = 0  # since the policy last began to measure
         self._change: tuple[float, float] | None = None  # its start and its predicted time, with one step
-        self._next: SitePlan | None = None  # while its frozen weights are on their way
+        self._next: DevicePlan | None = None  # while its frozen weights are on their way
 
     def end_step(self) -> None:
         """Follows each optimizer step."""
@@ -55,7 +55,7 @@ class Replanner:
     def correct(self) -> None:
         """Corrects a plan across hosts by its measured steps, if that is due. Call it between two steps."""
         main = self._plans.main
-        if main is None or not self._placement.fleet.links or _native.uses_fixed_costs():
+        if main is None or not self._placement.cluster.links or _native.uses_fixed_costs():
             return
         if self._replans != self._plans.replans:  # the earlier steps were of another call, or other hosts
             self._replans, self._steps, self._next = self._plans.replans, 0, None
@@ -63,7 +63,7 @@ class Replanner:
         if self._next is not None and self._placement.wants_replan(main.costs.all_weights()):
             self._next = None
         if self._next is not None:  # these steps share the links, and say nothing about the plan
-            if not self._placement.fleet.job.is_prefetching():
+            if not self._placement.cluster.job.is_prefetching():
                 with contextlib.suppress(Error):
                     self._load(main, self._next)
             return
@@ -96,19 +96,19 @@ class Replanner:
 
     def _fit(self, main: MainPlan, steps: Sequence[MeasuredStep]) -> bool:
         """Corrects the planner and the prediction. Returns whether a host or link has slowed."""
-        planner, cluster = self._placement.planner, self._placement.planner.cluster
+        planner, cluster_model = self._placement.planner, self._placement.planner.cluster_model
         taken = self._placement.budget.taken_beside(main.costs.all_weights())
         calls = statistics.median_low(step.calls for step in steps)
         planner.optimizer = replace(planner.optimizer, calls=calls)
         latest = steps[-_FEW_STEPS:]
-        trace = self._placement.fleet.transfers(time.monotonic() - latest[0].start_s)
+        trace = self._placement.cluster.transfers(time.monotonic() - latest[0].start_s)
         is_first, self.transfers = self.transfers is None, (trace, latest)
-        slowed = cluster.correct_links(trace)
+        slowed = cluster_model.correct_links(trace)
         plan = planner.predict(main.costs, taken, main.prediction.fields)
         measured = [
             [busy_s[rank] for rank in range(len(plan.busy_s))] for busy_s in (step.busy_s() for step in steps)
         ]
-        slowed += cluster.correct_speeds(list(plan.busy_s.values()), measured)
+        slowed += cluster_model.correct_speeds(list(plan.busy_s.values()), measured)
         script_s = planner.predict(main.costs, taken, plan.fields).script_s
         planner.extra_call_s += (_script_s(steps) - script_s) / calls
         main.prediction = planner.predict(main.costs, taken, plan.fields)
@@ -129,7 +129,7 @@ class Replanner:
             self.policy.note_search(time.monotonic() - start_s)
         self._choose(main, plans)
 
-    def _choose(self, main: MainPlan, plans: Sequence[SitePlan]) -> None:
+    def _choose(self, main: MainPlan, plans: Sequence[DevicePlan]) -> None:
         present, horizon = main.prediction, _native.replan_horizon(self._steps)
         changes = [
             (json.dumps(each.fields), each.step_s, each.move_s, _reloads(present, each)) for each in plans
@@ -140,7 +140,7 @@ class Replanner:
         elif self.policy.has_proposal:  # only later steps may confirm it
             main.placed.meter.steps.clear()
 
-    def _change_plan(self, main: MainPlan, best: SitePlan) -> None:
+    def _change_plan(self, main: MainPlan, best: DevicePlan) -> None:
         if not _reloads(main.prediction, best):
             equal = [1] * main.prediction.fields["microbatches"] * main.placed.replicas
             main.placed.fields["microbatch_sizes"] = best.fields.get("microbatch_sizes", equal)
@@ -151,7 +151,7 @@ class Replanner:
         else:
             self._load(main, best)
 
-    def _load(self, main: MainPlan, plan: SitePlan) -> None:
+    def _load(self, main: MainPlan, plan: DevicePlan) -> None:
         """Moves the weights, and makes the next call load its program again."""
         move_s = 0.0 if plan is self._next else plan.move_s  # its frozen weights have already arrived
         self._change, self._next = (time.monotonic(), move_s + plan.step_s), None
@@ -161,10 +161,10 @@ class Replanner:
             self.policy.begin_layout()
             self._steps = 0
         self._plans.replace_plans()
-        self._placement.fleet.epoch += 1
+        self._placement.cluster.epoch += 1
 
 
-def _reloads(present: SitePlan, other: SitePlan) -> bool:
+def _reloads(present: DevicePlan, other: DevicePlan) -> bool:
     differs = any(other.fields.get(key) != present.fields.get(key) for key in _LOADED_KEYS)
     return differs or _layout_of(other) != _layout_of(present)
 
@@ -178,9 +178,9 @@ def _step_s(steps: Sequence[MeasuredStep]) -> float:
     return _script_s(steps) + statistics.median_low(step.passes_s for step in steps)
 
 
-def _times_of(plan: SitePlan) -> list[float]:
+def _times_of(plan: DevicePlan) -> list[float]:
     return [plan.step_s, *plan.busy_s.values()]
 
 
-def _layout_of(plan: SitePlan) -> object:
+def _layout_of(plan: DevicePlan) -> object:
     return plan.groups, plan.owners, plan.slice_shares

@@ -25,7 +25,7 @@ class _WeightCopy:
 def _place_of(weight: Tensor) -> object:
     """Returns a value that stays equal while a copy of the weight can take its new values."""
     if isinstance(weight, Handle):
-        return weight.held.site, weight.held_view
+        return weight.held.device, weight.held_view
     return weight.device, weight.dtype, weight.shape
 
 
