@@ -32,7 +32,7 @@ void set_kernel_settings(Model& model, const Model& from) {
 
 void set_kernel_settings(LayerContext& context, const Model& model) {
   context.kernels = model.kernels;
-  context.product = context.training && model.product ? &*model.product : nullptr;
+  context.product = context.training && model.product ? &model.product : nullptr;
   const KernelTuning& tuning = model.tuning;
   if (context.training) {
     context.tuning = tuning.is_active() ? &tuning : nullptr;

@@ -9,8 +9,8 @@
 #include <algorithm>
 #include <array>
 #include <atomic>
-#include <board_error>
 #include <cerrno>
+#include <system_error>
 
 #include "millrace/base/error_text.h"
 

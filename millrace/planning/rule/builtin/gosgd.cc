@@ -23,7 +23,7 @@
 namespace millrace::builtin_rules {
 namespace {
 
-constexpr int kPush = 0;           // weights; numbers: the share that goes with them
+constexpr int kGossipPush = 0;     // weights; numbers: the share that goes with them
 constexpr int kGossipGoodbye = 1;  // numbers: how many pushes this member has sent to the receiver
 
 class Gosgd final : public Rule {
@@ -118,7 +118,7 @@ class Gosgd final : public Rule {
     }
     const int to = targets[step_key_.below(1, targets.size())];
     const Numbers numbers{share};
-    port.send(to, kPush, &port.weights(), numbers);
+    port.send(to, kGossipPush, &port.weights(), numbers);
     ++peer(to).num_sent;
     alpha_ -= share;
   }
