@@ -1,5 +1,6 @@
 """Fixtures of tests/python and tests/methods."""
 
+import contextlib
 import os
 
 import pytest
@@ -19,15 +20,23 @@ def in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@contextlib.contextmanager
+def one_thread():
+    import torch
+
+    threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(threads)  # other files run in the same interpreter
+
+
 @pytest.fixture
 def isolated(tmp_path, monkeypatch):
     """An empty cache, one thread and a fixed seed."""
     import torch
 
     monkeypatch.setenv("MILLRACE_CACHE", str(tmp_path / "cache"))
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)
     torch.manual_seed(0)
     torch.distributions.Distribution.set_default_validate_args(True)  # torch.compile turns it off
-    yield
-    torch.set_num_threads(threads)  # other files run in the same interpreter
+    with one_thread():
+        yield
