@@ -115,7 +115,7 @@ def test_a_sparse_lookup_gets_a_sparse_gradient():
 
 def test_a_lack_of_memory_has_pytorchs_type_and_a_smaller_batch_follows():
     def forward(self, x):
-        points = self.a(x).sum(1, keepdim=True).expand(-1, x.shape[0] ** 2)
+        points = self.a(x).sum(1, keepdim=True).expand(-1, x.shape[0] ** 4)
         return (points[:, :, None] + points[:, None]).cos().mean()
 
     errors = []
@@ -123,7 +123,7 @@ def test_a_lack_of_memory_has_pytorchs_type_and_a_smaller_batch_follows():
     def script(wrap):
         model = wrap(Net(forward))
 
-        @find_executable_batch_size(starting_batch_size=1024, reduce_batch_size_fn=lambda: 4)
+        @find_executable_batch_size(starting_batch_size=32, reduce_batch_size_fn=lambda: 4)
         def step(samples):
             try:
                 return descend(model, model(randn(samples, 4)))
