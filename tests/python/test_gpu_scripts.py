@@ -1,4 +1,4 @@
-"""Users' scripts on simulated GPUs. gpu_scripts.py has the scenarios."""
+"""Users' scripts on simulated GPUs. gpu_scripts.py lists the scenarios."""
 
 import functools
 

@@ -1,4 +1,4 @@
-"""More scripts on simulated GPUs, and the self-test there. gpu_scripts.py has the scenarios."""
+"""More scripts on simulated GPUs, and the self-test there. gpu_scripts.py lists the scenarios."""
 
 import json
 import subprocess
