@@ -26,7 +26,7 @@ from torch.utils.data import (
     WeightedRandomSampler,
     default_collate,
 )
-from torchrun import TORCHRUN
+from torchrun import torchrun
 from training import TiedModel, assert_same_weights, mlp, points, sgd, token_batch, token_loss, train_eagerly
 
 import millrace
@@ -39,7 +39,7 @@ DIRECT_PEERS = 3  # of process 0; the others use its control connections
 
 
 def launch(processes, *cases):
-    command = [*TORCHRUN, "--standalone", "--local-addr=127.0.0.1"]
+    command = [*torchrun(), "--standalone", "--local-addr=127.0.0.1"]
     command += [f"--nproc-per-node={processes}", __file__, *(case.__name__ for case in cases)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=900)
     assert done.returncode == 0, done.stderr

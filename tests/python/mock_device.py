@@ -1,6 +1,6 @@
 """The device of tests/support/test_device.h, for tests of the order of streams. Others use simulated_gpus.
 
-It cannot be unloaded, so it needs an interpreter of its own.
+It cannot be unloaded, so it needs a process of its own.
 """
 
 import contextlib
@@ -15,6 +15,7 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
+import forking
 import torch
 from torch.utils.backend_registration import _DummyBackendModule
 
@@ -75,7 +76,7 @@ def run(function, *args):
     """Calls a function of a file in this folder with the device loaded. Arguments and result are JSON."""
     call = json.dumps([Path(function.__code__.co_filename).stem, function.__name__, args])
     with tempfile.TemporaryDirectory() as folder:
-        subprocess.run([sys.executable, __file__, call], cwd=folder, check=True, timeout=600)
+        subprocess.run([*forking.python(), __file__, call], cwd=folder, check=True, timeout=600)
         return json.loads(Path(folder, "result.json").read_text())
 
 

@@ -4,7 +4,7 @@ import subprocess
 
 import torch
 from torch import nn
-from torchrun import TORCHRUN
+from torchrun import torchrun
 
 import millrace
 
@@ -83,7 +83,7 @@ def descend(model, loss):
 
 def under_torchrun(script):
     """What two processes print."""
-    command = [*TORCHRUN, "--nproc-per-node=2", "--rdzv-backend=c10d"]
+    command = [*torchrun(), "--nproc-per-node=2", "--rdzv-backend=c10d"]
     command += ["--rdzv-endpoint=127.0.0.1:0", "--local-addr=127.0.0.1", script]
     result = subprocess.run(command, capture_output=True, text=True, timeout=400)
     assert result.returncode == 0, result.stderr

@@ -12,6 +12,7 @@ import time
 import warnings
 from pathlib import Path
 
+import forking
 import pytest
 import torch
 from safetensors.torch import save_file
@@ -43,7 +44,7 @@ CASE_TIMEOUT_S = 240
 
 def launch(processes, *cases):
     done = subprocess.run(
-        [sys.executable, __file__, *(case.__name__ for case in cases)],
+        [*forking.python(), __file__, *(case.__name__ for case in cases)],
         env=os.environ | {"WORLD_SIZE": str(processes), "MILLRACE_SECRET": SECRET, "OMP_NUM_THREADS": "1"},
         capture_output=True,
         text=True,

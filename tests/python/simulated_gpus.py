@@ -1,4 +1,4 @@
-"""Runs functions on the GPUs of tests/simulated_cuda, each time in an interpreter of its own."""
+"""Runs functions on the GPUs of tests/simulated_cuda, each time in a process of its own."""
 
 import importlib
 import json
@@ -11,6 +11,7 @@ import warnings
 from collections import Counter
 from pathlib import Path
 
+import forking
 import pytest
 import torch
 
@@ -34,7 +35,8 @@ def run(function, *args, **variables):
     call = json.dumps([Path(function.__code__.co_filename).stem, function.__name__, args])
     with tempfile.TemporaryDirectory() as folder:
         env = environment(Path(folder, "log"), **variables)
-        subprocess.run([sys.executable, __file__, call], cwd=folder, env=env, check=True, timeout=1500)
+        python = forking.python(LD_PRELOAD=env["LD_PRELOAD"], HF_HUB_OFFLINE=env["HF_HUB_OFFLINE"])
+        subprocess.run([*python, __file__, call], cwd=folder, env=env, check=True, timeout=1500)
         return json.loads(Path(folder, "result.json").read_text())
 
 

@@ -9,7 +9,7 @@ import mock_device
 import pytest
 import torch
 from torch import nn
-from torchrun import TORCHRUN
+from torchrun import torchrun
 from training import DATA_PARALLEL, TWO_STAGES, assert_same_weights, mlp, points, sgd, train_eagerly
 
 import millrace
@@ -183,7 +183,7 @@ def test_one_process():
 
 
 def test_under_a_launcher():
-    command = [*TORCHRUN, "--standalone", "--local-addr=127.0.0.1"]
+    command = [*torchrun(), "--standalone", "--local-addr=127.0.0.1"]
     subprocess.run([*command, "--nproc-per-node=2", __file__], check=True, timeout=600)
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 from parallelizing import mlp
-from torchrun import TORCHRUN
+from torchrun import torchrun
 from training import only_with_full
 
 import millrace
@@ -17,7 +17,7 @@ RULES = re.findall(r'(?m)^RULE\("(.+?)"', REGISTRY.read_text())
 
 @only_with_full
 def test_every_rule_runs_under_torchrun_and_eleven_match_their_definitions():
-    command = [*TORCHRUN, "--nproc-per-node=3", "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"]
+    command = [*torchrun(), "--nproc-per-node=3", "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"]
     command += ["--local-addr=127.0.0.1", Path(__file__).with_name("rule_programs.py")]
     result = subprocess.run(command, capture_output=True, text=True, timeout=400)
     assert result.returncode == 0 and "Traceback" not in result.stderr, result.stderr

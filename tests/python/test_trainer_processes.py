@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch.nn import functional as F
 from torch.utils.data import DataLoader, TensorDataset
-from torchrun import TORCHRUN
+from torchrun import torchrun
 from training import (
     DATA_PARALLEL,
     TOKEN_BATCHES,
@@ -92,7 +92,7 @@ def test_torchrun_takes_weights_and_data_from_process_0(tmp_path):
     (tmp_path / "script.py").write_text(SCRIPT)
     done = subprocess.run(
         [
-            *TORCHRUN,
+            *torchrun(),
             "--standalone",
             "--local-addr=127.0.0.1",
             "--nproc-per-node=2",
