@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 from markdown_it import MarkdownIt
 from pages import PAGES, ROOT, blocks_of, marks_of, missing_lines, run_page
+from preloading import TORCH, TRANSFORMERS, preload
 
+preload(TORCH, TRANSFORMERS)
 pytestmark = pytest.mark.usefixtures("isolated")
 
 TUTORIAL = "docs/tutorial.md"
