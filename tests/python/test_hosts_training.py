@@ -79,7 +79,7 @@ def test_no_optimizer_moves_weights_or_gradients(fleet, monkeypatch):  # noqa: F
     traffic, moved = Traffic(fleet, monkeypatch), Counter()
 
     def script(wrap):
-        model = wrap(LanguageModel(width=WIDE))
+        model = wrap(LanguageModel(width=128))  # Muon's work is cubic in the width
         model(tokens())[0].backward()
         weights = [block.up.weight for block in model.blocks]
         for make in all_optimizers():
