@@ -6,6 +6,7 @@ import transformers
 from hosting import LanguageModel, tokens, with_adapters
 from parallelizing import assert_same_script
 from torch import nn
+from training import FULL
 
 import millrace
 from millrace import _torch
@@ -68,7 +69,7 @@ def test_blocks_with_a_key_value_cache_are_equal_too(runs, monkeypatch):
     assert runs[-1] == [1, 2, 3]
 
 
-@pytest.mark.parametrize("feature", [0, 100, 127])
+@pytest.mark.parametrize("feature", [0, 100, 127] if FULL else [127])
 def test_a_sketch_notices_one_wrong_feature_of_a_middle_block(runs, feature):
     class Cheating(nn.LayerNorm):
         def forward(self, x):

@@ -22,7 +22,7 @@ from hosting import (
 )
 from parallelizing import Net, assert_same_script
 from torch import nn
-from training import FULL
+from training import FULL, combinations
 
 import millrace
 from millrace._parallel.routing.attachment import attachment_of
@@ -51,20 +51,22 @@ def adamw(model):
     return torch.optim.AdamW((each for each in model.parameters() if each.requires_grad), 0.01)
 
 
+KEYS_AND_LAYOUTS = [
+    ({"replicas": 4}, (1, 4)),
+    ({"stages": 2, "replicas": 2}, (2, 2)),
+    ({"replicas": [3, 1]}, (2, 3)),
+    ({"stages": 3, "replicas": 1, "schedule": "zb-h1"}, (3, 1)),
+    ({"replicas": 2, "schedule": "1f1b-interleaved"}, (4, 2)),
+    ({"plan": "data-parallel"}, (1, 4)),
+]
+
+
 @pytest.mark.parametrize(
-    ("keys", "layout"),
-    [
-        ({"replicas": 4}, (1, 4)),
-        ({"stages": 2, "replicas": 2}, (2, 2)),
-        ({"replicas": [3, 1]}, (2, 3)),
-        ({"stages": 3, "replicas": 1, "schedule": "zb-h1"}, (3, 1)),
-        ({"replicas": 2, "schedule": "1f1b-interleaved"}, (4, 2)),
-        ({"plan": "data-parallel"}, (1, 4)),
-    ],
-    ids=str,
+    ("case", "owner"), combinations(FULL, KEYS_AND_LAYOUTS, ["script", "workers"]), ids=str
 )
-@pytest.mark.parametrize("owner", ["script", "workers"])
-def test_the_keys_give_the_layout(keys, layout, owner):
+def test_the_keys_give_the_layout(case, owner):
+    keys, layout = case
+
     def script(wrap):
         model = wrap(LanguageModel(blocks=4))
         optimizer = adamw(model)
@@ -134,7 +136,7 @@ def write_weight(generator, weight):
             weight.add_(0.01)
 
 
-@pytest.mark.parametrize("seed", range(8 if FULL else 3))
+@pytest.mark.parametrize("seed", range(8) if FULL else [1, 2])
 def test_random_plans_with_reads_and_writes_between_overlapping_calls(seed, layers, tmp_path):
     plan = random_plan(random.Random(seed), layers)
     (tmp_path / "plan.json").write_text(json.dumps(plan))
@@ -183,8 +185,7 @@ def test_a_saved_plan_repeats_the_bits(tmp_path):
     assert results[0] == results[1]
 
 
-@pytest.mark.parametrize("owner", ["script", "workers"])
-@pytest.mark.parametrize("calls", [1, 2])
+@pytest.mark.parametrize(("owner", "calls"), combinations(FULL, ["script", "workers"], [1, 2]))
 def test_a_large_weight_goes_around_a_ring(owner, calls, tmp_path):
     (cluster := tmp_path / "cluster.toml").write_text("[[level]]\nsize = 4\nbandwidth_bytes_per_s = 1e6\n")
 
@@ -376,9 +377,12 @@ def test_a_lost_replica_costs_nothing_but_its_share():
         assert_same_script(script, {"replicas": 3}, hosts=hosts)
 
 
-@pytest.mark.parametrize("adapt", [with_adapters, lambda model: model], ids=["adapters", "full"])
-@pytest.mark.parametrize("keys", [{"replicas": 4}, {"stages": 2, "replicas": 2}], ids=str)
-def test_a_correction_moves_the_weights_and_the_explanation_follows(adapt, keys, monkeypatch):
+@pytest.mark.parametrize(
+    ("has_adapters", "keys"),
+    combinations(FULL, [True, False], [{"replicas": 4}, {"stages": 2, "replicas": 2}]),
+    ids=str,
+)
+def test_a_correction_moves_the_weights_and_the_explanation_follows(has_adapters, keys, monkeypatch):
     """A made-up gain turns the pipeline into replicas. No weight passes through the script on its way."""
     changes, fetched, fetch = [keys], [], storage._fetch
 
@@ -392,7 +396,7 @@ def test_a_correction_moves_the_weights_and_the_explanation_follows(adapt, keys,
     monkeypatch.setattr(replanner.Replanner, "_search", replicate)
 
     def script(wrap):
-        model = wrap(adapt(LanguageModel()))
+        model = wrap(with_adapters(LanguageModel()) if has_adapters else LanguageModel())
         optimizer = adamw(model)
         with monkeypatch.context() as patch:
             patch.setattr(storage, "_fetch", lambda each: fetched.extend(each) or fetch(each))

@@ -6,7 +6,6 @@ import gc
 import io
 import json
 from functools import partial
-from itertools import cycle, product
 
 import pytest
 import torch
@@ -22,7 +21,7 @@ from hosting import (
 )
 from torch import nn
 from torch.optim import SGD, Adafactor, AdamW, RMSprop
-from training import FULL
+from training import FULL, combinations
 
 import millrace
 from millrace._parallel.routing.attachment import attachment_of
@@ -75,10 +74,7 @@ OPTIMIZERS = {
 }
 
 
-@pytest.mark.parametrize(
-    ("name", "calls"),
-    list(product(OPTIMIZERS, [1, 2]) if FULL else zip(OPTIMIZERS, cycle([1, 2]))),
-)
+@pytest.mark.parametrize(("name", "calls"), combinations(FULL, OPTIMIZERS, [1, 2]))
 def test_clipping_and_elementwise_updates_join_no_slices(name, calls, sliced, fleet):
     def script(wrap):
         model = wrap(LanguageModel(blocks=2))

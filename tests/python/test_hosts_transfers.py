@@ -9,6 +9,7 @@ import torch
 from hosting import LanguageModel, fleet_of, socket_bytes, tokens
 from parallelizing import assert_same_script
 from torch import nn
+from training import FULL, combinations
 
 import millrace
 from millrace._parallel.routing.attachment import attachment_of
@@ -49,9 +50,11 @@ def descend(model, optimizer, loss):
     return loss
 
 
-@pytest.mark.parametrize("replicas", [4, [3, 1], [1, 3]], ids=str)
-@pytest.mark.parametrize(("levels", "share"), [(256, 0.25), (10**6, 1)], ids=["coded", "raw"])
-def test_a_large_input_is_sent_once(fleet, replicas, levels, share):
+@pytest.mark.parametrize(
+    ("replicas", "form"), combinations(FULL, [4, [3, 1], [1, 3]], ["coded", "raw"]), ids=str
+)
+def test_a_large_input_is_sent_once(fleet, replicas, form):
+    levels, share = (256, 0.25) if form == "coded" else (10**6, 1)
     sent = []
 
     def script(wrap):

@@ -10,7 +10,7 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 from torch.nn import functional as F
 from trainer_scripts import BATCHES, trainer_of
-from training import assert_same_weights, mlp, on_meta, sgd, train_eagerly
+from training import FULL, assert_same_weights, combinations, mlp, on_meta, sgd, train_eagerly
 
 import millrace
 from millrace import _native
@@ -35,8 +35,10 @@ def assert_refused(trainer, *folders):
         assert contents(folder) == before
 
 
-@pytest.mark.parametrize("path", ["base", "base/model.safetensors.index.json"])
-@pytest.mark.parametrize("argument", ["weights", "init_weights"])
+@pytest.mark.parametrize(
+    ("argument", "path"),
+    combinations(FULL, ["weights", "init_weights"], ["base", "base/model.safetensors.index.json"]),
+)
 def test_an_earlier_export_that_the_run_reads_is_kept(argument, path):
     export_initial("base")
     Path("link").symlink_to("base")

@@ -28,7 +28,7 @@ from trainer_scripts import (
     trainer_of,
     write_weights,
 )
-from training import assert_same_weights, flat, mlp, sgd, train_eagerly
+from training import FULL, assert_same_weights, combinations, flat, mlp, sgd, train_eagerly
 
 import millrace
 
@@ -219,8 +219,7 @@ READS = {
 }
 
 
-@pytest.mark.parametrize("loop", ["step", "fit"])
-@pytest.mark.parametrize("read", READS)
+@pytest.mark.parametrize(("read", "loop"), combinations(FULL, READS, ["step", "fit"]))
 def test_any_first_use_after_a_step_sees_its_result(read, loop):
     assert_script_matches(lambda *pair_and_step: READS[read](*pair_and_step[:2]), loop, with_batch_norm, sgd)
 

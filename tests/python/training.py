@@ -1,6 +1,7 @@
 """Trains a model with Millrace and with plain PyTorch, for comparison."""
 
 import copy
+import itertools
 import os
 
 import pytest
@@ -16,6 +17,13 @@ LAYOUTS = {"two-stages": TWO_STAGES, "data-parallel": DATA_PARALLEL, "two-by-two
 
 FULL = os.environ.get("MILLRACE_FULL") == "1"
 only_with_full = pytest.mark.skipif(not FULL, reason="runs with --full")
+
+
+def combinations(is_full, *axes):
+    """All combinations of the axes' values, or else the fewest that have each value once."""
+    if is_full:
+        return list(itertools.product(*axes))
+    return list(itertools.islice(zip(*map(itertools.cycle, axes), strict=False), max(map(len, axes))))
 
 
 class TiedModel(nn.Module):
