@@ -23,7 +23,7 @@ from gpu_comparing import (
     scenario,
     train,
 )
-from hosting import fleet_of
+from hosting import cluster_of
 from simulated_gpus import GPUS, take_counts
 from torch import nn
 from torch.nn import functional as F
@@ -49,7 +49,7 @@ def worker_with_a_gpu():
 @scenario(SLOW)
 def worker_follows_the_tf32_setting():
     model = millrace.parallelize(classifier(), **WORKER, **QUIET)
-    (link,), commands = fleet_of(model).links, []
+    (link,), commands = cluster_of(model).links, []
     close_batch = link._close_batch
     link._close_batch = lambda *args: commands.extend(link._commands) or close_batch(*args)
     torch.backends.cuda.matmul.allow_tf32 = True
@@ -62,16 +62,16 @@ def worker_follows_the_tf32_setting():
 def gpus_are_measured_in_each_dtype():
     del os.environ["MILLRACE_TEST_FIXED_COSTS"]
     model = millrace.parallelize(classifier(), **WORKER, **QUIET)
-    for site in fleet_of(model).sites:
-        speeds = {site.speed_in(dtype) for dtype in (torch.float32, torch.bfloat16, torch.float16)}
-        assert len(speeds) == 3 and min(speeds) > 0 and site.capability == (8, 6)
+    for device in cluster_of(model).devices:
+        speeds = {device.speed_in(dtype) for dtype in (torch.float32, torch.bfloat16, torch.float16)}
+        assert len(speeds) == 3 and min(speeds) > 0 and device.capability == (8, 6)
     millrace.release(model)
 
 
 @scenario(SLOW)
 def layers_follow_the_speed_in_the_models_dtype():
     keeper = millrace.parallelize(nn.Linear(1, 1), devices="all", **QUIET)
-    first, second = millrace._parallel.attachment_of(keeper).runtime.workers.placement.fleet.sites
+    first, second = millrace._parallel.attachment_of(keeper).runtime.workers.placement.cluster.devices
     second.half_flops_per_s[torch.bfloat16] = 8 * first.speed_in(torch.bfloat16)
     counts = []
     for dtype in (torch.float32, torch.bfloat16):
@@ -88,9 +88,9 @@ def devices_in_use(message, **options):
         model = millrace.parallelize(classifier(), **options, **QUIET)
     assert any(message in str(each.message) for each in said), [str(each.message) for each in said]
     train(model, classes("cpu"), steps=1)
-    sites = fleet_of(model).sites
+    devices = cluster_of(model).devices
     millrace.release(model)
-    return [str(site.device) for site in sites]
+    return [str(device.torch_device) for device in devices]
 
 
 @scenario(QUICK, SIMULATED_GPUS="3", SIMULATED_GPU_CAPABILITY="86,61,86", SIMULATED_GPU_MIB="8192,8192,200")
@@ -161,10 +161,10 @@ def damaged_copies_under_trainer():
 @scenario(QUICK, **ODD_MACHINE)
 def integrated_gpu_has_the_hosts_memory():
     model = millrace.parallelize(classifier(), devices="all", **QUIET)
-    sites = fleet_of(model).sites
-    assert len(sites) == 3 and sites[2].memory_bytes > 200 << 20, sites
+    devices = cluster_of(model).devices
+    assert len(devices) == 3 and devices[2].memory_bytes > 200 << 20, devices
     streamed = placement_of(model).weights.streamed
-    assert streamed.able_sites([torch.zeros(1 << 20)]) == sites[:2]
+    assert streamed.able_devices([torch.zeros(1 << 20)]) == devices[:2]
     millrace.release(model)
 
 
@@ -213,10 +213,13 @@ def damaged_copies_in_a_worker():
 def plans_get_the_measured_links_between_gpus():
     del os.environ["MILLRACE_TEST_FIXED_COSTS"]
     model = millrace.parallelize(classifier(), devices=[0, 1, 2], **QUIET)
-    sites = fleet_of(model).sites
-    cluster = placement_of(model).planner.cluster
-    assert [len(site.gpu_links) for site in sites] == [0, 1, 2]
-    for site in sites:
-        for other, link in zip(sites, site.gpu_links, strict=False):
-            assert cluster.link(site, other) is cluster.link(other, site) is link and min(link.values()) > 0
+    devices = cluster_of(model).devices
+    cluster_model = placement_of(model).planner.cluster_model
+    assert [len(device.gpu_links) for device in devices] == [0, 1, 2]
+    for device in devices:
+        for other, link in zip(devices, device.gpu_links, strict=False):
+            assert (
+                cluster_model.link(device, other) is cluster_model.link(other, device) is link
+                and min(link.values()) > 0
+            )
     millrace.release(model)

@@ -92,19 +92,19 @@ def train_step(model, optimizer, batch=None):
     return loss
 
 
-def fleet_of(model):
-    return attachment_of(model).runtime.workers.placement.fleet
+def cluster_of(model):
+    return attachment_of(model).runtime.workers.placement.cluster
 
 
-def remote_sites(tensors):
-    return {each.held.site for each in tensors if isinstance(each, Handle) and each.held.site.link}
+def remote_devices(tensors):
+    return {each.held.device for each in tensors if isinstance(each, Handle) and each.held.device.link}
 
 
 @pytest.fixture(scope="module")
-def fleet():
+def cluster():
     """Keeps the workers of HOSTS for all tests of a module."""
     keeper = millrace.parallelize(nn.Linear(1, 1), hosts=HOSTS, verbose=False)
-    yield fleet_of(keeper)
+    yield cluster_of(keeper)
     millrace.release(keeper)
 
 
@@ -139,9 +139,9 @@ def kill_worker(index=0):
 class Traffic:
     """Counts the script's waits, the bytes of its commands and replies, and those of tensors among them."""
 
-    def __init__(self, fleet, monkeypatch):
+    def __init__(self, cluster, monkeypatch):
         self.waits = self.bytes = self.tensor_bytes = 0
-        job, reply = fleet.job, fleet.reply
+        job, reply = cluster.job, cluster.reply
 
         def counted_reply(link):
             found = reply(link)
@@ -156,8 +156,8 @@ class Traffic:
                 self.tensor_bytes += len(message) - 4 - int.from_bytes(message[:4], "little")
                 job.send(process, message)
 
-        monkeypatch.setattr(fleet, "reply", counted_reply)
-        for link in fleet.links:
+        monkeypatch.setattr(cluster, "reply", counted_reply)
+        for link in cluster.links:
             monkeypatch.setattr(link, "_job", CountedJob)
 
 

@@ -15,7 +15,7 @@ import mock_device
 import pytest
 import simulated_gpus
 import torch
-from hosting import LanguageModel, fleet_of, remote_sites, tokens, train_step, with_adapters
+from hosting import LanguageModel, cluster_of, remote_devices, tokens, train_step, with_adapters
 from launching import FAKE_SSH, write_program
 from ssh_hosts import wait_until
 from torch import nn
@@ -485,8 +485,8 @@ def on_hosts(devices, of_workers):
         for plain in (LanguageModel(), with_adapters(LanguageModel()), Branching(), in_python(Branching())):
             with pair(plain, **options) as model:
                 train_both(model, plain, device=devices[0])
-                assert len(remote_sites(model.parameters())) == sum(
-                    map(bool, (s.link for s in fleet_of(model).sites))
+                assert len(remote_devices(model.parameters())) == sum(
+                    map(bool, (s.link for s in cluster_of(model).devices))
                 )
                 is_hooked = bool(plain.blocks[0].norm._forward_hooks)
                 assert is_hooked or millrace.explain(model).native_share > 0.5
@@ -545,7 +545,7 @@ def a_host_with_a_gpu_joins_during_training():
     with pair(plain, hosts="hosts.txt", devices=GPUS[:1], parallel={"workers": 3}, **STRICT) as model:
         optimizers = train_both(model, plain, device=GPUS[0])
         Path("hosts.txt").write_text("\n".join(lines))
-        wait_until(lambda: fleet_of(model).has_newcomers)
+        wait_until(lambda: cluster_of(model).has_newcomers)
         for batch in (tokens() for _ in range(3)):
             train_step(model, optimizers[0], batch.to(GPUS[0]))
             train_step(plain, optimizers[1], batch)
@@ -588,5 +588,5 @@ def processes_divide_their_hosts_devices():
     for devices, workers, expected in ((["cpu"], 2, GPUS), (GPUS[:1], 1, GPUS[1:])):
         options = {"hosts": hosts(*[gpus.NAME] * workers), "devices": devices}
         model = millrace.parallelize(nn.Linear(1, 1), verbose=False, **options)
-        assert [str(site.device) for site in fleet_of(model).sites if site.link] == expected
+        assert [str(device.torch_device) for device in cluster_of(model).devices if device.link] == expected
         millrace.release(model)

@@ -10,14 +10,14 @@ import torch
 import transformers
 from architectures import text
 from fine_tuning import fine_tune, lora, save_llama
-from hosting import HOSTS, LanguageModel, fleet, remote_sites, train_step  # noqa: F401
+from hosting import HOSTS, LanguageModel, cluster, remote_devices, train_step  # noqa: F401
 from safetensors.torch import load_file
 from torch.testing import assert_close
 
 import millrace
 from millrace._quantized import QuantizedTensor, packing, quantized_weight
 
-pytestmark = pytest.mark.usefixtures("isolated", "fleet")
+pytestmark = pytest.mark.usefixtures("isolated", "cluster")
 
 NF4 = {"load_in_4bit": True, "bnb_4bit_quant_type": "nf4", "bnb_4bit_use_double_quant": True}
 FORMATS = {
@@ -37,7 +37,7 @@ def load(**options):
 
 def assert_divided(model):
     codes = [each.codes for each in model.parameters() if isinstance(each, QuantizedTensor)]
-    assert len(remote_sites(codes)) == 2 and millrace.explain(model).native_share == 1
+    assert len(remote_devices(codes)) == 2 and millrace.explain(model).native_share == 1
 
 
 @pytest.mark.parametrize("shape", [(300, 192), (9, 70), (7, 33)])

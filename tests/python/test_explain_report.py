@@ -8,7 +8,7 @@ import time
 
 import pytest
 import torch
-from hosting import HOSTS, LanguageModel, fleet, tokens, train_step  # noqa: F401
+from hosting import HOSTS, LanguageModel, cluster, tokens, train_step  # noqa: F401
 from torch import nn
 
 import millrace
@@ -48,7 +48,7 @@ def test_the_timeline_has_every_pass_of_the_last_calls(tmp_path, processes):
     assert lanes_of(pickle.loads(pickle.dumps(explanation)), tmp_path)[0] == page
 
 
-@pytest.mark.usefixtures("fleet")
+@pytest.mark.usefixtures("cluster")
 def test_the_timeline_is_by_host(tmp_path):
     model = millrace.parallelize(LanguageModel(), hosts=HOSTS)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -9,7 +9,7 @@ from hosting import (
     HOSTS,
     LanguageModel,
     assert_same_on_hosts,
-    fleet,  # noqa: F401
+    cluster,  # noqa: F401
     socket_bytes,
     tokens,
     with_adapters,
@@ -20,7 +20,7 @@ import millrace
 from millrace._parallel.routing.attachment import attachment_of
 from millrace._parallel.workers.accumulation import PendingGradient
 
-pytestmark = pytest.mark.usefixtures("fleet")
+pytestmark = pytest.mark.usefixtures("cluster")
 DELAY = {"schedule": "pipedream-2bw"}
 
 
@@ -206,7 +206,7 @@ def test_a_delay_refuses_what_it_cannot_delay():
 
 @pytest.mark.parametrize("options", [{}, {"amsgrad": True, "maximize": True}], ids=str)
 @pytest.mark.parametrize("kind", [torch.optim.Adam, torch.optim.AdamW])
-def test_adam_is_one_operator_per_worker(kind, options, fleet, monkeypatch):  # noqa: F811
+def test_adam_is_one_operator_per_worker(kind, options, cluster, monkeypatch):  # noqa: F811
     plain = LanguageModel()
     weight = plain.blocks[0].get_parameter(
         next(n for n, p in plain.blocks[0].named_parameters() if p.dim() > 1)
@@ -214,9 +214,9 @@ def test_adam_is_one_operator_per_worker(kind, options, fleet, monkeypatch):  # 
     weight.data = weight.data.t().contiguous().t()  # the fused kernel would ignore its strides
     model = millrace.parallelize(copy.deepcopy(plain), hosts=HOSTS, train={"trained_weights": "workers"})
     optimizers = {each: kind(each.parameters(), 0.01, weight_decay=0.1, **options) for each in (plain, model)}
-    commands, send = [], fleet.send
+    commands, send = [], cluster.send
     monkeypatch.setattr(
-        fleet, "send", lambda link, command, *rest: send(link, commands.append(command) or command, *rest)
+        cluster, "send", lambda link, command, *rest: send(link, commands.append(command) or command, *rest)
     )
     for batch in (tokens() for _ in range(3)):
         for each, optimizer in optimizers.items():
@@ -225,6 +225,6 @@ def test_adam_is_one_operator_per_worker(kind, options, fleet, monkeypatch):  # 
             optimizer.step()
             optimizer.zero_grad()
     operators = [each["op"] for each in commands if each["do"] == "op"]
-    assert sum("_fused_adam" in each for each in operators) == len(fleet.links) and len(operators) < 16
+    assert sum("_fused_adam" in each for each in operators) == len(cluster.links) and len(operators) < 16
     millrace.release(model)
     torch.testing.assert_close(model.state_dict(), plain.state_dict())

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import simulated_gpus
-from hosting import LanguageModel, remote_sites, train_step, worker_processes
+from hosting import LanguageModel, remote_devices, train_step, worker_processes
 from launching import fake_ssh, hide_millrace_from  # noqa: F401
 from parallelizing import assert_same_script
 from torch.optim import AdamW
@@ -26,7 +26,7 @@ def test_a_host_with_a_gpu_trains_on_the_copied_libraries(capfd, request):
         for _ in range(3):
             yield train_step(model, optimizer)
         if attachment_of(model):
-            assert {site.device.type for site in remote_sites(model.parameters())} == {"cuda"}
+            assert {device.torch_device.type for device in remote_devices(model.parameters())} == {"cuda"}
             (worker,) = worker_processes()
             mapped = re.findall(r"(?m) r-xp .*? (/.*)$", Path(f"/proc/{worker}/maps").read_text())
             libraries = [each for each in mapped if re.search(r"/lib(torch|c10|cu(?!da\.)|nccl)[^/]*$", each)]

@@ -15,9 +15,9 @@ from millrace._parallel.workers.placed_plans import MainPlan
 from millrace._parallel.workers.placed_status import PlacedStatus
 from millrace._parallel.workers.replanner import Replanner
 from millrace._parallel.workers.step_meter import StepMeter
-from millrace._remote.cluster import FleetCluster
-from millrace._remote.fleet import Site
-from millrace._remote.planning import SitePlanner, stages_of
+from millrace._remote.cluster import ClusterDevice
+from millrace._remote.cluster_model import ClusterModel
+from millrace._remote.planning import DevicePlanner, stages_of
 from millrace._remote.structure import LayerCosts
 
 
@@ -31,11 +31,15 @@ class Hosts:
 
     def __init__(self, bytes_per_s=125e6, output_bytes=1000, keys=None):
         links = None, type("Worker", (), {"member": 1, "is_lost": False})()
-        self.sites = [Site(f"host{n}", torch.device("cpu"), 0, 1, 1e11, 1e11, links[n]) for n in range(2)]
+        self.devices = [
+            ClusterDevice(f"host{n}", torch.device("cpu"), 0, 1, 1e11, 1e11, links[n]) for n in range(2)
+        ]
         link = {"bandwidth_bytes_per_s": bytes_per_s, "latency_s": 1e-4}
-        fleet = SimpleNamespace(home=self.sites[0], sites=self.sites, live_sites=self.sites, gpus=[], epoch=0)
-        fleet.links, fleet.link_between, fleet.shared_machines = links[1:], lambda *_: link, list
-        fleet.transfers, fleet.joining_s = self.transfers, 0
+        cluster = SimpleNamespace(
+            script_device=self.devices[0], devices=self.devices, live_devices=self.devices, gpus=[], epoch=0
+        )
+        cluster.links, cluster.link_between, cluster.shared_machines = links[1:], lambda *_: link, list
+        cluster.transfers, cluster.joining_s = self.transfers, 0
         times = dict.fromkeys(("forward_s", "input_gradient_s", "weight_gradient_s"), 0.01)
         layers = [
             {"name": f"l{n}", "output_bytes": output_bytes, "stash_bytes": 0, "parameter_bytes": 10**7}
@@ -46,19 +50,19 @@ class Hosts:
         weights = [[torch.empty(2_500_000, device="meta", requires_grad=True)] for _ in layers]
         self.costs = LayerCosts(profile | {"layers": layers}, [each["name"] for each in layers], weights, 16)
         self.planner, self.truth = (
-            SitePlanner(fleet, FleetCluster(fleet, {}), json.dumps({"parallel": {}}), "none")
+            DevicePlanner(cluster, ClusterModel(cluster, {}), json.dumps({"parallel": {}}), "none")
             for _ in range(2)
         )
         self.keys, self.output_bytes = {"plan": "auto"} | (keys or {"stages": 2}), output_bytes
-        self.placement = SimpleNamespace(planner=self.planner, fleet=fleet, profiled=self.costs)
+        self.placement = SimpleNamespace(planner=self.planner, cluster=cluster, profiled=self.costs)
         self.placement.budget = SimpleNamespace(taken_beside=lambda _: {}, reserved=Counter())
         self.placement.hosts, self.placement.may_move_for_speed = (
             SimpleNamespace(staying_current=nullcontext),
             True,
         )
         self.placement.assignment = self.placement
-        self.placement.weights = SimpleNamespace(fleet=fleet, is_trained=lambda _: True)
-        self.placement.weights.streamed = SimpleNamespace(able_sites=lambda _: [])
+        self.placement.weights = SimpleNamespace(cluster=cluster, is_trained=lambda _: True)
+        self.placement.weights.streamed = SimpleNamespace(able_devices=lambda _: [])
         self.placement.move_to = lambda _, __, plan: self.moves.append(self.steps) or self.adopt(plan)
         self.replans, self.may_change, self.steps, self.moves, self.said, self.fits = 0, True, 0, [], [], []
         self.adopt(self.planner.plan(self.costs, {}, self.keys))
@@ -83,8 +87,10 @@ class Hosts:
         )
 
     def transfers(self, _):
-        seconds = self.output_bytes / self.truth.cluster.link(*self.sites)["bandwidth_bytes_per_s"] + 1e-4
-        count = 8 * (len(self.main.prediction.used_sites) > 1)
+        seconds = (
+            self.output_bytes / self.truth.cluster_model.link(*self.devices)["bandwidth_bytes_per_s"] + 1e-4
+        )
+        count = 8 * (len(self.main.prediction.used_devices) > 1)
         transfers = [
             {"from": n % 2, "to": 1 - n % 2, "content": "", "bytes": self.output_bytes}
             | {"start_s": 2 * n * seconds, "end_s": (2 * n + 1) * seconds}
@@ -97,10 +103,10 @@ class Hosts:
 
     def train(self, count, slowness=(1, 1), link_slowness=1, pause_s=0, wait_s=lambda: 0):
         """`wait_s` returns the time in the calls that no host or link explains."""
-        self.truth.cluster.speed_factors |= {
-            site: 1 / each for site, each in zip(self.sites, slowness, strict=True)
+        self.truth.cluster_model.speed_factors |= {
+            device: 1 / each for device, each in zip(self.devices, slowness, strict=True)
         }
-        self.truth.cluster.link_factors[self.sites[1]] = 1 / link_slowness
+        self.truth.cluster_model.link_factors[self.devices[1]] = 1 / link_slowness
         for _ in range(count):
             self.replanner.correct()
             self.real = real = self.truth.predict(self.costs, {}, self.main.prediction.fields)
@@ -114,7 +120,7 @@ class Hosts:
 
     @property
     def layers_of_worker(self):
-        return self.main.prediction.groups.count((self.sites[1],))
+        return self.main.prediction.groups.count((self.devices[1],))
 
 
 def test_a_slow_host_loses_layers_at_once_if_the_move_is_cheap_and_else_when_it_would_pay():
@@ -129,7 +135,7 @@ def test_a_slow_host_loses_layers_at_once_if_the_move_is_cheap_and_else_when_it_
 def test_training_goes_on_while_frozen_weights_travel_to_their_new_host(monkeypatch):
     hosts = Hosts()
     monkeypatch.setattr("millrace._parallel.workers.replanner.prefetch_for", lambda *_: True)
-    hosts.placement.fleet.job = SimpleNamespace(is_prefetching=lambda: hosts.steps < 12)
+    hosts.placement.cluster.job = SimpleNamespace(is_prefetching=lambda: hosts.steps < 12)
     hosts.placement.wants_replan = lambda _: False
     hosts.train(20, slowness=(1, 3))
     assert hosts.moves == [12] and hosts.fits[:2] == [2, 14]
@@ -141,7 +147,7 @@ def test_the_time_of_a_reload_is_not_credited_to_weights_that_had_already_arrive
     monkeypatch.setattr("millrace._parallel.workers.replanner.prefetch_for", lambda *_: True)
     clock = SimpleNamespace(monotonic=lambda: 30.0 * len(hosts.moves))
     monkeypatch.setattr("millrace._parallel.workers.replanner.time", clock)
-    hosts.placement.fleet.job = SimpleNamespace(is_prefetching=lambda: False)
+    hosts.placement.cluster.job = SimpleNamespace(is_prefetching=lambda: False)
     hosts.placement.wants_replan = lambda _: False
     reloads_s = []
     monkeypatch.setattr(_native.ReplanPolicy, "note_reload", lambda _, seconds: reloads_s.append(seconds))
@@ -153,7 +159,7 @@ def test_the_time_of_a_reload_is_not_credited_to_weights_that_had_already_arrive
 def test_a_plan_whose_weights_are_on_their_way_is_dropped_if_the_model_needs_another(monkeypatch):
     hosts = Hosts()
     monkeypatch.setattr("millrace._parallel.workers.replanner.prefetch_for", lambda *_: True)
-    hosts.placement.fleet.job = SimpleNamespace(is_prefetching=lambda: hosts.steps < 4)
+    hosts.placement.cluster.job = SimpleNamespace(is_prefetching=lambda: hosts.steps < 4)
     hosts.placement.wants_replan = lambda _: hosts.steps == 4
     hosts.train(7, slowness=(1, 3))
     assert not hosts.moves
@@ -218,7 +224,7 @@ def test_a_link_that_slows_is_named_within_five_steps_and_its_bandwidth_found(sl
     hosts.train(20)
     hosts.train(5, link_slowness=slowness)
     assert hosts.said == [f"the links have slowed to {1 / slowness:.0%} of their bandwidth"]
-    link = hosts.planner.cluster.link(*hosts.sites)
+    link = hosts.planner.cluster_model.link(*hosts.devices)
     assert link["bandwidth_bytes_per_s"] == pytest.approx(125e6 / slowness, rel=0.01)
     assert hosts.main.prediction.step_s == pytest.approx(hosts.real.step_s, rel=0.02)
     assert "host1's link limits the step" in hosts.status.conclusion()
@@ -228,7 +234,7 @@ def test_waits_that_no_transfer_explains_count_against_no_link():
     hosts = Hosts(output_bytes=5_000_000)
     hosts.train(10)
     hosts.train(10, wait_s=lambda: 20)
-    assert list(hosts.planner.cluster.link_factors.values()) == pytest.approx([1, 1])
+    assert list(hosts.planner.cluster_model.link_factors.values()) == pytest.approx([1, 1])
     assert not hosts.moves and not hosts.said
     assert "unexplained waits" in step_limit(hosts.placement, hosts.main, hosts.real.step_s + 20)
 
@@ -236,10 +242,10 @@ def test_waits_that_no_transfer_explains_count_against_no_link():
 @pytest.mark.parametrize(("calls", "delays"), [(1, True), (8, True), (8, False), (40, False)])
 def test_overlapping_calls_are_predicted_no_faster_than_their_link(calls, delays):
     hosts = Hosts(bytes_per_s := 1e6, output_bytes=(output_bytes := 1_000_000))
-    planner, (home, worker) = hosts.planner, hosts.sites
+    planner, (script_device, worker) = hosts.planner, hosts.devices
     planner.delays, planner.optimizer = delays, replace(planner.optimizer, calls=calls)
     # Both ends are with the script, so an activation and a gradient cross the link in each direction.
-    stages = planner.stages(hosts.costs.names, [(home,), *[(worker,)] * 10, (home,)])
+    stages = planner.stages(hosts.costs.names, [(script_device,), *[(worker,)] * 10, (script_device,)])
     plan = planner.plan(replace(hosts.costs, can_sum_calls=True), {}, {}, stages=stages)
     assert plan.step_s >= calls * 2 * hosts.costs.batch * output_bytes / bytes_per_s
 
@@ -249,7 +255,7 @@ def test_moving_over_a_link_that_has_slowed_is_priced_at_its_present_speed():
     hosts.may_change = False
     for slowness in (1, 20):
         hosts.train(10, link_slowness=slowness)
-        alone = hosts.planner.stages(hosts.costs.names, [hosts.sites[:1]] * 12)
+        alone = hosts.planner.stages(hosts.costs.names, [hosts.devices[:1]] * 12)
         present = hosts.main.prediction, 30
         times.append(hosts.planner.plan(hosts.costs, {}, {}, stages=alone, present=present).move_s)
     assert times[0] > 0 and times[1] == pytest.approx(20 * times[0], rel=0.01)

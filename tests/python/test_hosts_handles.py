@@ -6,7 +6,7 @@ import pickle
 
 import pytest
 import torch
-from hosting import HOSTS, LanguageModel, fleet, remote_sites, tokens, train_step  # noqa: F401
+from hosting import HOSTS, LanguageModel, cluster, remote_devices, tokens, train_step  # noqa: F401
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
@@ -15,9 +15,9 @@ import millrace
 from millrace._remote import moves
 
 
-def on_worker(fleet, tensor, worker=1):  # noqa: F811
-    assert not moves.move(fleet, [moves.Move(tensor, fleet.sites[worker])])
-    assert remote_sites([tensor]) == {fleet.sites[worker]}
+def on_worker(cluster, tensor, worker=1):  # noqa: F811
+    assert not moves.move(cluster, [moves.Move(tensor, cluster.devices[worker])])
+    assert remote_devices([tensor]) == {cluster.devices[worker]}
     return tensor
 
 
@@ -101,7 +101,7 @@ def drawn(a, b):
 
 
 CASES = {
-    "across sites": lambda a, b: (a @ b.T + torch.ones(3), torch.cat([a, b]), torch.where(a > 0, b, 1.5)),
+    "across devices": lambda a, b: (a @ b.T + torch.ones(3), torch.cat([a, b]), torch.where(a > 0, b, 1.5)),
     "several results": lambda a, b: (*a.max(1), *a.sort(0), *torch.linalg.qr(a), *a.chunk(2, 1)),
     "views from values": torch.inference_mode()(
         lambda a, b: (a.tensor_split(b.argmax() * 0 + 2)[1].zero_(), a)
@@ -145,18 +145,20 @@ CASES = {
 
 @pytest.mark.filterwarnings("ignore:.*(out tensor|was resized)")
 @pytest.mark.parametrize("case", CASES)
-def test_same_as_plain(fleet, case):  # noqa: F811
+def test_same_as_plain(cluster, case):  # noqa: F811
     millrace.release(millrace.parallelize(nn.Linear(1, 1), hosts=HOSTS))
     results = []
     for is_remote in (False, True):
         torch.manual_seed(0)
         a, b = torch.randn(3, 4), torch.randn(3, 4)
-        results.append(CASES[case](*((on_worker(fleet, a), on_worker(fleet, b, 2)) if is_remote else (a, b))))
+        results.append(
+            CASES[case](*((on_worker(cluster, a), on_worker(cluster, b, 2)) if is_remote else (a, b)))
+        )
     torch.testing.assert_close(results[1], results[0])
 
 
-def test_errors_are_pytorchs(fleet):  # noqa: F811
-    a = on_worker(fleet, torch.randn(3, 40))
+def test_errors_are_pytorchs(cluster):  # noqa: F811
+    a = on_worker(cluster, torch.randn(3, 40))
     with pytest.raises(RuntimeError, match="shapes cannot be multiplied"):
         a @ a
     result = F.embedding(torch.tensor([5]), a) + 1
@@ -170,7 +172,7 @@ def test_errors_are_pytorchs(fleet):  # noqa: F811
         torch.view_as_complex(a.view(-1, 2)).conj().zero_()
     assert a.sum().isfinite()
     model = millrace.parallelize(LanguageModel(), hosts=HOSTS)
-    next(each for each in model.parameters() if remote_sites([each])).data.index_fill_(
+    next(each for each in model.parameters() if remote_devices([each])).data.index_fill_(
         0, torch.tensor([99]), 0
     )
     with pytest.raises(IndexError, match="earlier operator"):
@@ -180,15 +182,15 @@ def test_errors_are_pytorchs(fleet):  # noqa: F811
     millrace.release(model)
 
 
-def test_a_checkpointed_function_draws_where_it_drew_before(fleet):  # noqa: F811
-    weight, head = on_worker(fleet, nn.Parameter(torch.eye(16))), nn.Parameter(torch.eye(16))
+def test_a_checkpointed_function_draws_where_it_drew_before(cluster):  # noqa: F811
+    weight, head = on_worker(cluster, nn.Parameter(torch.eye(16))), nn.Parameter(torch.eye(16))
     weight.held.is_weight, x = True, torch.ones(16, 16, requires_grad=True)
     y = checkpoint(lambda x, hidden: F.dropout(x + hidden.sin()), x, x.detach() @ weight, use_reentrant=False)
     (y @ head).sum().backward()
     assert x.grad.bool().equal(y.bool())
 
 
-def test_deferred_logits_outlive_a_release(fleet, monkeypatch):  # noqa: F811
+def test_deferred_logits_outlive_a_release(cluster, monkeypatch):  # noqa: F811
     monkeypatch.setattr("millrace._parallel.calls.deferred.LEAST_FLOPS", 0)
     model, batch = LanguageModel(), tokens()
     expected = model(batch)[1]
@@ -199,7 +201,7 @@ def test_deferred_logits_outlive_a_release(fleet, monkeypatch):  # noqa: F811
     torch.testing.assert_close(logits + 0, expected)
 
 
-def test_a_numpy_array_keeps_its_weight_in_the_script(fleet):  # noqa: F811
+def test_a_numpy_array_keeps_its_weight_in_the_script(cluster):  # noqa: F811
     model = LanguageModel()
     arrays = [each.detach().numpy() for each in model.parameters()]
     with pytest.warns(UserWarning, match="stay in the script's memory"):
@@ -211,23 +213,23 @@ def test_a_numpy_array_keeps_its_weight_in_the_script(fleet):  # noqa: F811
     millrace.release(model)
 
 
-def test_drawing_like_a_tensor_fetches_nothing(fleet):  # noqa: F811
-    a = on_worker(fleet, torch.ones(50)).add_(1)
+def test_drawing_like_a_tensor_fetches_nothing(cluster):  # noqa: F811
+    a = on_worker(cluster, torch.ones(50)).add_(1)
     a.add_(torch.randn_like(a))[:9].normal_(), F.dropout(a)
     assert a.held.copy is None
     state = torch.get_rng_state()
-    assert remote_sites([F.scaled_dot_product_attention(*[a.view(1, 1, 10, 5)] * 3)])
+    assert remote_devices([F.scaled_dot_product_attention(*[a.view(1, 1, 10, 5)] * 3)])
     assert torch.get_rng_state().equal(state)
 
 
-def test_aliases_from_before_the_line_stay_aliases(fleet):  # noqa: F811
+def test_aliases_from_before_the_line_stay_aliases(cluster):  # noqa: F811
     model = LanguageModel()
     weight = model.blocks[2].up.weight
     state, row, seen = model.state_dict(), weight.detach()[1], []
     weight.register_hook(seen.append)
     millrace.parallelize(model, hosts=HOSTS, parallel={"stages": 3, "plan": "equal-layers"})
     model(tokens())[0].backward()
-    assert remote_sites([weight]) and weight is model.blocks[2].up.weight and len(seen) == 1
+    assert remote_devices([weight]) and weight is model.blocks[2].up.weight and len(seen) == 1
     with torch.no_grad():
         weight.fill_(3)
     assert state["blocks.2.up.weight"].eq(3).all() and row.eq(3).all()
@@ -237,7 +239,7 @@ def test_aliases_from_before_the_line_stay_aliases(fleet):  # noqa: F811
     assert weight[1].eq(0).all() and weight.grad.equal(seen[0])
 
 
-def test_views_of_one_buffer_stay_in_the_script(fleet):  # noqa: F811
+def test_views_of_one_buffer_stay_in_the_script(cluster):  # noqa: F811
     model = LanguageModel()
     flat = nn.utils.parameters_to_vector(model.parameters()).detach()
     nn.utils.vector_to_parameters(flat, model.parameters())

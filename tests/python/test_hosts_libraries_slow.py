@@ -17,7 +17,7 @@ import transformers
 import trl
 from architectures import VOCABULARY, text
 from autocasting import assert_trl_trains_on_two_stages, sentences, sft_trainer, tokenizer
-from hosting import HOSTS, Traffic, fleet, fleet_of, remote_sites, socket_bytes  # noqa: F401
+from hosting import HOSTS, Traffic, cluster, cluster_of, remote_devices, socket_bytes  # noqa: F401
 from parallelizing import assert_same_script
 from test_parallelize_libraries_slow import arguments, lora
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -26,7 +26,7 @@ from torch.utils.data import DataLoader
 import millrace
 
 pytestmark = [
-    pytest.mark.usefixtures("fleet"),
+    pytest.mark.usefixtures("cluster"),
     pytest.mark.filterwarnings("ignore:millrace.*runs in Python"),  # generation does
 ]
 WIDTH, BLOCKS = 64, 4
@@ -146,16 +146,16 @@ def test_library(name, monkeypatch):
     models, counters, totals, sizes = [], [], [], []
 
     def watched(wrap, model):
-        if remote_sites(wrap(model).parameters()):
+        if remote_devices(wrap(model).parameters()):
             models.append(model)
-            counters[:] = counters or [Traffic(fleet_of(model), monkeypatch)]
+            counters[:] = counters or [Traffic(cluster_of(model), monkeypatch)]
         return model
 
     def after_step(*args):
         if models:
-            assert len(remote_sites(models[-1].parameters())) == len(hosts) - 1
+            assert len(remote_devices(models[-1].parameters())) == len(hosts) - 1
             totals.append(counters[0].tensor_bytes)
-            sizes.append(sum(each.nbytes for each in models[-1].parameters() if remote_sites([each])))
+            sizes.append(sum(each.nbytes for each in models[-1].parameters() if remote_devices([each])))
 
     with register_optimizer_step_post_hook(after_step):
         explanations = assert_same_script(
@@ -220,7 +220,7 @@ def test_transformers_checkpointing_repeats_dropout(converted):
             model.gradient_checkpointing_enable({"use_reentrant": reentrant})
         model(**text(8, 9, 0)).loss.backward()
         gradients.append([each.grad for each in model.parameters()])
-        assert len(remote_sites(gradients[-1])) == 2
+        assert len(remote_devices(gradients[-1])) == 2
         assert (millrace.explain(model).native_share > 0.9) == (converted != "nothing")
         millrace.release(model)
     torch.testing.assert_close(gradients[1:], gradients[:1] * 2)

@@ -11,9 +11,9 @@ from hosting import (
     HOSTS,
     LanguageModel,
     assert_same_on_hosts,
-    fleet_of,
+    cluster_of,
     kill_worker,
-    remote_sites,
+    remote_devices,
     tokens,
     train_step,
     with_adapters,
@@ -32,19 +32,19 @@ def test_adapters_train_on_without_any_worker():
     def script(wrap):
         model = wrap(with_adapters(LanguageModel()))
         optimizer = torch.optim.AdamW(each for each in model.parameters() if each.requires_grad)
-        is_placed = bool(remote_sites(model.parameters()))
+        is_placed = bool(remote_devices(model.parameters()))
         for step in range(5):
             if is_placed and step == 1:
                 kill_worker()
             loss = model(tokens())[1].sin().mean()
             if is_placed and step == 3:  # between the forward and the backward pass
-                assert len(remote_sites(model.parameters())) == 1
+                assert len(remote_devices(model.parameters())) == 1
                 kill_worker()
             loss.backward()
             optimizer.step()
             optimizer.zero_grad()
             yield loss
-        assert not remote_sites(model.parameters())
+        assert not remote_devices(model.parameters())
 
     with pytest.warns(UserWarning, match=r"lost the worker on localhost \(process \d\)"):
         assert_same_on_hosts(script)
@@ -73,7 +73,7 @@ def test_pending_gradients_are_computed_again_with_the_weights_of_their_calls(ke
                 if call == step % 2:
                     merge(model)
             if step == 2 and attachment_of(model):
-                fleet_of(model).regroup(millrace.Error("a short outage", code="peer-lost"))
+                cluster_of(model).regroup(millrace.Error("a short outage", code="peer-lost"))
             if step in (5, 6):  # the second loss leaves no worker
                 lose_a_worker(model)
             for each in adapters if delays_by_hand else ():
@@ -81,7 +81,7 @@ def test_pending_gradients_are_computed_again_with_the_weights_of_their_calls(ke
             yield torch.nn.utils.clip_grad_norm_(adapters, 1)
             optimizer.step()
             optimizer.zero_grad()
-        assert not attachment_of(model) or len(fleet_of(model).live_sites) == 1
+        assert not attachment_of(model) or len(cluster_of(model).live_devices) == 1
 
     (explanation,) = assert_same_on_hosts(script, keys)
     assert explanation.native_share == 1
@@ -105,7 +105,7 @@ def test_the_script_restores_written_weights_and_the_results_of_operators():
             kept += [hidden.new_zeros(2, *hidden.shape), torch.empty_like(hidden).copy_(torch.ones(8))]
             kept[-2][1] = hidden.detach()
             kept[-1].mul_(3)
-        assert len(remote_sites(kept[-12:])) == (2 if attachment_of(model) else 0)
+        assert len(remote_devices(kept[-12:])) == (2 if attachment_of(model) else 0)
         lose_a_worker(model)
         hidden.square().sum().backward()
         yield from (*kept, model.blocks[0].up.a.weight.grad, model(tokens())[0])
@@ -117,7 +117,7 @@ def test_histories_stay_short_and_a_failed_operator_concerns_only_its_result(mon
     monkeypatch.setattr(history, "_REVIEWED_BYTES", 1 << 16)
     model = millrace.parallelize(LanguageModel().requires_grad_(False), hosts=HOSTS[:2])
     model(tokens())
-    weight = next(each for each in model.parameters() if remote_sites([each]))
+    weight = next(each for each in model.parameters() if remote_devices([each]))
     total, before = weight.sum() * 0, history.Contents.kept_bytes
     failed = weight.index_select(0, torch.tensor([99]))
     with pytest.raises(IndexError):
@@ -129,17 +129,19 @@ def test_histories_stay_short_and_a_failed_operator_concerns_only_its_result(mon
     assert total.item() == 300
     with pytest.raises(IndexError):
         failed.tolist()
-    fleet_of(model).close()
+    cluster_of(model).close()
 
 
 def test_an_operator_runs_once_although_the_workers_regroup_and_ctrl_c_arrives(monkeypatch):
     model = millrace.parallelize(LanguageModel(), hosts=HOSTS)
-    fleet, counts = fleet_of(model), torch.zeros(4, 3)
-    moves.move(fleet, [moves.Move(counts, fleet.sites[1])])
+    cluster, counts = cluster_of(model), torch.zeros(4, 3)
+    moves.move(cluster, [moves.Move(counts, cluster.devices[1])])
     assert counts.add_(1).sum() == 12
     kill_worker(1)
-    rejoin, additions = fleet.links[0].rejoin, 1
-    monkeypatch.setattr(fleet.links[0], "rejoin", lambda to: (signal.raise_signal(signal.SIGINT), rejoin(to)))
+    rejoin, additions = cluster.links[0].rejoin, 1
+    monkeypatch.setattr(
+        cluster.links[0], "rejoin", lambda to: (signal.raise_signal(signal.SIGINT), rejoin(to))
+    )
     with pytest.raises(KeyboardInterrupt):
         for _ in range(300):  # the other worker answers until it notices the loss, which it does when idle
             additions += 1
@@ -153,7 +155,7 @@ def test_a_lost_trained_weight_raises_and_never_gives_old_values():
     model = millrace.parallelize(LanguageModel(), hosts=HOSTS[:2])
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     train_step(model, optimizer)
-    weight = next(each for each in model.parameters() if remote_sites([each]))
+    weight = next(each for each in model.parameters() if remote_devices([each]))
     kill_worker()
     for action in (
         lambda: model(tokens()),
@@ -171,7 +173,7 @@ def test_workers_end_with_the_last_handle_and_cache_frozen_weights(capsys):
         model = millrace.parallelize(LanguageModel(width=64).requires_grad_(False), hosts=HOSTS[:2])
         model(tokens())
         assert ("from its cache" in capsys.readouterr().out) == is_cached
-        weight = next(each for each in model.parameters() if remote_sites([each])) + 1
+        weight = next(each for each in model.parameters() if remote_devices([each])) + 1
         del model
         gc.collect()
         assert len(worker_processes()) == 1 and weight.isfinite().all()

@@ -6,7 +6,7 @@ import time
 
 import pytest
 import torch
-from hosting import HOSTS, LanguageModel, fleet_of, kill_worker, tokens, with_adapters
+from hosting import HOSTS, LanguageModel, cluster_of, kill_worker, tokens, with_adapters
 
 import millrace
 from millrace import _native
@@ -18,15 +18,15 @@ def test_the_first_plan_has_measured_speeds(loses_worker, isolated, measured_cos
     model, batch = with_adapters(LanguageModel(blocks=2)), tokens()
     expected = model(batch)[0]
     millrace.parallelize(model, hosts=HOSTS[: 2 + loses_worker], verbose=False)
-    fleet = fleet_of(model)
-    guessed = fleet.home.flops_per_s
-    assert fleet.guesses_speeds
+    cluster = cluster_of(model)
+    guessed = cluster.script_device.flops_per_s
+    assert cluster.guesses_speeds
     if loses_worker:
-        fleet.notice_losses = lambda: None  # so that measuring is the first to find the loss
+        cluster.notice_losses = lambda: None  # so that measuring is the first to find the loss
         kill_worker()
     torch.testing.assert_close(model(batch)[0], expected)
-    assert not fleet.guesses_speeds and len(fleet.live_sites) == 2
-    assert guessed not in [site.flops_per_s for site in fleet.live_sites]
+    assert not cluster.guesses_speeds and len(cluster.live_devices) == 2
+    assert guessed not in [device.flops_per_s for device in cluster.live_devices]
     assert any("lost the worker" in str(each.message) for each in recwarn) == loses_worker
     millrace.release(model)
 
@@ -46,7 +46,7 @@ def profiles(isolated, measured_costs, monkeypatch):
 
     monkeypatch.setattr(_native, "profile_call", in_script)
     monkeypatch.setattr(placed_profiles, "_finished_profile", in_worker)
-    monkeypatch.setattr(placed_profiles, "_profiling_worker", lambda fleet, *_: fleet.sites[1])
+    monkeypatch.setattr(placed_profiles, "_profiling_worker", lambda cluster, *_: cluster.devices[1])
     return made
 
 

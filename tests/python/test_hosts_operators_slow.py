@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 import torch
-from hosting import fleet  # noqa: F401
+from hosting import cluster  # noqa: F401
 from operator_sweep import UNINITIALIZED, chosen_samples, difference, op_db, tensors_in
 from torch.utils import _pytree as pytree
 
@@ -18,14 +18,14 @@ IGNORE_OUT = ("linalg.matrix_rank",)  # PyTorch does, for any tensor subclass
 pytestmark = pytest.mark.filterwarnings("ignore")
 
 
-def copy_at(fleet, site, tensor):  # noqa: F811
+def copy_at(cluster, device, tensor):  # noqa: F811
     """Copies the whole storage, which `as_strided` reads. The script keeps no values of a handle."""
     if tensor.layout != torch.strided or tensor.dtype not in DTYPE_NAMES or not tensor.numel():
         return tensor.detach().clone().requires_grad_(tensor.requires_grad)
     view, values = View.of(tensor), bytes_of(tensor).clone()
-    if site.link is None:
+    if device.link is None:
         return view.on(values).detach().requires_grad_(tensor.requires_grad)
-    held = RemoteStorage(fleet, site, len(values))
+    held = RemoteStorage(cluster, device, len(values))
     held.copy = values
     upload([held])
     return RemoteTensor.create(held, view).requires_grad_(tensor.requires_grad)
@@ -65,12 +65,12 @@ def into_out(info, args, kwargs, place):
     return info.op(*args, **kwargs, out=out[0] if torch.is_tensor(found) else tuple(out)), out
 
 
-def outcome(fleet, sites, variant, info, arguments):  # noqa: F811
-    """The results and the arguments' final values, or the exception. The tensors take turns at the sites."""
-    turns = itertools.cycle(sites)
+def outcome(cluster, devices, variant, info, arguments):  # noqa: F811
+    """The results and the arguments' final values, or the exception. Tensors take turns at the devices."""
+    turns = itertools.cycle(devices)
 
     def place(tensor):
-        return copy_at(fleet, next(turns), tensor)
+        return copy_at(cluster, next(turns), tensor)
 
     def read(tensor):
         return (tensor.current() if isinstance(tensor, RemoteTensor) else tensor).detach().clone()
@@ -84,10 +84,10 @@ def outcome(fleet, sites, variant, info, arguments):  # noqa: F811
         return error
 
 
-def test_operators(fleet, monkeypatch):  # noqa: F811
+def test_operators(cluster, monkeypatch):  # noqa: F811
     draws, own = [], OperatorInfo.draws
     monkeypatch.setattr(OperatorInfo, "draws", lambda *args: draws.append(own(*args)) or draws[-1])
-    home, first, second = fleet.sites
+    script_device, first, second = cluster.devices
     verdicts = {"right": [], "raises": [], "wrong": []}
     for info in op_db:
         variants = [differentiated, overwritten, inferred, torch.inference_mode()(overwritten)] + [
@@ -96,16 +96,16 @@ def test_operators(fleet, monkeypatch):  # noqa: F811
         variants += [into_out] * (info.supports_out and info.name not in IGNORE_OUT)
         torch.manual_seed(0)
         for (_, arguments), variant in itertools.product(chosen_samples(info.full_name, 1), variants):
-            if isinstance(expected := outcome(fleet, [home], variant, info, arguments), Exception):
+            if isinstance(expected := outcome(cluster, [script_device], variant, info, arguments), Exception):
                 continue
-            for sites in ([first], [first, home, second], [home, first]):
+            for devices in ([first], [first, script_device, second], [script_device, first]):
                 draws.clear()
-                actual = outcome(fleet, sites, variant, info, arguments)
+                actual = outcome(cluster, devices, variant, info, arguments)
                 has_values = not any(draws) and not info.name.startswith(UNINITIALIZED)
                 verdict, detail = difference(actual, expected, has_values) or ("right", "")
                 verdicts[verdict].append(
-                    f"{info.full_name}, {variant.__name__}, {len(sites)}: {detail!r:.260}"
+                    f"{info.full_name}, {variant.__name__}, {len(devices)}: {detail!r:.260}"
                 )
-        assert fleet.live_sites == fleet.sites, info.full_name
+        assert cluster.live_devices == cluster.devices, info.full_name
     assert not verdicts["wrong"]
     assert 200 * len(verdicts["raises"]) < len(verdicts["right"]), verdicts["raises"]

@@ -4,7 +4,7 @@ import time
 
 import pytest
 import torch
-from hosting import HOSTS, LanguageModel, fleet_of, kill_worker, socket_bytes, tokens, with_adapters
+from hosting import HOSTS, LanguageModel, cluster_of, kill_worker, socket_bytes, tokens, with_adapters
 
 import millrace
 from millrace._parallel.workers.placed import PlacedWorkers
@@ -21,7 +21,7 @@ def after_prefetch(monkeypatch):
     def start_and_wait(self):
         start(self)
         deadline = time.monotonic() + 60
-        while self.placement.fleet.job.is_prefetching():
+        while self.placement.cluster.job.is_prefetching():
             assert time.monotonic() < deadline
             time.sleep(0.01)
         while actions:
@@ -52,7 +52,7 @@ def test_the_first_call_finds_the_weights_on_its_replicas(after_prefetch, monkey
     monkeypatch.setattr(ProgramOperands, "bind", counted_bind)
     model, batch = replicated(), tokens()
     loss = model(batch)[0]
-    assert len(fleet_of(model).prefetched) == 2 * 4 + 1
+    assert len(cluster_of(model).prefetched) == 2 * 4 + 1
     assert sum(sent) < sum(each.nbytes for each in model.parameters()) / 4
     assert_as_in_python(model, batch, loss)
 

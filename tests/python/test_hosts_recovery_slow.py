@@ -9,12 +9,12 @@ import time
 
 import pytest
 import torch
-from hosting import HOSTS, LanguageModel, remote_sites, tokens, with_adapters, worker_processes
+from hosting import HOSTS, LanguageModel, remote_devices, tokens, with_adapters, worker_processes
 
 import millrace
 from millrace._parallel.workers.placed_calls import PlacedCall, PlacedProgram
-from millrace._remote.fleet import Fleet
-from millrace._remote.planning import SitePlanner
+from millrace._remote.cluster import Cluster
+from millrace._remote.planning import DevicePlanner
 
 pytestmark = pytest.mark.filterwarnings("ignore:millrace. lost the worker")
 
@@ -22,8 +22,8 @@ STEPS, RUNS = 5, 20
 
 # A worker is killed during a random call of one of these.
 MOMENTS = {
-    "sending": (Fleet, "send"),
-    "planning": (SitePlanner, "plan"),
+    "sending": (Cluster, "send"),
+    "planning": (DevicePlanner, "plan"),
     "loading": (PlacedProgram, "__init__"),
     "pass": (PlacedCall, "run"),
     "before-backward": (torch.Tensor, "backward"),
@@ -53,7 +53,7 @@ def train():
             losses.append(loss.detach())
         with torch.no_grad():
             losses.append(model.eval()(tokens())[0])
-        return [losses, [each.detach().clone() for each in adapters]], len(remote_sites(model.parameters()))
+        return [losses, [each.detach().clone() for each in adapters]], len(remote_devices(model.parameters()))
     finally:
         millrace.release(model)
 

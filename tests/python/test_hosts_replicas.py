@@ -12,8 +12,8 @@ import torch
 from hosting import (
     LanguageModel,
     Traffic,
-    fleet_of,
-    remote_sites,
+    cluster_of,
+    remote_devices,
     socket_bytes,
     tokens,
     train_step,
@@ -34,13 +34,13 @@ FOUR = ["localhost"] * 4
 
 
 @pytest.fixture(scope="module")
-def fleet():
+def cluster():
     keeper = millrace.parallelize(nn.Linear(1, 1), hosts=FOUR, verbose=False)
-    yield fleet_of(keeper)
+    yield cluster_of(keeper)
     millrace.release(keeper)
 
 
-pytestmark = pytest.mark.usefixtures("fleet")
+pytestmark = pytest.mark.usefixtures("cluster")
 
 
 def assert_same_on_four(script, parallel, **options):
@@ -118,7 +118,7 @@ def saved_plan(model, path):
 
 
 @pytest.fixture(scope="module")
-def layers(fleet, tmp_path_factory):
+def layers(cluster, tmp_path_factory):
     plan = saved_plan(
         millrace.parallelize(LanguageModel(blocks=3), hosts=FOUR), tmp_path_factory.mktemp("p") / "p.json"
     )
@@ -187,7 +187,9 @@ def test_a_saved_plan_repeats_the_bits(tmp_path):
 
 @pytest.mark.parametrize(("owner", "calls"), combinations(FULL, ["script", "workers"], [1, 2]))
 def test_a_large_weight_goes_around_a_ring(owner, calls, tmp_path):
-    (cluster := tmp_path / "cluster.toml").write_text("[[level]]\nsize = 4\nbandwidth_bytes_per_s = 1e6\n")
+    (cluster_file := tmp_path / "cluster.toml").write_text(
+        "[[level]]\nsize = 4\nbandwidth_bytes_per_s = 1e6\n"
+    )
 
     def script(wrap):
         layers = nn.Linear(4, 32), nn.Linear(32, 256), nn.Linear(256, 512), nn.Linear(512, 2)
@@ -200,14 +202,16 @@ def test_a_large_weight_goes_around_a_ring(owner, calls, tmp_path):
             optimizer.step()
             optimizer.zero_grad()
 
-    assert_same_on_four(script, {"replicas": 4, "cluster": str(cluster)}, train={"trained_weights": owner})
+    assert_same_on_four(
+        script, {"replicas": 4, "cluster": str(cluster_file)}, train={"trained_weights": owner}
+    )
 
 
 @pytest.mark.parametrize("owner", ["script", "workers"])
 def test_copies_equal_their_owner_and_only_changed_weights_are_sent(owner):
     model = LanguageModel(blocks=4, width=128)  # enough for the script to need relays
     millrace.parallelize(model, hosts=FOUR, parallel={"replicas": 4}, train={"trained_weights": owner})
-    assert bool(remote_sites(model.parameters())) == (owner == "workers")
+    assert bool(remote_devices(model.parameters())) == (owner == "workers")
     optimizer, size = adamw(model), sum(each.nbytes for each in model.parameters())
     train_step(model, optimizer)
     before = socket_bytes()
@@ -228,13 +232,13 @@ def test_copies_equal_their_owner_and_only_changed_weights_are_sent(owner):
     millrace.release(model)
 
 
-def test_a_replica_sees_a_write_to_a_frozen_weight_and_gets_no_other_again(fleet, monkeypatch):
+def test_a_replica_sees_a_write_to_a_frozen_weight_and_gets_no_other_again(cluster, monkeypatch):
     def script(wrap):
         model = wrap(with_adapters(LanguageModel(blocks=2, width=128)))
         optimizer, frozen = adamw(model), model.blocks[1].down.weight
         yield from (train_step(model, optimizer) for _ in range(2))
-        assert not remote_sites(model.parameters())
-        traffic = Traffic(fleet, monkeypatch)
+        assert not remote_devices(model.parameters())
+        traffic = Traffic(cluster, monkeypatch)
         frozen.data += 0.5  # as merging an adapter does
         yield train_step(model, optimizer)
         frozen.detach().numpy()[0] = 1
@@ -326,10 +330,10 @@ def test_a_tiny_model_leaves_the_workers_unused_and_the_summary_says_so(capsys):
 
 def explained_with_links(bytes_per_s, folder, **keys):
     """A call's computing takes about as long as sending the weights at 12 MB/s."""
-    cluster = folder / "cluster.json"
-    cluster.write_text(json.dumps({"level": [{"size": 4, "bandwidth_bytes_per_s": bytes_per_s}]}))
+    cluster_file = folder / "cluster.json"
+    cluster_file.write_text(json.dumps({"level": [{"size": 4, "bandwidth_bytes_per_s": bytes_per_s}]}))
     model = nn.Sequential(nn.Linear(1, 512), *(nn.Linear(512, 512) for _ in range(4)), nn.Linear(512, 1))
-    parallel = {"plan": "auto", "threads": 1, "cluster": str(cluster), **keys}
+    parallel = {"plan": "auto", "threads": 1, "cluster": str(cluster_file), **keys}
     millrace.parallelize(model, hosts=FOUR, parallel=parallel)
     model(torch.randn(2048, 1)).sum().backward()
     text = str(millrace.explain(model))
@@ -353,7 +357,7 @@ def test_links_are_blamed_if_they_keep_the_other_hosts_out(bytes_per_s, keys, is
 def test_a_delay_is_offered_if_it_would_let_the_other_hosts_help(
     bytes_per_s, is_offered, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr("millrace._remote.planning.SitePlanner.may_slice", False)  # that would help too
+    monkeypatch.setattr("millrace._remote.planning.DevicePlanner.may_slice", False)  # that would help too
     text = explained_with_links(bytes_per_s, tmp_path)
     assert text.count("no layers") == 3 and ("pipedream-2bw" in text) == is_offered
 
@@ -367,7 +371,7 @@ def test_a_lost_replica_costs_nothing_but_its_share():
         for step in range(4):
             for call in range(8):
                 if attachment_of(model) and (step, call) == (2, 4):
-                    os.kill(max(worker_processes()), signal.SIGKILL)  # of the newest fleet
+                    os.kill(max(worker_processes()), signal.SIGKILL)  # of the newest cluster
                 (loss := model(tokens())[0]).backward()
                 yield loss
             optimizer.step()
@@ -401,7 +405,7 @@ def test_a_correction_moves_the_weights_and_the_explanation_follows(has_adapters
         with monkeypatch.context() as patch:
             patch.setattr(storage, "_fetch", lambda each: fetched.extend(each) or fetch(each))
             yield from (train_step(model, optimizer) for _ in range(9))
-        assert not any(each.is_weight and each.site.link for each in fetched)
+        assert not any(each.is_weight and each.device.link for each in fetched)
 
     (explanation,) = assert_same_on_four(script, None)
     assert (explanation.stages, explanation.replicas) == (keys.get("stages", 1), keys["replicas"])

@@ -13,7 +13,7 @@ import transformers
 from hosting import (
     HOSTS,
     LanguageModel,
-    fleet_of,
+    cluster_of,
     kill_worker,
     tokens,
     train_step,
@@ -36,7 +36,7 @@ pytestmark = [
 
 def names_in_use(model):
     groups = attachment_of(model).report.main_plan().groups
-    return {site.name for group in groups for site in group if site.link}
+    return {device.name for group in groups for device in group if device.link}
 
 
 @pytest.mark.parametrize(
@@ -58,7 +58,7 @@ def test_a_lost_host_is_tried_until_it_returns_and_gets_layers_again(parallel):
                 assert "ssh://b:" not in table
                 wait_until(lambda: "No route" in status_of(os.getpid())["hosts"][1].get("problem", ""))
                 Path("b.down").unlink()
-                wait_until(lambda: fleet_of(model).has_newcomers)
+                wait_until(lambda: cluster_of(model).has_newcomers)
             yield train_step(model, optimizer, tokens(16, 64))  # large enough for a second host to pay
         assert not attachment_of(model) or names_in_use(model) == {"ssh://b"}
 
@@ -78,16 +78,16 @@ def test_a_host_that_is_added_to_the_file_joins_full_training_between_two_steps(
                     Path("hosts.txt").write_text("localhost\nssh://b\nssh://c slots=oops\n")
                     wait_until(lambda: "hosts.txt:3" in capfd.readouterr().err)
                     Path("hosts.txt").write_text("localhost\nssh://b\nssh://c\n")
-                    wait_until(lambda: fleet_of(model).has_newcomers)
+                    wait_until(lambda: cluster_of(model).has_newcomers)
                 loss = model(tokens())[0]
                 loss.backward()
                 yield loss
-            assert not attachment_of(model) or len(fleet_of(model).live_sites) == 2 + (step > 2)
+            assert not attachment_of(model) or len(cluster_of(model).live_devices) == 2 + (step > 2)
             optimizer.step()
             optimizer.zero_grad()
         if attachment_of(model):
             assert names_in_use(model) == {"ssh://b", "ssh://c"}
-            first, _, newcomer = fleet_of(model).live_sites
+            first, _, newcomer = cluster_of(model).live_devices
             assert newcomer.memory_bytes < first.memory_bytes  # a third of the machine's, against a half
 
     assert_same_script(script, {"workers": 3}, hosts="hosts.txt")
@@ -104,7 +104,7 @@ def test_a_host_that_joins_under_a_delay_loses_no_pending_gradient(has_adapters)
     for step, batch in enumerate(tokens() for _ in range(7)):
         if step == 3:
             Path("hosts.txt").write_text("localhost\nssh://b\nssh://c\n")
-            wait_until(lambda: fleet_of(model).has_newcomers)
+            wait_until(lambda: cluster_of(model).has_newcomers)
         train_step(model, optimizers[model], batch)
         plain(batch)[0].backward()
         for each in plain.parameters():
@@ -128,12 +128,12 @@ def test_a_newcomer_that_dies_while_it_joins_costs_nothing(monkeypatch):
         optimizer = torch.optim.AdamW(model.parameters())
         yield train_step(model, optimizer)
         if attachment_of(model):
-            fleet, known = fleet_of(model), set(worker_processes())
+            cluster, known = cluster_of(model), set(worker_processes())
             Path("hosts.txt").write_text("localhost\nssh://b\nssh://c\n")
-            wait_until(lambda: fleet.has_newcomers)
+            wait_until(lambda: cluster.has_newcomers)
             Path("c.down").touch()
-            (worker,), regroup = set(worker_processes()) - known, fleet._regroup
-            monkeypatch.setattr(fleet, "_regroup", lambda: kill_then_regroup(regroup, worker))
+            (worker,), regroup = set(worker_processes()) - known, cluster._regroup
+            monkeypatch.setattr(cluster, "_regroup", lambda: kill_then_regroup(regroup, worker))
         yield train_step(model, optimizer)
         yield train_step(model, optimizer)
 
@@ -173,7 +173,7 @@ def test_a_silent_host_with_the_only_copy_is_awaited_until_ctrl_c(capfd):
         pytest.raises(millrace.Error, match="only copy"),
     ):
         train_step(model, optimizer)
-    fleet_of(model).close()
+    cluster_of(model).close()
     assert not worker_processes()
 
 
@@ -188,7 +188,7 @@ def test_a_lost_worker_costs_no_checkpoint_of_torch_save():
     with pytest.raises(millrace.Error, match="only copy"):
         torch.save({"model": model.state_dict(), "optimizer": optimizer.state_dict()}, "last.pt")
     assert Path("last.pt").read_bytes() == saved
-    fleet_of(model).close()
+    cluster_of(model).close()
 
 
 def test_an_interrupted_checkpoint_of_transformers_is_set_aside():
@@ -208,7 +208,7 @@ def test_an_interrupted_checkpoint_of_transformers_is_set_aside():
         transformers.Trainer(model, arguments, train_dataset=data, callbacks=[KillBeforeSecondSave()]).train()
     assert "out/incomplete-checkpoint-2" in str(raised.value)
     assert transformers.trainer_utils.get_last_checkpoint("out") == "out/checkpoint-1"
-    fleet_of(model).close()
+    cluster_of(model).close()
 
 
 def test_status_and_report_show_a_running_job_and_keep_its_text_as_text():

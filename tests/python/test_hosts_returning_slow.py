@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from hosting import LanguageModel, fleet_of, train_step, with_adapters, worker_processes
+from hosting import LanguageModel, cluster_of, train_step, with_adapters, worker_processes
 from launching import fake_ssh  # noqa: F401
 from parallelizing import assert_same_script
 from ssh_hosts import wait_until
@@ -23,7 +23,7 @@ pytestmark = [
 
 def add_host(model):
     Path("hosts.txt").write_text("localhost\nssh://b\nssh://c\n")
-    wait_until(lambda: fleet_of(model).has_newcomers)
+    wait_until(lambda: cluster_of(model).has_newcomers)
 
 
 @pytest.mark.parametrize("delay_s", [0, 0.003, 0.01, 0.03, 0.1, 0.3, 1])
@@ -37,22 +37,22 @@ def test_a_newcomer_stays_if_another_worker_dies_while_it_joins(delay_s, monkeyp
         optimizer = torch.optim.AdamW(model.parameters())
         yield train_step(model, optimizer)
         if attachment_of(model):
-            fleet, (old,) = fleet_of(model), worker_processes()
+            cluster, (old,) = cluster_of(model), worker_processes()
             add_host(model)
             Path("b.down").touch()
-            regroup, killer = fleet._regroup, threading.Timer(delay_s, os.kill, [old, signal.SIGKILL])
+            regroup, killer = cluster._regroup, threading.Timer(delay_s, os.kill, [old, signal.SIGKILL])
 
             def regroup_and_kill():
-                monkeypatch.setattr(fleet, "_regroup", regroup)
+                monkeypatch.setattr(cluster, "_regroup", regroup)
                 killer.start()
                 return regroup()
 
-            monkeypatch.setattr(fleet, "_regroup", regroup_and_kill)
+            monkeypatch.setattr(cluster, "_regroup", regroup_and_kill)
         yield train_step(model, optimizer)
         if attachment_of(model):
             killer.join()
-            wait_until(lambda: fleet.notice_losses() or fleet.links[0].is_lost)
-            assert [each.name for each in fleet.live_sites[1:]] == ["ssh://c"]
+            wait_until(lambda: cluster.notice_losses() or cluster.links[0].is_lost)
+            assert [each.name for each in cluster.live_devices[1:]] == ["ssh://c"]
         yield train_step(model, optimizer)
 
     assert_same_script(script, None, {"trained_weights": "script"}, hosts="hosts.txt")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from hosting import HOSTS, LanguageModel, assert_same_on_hosts, fleet, remote_sites, train_step  # noqa: F401
+from hosting import HOSTS, LanguageModel, assert_same_on_hosts, cluster, remote_devices, train_step  # noqa: F401
 from parallelizing import assert_same_script
 from training import only_with_full
 
@@ -17,7 +17,7 @@ from millrace._convert import cache
 from millrace._system import cache_folder
 from millrace._tensors import mapped
 
-pytestmark = pytest.mark.usefixtures("isolated", "fleet")
+pytestmark = pytest.mark.usefixtures("isolated", "cluster")
 
 WIDTH = 96  # its matrices are large enough for files
 
@@ -60,12 +60,12 @@ def test_loaded_state_leaves_the_scripts_memory_and_its_file(mmap):
         train_step(model, optimizer)
         torch.save(optimizer.state_dict(), "last.pt")
         optimizer = adamw(wrap(model))
-        is_placed = bool(remote_sites(model.parameters()))
+        is_placed = bool(remote_devices(model.parameters()))
         for _ in range(2):  # before and after the weights are sent
             optimizer.load_state_dict(torch.load("last.pt", mmap=mmap and is_placed))
             for weight, state in optimizer.state.items():
-                assert remote_sites([state["exp_avg"]]) == remote_sites([weight])
-                if remote_sites([weight]) and weight.dim() > 1:
+                assert remote_devices([state["exp_avg"]]) == remote_devices([weight])
+                if remote_devices([weight]) and weight.dim() > 1:
                     assert (kept := state["exp_avg"].held.copy) is None or mapped.is_in_file(kept)
             assert str(Path("last.pt").resolve()) not in Path("/proc/self/maps").read_text()
             train_step(model, optimizer)

@@ -11,7 +11,7 @@ import tokenizers
 import torch
 import transformers
 from fine_tuning import fine_tune, lora, save_llama
-from hosting import HOSTS, remote_sites
+from hosting import HOSTS, remote_devices
 from safetensors.torch import load_file
 from torch.testing import assert_close
 from training import only_with_full
@@ -79,6 +79,6 @@ def test_trl_trains_lora_on_two_workers_as_in_pytorch(options):
         results.append((losses, load_file(f"adapter-{has_line}/adapter_model.safetensors")))
     assert_close(*results, rtol=1e-4, atol=1e-5)  # the order of float32 sums
     found = millrace.explain(model)
-    assert len(remote_sites(model.parameters())) == 2
+    assert len(remote_devices(model.parameters())) == 2
     assert found.native_share == 1 and found.conversions <= 2 and found.microbatches > 1, found
     millrace.release(model)

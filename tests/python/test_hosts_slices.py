@@ -13,7 +13,7 @@ from hosting import (
     HOSTS,
     LanguageModel,
     assert_same_on_hosts,
-    fleet_of,
+    cluster_of,
     kill_worker,
     tokens,
     train_step,
@@ -30,16 +30,16 @@ from millrace._remote.slices import slicing_of
 
 
 @pytest.fixture(scope="module")
-def fleet():
+def cluster():
     keeper = millrace.parallelize(nn.Linear(1, 1), hosts=HOSTS, verbose=False)
-    yield fleet_of(keeper)
+    yield cluster_of(keeper)
     gc.collect()  # a model that has lost weights cannot be released
     millrace.release(keeper)
     assert not worker_processes()
 
 
 @pytest.fixture(scope="module")
-def sliced(fleet, tmp_path_factory):
+def sliced(cluster, tmp_path_factory):
     """The keys under which three replicas divide the largest matrix of each layer."""
     path = tmp_path_factory.mktemp("slices") / "plan.json"
     model = millrace.parallelize(LanguageModel(blocks=2), hosts=HOSTS, parallel={"replicas": 3})
@@ -50,8 +50,8 @@ def sliced(fleet, tmp_path_factory):
     return {"plan": str(path)}
 
 
-def slice_sites(tensor):
-    return [each.site.member for each in tensor.held.slices] if isinstance(tensor, Handle) else []
+def slice_devices(tensor):
+    return [each.device.member for each in tensor.held.slices] if isinstance(tensor, Handle) else []
 
 
 def is_placed(model):
@@ -75,7 +75,7 @@ OPTIMIZERS = {
 
 
 @pytest.mark.parametrize(("name", "calls"), combinations(FULL, OPTIMIZERS, [1, 2]))
-def test_clipping_and_elementwise_updates_join_no_slices(name, calls, sliced, fleet):
+def test_clipping_and_elementwise_updates_join_no_slices(name, calls, sliced, cluster):
     def script(wrap):
         model = wrap(LanguageModel(blocks=2))
         optimizer, joins = OPTIMIZERS[name](model.parameters(), 0.01), []
@@ -87,18 +87,18 @@ def test_clipping_and_elementwise_updates_join_no_slices(name, calls, sliced, fl
             yield from (loss, nn.utils.clip_grad_norm_(model.parameters(), 0.5))
             yield model.head.weight.grad.square().sum()
             optimizer.step()
-            joins.append(fleet.joins_of_slices)
+            joins.append(cluster.joins_of_slices)
         if is_placed(model):
             weight = model.head.weight
             assert joins[0] == joins[-1]
             state = [each for each in optimizer.state[weight].values() if each.dim()]
-            assert all(slice_sites(each) == [0, 1, 2] for each in (weight, weight.grad, *state))
+            assert all(slice_devices(each) == [0, 1, 2] for each in (weight, weight.grad, *state))
         yield from (each for state in optimizer.state.values() for each in state.values())
 
     assert_same_on_hosts(script, sliced)
 
 
-def test_an_optimizer_that_needs_whole_matrices_gets_them_back_for_good(sliced, fleet):
+def test_an_optimizer_that_needs_whole_matrices_gets_them_back_for_good(sliced, cluster):
     def script(wrap):
         model = wrap(LanguageModel(blocks=2))
         optimizer, joins, first = Adafactor(model.parameters(), 0.01), [], None
@@ -106,9 +106,9 @@ def test_an_optimizer_that_needs_whole_matrices_gets_them_back_for_good(sliced, 
             model(tokens())[0].backward()
             first = model.head.weight.detach() * 1 if first is None else first  # has slices too
             yield from (train_step(model, optimizer), (model.head.weight - first).norm())
-            joins.append(fleet.joins_of_slices)
+            joins.append(cluster.joins_of_slices)
         assert (joins[0] < joins[2]) == is_placed(model)
-        assert joins[-3] == joins[-1] and not slice_sites(model.head.weight)
+        assert joins[-3] == joins[-1] and not slice_devices(model.head.weight)
 
     assert_same_on_hosts(script, sliced)
 
@@ -141,7 +141,7 @@ def test_reads_writes_copies_and_checkpoints_between_steps(sliced, monkeypatch):
         for each, state in zip((model, optimizer), torch.load(file), strict=True):
             each.load_state_dict(state)
         yield from (train_step(model, optimizer) for _ in range(2))
-        assert slice_sites(weight) == ([0, 1, 2] if is_placed(model) else [])
+        assert slice_devices(weight) == ([0, 1, 2] if is_placed(model) else [])
 
     assert_same_on_hosts(script, sliced)
 
@@ -155,16 +155,16 @@ def test_a_moving_average_stays_in_slices(sliced):
             yield train_step(model, optimizer)
             for own, weight in zip(average, model.parameters(), strict=True):
                 own.lerp_(weight.detach(), 0.1)
-        assert slice_sites(average[0]) == ([0, 1, 2] if is_placed(model) else [])
+        assert slice_devices(average[0]) == ([0, 1, 2] if is_placed(model) else [])
         yield from average
 
     assert_same_on_hosts(script, sliced)
 
 
 @pytest.mark.parametrize(("bytes_per_s", "owners"), [(1e6, [0, 1, 2]), (1e12, [])])
-def test_the_planner_slices_a_dominant_weight_if_links_limit_the_step(bytes_per_s, owners, fleet, tmp_path):
+def test_the_planner_slices_a_dominant_weight_if_links_limit_the_step(bytes_per_s, owners, cluster, tmp_path):
     text = f"[[level]]\nsize = 3\nbandwidth_bytes_per_s = {bytes_per_s}\n"
-    (cluster := tmp_path / "cluster.toml").write_text(text)
+    (cluster_file := tmp_path / "cluster.toml").write_text(text)
 
     def script(wrap):
         layers = nn.Linear(4, 256), nn.Linear(256, 512), nn.Linear(512, 2)
@@ -176,13 +176,13 @@ def test_the_planner_slices_a_dominant_weight_if_links_limit_the_step(bytes_per_
             optimizer.step()
             yield loss
         if is_placed(model):
-            assert slice_sites(layers[1].weight) == owners and not slice_sites(layers[0].weight)
+            assert slice_devices(layers[1].weight) == owners and not slice_devices(layers[0].weight)
 
-    assert_same_on_hosts(script, {"replicas": 3, "cluster": str(cluster)})
+    assert_same_on_hosts(script, {"replicas": 3, "cluster": str(cluster_file)})
 
 
 def test_losing_the_owner_of_a_slice_names_the_host(sliced):
-    """It comes last, because it ends a worker of the module's fleet."""
+    """It comes last, because it ends a worker of the module's cluster."""
     model = millrace.parallelize(LanguageModel(blocks=2), hosts=HOSTS, parallel=sliced)
     optimizer = AdamW(model.parameters(), 0.01)
     for _ in range(2):

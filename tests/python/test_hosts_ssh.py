@@ -7,7 +7,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from hosting import LanguageModel, remote_sites, train_step, worker_processes
+from hosting import LanguageModel, remote_devices, train_step, worker_processes
 from launching import fake_ssh, finish, hide_millrace_from, start, write_program  # noqa: F401
 from parallelizing import assert_same_script
 from ssh_hosts import wait_until
@@ -75,7 +75,7 @@ def test_training_outlives_the_ssh_connection(capfd):
             wait_until(lambda: "lost its ssh connection" in capfd.readouterr().err)
         for _ in range(3):
             yield train_step(model, optimizer)
-        assert not attachment_of(model) or remote_sites(model.parameters())
+        assert not attachment_of(model) or remote_devices(model.parameters())
 
     # The other host's input and output end with the connection.
     Path("good.sh").write_text('cat | setsid sh -c "$command" 2>&1 | cat; exit')

@@ -15,8 +15,8 @@ from hosting import (
     LanguageModel,
     Traffic,
     assert_same_on_hosts,
-    fleet,  # noqa: F401
-    remote_sites,
+    cluster,  # noqa: F401
+    remote_devices,
     tokens,
     train_step,
     with_adapters,
@@ -28,7 +28,7 @@ import millrace
 from millrace._parallel.calls.deferred import DeferredTensor
 from millrace._remote.storage import RemoteStorage
 
-pytestmark = pytest.mark.usefixtures("fleet")
+pytestmark = pytest.mark.usefixtures("cluster")
 in_python = pytest.mark.filterwarnings("ignore:millrace.*runs in Python")
 WIDE = 256  # the weights are then far larger than a step's commands
 
@@ -54,9 +54,9 @@ def test_optimizers_with_clipping_and_accumulation():
             optimizer.step()
             optimizer.zero_grad()
         if hasattr(model, "_compiled_call_impl") and model._compiled_call_impl:
-            assert len(remote_sites(model.parameters())) == 2
+            assert len(remote_devices(model.parameters())) == 2
             state = [each for own in optimizers[0].state.values() for each in own.values()]
-            assert remote_sites(state) == remote_sites(model.parameters())
+            assert remote_devices(state) == remote_devices(model.parameters())
         with torch.no_grad():
             yield from model.eval()(tokens(3, 7))
 
@@ -75,8 +75,8 @@ def all_optimizers():
                     yield functools.partial(kind, **keys, **momentum)
 
 
-def test_no_optimizer_moves_weights_or_gradients(fleet, monkeypatch):  # noqa: F811
-    traffic, moved = Traffic(fleet, monkeypatch), Counter()
+def test_no_optimizer_moves_weights_or_gradients(cluster, monkeypatch):  # noqa: F811
+    traffic, moved = Traffic(cluster, monkeypatch), Counter()
 
     def script(wrap):
         model = wrap(LanguageModel(width=128))  # Muon's work is cubic in the width
@@ -120,7 +120,7 @@ class Caching(LanguageModel):
 
 
 @pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
-def test_an_evaluations_cache_is_computed_only_if_it_is_kept(fleet, monkeypatch, mode):  # noqa: F811
+def test_an_evaluations_cache_is_computed_only_if_it_is_kept(cluster, monkeypatch, mode):  # noqa: F811
     monkeypatch.setattr("millrace._parallel.calls.deferred.LEAST_FLOPS", 0)
     kinds, clones, clone = [], [], RemoteStorage.clone
     monkeypatch.setattr(RemoteStorage, "clone", lambda self: clones.append(self) or clone(self))
@@ -139,15 +139,15 @@ def test_an_evaluations_cache_is_computed_only_if_it_is_kept(fleet, monkeypatch,
     assert kinds == [torch.Tensor, DeferredTensor, DeferredTensor] and not clones
 
 
-def test_adapters_added_after_the_line_stay_with_the_script(fleet, monkeypatch):  # noqa: F811
+def test_adapters_added_after_the_line_stay_with_the_script(cluster, monkeypatch):  # noqa: F811
     def script(wrap):
         model = with_adapters(wrap(LanguageModel(width=WIDE)).to(torch.float32).to(torch.float64))
         optimizer = torch.optim.AdamW(each for each in model.parameters() if each.requires_grad)
         yield from (train_step(model, optimizer) for _ in range(2))
-        assert not remote_sites(each for each in model.parameters() if each.requires_grad)
+        assert not remote_devices(each for each in model.parameters() if each.requires_grad)
         model.blocks[2].up.a.weight.data.mul_(2)  # which no version counter shows
         yield train_step(model, optimizer)
-        traffic = Traffic(fleet, monkeypatch)
+        traffic = Traffic(cluster, monkeypatch)
         torch.save(model.state_dict(), io.BytesIO())
         assert traffic.bytes < 1000
 
@@ -156,7 +156,7 @@ def test_adapters_added_after_the_line_stay_with_the_script(fleet, monkeypatch):
 
 
 @pytest.mark.parametrize("is_made_first", [False, True])
-def test_a_moving_average_ends_up_beside_the_weights(fleet, monkeypatch, is_made_first):  # noqa: F811
+def test_a_moving_average_ends_up_beside_the_weights(cluster, monkeypatch, is_made_first):  # noqa: F811
     def script(wrap):
         model = LanguageModel(width=WIDE)
         average = torch.optim.swa_utils.AveragedModel(
@@ -166,7 +166,7 @@ def test_a_moving_average_ends_up_beside_the_weights(fleet, monkeypatch, is_made
         optimizer = torch.optim.SGD((wrap(model) if is_made_first else model).parameters(), 0.01)
         for _ in range(5):
             train_step(model, optimizer)
-            traffic = Traffic(fleet, monkeypatch)
+            traffic = Traffic(cluster, monkeypatch)
             average.update_parameters(model)
         assert traffic.bytes < 50_000
         trained = copy.deepcopy(model.state_dict())
@@ -179,7 +179,7 @@ def test_a_moving_average_ends_up_beside_the_weights(fleet, monkeypatch, is_made
     assert_same_on_hosts(script)
 
 
-def test_saving_and_resuming(fleet, monkeypatch, tmp_path):  # noqa: F811
+def test_saving_and_resuming(cluster, monkeypatch, tmp_path):  # noqa: F811
     def script(wrap):
         model = wrap(LanguageModel(width=WIDE))
         optimizer = torch.optim.AdamW(model.parameters())
@@ -193,7 +193,7 @@ def test_saving_and_resuming(fleet, monkeypatch, tmp_path):  # noqa: F811
         resumed.load_state_dict(weights)
         optimizer.load_state_dict(state)
         yield train_step(resumed, optimizer)
-        traffic = Traffic(fleet, monkeypatch)
+        traffic = Traffic(cluster, monkeypatch)
         yield train_step(resumed, optimizer)
         assert traffic.bytes < 100_000
         (tmp_path / "state.pt").unlink()
@@ -219,7 +219,7 @@ def test_unfreezing_and_a_reference_model():
 
 
 @pytest.mark.parametrize("has_adapters", [True, False])
-def test_freezing_weights_for_some_calls_moves_nothing(fleet, has_adapters):  # noqa: F811
+def test_freezing_weights_for_some_calls_moves_nothing(cluster, has_adapters):  # noqa: F811
     def script(wrap):
         model, epochs = wrap(LanguageModel()), []
         trained = [
@@ -238,7 +238,7 @@ def test_freezing_weights_for_some_calls_moves_nothing(fleet, has_adapters):  # 
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()
-            epochs.append(fleet.epoch)
+            epochs.append(cluster.epoch)
         assert len(set(epochs[0 if has_adapters else 2 :])) == 1
 
     assert_same_on_hosts(script)
@@ -308,7 +308,7 @@ def test_checkpointing_repeats_dropout(run, around_block, nested):
         loss.backward(retain_graph=True)
         loss.backward()
         gradients.append([each.grad for each in model.parameters()])
-        assert remote_sites(gradients[-1])
+        assert remote_devices(gradients[-1])
         millrace.release(model)
     for other in gradients[1:]:
         torch.testing.assert_close(other, gradients[0])
@@ -316,16 +316,16 @@ def test_checkpointing_repeats_dropout(run, around_block, nested):
 
 @in_python
 @pytest.mark.parametrize("mode", [torch.no_grad, torch.inference_mode])
-def test_python_waits_at_most_twice_per_host_and_moves_no_frozen_weight(fleet, monkeypatch, mode):  # noqa: F811
+def test_python_waits_at_most_twice_per_host_and_moves_no_frozen_weight(cluster, monkeypatch, mode):  # noqa: F811
     def script(wrap):
         model = wrap(with_adapters(LanguageModel(width=WIDE, run_block=lambda block, x: block(x))))
         model.register_forward_pre_hook(lambda module, args: None)
         with mode(), torch.nn.modules.module.register_module_forward_hook(lambda *args: None):
             yield from model(tokens(1, 2))
-            traffic = Traffic(fleet, monkeypatch)
+            traffic = Traffic(cluster, monkeypatch)
             logits = model(tokens(1, 3))[1]
         assert type(logits) is torch.Tensor
-        assert traffic.waits <= 2 * len(fleet.links) and traffic.bytes < 100_000
+        assert traffic.waits <= 2 * len(cluster.links) and traffic.bytes < 100_000
         yield logits
 
     assert_same_on_hosts(script, train=None)
@@ -371,9 +371,11 @@ def test_a_boundary_codec_changes_the_loss_slightly():
 
 def test_ada_top_k_compresses_only_the_slow_link_and_its_worker_warns_the_script(tmp_path):
     slow = {"from": 1, "to": 2, "bandwidth_bytes_per_s": 1e5}
-    cluster = tmp_path / "cluster.json"
-    cluster.write_text(json.dumps({"level": [{"size": 3, "bandwidth_bytes_per_s": 1e9}], "link": [slow]}))
-    keys = {"boundary_codec": "ada-top-k", "cluster": str(cluster)}
+    cluster_file = tmp_path / "cluster.json"
+    cluster_file.write_text(
+        json.dumps({"level": [{"size": 3, "bandwidth_bytes_per_s": 1e9}], "link": [slow]})
+    )
+    keys = {"boundary_codec": "ada-top-k", "cluster": str(cluster_file)}
     model = millrace.parallelize(LanguageModel().float(), hosts=HOSTS, parallel=keys)
     with pytest.warns(match="of the signal between stages 1 and 2") as caught:
         for _ in range(2):

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 import torch
-from hosting import LanguageModel, fleet_of, socket_bytes, tokens
+from hosting import LanguageModel, cluster_of, socket_bytes, tokens
 from parallelizing import assert_same_script
 from torch import nn
 from training import FULL, combinations
@@ -18,16 +18,16 @@ FOUR = ["localhost"] * 4
 
 
 @pytest.fixture(scope="module")
-def fleet():
+def cluster():
     keeper = millrace.parallelize(nn.Linear(1, 1), hosts=FOUR, verbose=False)
-    yield fleet_of(keeper)
+    yield cluster_of(keeper)
     millrace.release(keeper)
 
 
-def transfers_of(fleet, work):
+def transfers_of(cluster, work):
     start_s = time.monotonic()
     work()
-    found = json.loads(fleet.transfers(time.monotonic() - start_s))["transfers"]
+    found = json.loads(cluster.transfers(time.monotonic() - start_s))["transfers"]
     return [each for each in found if each["content"] not in ("commands", "replies")]
 
 
@@ -53,7 +53,7 @@ def descend(model, optimizer, loss):
 @pytest.mark.parametrize(
     ("replicas", "form"), combinations(FULL, [4, [3, 1], [1, 3]], ["coded", "raw"]), ids=str
 )
-def test_a_large_input_is_sent_once(fleet, replicas, form):
+def test_a_large_input_is_sent_once(cluster, replicas, form):
     levels, share = (256, 0.25) if form == "coded" else (10**6, 1)
     sent = []
 
@@ -63,7 +63,7 @@ def test_a_large_input_is_sent_once(fleet, replicas, form):
         for samples in (96, 96, 7, 2, 96):
             yield descend(model, optimizer, model(images(samples, levels)).square().mean())
         batch = images(192, levels)
-        found = transfers_of(fleet, lambda: descend(model, optimizer, model(batch).square().mean()))
+        found = transfers_of(cluster, lambda: descend(model, optimizer, model(batch).square().mean()))
         sent.append(sum(each["bytes"] for each in found if each["content"] == "inputs") / batch.nbytes)
         with torch.no_grad():
             yield model(images(96, levels).to(memory_format=torch.channels_last))
@@ -72,7 +72,7 @@ def test_a_large_input_is_sent_once(fleet, replicas, form):
     assert sent[-1] <= share and (sent[-1] > 0 or replicas == [1, 3])
 
 
-def test_inputs_of_a_failed_call_do_not_reach_the_next(fleet):
+def test_inputs_of_a_failed_call_do_not_reach_the_next(cluster):
     def forward(self, batch, classes):
         return nn.functional.embedding(classes, self.table).sum(1) * self.classifier(batch).sum(1)
 
@@ -90,7 +90,7 @@ def test_inputs_of_a_failed_call_do_not_reach_the_next(fleet):
 
 
 @pytest.mark.parametrize("codec", ["none", "fp16"])
-def test_a_large_weight_goes_through_other_replicas(fleet, codec):
+def test_a_large_weight_goes_through_other_replicas(cluster, codec):
     found = []
 
     def script(wrap):
@@ -103,7 +103,7 @@ def test_a_large_weight_goes_through_other_replicas(fleet, codec):
             return descend(model, optimizer, model(torch.randn(8, 8)).square().mean())
 
         yield from (step() for _ in range(2))
-        found[:] = transfers_of(fleet, step)
+        found[:] = transfers_of(cluster, step)
 
     keys, train = {"replicas": 4, "codec": codec}, {"trained_weights": "workers"}
     assert_same_script(script, keys, hosts=FOUR, train=train, tolerance=1e-5 if codec == "none" else 1e-3)
@@ -133,7 +133,7 @@ class Classified(nn.Module):
     ],
     ids=["images-3-1", "images-replicas", "stages", "stages-and-replicas", "relayed"],
 )
-def test_a_plan_predicts_the_bytes_of_the_trace_and_the_sockets(fleet, model, batch, keys, owner):
+def test_a_plan_predicts_the_bytes_of_the_trace_and_the_sockets(cluster, model, batch, keys, owner):
     model = millrace.parallelize(model(), hosts=FOUR, parallel=keys, train={"trained_weights": owner})
     optimizer, batch = torch.optim.SGD(model.parameters(), 1e-3), batch()
     for _ in range(3):
@@ -145,7 +145,7 @@ def test_a_plan_predicts_the_bytes_of_the_trace_and_the_sockets(fleet, model, ba
         descend(model, optimizer, model(batch)[0])
         counted.append(socket_bytes() - before)
 
-    for each in transfers_of(fleet, step):
+    for each in transfers_of(cluster, step):
         traced[each["from"]] += each["bytes"]
         received += each["bytes"] * (each["to"] == 0)
     predicted = list(attachment_of(model).runtime.workers._plans.main.prediction.sent_bytes.values())

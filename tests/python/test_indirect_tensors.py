@@ -10,7 +10,7 @@ import accelerate
 import pytest
 import safetensors.torch
 import torch
-from hosting import HOSTS, LanguageModel, fleet, remote_sites, tokens, train_step  # noqa: F401
+from hosting import HOSTS, LanguageModel, cluster, remote_devices, tokens, train_step  # noqa: F401
 from quantizing import random_weight
 from torch import nn
 from torch.testing import assert_close
@@ -36,7 +36,7 @@ def kind(request):
 
 
 @pytest.fixture
-def make(kind, fleet):  # noqa: F811
+def make(kind, cluster):  # noqa: F811
     """Makes a frozen tensor of this kind, and an ordinary one with its values."""
 
     def make_pair():
@@ -51,7 +51,7 @@ def make(kind, fleet):  # noqa: F811
         else:
             tensor, values = random_weight("nf4", SHAPE)
         if kind in ("handle", "quantized on a worker"):
-            assert not moves.move(fleet, [moves.Move(codes_of(tensor), fleet.sites[1])])
+            assert not moves.move(cluster, [moves.Move(codes_of(tensor), cluster.devices[1])])
         if kind == "handle":
             tensor.mul_(2)  # now only the worker has the values
         assert isinstance(tensor, IndirectTensor)
@@ -223,7 +223,7 @@ def test_a_compiled_module_has_the_gradients(make):
     assert_close(*gradients)
 
 
-@pytest.mark.usefixtures("fresh_compiler", "fleet")
+@pytest.mark.usefixtures("fresh_compiler", "cluster")
 def test_a_compiled_optimizer_updates_the_weights_on_their_workers():
     plain, batch = LanguageModel(3), tokens()
     placed = millrace.parallelize(copy.deepcopy(plain), hosts=HOSTS, verbose=False)
@@ -233,18 +233,18 @@ def test_a_compiled_optimizer_updates_the_weights_on_their_workers():
             optimizer.step = torch.compile(optimizer.step, backend="aot_eager")
         for _ in range(3):
             train_step(model, optimizer, batch)
-    assert remote_sites(each["momentum_buffer"] for each in optimizer.state.values())
+    assert remote_devices(each["momentum_buffer"] for each in optimizer.state.values())
     millrace.release(placed)
     assert_close(placed.state_dict(), plain.state_dict())
 
 
-@pytest.mark.usefixtures("fleet")
+@pytest.mark.usefixtures("cluster")
 @pytest.mark.parametrize("entry", ["parallelize", "Trainer"])
 def test_a_copy_of_a_placed_model_trains_without_its_hosts(entry):
     plain, batch = LanguageModel(3), tokens()
     placed = millrace.parallelize(copy.deepcopy(plain), hosts=HOSTS, verbose=False)
     twin, options = copy.deepcopy(placed), {"parallel": {"stages": 2}, "verbose": False}
-    assert remote_sites(twin.parameters())
+    assert remote_devices(twin.parameters())
     optimizer = torch.optim.SGD(twin.parameters(), 0.1)
     if entry == "Trainer":
         with millrace.Trainer(twin, optimizer, **options) as trainer:
@@ -256,7 +256,7 @@ def test_a_copy_of_a_placed_model_trains_without_its_hosts(entry):
     millrace.release(placed), millrace.release(twin)
 
 
-@pytest.mark.usefixtures("fleet")
+@pytest.mark.usefixtures("cluster")
 def test_a_model_that_shares_the_weights_of_a_placed_one_runs_in_python():
     placed = millrace.parallelize(LanguageModel(3), hosts=HOSTS, verbose=False)
     part, x = nn.Sequential(*(block.norm for block in placed.blocks)), torch.randn(4, 8).double()

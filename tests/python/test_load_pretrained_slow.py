@@ -13,7 +13,7 @@ import tokenizers
 import torch
 import transformers
 import trl
-from hosting import remote_sites
+from hosting import remote_devices
 from pretrained import (
     FAMILIES,
     LANGUAGE,
@@ -165,5 +165,5 @@ def test_trl_trains_adapters_across_hosts():
     torch.testing.assert_close(adapters(eager, "eager"), expected)
     millrace.parallelize(placed, hosts=["localhost"] * 2)
     torch.testing.assert_close(adapters(placed, "placed"), expected, rtol=1e-4, atol=1e-5)
-    assert remote_sites(placed.parameters())
+    assert remote_devices(placed.parameters())
     millrace.release(placed)

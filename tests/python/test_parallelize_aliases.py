@@ -6,7 +6,7 @@ import io
 import numpy
 import pytest
 import torch
-from hosting import HOSTS, fleet, remote_sites  # noqa: F401
+from hosting import HOSTS, cluster, remote_devices  # noqa: F401
 from parallelizing import REPLICAS, STAGES, Net, assert_ran_on, assert_same_script, descend, mlp, randn
 from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
@@ -19,7 +19,7 @@ PLACES = {"threads": {}, "processes": {"processes": 2}, "hosts": {"hosts": HOSTS
 @pytest.fixture(params=PLACES)
 def place(request):
     if request.param == "hosts":
-        request.getfixturevalue("fleet")
+        request.getfixturevalue("cluster")
     return PLACES[request.param]
 
 
@@ -170,12 +170,12 @@ def test_other_holders_of_a_weights_memory_stay_aliases(name, place):
     assert assert_same_script(script, **place)[0].native_share == 1
 
 
-def test_a_graph_from_before_keeps_no_weight_from_the_workers(fleet):  # noqa: F811
+def test_a_graph_from_before_keeps_no_weight_from_the_workers(cluster):  # noqa: F811
     model = mlp().requires_grad_(False)
     earlier = model(randn(8, 4).requires_grad_())
     millrace.parallelize(model, parallel=STAGES, hosts=HOSTS)(randn(8, 4))
     assert_ran_on(millrace.explain(model), STAGES)
-    assert earlier.grad_fn and remote_sites(model.parameters())
+    assert earlier.grad_fn and remote_devices(model.parameters())
     millrace.release(model)
 
 

@@ -12,7 +12,7 @@ import torch
 import transformers
 from architectures import VOCABULARY
 from autocasting import assert_trl_trains_on_two_stages, sft_trainer
-from hosting import HOSTS, fleet  # noqa: F401
+from hosting import HOSTS, cluster  # noqa: F401
 from pretrained import LANGUAGE, TOKENS, assert_same_state, stored
 from quantized_files import (
     Type,
@@ -125,7 +125,7 @@ def test_trainer_on_nf4_that_is_stored_as_floats():
     assert tuned(**TOKENS).loss.item() == pytest.approx(expected(**TOKENS).loss.item(), abs=1e-4)
 
 
-def test_trl_on_a_gguf_file_across_hosts(fleet):  # noqa: F811
+def test_trl_on_a_gguf_file_across_hosts(cluster):  # noqa: F811
     def make():
         return peft.get_peft_model(load("model.gguf"), peft.LoraConfig(init_lora_weights=False))
 

@@ -11,7 +11,7 @@ import torch
 import transformers
 from architectures import VOCABULARY, text
 from autocasting import assert_trl_trains_on_two_stages, sft_trainer
-from hosting import HOSTS, Traffic, fleet, remote_sites  # noqa: F401
+from hosting import HOSTS, Traffic, cluster, remote_devices  # noqa: F401
 from quantizing import (
     FORMATS,
     STRICT,
@@ -61,14 +61,14 @@ def test_devices_decode_with_libtorch():
     assert simulated_gpus.run(quantizing.run_on_devices) == 5
 
 
-def test_only_codes_travel_and_they_leave_the_script(fleet, monkeypatch):  # noqa: F811
-    traffic = Traffic(fleet, monkeypatch)
+def test_only_codes_travel_and_they_leave_the_script(cluster, monkeypatch):  # noqa: F811
+    traffic = Traffic(cluster, monkeypatch)
     model, plain = model_in(FORMATS[4:], blocks=8)
     weights = [each for each in model.parameters() if isinstance(each, QuantizedTensor)]
     millrace.parallelize(model, hosts=HOSTS, **STRICT)
     assert_same_step(model, plain)
-    sent = [each.codes for each in weights if remote_sites([each.codes])]
-    assert len(remote_sites(sent)) == 2
+    sent = [each.codes for each in weights if remote_devices([each.codes])]
+    assert len(remote_devices(sent)) == 2
     assert traffic.tensor_bytes < 1.5 * sum(each.nbytes for each in sent)
     millrace.release(model)
     assert_same_step(model, plain)
@@ -76,19 +76,19 @@ def test_only_codes_travel_and_they_leave_the_script(fleet, monkeypatch):  # noq
     model = millrace.parallelize(quantizing.LanguageModel(8), quantize="int8", hosts=HOSTS, **STRICT)
     model(tokens()).backward()
     codes = [each.codes for each in model.parameters() if isinstance(each, QuantizedTensor)]
-    copies = [each.held.copy for each in codes if remote_sites([each])]
+    copies = [each.held.copy for each in codes if remote_devices([each])]
     assert copies and resident_bytes(copies) == 0
     millrace.release(model)
 
 
-def test_python_code_multiplies_where_the_codes_are(fleet, monkeypatch):  # noqa: F811
+def test_python_code_multiplies_where_the_codes_are(cluster, monkeypatch):  # noqa: F811
     model, plain = model_in(FORMATS, blocks=6)
     for block in model.blocks:
         block.base.register_forward_hook(lambda *args: None)
     millrace.parallelize(model, hosts=HOSTS, verbose=False)
     assert_same_step(model, plain)
-    traffic, x = Traffic(fleet, monkeypatch), torch.randn(2, 256)
-    index = next(index for index, each in enumerate(model.blocks) if remote_sites([each.base.weight.codes]))
+    traffic, x = Traffic(cluster, monkeypatch), torch.randn(2, 256)
+    index = next(index for index, each in enumerate(model.blocks) if remote_devices([each.base.weight.codes]))
     found = x @ model.blocks[index].base.weight.half().float()[:100].T
     assert_close(
         found.tolist(),
@@ -167,7 +167,7 @@ def test_adapters_on_stacked_experts(implementation):
     assert sum("experts.base_layer" in name for name in quantized_names(model)) == 4
 
 
-def test_trls_defaults_across_hosts(fleet, monkeypatch):  # noqa: F811
+def test_trls_defaults_across_hosts(cluster, monkeypatch):  # noqa: F811
     def make():
         quantize_in_place(model := adapted(llama().bfloat16()), "nf4")
         return model

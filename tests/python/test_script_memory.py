@@ -4,7 +4,7 @@ import re
 
 import pytest
 import torch
-from hosting import HOSTS, fleet_of
+from hosting import HOSTS, cluster_of
 from torch import nn
 from torch.optim.optimizer import _global_optimizer_post_hooks
 
@@ -89,6 +89,6 @@ def test_hosts_plan_again_for_a_smaller_optimizer_only_if_memory_was_short(weigh
         optimizer.zero_grad()
         model(torch.ones(2, 256)).sum().backward()
         optimizer.step()
-        epochs.append(fleet_of(model).epoch)
+        epochs.append(cluster_of(model).epoch)
     assert (epochs[1] > epochs[0]) == plans_again and epochs[2] == epochs[1]
     millrace.release(model)

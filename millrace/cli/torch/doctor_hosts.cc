@@ -115,12 +115,12 @@ class HostsDoctor {
   void measure_links(const std::shared_ptr<WorkerPool>& pool) {
     WorkerTable table([](const WorkerRecord&) {}, [](const Error&) { return false; });
     table.add(pool);
-    const AdmittedWorkers released = table.release(false, {kDefaultTimeoutS, kDefaultTimeoutS});
-    std::vector<std::string> names = released.names;
+    const AdmittedWorkers admitted = table.admit(false, {kDefaultTimeoutS, kDefaultTimeoutS});
+    std::vector<std::string> names = admitted.names;
     names.insert(names.begin(), table.script_host());
-    WorldPlace place = script_world_place(static_cast<int>(names.size()), released.address,
-                                          released.listener.local_port(), table.secret());
-    place.listener_fd = released.listener.fd();
+    WorldPlace place = script_world_place(static_cast<int>(names.size()), admitted.address,
+                                          admitted.listener.local_port(), table.secret());
+    place.listener_fd = admitted.listener.fd();
     auto measuring = std::async(std::launch::async, [&place] {
       return remote::Job(place, {"cpu"}, Timeout(kDefaultTimeoutS, /*follows=*/true)).hardware();
     });

@@ -121,7 +121,7 @@ void WorkerStarter::reread_host_file() {
 WorkerPlan WorkerStarter::missing_workers(const WorkerTable& table) const {
   WorkerPlan plan = wanted_;
   std::erase_if(plan.processes, [&table](const PlannedProcess& each) {
-    return !each.is_remote || worker_table.has_worker(each.host, each.local_process);
+    return !each.is_remote || table.has_worker(each.host, each.local_process);
   });
   plan.processes.insert(plan.processes.begin(), script_);
   return plan;

@@ -72,7 +72,8 @@ class Steps {
       }
       Stash stash;
       LossSums loss;
-      const LayerContext context{.training = true, .buffers = buffers_, .blocks = batch.blocks};
+      const LayerContext context{
+          .training = true, .buffers = buffers_, .method_data = batch.method_data};
       stage_.forward(context, batch.inputs(), weight_views_, batch.target, stash, loss);
       stage_.backward(stash, weight_views_, {}, sum_views_);
     }

@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "millrace/methods/gnn/graph_load.h"
+#include "millrace/methods/gnn/graph_options.h"
 #include "millrace/methods/gnn/graph_plan.h"
 #include "millrace/methods/gnn/torch/method_data.h"
 #include "millrace/planning/config/load.h"
@@ -106,7 +107,7 @@ TEST(GraphPlanning, TheIdentityHasTheOptionsOfTheMethod) {
   apply_setting(document, "parallel.graph=bgl");
   const RunConfig config = checked_document(document, WorkloadSource::kConfig);
   RunConfig other = config;
-  other.graph.ordering = "random";
+  set_graph_options(other, {.ordering = "random"});
   const Workload workload = load_workload(config);
   EXPECT_EQ(
       describe(compare_identities(run_identity(config, workload), run_identity(other, workload))),

@@ -253,7 +253,9 @@ class BglBench {
     plan.stages = {{workload_.model.layer_names(), {0}}};
     set_graph_plan(plan, graph_options_of(config).plan_for(GraphMethod::kBgl));
     RunConfig own = config;
-    own.graph.loader_threads = 0;
+    GraphConfig options = graph_options_of(config);
+    options.loader_threads = 0;
+    set_graph_options(own, options);
     Session session(session_setup(workload_.model, plan, own, &workload_.data));
     const std::unique_ptr<BatchSource> source = session.data_mode().source(*workload_.data.train);
     const int64_t steps = source->steps_per_epoch();
