@@ -1,7 +1,6 @@
-// Reads and writes JSON.
+// Reads JSON.
 #include <fmt/format.h>
 
-#include <cmath>
 #include <cstddef>
 #include <iterator>
 #include <nlohmann/json.hpp>
@@ -178,44 +177,7 @@ class Builder {
   std::size_t num_values_ = 0;
 };
 
-nlohmann::ordered_json library_json(const Value& value) {
-  switch (value.kind) {
-    case Value::Kind::kNull:
-      return nullptr;
-    case Value::Kind::kBool:
-      return value.boolean;
-    case Value::Kind::kInteger:
-      return value.integer;
-    case Value::Kind::kFloat:
-      MILLRACE_CHECK(std::isfinite(value.number), "a number that is not finite cannot be written");
-      return value.number;
-    case Value::Kind::kString:
-      return value.string;
-    case Value::Kind::kArray: {
-      nlohmann::ordered_json::array_t items;
-      for (const Value& item : value.array) {
-        items.push_back(library_json(item));
-      }
-      return items;
-    }
-    case Value::Kind::kObject:
-      break;
-  }
-  nlohmann::ordered_json::object_t members;
-  members.reserve(value.object.size());  // growing would copy them, since their keys are const
-  for (const auto& [key, member] : value.object) {
-    members.emplace_back(key, library_json(member));
-  }
-  return members;
-}
-
 }  // namespace
-
-std::string to_json(const Value& value, int indent) {
-  const std::string text = library_json(value).dump(indent, ' ', /*ensure_ascii=*/false,
-                                                    nlohmann::json::error_handler_t::replace);
-  return indent < 0 ? text : text + '\n';
-}
 
 Document parse_json(std::string_view text, std::string file) {
   internal::check_text(text, file);

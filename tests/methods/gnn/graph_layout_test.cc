@@ -50,7 +50,7 @@ TEST(GraphLayouts, GroupsAreBalancedByTimeAndThePlanReadsBack) {
   RunConfig config;
   config.parallel.workers = 6;
   set_graph_method(config.parallel, GraphMethod::kGnnPipe);
-  graph_options_of(config).shuffle_chunks = false;
+  set_graph_options(config, {.shuffle_chunks = false});
   const Plan plan = graph_layout_plan(config, {3, 2}, stages, profile);
   EXPECT_EQ(describe(plan),
             "conv1 -> ranks 0, 1 | conv2..conv4 -> ranks 2, 3 | conv5..conv6 -> ranks 4, 5");
