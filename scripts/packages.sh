@@ -106,9 +106,10 @@ build_without_torch() {
 }
 
 # install_millrace [NAME=VALUE...]: builds in build/release with these CMake options, and installs the
-# package into .venv. With methods=OFF before it, leaves out millrace/methods.
+# package into .venv. With methods=OFF or tools=OFF before it, leaves out that folder.
 install_millrace() {
-  set -- MILLRACE_TORCH=ON "MILLRACE_METHODS=${methods:-ON}" "$@"  # the folder may be configured without them
+  # The folder may be configured without these.
+  set -- MILLRACE_TORCH=ON "MILLRACE_METHODS=${methods:-ON}" "MILLRACE_TOOLS=${tools:-ON}" "$@"
   logged_build pip install --verbose --disable-pip-version-check --no-build-isolation --no-deps \
     --config-settings=build-dir=build/release "${@/#/--config-settings=cmake.define.}" .
 }

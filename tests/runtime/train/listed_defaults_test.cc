@@ -23,8 +23,7 @@ void expect_defaults_on_fitting_data(const ModelEntry& entry, const std::string&
   } else if (entry.name == "vlm") {
     data = "name = 'captioned-images', images = 'synthetic'";
   }
-  expect_listed_model_defaults(entry, "data = {" + data + "}
-" + more_keys);
+  expect_listed_model_defaults(entry, "data = {" + data + "}\n" + more_keys);
 }
 
 void write_grey_ramp(const std::string& path, unsigned char first) {
