@@ -12,6 +12,7 @@
 #include "millrace/planning/schedule/placed_schedules.h"
 #include "millrace/planning/schedule/registry.h"
 #include "millrace/planning/sim/held_memory.h"
+#include "millrace/planning/sim/script_costs.h"
 
 namespace millrace {
 namespace {
