@@ -217,10 +217,14 @@ TEST(DocumentTest, WritesGoldenToml) {
                       .root;
   EXPECT_EQ(
       to_toml(v),
-      "z = true\nmixed = [{ a = 1 }, 2]\n\"odd key\" = 1\nnone = []\n\n[model]\nname = \"a\"\n"
+      "mixed = [ { a = 1 }, 2 ]\nnone = []\n\"odd key\" = 1\nz = true\n\n[model]\nname = \"a\"\n"
       "\n[model.sub]\nk = 1.0\n\n[[level]]\nsize = 2\n\n[[level]]\nsize = 3\n\n"
       "[level.o]\np = 1\n");
   EXPECT_EQ(toml(to_toml(v)).root, v);
+  Value odd = Value::map();
+  odd.set("path", Value::of("a\xff"));
+  odd.set("rate", Value::of(0.1));
+  EXPECT_EQ(to_toml(odd), "path = \"a\uFFFD\"\nrate = 0.1\n");
   EXPECT_EQ(caught([] { to_toml(json("{\"a\": null}").root); }).code(), ErrorCode::kInternal);
 }
 

@@ -9,7 +9,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from runner.program import default_program
 
 BENCH = Path(__file__).parents[2] / "bench"
 sys.path.insert(0, str(BENCH))
@@ -27,7 +26,7 @@ from experiments.harness import (  # noqa: E402
 from experiments.harness.rows import Result, experiment_names, load_experiment  # noqa: E402
 from experiments.harness.simulation import Cluster, Simulation  # noqa: E402
 from runner.pairs import alternate  # noqa: E402
-from runner.program import Millrace  # noqa: E402
+from runner.program import Millrace, default_program  # noqa: E402
 
 PROGRAM = default_program()
 MODULE = """

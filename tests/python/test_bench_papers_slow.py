@@ -6,14 +6,13 @@ import sys
 from pathlib import Path
 
 import pytest
-from runner.program import default_program
 
 BENCH = Path(__file__).parents[2] / "bench"
 sys.path.insert(0, str(BENCH))
 
 from experiments.harness.page import load_published  # noqa: E402
 from experiments.harness.rows import NEEDS_ROOT, Result, experiment_names, load_experiment, run_experiment  # noqa: E402
-from runner.program import Millrace  # noqa: E402
+from runner.program import Millrace, default_program  # noqa: E402
 
 PROGRAM = default_program()
 SIMULATED = [name for name in experiment_names() if load_experiment(name).kind == "simulated"]

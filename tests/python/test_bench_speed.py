@@ -11,7 +11,6 @@ from unittest import mock
 
 import pytest
 import torch
-from runner.program import default_program
 from safetensors.torch import load_file, save_file
 from training import FULL
 
@@ -19,6 +18,7 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "bench"))
 
 from runner.allocator import find_tcmalloc
 from runner.processes import Processes, RunError, call
+from runner.program import default_program
 from runner.timing import Length, Run, Training
 from speed.costs import balanced_cut
 from speed.millrace_runs import check_parameters, describe_layout, trainer_tables

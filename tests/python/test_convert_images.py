@@ -11,7 +11,7 @@ from training import FULL
 
 from millrace._convert import convert_training
 from millrace._convert.check import eager
-from millrace._convert.steps import checks as check
+from millrace._convert.steps import checks
 
 
 class Block(nn.ModuleList):
@@ -133,25 +133,25 @@ def test_conversion_allows_only_relu_flips_that_rounding_explains(operator, with
         def slopes(strength):
             with eager.Jitter(strength) if strength else contextlib.nullcontext():
                 result = operator(torch.tensor([[[-1.0, 1.0, operand]]]))
-            return [check.Compared("", "a gradient", "", (result > 0).float())]
+            return [checks.Compared("", "a gradient", "", (result > 0).float())]
 
-        check.compare([torch.tensor([[[0.0, 1.0, 0.0]]])], slopes(0), slopes, 1e-4)
+        checks.compare([torch.tensor([[[0.0, 1.0, 0.0]]])], slopes(0), slopes, 1e-4)
 
     compare_flipped(within_rounding)
-    with pytest.raises(check.Mismatch, match="differs"):
+    with pytest.raises(checks.Mismatch, match="differs"):
         compare_flipped(1e-4)
 
 
 @pytest.mark.usefixtures("isolated")
 def test_the_check_gives_pytorch_no_channels_last_image(monkeypatch):
     """For a narrow, strided 1x1 convolution of one, oneDNN writes out of bounds."""
-    images, replay = [], check.replay
+    images, replay = [], checks.replay
 
     def recording(nodes, values, evaluate):
         images.extend(each for each in values.values() if each.dim() == 4)
         replay(nodes, values, evaluate)
 
-    monkeypatch.setattr(check, "replay", recording)
+    monkeypatch.setattr(checks, "replay", recording)
     model = nn.Sequential(nn.Conv2d(3, 4, 3), nn.Conv2d(4, 8, 1, 2), nn.Flatten())
     convert_training(model, (torch.randn(4, 3, 18, 18), torch.randn(4, 512)), F.mse_loss)
     assert (4, 16, 16) in [each.shape[1:] for each in images]

@@ -11,7 +11,7 @@ from torch.nn import functional as F
 
 from millrace import Error, _native
 from millrace._convert import convert, convert_training
-from millrace._convert.steps import graphs as conversion
+from millrace._convert.steps import graphs
 
 pytestmark = pytest.mark.usefixtures("isolated")
 
@@ -21,8 +21,8 @@ pytestmark = pytest.mark.usefixtures("isolated")
 
 @pytest.fixture
 def builds(monkeypatch):
-    calls, build = [], conversion._build
-    monkeypatch.setattr(conversion, "_build", lambda *args: calls.append(args) or build(*args))
+    calls, build = [], graphs._build
+    monkeypatch.setattr(graphs, "_build", lambda *args: calls.append(args) or build(*args))
     return calls
 
 

@@ -25,7 +25,7 @@ from training import (
 import millrace
 from millrace import _native
 from millrace._convert import convert_training
-from millrace._convert.steps import checks as conversion
+from millrace._convert.steps import checks
 from millrace._convert.weights.weights import FileWeights
 
 pytestmark = pytest.mark.usefixtures("isolated")
@@ -197,7 +197,7 @@ def test_the_check_finds_one_wrong_element_of_a_summarized_gradient(monkeypatch)
     save_file(wide().state_dict(), "weights.safetensors")
     model = on_meta(wide)
     monkeypatch.setattr(_native, "Model", WrongGradient)
-    monkeypatch.setattr(conversion.Checker, "_check_layers", lambda *args: None)
+    monkeypatch.setattr(checks.Checker, "_check_layers", lambda *args: None)
     with pytest.raises(millrace.Error, match=r"the gradient of '2\.weight' differs"):
         convert_training(model, points(4), F.cross_entropy, weights=FileWeights(model, "weights.safetensors"))
 

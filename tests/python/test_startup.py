@@ -18,7 +18,7 @@ from millrace._convert.calls import checks
 from millrace._convert.check.outcome import Outcome
 from millrace._convert.module import stand_ins
 from millrace._convert.passes import manifest
-from millrace._convert.steps import checks as check
+from millrace._convert.steps import checks as step_checks
 
 pytestmark = pytest.mark.usefixtures("isolated")
 WIDTH, DEPTH = 512, 16
@@ -78,15 +78,15 @@ def test_the_checks_of_a_call_hold_a_few_layers(monkeypatch, kind):
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_the_checks_of_a_training_step_hold_a_few_layers(monkeypatch, dtype):
     peaks = []
-    count_calls(monkeypatch, check.Checker, "check", peaks)
+    count_calls(monkeypatch, step_checks.Checker, "check", peaks)
     convert_training(stack().to(dtype), (torch.randn(4, WIDTH, dtype=dtype),) * 2, F.mse_loss)
     assert_a_few_layers(peaks, 1)
 
 
 def test_equal_layers_are_compared_with_autograd_once(monkeypatch):
-    indices, original = [], check.Checker._check_layer
+    indices, original = [], step_checks.Checker._check_layer
     monkeypatch.setattr(
-        check.Checker, "_check_layer", lambda *args: indices.append(args[1]) or original(*args)
+        step_checks.Checker, "_check_layer", lambda *args: indices.append(args[1]) or original(*args)
     )
     convert_training(stack(6, 8), (torch.randn(4, 8),) * 2, F.mse_loss)
     assert indices == [0, 1, 5]
@@ -129,10 +129,10 @@ def test_a_summary_shows_one_wrong_element(place):
         actual.add_gradient("w", wrong / 2)
         actual.add_gradient("w", wrong / 2)
         assert actual.gradients["w"].numel() < gradient.numel() / 100
-        check.compare_results(actual, expected, lambda _: expected, 1e-4, "", lambda name: ("", name))
+        step_checks.compare_results(actual, expected, lambda _: expected, 1e-4, "", lambda name: ("", name))
 
     compare(1e-5)
-    with pytest.raises(check.Mismatch, match="differs"):
+    with pytest.raises(step_checks.Mismatch, match="differs"):
         compare(1e-2)
 
 

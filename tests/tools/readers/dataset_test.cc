@@ -312,7 +312,7 @@ TEST(Synthetic, OptionsAreChecked) {
 TEST(Datasets, UnknownNameIsAnsweredWithTheNearest) {
   EXPECT_THAT(message_of([] { find_dataset("fashion_mnist"); }, ErrorCode::kInvalidArgument),
               AllOf(HasSubstr("\"fashion_mnist\""), HasSubstr("`fashion-mnist`")));
-  std::size_t expected = 6;
+  std::size_t expected = 1;  // synthetic
 #define DATASET(...) ++expected;
 #include "millrace/methods/registered.def"
 #undef DATASET
