@@ -148,7 +148,7 @@ function(millrace_test_program target path label)
 
   if(NOT MILLRACE_TOOLS)  # leaves out the tests whose reference is one of them
     foreach(source IN LISTS ARGN)
-      file(STRINGS "${source}" tools REGEX "^#include \"millrace/tools/")
+      file(STRINGS "${source}" tools REGEX "^#include \"(millrace|tests)/tools/")
       if(tools)
         list(REMOVE_ITEM sources "${source}")
       endif()

@@ -22,6 +22,12 @@ def has_methods():
     return "flexflow" in subprocess.check_output([os.environ["MILLRACE"], "list", "planners"], text=True)
 
 
+@pytest.fixture
+def needs_methods(has_methods):
+    if not has_methods:
+        pytest.skip("built without the methods")
+
+
 def pytest_collection_modifyitems(items):
     for item in items:
         if item.path.stem.endswith("_slow") or os.environ.get("MILLRACE_FULL") == "1":

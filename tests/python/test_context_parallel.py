@@ -13,6 +13,8 @@ from training import flat, mlp, only_with_full, points, sgd, train_eagerly
 
 import millrace
 
+pytestmark = pytest.mark.usefixtures("needs_methods")
+
 STRICT = {"fallback": "error"}
 # Only the order of float64 sums differs.
 EXACT = {"rtol": 0, "atol": 1e-9}

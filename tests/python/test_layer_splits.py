@@ -9,6 +9,8 @@ from training import flat, only_with_full, sgd, train_eagerly
 
 import millrace
 
+pytestmark = pytest.mark.usefixtures("needs_methods")
+
 LOSS = nn.CrossEntropyLoss()
 
 

@@ -12,6 +12,7 @@
 #include "millrace/planning/schedule/split.h"
 #include "millrace/runtime/train/prepare.h"
 #include "tests/runtime/train/train_testing.h"
+#include "tests/support/needs_methods.h"
 #include "tests/support/torch/tiny.h"
 #include "tests/tools/verify/small_runs.h"
 
@@ -118,6 +119,7 @@ TEST_F(LayerSplitRuns, EqualWholeLayers) {
 }
 
 TEST_F(LayerSplitRuns, APlanFileIsVerified) {
+  MILLRACE_NEEDS_METHODS();
   expect_verified("lenet", 2,
                   {{"conv1", {.rows = 2}},
                    {"relu1", {.rows = 2}},
@@ -129,6 +131,7 @@ TEST_F(LayerSplitRuns, APlanFileIsVerified) {
 }
 
 TEST_F(LayerSplitRuns, EmbeddingsAndLstmsSplitBySamplesAndChannels) {
+  MILLRACE_NEEDS_METHODS();
   expect_verified("lstm-lm", 4,
                   {{"tokens", {.samples = 2, .channels = 2}},
                    {"lstm1", {.samples = 2, .channels = 2, .ranks = {3, 0, 1, 2}}},
